@@ -6,12 +6,10 @@ import gc
 import os
 import shutil
 import signal
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from _pytest.runner import runtestprotocol
 
 import redbolt
 from redbolt import _clock, _process
@@ -24,8 +22,9 @@ from tests.support.resp import OK
 from tests.support.tasks import Tasks
 from tests.support.waiting import FACES
 
+pytest_plugins = ["tests.support.selection", "tests.support.real_time"]
+
 KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()  # for wheels without the native engine
-CLOCK_SET = 0.05  # seconds: corrections of a running clock are much smaller
 SERVERS = {"valkey": None, "redis": "redis-server"}
 
 
@@ -41,27 +40,6 @@ def pytest_report_header() -> list[str]:
         server_version(find_server(path)) for path in SERVERS.values() if path is None or shutil.which(path)
     ]
     return [f"engines: {', '.join(map(_engine_line, KINDS))}", f"servers: {', '.join(servers)}"]
-
-
-def _ahead() -> float:
-    """The seconds by which the wall clock, which servers use, is ahead of the library's clock."""
-    return time.time() - _clock.now_ns() / 1e9
-
-
-def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool:
-    """Run a failed test again only if the wall clock was set during the test. When a virtual machine is
-    migrated, it stops for seconds; then its clock is set, and leases expire too early on the servers.
-    """
-    before = _ahead()
-    item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    reports = runtestprotocol(item, nextitem=nextitem, log=False)
-    if any(report.failed for report in reports) and abs(_ahead() - before) > CLOCK_SET:
-        item._initrequest()  # type: ignore[attr-defined]
-        reports = runtestprotocol(item, nextitem=nextitem, log=False)
-    for report in reports:
-        item.ihook.pytest_runtest_logreport(report=report)
-    item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
-    return True
 
 
 if (
@@ -243,14 +221,14 @@ def _agents_running(_five_valkeys: LocalNodes) -> None:
 def _leaves_nothing(_agents_running: None) -> Iterator[None]:
     """Check that the number of descriptors and threads returns to the baseline after every test."""
     gc.collect()
-    before = fd_count(), thread_count()
+    descriptors, threads = fd_count(), thread_count()
     yield
     redbolt.close()
     gc.collect()
 
     def settled() -> Any:
-        after = fd_count(), thread_count()
-        assert after <= before or (after[0] <= before[0] and after[1] <= before[1]), f"{before} -> {after}"
+        assert fd_count() <= descriptors
+        assert thread_count() <= threads
         return True
 
     eventually(settled, 5, "descriptors and threads are back at the baseline")
