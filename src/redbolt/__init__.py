@@ -24,7 +24,7 @@ from redbolt.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedL
 from redbolt.retry import Retry
 
 if TYPE_CHECKING:
-    from redbolt._lock.transaction import Transaction
+    from redbolt._transaction.transaction import Transaction
     from redbolt.decorator import locked
     from redbolt.jobs import leader, once
     from redbolt.latch import CountDownLatch
@@ -83,7 +83,7 @@ _LATER = {
     "PlainSemaphore": "redbolt.plain_semaphore",
     "ReadWriteLock": "redbolt.read_write",
     "Semaphore": "redbolt.semaphore",
-    "Transaction": "redbolt._lock.transaction",
+    "Transaction": "redbolt._transaction.transaction",
     "connect": "redbolt.servers",
     "leader": "redbolt.jobs",
     "locked": "redbolt.decorator",

@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Self, TypeAli
 import redbolt.asyncio.multi as async_multi
 from redbolt import _process, multi
 from redbolt._clock import now_ns
-from redbolt._lock.async_transaction import AsyncTransaction
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.multi import Member, await_calls, make_calls, undo_of
 from redbolt._lock.sync import SyncLock
-from redbolt._lock.sync_transaction import SyncTransaction
+from redbolt._transaction.asyncio import AsyncTransaction
+from redbolt._transaction.sync import SyncTransaction
 from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, SetupError, TransactionError
 
 if TYPE_CHECKING:
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from redbolt._lock.asyncio import Caller
     from redbolt._lock.base import LockBase
     from redbolt._lock.holder import HolderState
-    from redbolt._lock.locked_transaction import LockedTransaction
     from redbolt._lock.multi import Calls
+    from redbolt._transaction.lifecycle import LockedTransaction
     from redbolt.lease import Lease
 
 __all__ = ["BOUNDS", "Counts", "Event", "Histogram", "Stats", "group_of", "label_for", "observe", "stats"]

@@ -10,11 +10,11 @@ from unittest import mock
 
 from redbolt._clock import now_ns
 from redbolt._lock import backend, options
-from redbolt._lock.section import Section
-from redbolt._lock.session import Session
 from redbolt._pure import engine, loop_connections, maintenance, renewals, request, resp
 from redbolt._redis.commands import RELEASE, Command, Part
 from redbolt._redis.quorum import verdict
+from redbolt._transaction.group_commit import Session
+from redbolt._transaction.section import Section
 
 __all__ = ["MUTANTS", "TRANSACTION_MUTANTS", "mutated", "sent_as"]
 

@@ -23,7 +23,7 @@ from typing import Any
 
 import redbolt.asyncio
 from redbolt import LockError, ReleaseUnconfirmed
-from redbolt._lock.transaction import Transaction
+from redbolt._transaction.transaction import Transaction
 from redbolt.asyncio import Lock
 from redbolt.node import Node
 

@@ -9,8 +9,8 @@ import pytest
 
 import redbolt
 from redbolt import LockError, TransactionError
-from redbolt._lock.data_commands import commit_words
 from redbolt._redis.commands import COMMIT, RUN_AND_COMMIT
+from redbolt._transaction.commands import commit_words
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import raw
 from tests.support.transactions import NAME, Block, Data, in_both

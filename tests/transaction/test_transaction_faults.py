@@ -11,9 +11,9 @@ import pytest
 import redbolt
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._engine import Engine, engine_for
-from redbolt._lock.data_commands import commit_words
 from redbolt._redis.commands import COMMIT
 from redbolt._redis.packing import pack_arguments
+from redbolt._transaction.commands import commit_words
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
@@ -107,7 +107,7 @@ async def test_a_server_that_is_down(data: Data, proxy: FaultProxy) -> None:
 def test_a_server_that_does_not_come_back(
     data: Data, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbolt._lock.session._RESOLVE_NS", int(2 * SOON * 1e9))
+    monkeypatch.setattr("redbolt._transaction.group_commit._RESOLVE_NS", int(2 * SOON * 1e9))
 
     @in_both
     async def use(data: Data) -> None:

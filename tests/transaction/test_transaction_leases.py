@@ -132,7 +132,7 @@ def test_the_end_of_a_late_block_is_not_taken_for_a_commit_before(
     """The third block overruns its lease while the commits before it wait for the network. So the fourth one
     sends the commit of the second one together with a release, and acquires the lock anew.
     """
-    monkeypatch.setattr("redbolt._lock.session._RESOLVE_NS", 60_000_000_000)
+    monkeypatch.setattr("redbolt._transaction.group_commit._RESOLVE_NS", 60_000_000_000)
     late, end, over = threading.Event(), threading.Event(), threading.Event()
     seen = []
 

@@ -32,7 +32,7 @@ from redbolt.errors import LockError
 from redbolt.lease import Lease, Terms
 
 if TYPE_CHECKING:
-    from redbolt._lock.async_transaction import AsyncTransaction
+    from redbolt._transaction.asyncio import AsyncTransaction
 
 __all__ = ["AsyncLock", "Guard", "Lost"]
 
@@ -390,6 +390,6 @@ class AsyncLock(LockBase):
 @cache
 def _transaction_class() -> type[AsyncTransaction]:
     """The class is loaded when it is first needed, since most programs do not need it."""
-    from redbolt._lock.async_transaction import AsyncTransaction
+    from redbolt._transaction.asyncio import AsyncTransaction
 
     return AsyncTransaction

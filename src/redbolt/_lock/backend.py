@@ -46,7 +46,7 @@ from redbolt.lease import Hold, Lease, Terms
 
 if TYPE_CHECKING:
     from redbolt._lock.base import LockBase
-    from redbolt._lock.guarded import Guarded
+    from redbolt._transaction.keys import Guarded
 
 __all__ = ["LockBackend"]
 

@@ -26,7 +26,7 @@ from redbolt.lease import Lease, Lost, Terms
 from redbolt.node import Node
 
 if TYPE_CHECKING:
-    from redbolt._lock.sync_transaction import SyncTransaction
+    from redbolt._transaction.sync import SyncTransaction
 
 __all__ = ["SyncLock"]
 
@@ -356,6 +356,6 @@ class SyncLock(LockBase):
 @cache
 def _transaction_class() -> type[SyncTransaction]:
     """The class is loaded when it is first needed, since most programs do not need it."""
-    from redbolt._lock.sync_transaction import SyncTransaction
+    from redbolt._transaction.sync import SyncTransaction
 
     return SyncTransaction

@@ -36,7 +36,7 @@ from redbolt.node import Node
 from redbolt.retry import Retry
 
 if TYPE_CHECKING:
-    from redbolt._lock.transaction import Transaction
+    from redbolt._transaction.transaction import Transaction
     from redbolt.asyncio.jobs import leader
     from redbolt.asyncio.latch import CountDownLatch
     from redbolt.asyncio.multi import MultiLock
@@ -94,7 +94,7 @@ _LATER = {
     "PlainSemaphore": "redbolt.asyncio.plain_semaphore",
     "ReadWriteLock": "redbolt.asyncio.read_write",
     "Semaphore": "redbolt.asyncio.semaphore",
-    "Transaction": "redbolt._lock.transaction",
+    "Transaction": "redbolt._transaction.transaction",
     "connect": "redbolt.asyncio.servers",
     "leader": "redbolt.asyncio.jobs",
     "locked": "redbolt.decorator",

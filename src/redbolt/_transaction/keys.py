@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from redbolt import _process
 from redbolt._clock import on_offset
 from redbolt._engine import MAX_KEY, Engine, is_of_slot
-from redbolt._lock.data_commands import MAX_BYTES, MAX_KEYS
-from redbolt._lock.section import Group
 from redbolt._redis.packing import pack_command
+from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS
+from redbolt._transaction.section import Group
 from redbolt.errors import quoted
 from redbolt.lease import Terms
 from redbolt.node import check_key

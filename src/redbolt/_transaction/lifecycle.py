@@ -10,12 +10,12 @@ from redbolt._clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, OpenTracker, Sender, Sleep, Step, Try, Wait
 from redbolt._engine.outcomes import causes, unavailable_error
-from redbolt._lock.data_commands import MAX_BYTES, MAX_KEYS
-from redbolt._lock.guarded import reading
 from redbolt._lock.holder import HolderState
-from redbolt._lock.session import Session
-from redbolt._lock.transaction import Transaction
 from redbolt._redis.quorum import GRANTED, REFUSED
+from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS
+from redbolt._transaction.group_commit import Session
+from redbolt._transaction.keys import reading
+from redbolt._transaction.transaction import Transaction
 from redbolt._waiting.queue import JUST_NS, RACE_NS
 from redbolt.errors import LockError, LockLost, LockNotOwned, TransactionError, quoted
 from redbolt.lease import NEVER, Lease

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Self
 
 from redbolt._engine import Votes
 from redbolt._engine.drivers import drive
-from redbolt._lock.locked_transaction import USED, LockedTransaction
 from redbolt._redis.commands import COMMIT
 from redbolt._redis.quorum import GRANTED
+from redbolt._transaction.lifecycle import USED, LockedTransaction
 from redbolt.lease import Lease
 
 if TYPE_CHECKING:

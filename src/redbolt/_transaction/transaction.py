@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from redbolt._arguments import Seconds
-from redbolt._lock.data_commands import (
+from redbolt._transaction.commands import (
     ASSIGN,
     DELETE,
     MAX_BYTES,
@@ -15,8 +15,8 @@ from redbolt._lock.data_commands import (
     check_command,
     keys_of,
 )
-from redbolt._lock.guarded import Guarded, Key, Value, encoded
-from redbolt._lock.section import Group, Section
+from redbolt._transaction.keys import Guarded, Key, Value, encoded
+from redbolt._transaction.section import Group, Section
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 

@@ -20,7 +20,11 @@ from redbolt._clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, Sender, Sleep, Step, Wait
 from redbolt._engine.outcomes import causes
-from redbolt._lock.data_commands import (
+from redbolt._redis.commands import COMMIT, DELETE_LATCH, RUN_AND_COMMIT, Command
+from redbolt._redis.packing import pack_arguments, pack_command
+from redbolt._redis.quorum import GRANTED, SHORTFALL, UNDECIDED
+from redbolt._redis.server_errors import is_setup_fault, meaning_of, passes
+from redbolt._transaction.commands import (
     ASSIGN,
     DELETE,
     MAX_BYTES,
@@ -29,11 +33,7 @@ from redbolt._lock.data_commands import (
     keys_of,
     results_of,
 )
-from redbolt._lock.section import Group, Section
-from redbolt._redis.commands import COMMIT, DELETE_LATCH, RUN_AND_COMMIT, Command
-from redbolt._redis.packing import pack_arguments, pack_command
-from redbolt._redis.quorum import GRANTED, SHORTFALL, UNDECIDED
-from redbolt._redis.server_errors import is_setup_fault, meaning_of, passes
+from redbolt._transaction.section import Group, Section
 from redbolt.errors import LockError, LockLost, ReleaseUnconfirmed, SetupError, TransactionError, quoted
 from redbolt.lease import Lease
 

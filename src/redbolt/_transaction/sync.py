@@ -10,9 +10,9 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._lock.holder_info import label_of
-from redbolt._lock.locked_transaction import USED, LockedTransaction
 from redbolt._redis.commands import COMMIT
 from redbolt._redis.quorum import GRANTED
+from redbolt._transaction.lifecycle import USED, LockedTransaction
 from redbolt.lease import Lease
 
 if TYPE_CHECKING:

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redbolt import _process
 from redbolt._engine.drivers import Sender
-from redbolt._lock.data_commands import Reply, commit_words
 from redbolt._lock.layout import companion
-from redbolt._lock.turns import Member, Turns
 from redbolt._redis.packing import pack_arguments
+from redbolt._transaction.commands import Reply, commit_words
+from redbolt._transaction.turns import Member, Turns
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
