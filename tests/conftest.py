@@ -13,7 +13,8 @@ import pytest
 
 import redbolt
 from redbolt import _clock, _process
-from redbolt._engine import Engine, choose, drivers, engine_for, losses
+from redbolt._engine import Engine, choose, drivers, engine_for
+from redbolt._holders import loss_notifier as losses
 from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.clients import Client, eventually, fd_count, thread_count

@@ -33,9 +33,9 @@ from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, S
 
 if TYPE_CHECKING:
     from redbolt._engine.drivers import Sender, Step
+    from redbolt._holders.states import HolderState
     from redbolt._lock.asyncio import Caller
     from redbolt._lock.base import LockBase
-    from redbolt._lock.holder import HolderState
     from redbolt._lock.multi import Calls
     from redbolt._transaction.lifecycle import LockedTransaction
     from redbolt.lease import Lease

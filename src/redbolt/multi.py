@@ -8,6 +8,7 @@ from typing import Self
 from redbolt import _process
 from redbolt._arguments import Seconds
 from redbolt._engine.drivers import run
+from redbolt._holders.released_at_end import ReleasedAtEnd
 from redbolt._lock.multi import (
     Group,
     Member,
@@ -19,7 +20,6 @@ from redbolt._lock.multi import (
     take_at_once,
     undo_of,
 )
-from redbolt._lock.released_at_end import ReleasedAtEnd
 from redbolt._lock.sync import SyncLock
 from redbolt.errors import LockTimeout
 

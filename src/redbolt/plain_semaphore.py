@@ -8,9 +8,9 @@ from typing import Self
 from redbolt._arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
+from redbolt._holders.released_at_end import ReleasedAtEnd
 from redbolt._lock.counts import Counted, add_permits, read_permits, set_permits, take_permits
 from redbolt._lock.redisson import CountLayout
-from redbolt._lock.released_at_end import ReleasedAtEnd
 from redbolt._lock.sync import SyncLock
 from redbolt.errors import LockTimeout
 

@@ -51,7 +51,7 @@ PURE_RENEWAL = "src/redbolt/_pure/renewal.py"
 PURE_RENEWALS = "src/redbolt/_pure/renewals.py"
 PURE_CONNECTION = "src/redbolt/_pure/connection.py"
 PURE_SITE = "src/redbolt/_pure/node_state.py"
-CELLS = "src/redbolt/_lock/tasks.py"
+CELLS = "src/redbolt/_holders/tasks.py"
 DRIVE = "src/redbolt/_engine/drivers.py"
 CONNECTION = "_core/connection.pxi"
 ENGINE = "_core/engine.pxi"
@@ -104,7 +104,7 @@ MUTANTS = (
     _both(
         "a thread is inside of every block that it has begun",
         Change(
-            "src/redbolt/_lock/holder.py",
+            "src/redbolt/_holders/states.py",
             "        block = block.outer\n    return False\n",
             "    return True\n",
         ),

@@ -15,7 +15,7 @@ import pytest
 
 from redbolt import LockLost, NodesUnavailable
 from redbolt._clock import now_ns
-from redbolt._engine import losses
+from redbolt._holders import loss_notifier as losses
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw

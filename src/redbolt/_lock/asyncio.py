@@ -16,17 +16,17 @@ from redbolt._arguments import Seconds
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Step, drive
 from redbolt._engine.event_loop import LoopEngine, loop_engine
+from redbolt._holders.guard import Guard
+from redbolt._holders.labels import Holder, find_holder
+from redbolt._holders.states import Block, Holders, HolderState, frame_of_block
+from redbolt._holders.tasks import Cell, Lost, holders_of_name, holders_of_object
 from redbolt._lock.attributes import Missing
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase, lost_in_block
 from redbolt._lock.extend import extend, reacquire
-from redbolt._lock.guard import Guard
 from redbolt._lock.hand_over import adopt
-from redbolt._lock.holder import Block, Holders, HolderState, frame_of_block
-from redbolt._lock.holder_info import Holder, find_holder
 from redbolt._lock.layout import Layout
 from redbolt._lock.options import LockOptions
-from redbolt._lock.tasks import Cell, Lost, holders_of_name, holders_of_object
 from redbolt._redis.quorum import GRANTED
 from redbolt.errors import LockError
 from redbolt.lease import Lease, Terms

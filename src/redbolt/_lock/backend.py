@@ -15,10 +15,10 @@ from redbolt import _process
 from redbolt._clock import now_ns
 from redbolt._engine import Engine, FastPath, Votes, fast_path
 from redbolt._engine.drivers import Arguments, Ask, LockSpec, OpenTracker, Sender, Step, Try
-from redbolt._engine.losses import losses_of
 from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
-from redbolt._lock.fair import wait_in_server_queue
-from redbolt._lock.holder import (
+from redbolt._holders.labels import find_holder, label_of
+from redbolt._holders.loss_notifier import losses_of
+from redbolt._holders.states import (
     Block,
     Blocks,
     Holders,
@@ -27,7 +27,7 @@ from redbolt._lock.holder import (
     note_lone,
     note_side,
 )
-from redbolt._lock.holder_info import find_holder, label_of
+from redbolt._lock.fair import wait_in_server_queue
 from redbolt._lock.layout import Layout, companion
 from redbolt._lock.options import NEVER, AcquireOptions, LockOptions
 from redbolt._lock.reenter import acquire_again, release_once

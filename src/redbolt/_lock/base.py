@@ -11,11 +11,11 @@ from typing import Any, ClassVar
 from redbolt import _process
 from redbolt._arguments import Seconds, as_seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._engine import Engine, EngineChoice, chosen
-from redbolt._engine.losses import OnLost
+from redbolt._holders.loss_notifier import OnLost
+from redbolt._holders.states import Holders
 from redbolt._lock.attributes import given_to, reduced, set_attribute, unexpected
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.hand_over import hand_over
-from redbolt._lock.holder import Holders
 from redbolt._lock.layout import Layout, StringLayout
 from redbolt._lock.options import (
     DRIFT_FACTOR,

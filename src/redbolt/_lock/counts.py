@@ -8,9 +8,9 @@ from typing import Any
 
 from redbolt._arguments import Seconds, whole
 from redbolt._engine.drivers import OpenTracker, Sender, Step
+from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase
-from redbolt._lock.holder import HolderState
 from redbolt._lock.layout import companion
 from redbolt._lock.options import AcquireOptions
 from redbolt._lock.permits import check_permits

@@ -9,7 +9,7 @@ from redbolt._arguments import Seconds, check_bool, milliseconds
 from redbolt._clock import now_ns
 from redbolt._engine.drivers import Ask, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._lock.holder import HolderState
+from redbolt._holders.states import HolderState
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns, validity_end_ns
 from redbolt.errors import LockLost

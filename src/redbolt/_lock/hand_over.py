@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbolt._engine.losses import losses_of
-from redbolt._lock.holder import HolderState, note_side
+from redbolt._holders.loss_notifier import losses_of
+from redbolt._holders.states import HolderState, note_side
 from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
 from redbolt.lease import Lease
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from types import ModuleType
 from typing import Any
 
+from redbolt._holders.labels import place_label
 from redbolt._lock.decorated import servers_of
-from redbolt._lock.holder_info import place_label
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike

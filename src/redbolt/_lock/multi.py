@@ -16,11 +16,11 @@ from redbolt._arguments import Seconds
 from redbolt._clock import now_ns
 from redbolt._engine import is_of_slot
 from redbolt._engine.drivers import Ask, LockSpec, Sender, Step, Try
+from redbolt._holders.states import HolderState
+from redbolt._holders.together import Together
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase
-from redbolt._lock.holder import HolderState
 from redbolt._lock.layout import StringLayout
-from redbolt._lock.together import Together
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.quorum import GRANTED
 from redbolt.errors import LockError, LockLost, quoted

@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 from redbolt._clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, OpenTracker, Sender, Sleep, Step
+from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend
-from redbolt._lock.holder import HolderState
 from redbolt._lock.layout import CommandCall, StringLayout, companion
 from redbolt._lock.options import AcquireOptions
 from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS

@@ -17,7 +17,7 @@ from redbolt._arguments import (
     milliseconds,
     seconds,
 )
-from redbolt._engine.losses import OnLost
+from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import drift_ns
 from redbolt._waiting.notifications import METHODS

@@ -7,9 +7,9 @@ from typing import Any
 
 from redbolt._arguments import Seconds, whole
 from redbolt._engine.drivers import Sender, Step
+from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase
-from redbolt._lock.holder import HolderState
 from redbolt._lock.layout import Layout
 from redbolt._lock.redisson import PermitLayout
 from redbolt._operations.numbers import ask_number

@@ -11,7 +11,7 @@ from redbolt._arguments import Seconds, check_tries, key_bytes, lease_ms, second
 from redbolt._clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Sender, Step
-from redbolt._engine.losses import OnLost
+from redbolt._holders.loss_notifier import OnLost
 from redbolt._lock.attributes import given_to
 from redbolt._lock.base import LockBase
 from redbolt._lock.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_LIMIT

@@ -16,9 +16,9 @@ from redbolt.errors import LockLost
 from redbolt.lease import Hold, Lease, Terms
 
 if TYPE_CHECKING:
+    from redbolt._holders.states import HolderState
     from redbolt._lock.backend import LockBackend
     from redbolt._lock.base import LockBase
-    from redbolt._lock.holder import HolderState
 
 __all__ = ["acquire_again", "force_unlock", "hold_count", "release_once"]
 

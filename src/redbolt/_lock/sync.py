@@ -12,15 +12,15 @@ from redbolt._arguments import Seconds
 from redbolt._engine import Engine, FastPath, Votes
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
+from redbolt._holders.labels import Holder, find_holder, label_of
+from redbolt._holders.states import Block, Holders, HolderState, enter_context, frame_of_block, leave_context
+from redbolt._holders.threads import holders_of_name, holders_of_object
 from redbolt._lock.attributes import Missing
 from redbolt._lock.base import LockBase, lost_in_block
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
-from redbolt._lock.holder import Block, Holders, HolderState, enter_context, frame_of_block, leave_context
-from redbolt._lock.holder_info import Holder, find_holder, label_of
 from redbolt._lock.layout import Layout
 from redbolt._lock.options import LockOptions
-from redbolt._lock.threads import holders_of_name, holders_of_object
 from redbolt.errors import LockError
 from redbolt.lease import Lease, Lost, Terms
 from redbolt.node import Node

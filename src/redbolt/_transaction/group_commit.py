@@ -38,8 +38,8 @@ from redbolt.errors import LockError, LockLost, ReleaseUnconfirmed, SetupError, 
 from redbolt.lease import Lease
 
 if TYPE_CHECKING:
+    from redbolt._holders.states import HolderState
     from redbolt._lock.backend import LockBackend
-    from redbolt._lock.holder import HolderState
 
 __all__ = ["Session"]
 

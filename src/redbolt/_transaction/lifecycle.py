@@ -10,7 +10,7 @@ from redbolt._clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, OpenTracker, Sender, Sleep, Step, Try, Wait
 from redbolt._engine.outcomes import causes, unavailable_error
-from redbolt._lock.holder import HolderState
+from redbolt._holders.states import HolderState
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS
 from redbolt._transaction.group_commit import Session

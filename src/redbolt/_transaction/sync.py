@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Self
 from redbolt._engine import Votes
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
-from redbolt._lock.holder_info import label_of
+from redbolt._holders.labels import label_of
 from redbolt._redis.commands import COMMIT
 from redbolt._redis.quorum import GRANTED
 from redbolt._transaction.lifecycle import USED, LockedTransaction

@@ -13,7 +13,7 @@ from kazoo.exceptions import NoNodeError
 from redbolt import _process
 from redbolt._arguments import Seconds, check_bool, key_bytes, seconds
 from redbolt._clock import now_ns
-from redbolt._lock.holder_info import Holder, place_label
+from redbolt._holders.labels import Holder, place_label
 from redbolt._lock.permits import check_permits
 from redbolt._redis.host_lists import listed, read_host_list
 from redbolt._tokens import new_token, read_label

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 from redbolt._arguments import Seconds
+from redbolt._holders.together import Together
 from redbolt._lock.multi import Calls, acquire_all, release_all
-from redbolt._lock.together import Together
 from redbolt._zookeeper.base import ZooKeeperBase
 from redbolt.errors import LockTimeout, quoted
 

@@ -8,6 +8,7 @@ from typing import Any, Self
 from redbolt._arguments import Seconds
 from redbolt._engine.drivers import drive
 from redbolt._engine.event_loop import LoopEngine
+from redbolt._holders.released_at_end import AsyncReleasedAtEnd
 from redbolt._lock.asyncio import AsyncLock, Caller
 from redbolt._lock.multi import (
     Group,
@@ -19,7 +20,6 @@ from redbolt._lock.multi import (
     release_at_once,
     take_at_once,
 )
-from redbolt._lock.released_at_end import AsyncReleasedAtEnd
 from redbolt.errors import LockTimeout
 
 __all__ = ["MultiLock"]

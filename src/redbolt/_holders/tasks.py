@@ -18,8 +18,8 @@ from redbolt._arguments import Seconds, as_seconds
 from redbolt._clock import now_ns, wake_sleepers
 from redbolt._engine import Engine
 from redbolt._engine.event_loop import Loop, LoopEngine, current, loop_engine
-from redbolt._engine.losses import OnLost, losses_of
-from redbolt._lock.holder import HolderState
+from redbolt._holders.loss_notifier import OnLost, losses_of
+from redbolt._holders.states import HolderState
 from redbolt.errors import quoted
 from redbolt.lease import NEVER, Lease, Loss
 
@@ -143,7 +143,7 @@ class _CellsOf(Protocol):
 
 
 class TaskHolders:
-    """Tasks as holders; see `redbolt._lock.holder.Holders`."""
+    """Tasks as holders; see `redbolt._holders.states.Holders`."""
 
     noun = "task"
 

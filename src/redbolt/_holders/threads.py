@@ -9,8 +9,8 @@ from typing import Protocol, TypeAlias
 
 from redbolt import _process
 from redbolt._engine import Engine
-from redbolt._engine.losses import OnLost
-from redbolt._lock.holder import HolderState, is_inside
+from redbolt._holders.loss_notifier import OnLost
+from redbolt._holders.states import HolderState, is_inside
 from redbolt._process import ThreadLocal
 from redbolt.lease import Lease
 
@@ -23,7 +23,7 @@ class _States(Protocol):
 
 
 class ThreadHolders:
-    """Threads as holders; see `redbolt._lock.holder.Holders`."""
+    """Threads as holders; see `redbolt._holders.states.Holders`."""
 
     noun = "thread"
 

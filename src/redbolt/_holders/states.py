@@ -15,7 +15,7 @@ from typing import Protocol, TypeAlias
 
 from redbolt import _process
 from redbolt._engine import Engine, engines
-from redbolt._engine.losses import OnLost
+from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.commands import Command
 from redbolt._waiting.queue import lease_in_queue
 from redbolt.lease import Lease, RenewalGuard, Terms

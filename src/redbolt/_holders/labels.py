@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbolt._engine.drivers import Ask, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._lock.holder import HolderState
+from redbolt._holders.states import HolderState
 from redbolt._redis.commands import EXISTS
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, YES

@@ -8,7 +8,7 @@ from asyncio import CancelledError, Task
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
-from redbolt._lock.tasks import running_task
+from redbolt._holders.tasks import running_task
 from redbolt.errors import LockError, LockLost
 from redbolt.lease import Lease
 

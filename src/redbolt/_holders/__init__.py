@@ -1,0 +1,1 @@
+"""Who holds a lock: the states of threads and tasks, their blocks, and reports of lost leases."""
