@@ -8,8 +8,8 @@ from inspect import iscoroutinefunction
 from typing import Any, Literal, ParamSpec, TypeVar
 
 from redbolt._arguments import Seconds
-from redbolt._lock.decorated import check_function, guarded, module_for, servers_of
-from redbolt._lock.naming import LockName
+from redbolt._jobs.decorated import check_function, guarded, module_for, servers_of
+from redbolt._jobs.naming import LockName
 from redbolt.node import NodeLike
 
 __all__ = ["locked"]

@@ -12,10 +12,10 @@ from typing import Any, Final, ParamSpec, Self, TypeVar
 from redbolt import lock
 from redbolt._arguments import Seconds, milliseconds
 from redbolt._durations import duration
-from redbolt._lock.decorated import check_function, guarded, module_for, servers_of
+from redbolt._jobs.decorated import check_function, guarded, module_for, servers_of
+from redbolt._jobs.leader import LeaderBase
+from redbolt._jobs.naming import LockName
 from redbolt._lock.layout import Layout
-from redbolt._lock.leading import LeaderBase
-from redbolt._lock.naming import LockName
 from redbolt._lock.once import OnceBackend, OnceLayout, Period
 from redbolt.errors import LockError, quoted
 from redbolt.lease import Lease

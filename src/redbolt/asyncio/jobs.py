@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 
 from redbolt._arguments import Seconds
 from redbolt._durations import duration
-from redbolt._lock.leading import LeaderBase
+from redbolt._jobs.leader import LeaderBase
 from redbolt.asyncio import lock
 from redbolt.errors import LockError, quoted
 from redbolt.node import NodeLike

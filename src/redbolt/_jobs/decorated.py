@@ -9,7 +9,7 @@ from functools import lru_cache, wraps
 from types import AsyncGeneratorType, GeneratorType, ModuleType
 from typing import Any, ParamSpec, TypeVar
 
-from redbolt._lock.naming import LockName, name_maker
+from redbolt._jobs.naming import LockName, name_maker
 from redbolt.node import NodeLike
 
 __all__ = ["check_function", "guarded", "module_for", "servers_of"]

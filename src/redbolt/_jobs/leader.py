@@ -7,7 +7,7 @@ from types import ModuleType
 from typing import Any
 
 from redbolt._holders.labels import place_label
-from redbolt._lock.decorated import servers_of
+from redbolt._jobs.decorated import servers_of
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike

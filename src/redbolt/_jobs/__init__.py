@@ -1,0 +1,1 @@
+"""What the decorators and the leader election share."""
