@@ -15,8 +15,8 @@ from redbolt._durations import duration
 from redbolt._jobs.decorated import check_function, guarded, module_for, servers_of
 from redbolt._jobs.leader import LeaderBase
 from redbolt._jobs.naming import LockName
-from redbolt._lock.layout import Layout
 from redbolt._lock.once import OnceBackend, OnceLayout, Period
+from redbolt._profile.layout import Layout
 from redbolt.errors import LockError, quoted
 from redbolt.lease import Lease
 from redbolt.node import Node, NodeLike

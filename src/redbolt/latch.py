@@ -8,8 +8,8 @@ from redbolt._arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._lock.counts import Counted, count_down, read_count, set_count, wait_until_open
-from redbolt._lock.redisson import LatchLayout
 from redbolt._lock.sync import SyncLock
+from redbolt._profile.redisson import LatchLayout
 
 __all__ = ["CountDownLatch"]
 

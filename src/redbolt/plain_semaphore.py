@@ -10,8 +10,8 @@ from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.released_at_end import ReleasedAtEnd
 from redbolt._lock.counts import Counted, add_permits, read_permits, set_permits, take_permits
-from redbolt._lock.redisson import CountLayout
 from redbolt._lock.sync import SyncLock
+from redbolt._profile.redisson import CountLayout
 from redbolt.errors import LockTimeout
 
 __all__ = ["PlainSemaphore"]

@@ -22,7 +22,7 @@ from redbolt._clock import now_ns
 from redbolt._holders.labels import Holder
 from redbolt._holders.released_at_end import ReleasedAtEnd
 from redbolt._lock.multi import make_calls
-from redbolt._lock.options import waiting_of_several, with_timeout
+from redbolt._profile.options import waiting_of_several, with_timeout
 from redbolt._zookeeper import recipe
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase, ZooKeeperBase, read_url
 from redbolt._zookeeper.multi import MultiBase

@@ -9,7 +9,8 @@ from typing import Any
 from unittest import mock
 
 from redbolt._clock import now_ns
-from redbolt._lock import backend, options
+from redbolt._lock import backend
+from redbolt._profile import options
 from redbolt._pure import engine, loop_connections, maintenance, renewals, request, resp
 from redbolt._redis.commands import RELEASE, Command, Part
 from redbolt._redis.quorum import verdict

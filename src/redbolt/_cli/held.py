@@ -11,7 +11,7 @@ from typing import Any
 import redis
 
 from redbolt._cli.servers import address, reason, servers
-from redbolt._lock.layout import companion
+from redbolt._profile.layout import companion
 from redbolt._tokens import read_client_id, read_label
 from redbolt.errors import quoted
 

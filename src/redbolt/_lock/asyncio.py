@@ -25,8 +25,8 @@ from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase, lost_in_block
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
-from redbolt._lock.layout import Layout
-from redbolt._lock.options import LockOptions
+from redbolt._profile.layout import Layout
+from redbolt._profile.options import LockOptions
 from redbolt._redis.quorum import GRANTED
 from redbolt.errors import LockError
 from redbolt.lease import Lease, Terms

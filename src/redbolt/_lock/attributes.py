@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from redbolt._arguments import check_bool, seconds
-from redbolt._lock.options import retry_of
+from redbolt._profile.options import retry_of
 
 if TYPE_CHECKING:
     from redbolt._lock.base import LockBase

@@ -28,14 +28,14 @@ from redbolt._holders.states import (
     note_side,
 )
 from redbolt._lock.fair import wait_in_server_queue
-from redbolt._lock.layout import Layout, companion
-from redbolt._lock.options import NEVER, AcquireOptions, LockOptions
 from redbolt._lock.reenter import acquire_again, release_once
 from redbolt._lock.sides import beside_other_side
 from redbolt._operations.fence import agree, counting, number_of
 from redbolt._operations.hand_off import hand_off
 from redbolt._operations.release import conclude, release
 from redbolt._operations.wait_for_renewal import wait_for_renewal
+from redbolt._profile.layout import Layout, companion
+from redbolt._profile.options import NEVER, AcquireOptions, LockOptions
 from redbolt._redis.commands import DELETE_LATCH
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._tokens import new_token

@@ -16,8 +16,8 @@ from redbolt._holders.states import Holders
 from redbolt._lock.attributes import given_to, reduced, set_attribute, unexpected
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.hand_over import hand_over
-from redbolt._lock.layout import Layout, StringLayout
-from redbolt._lock.options import (
+from redbolt._profile.layout import Layout, StringLayout
+from redbolt._profile.options import (
     DRIFT_FACTOR,
     MAX_HANDOFFS,
     AcquireOptions,

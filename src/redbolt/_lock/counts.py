@@ -11,10 +11,10 @@ from redbolt._engine.drivers import OpenTracker, Sender, Step
 from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase
-from redbolt._lock.layout import companion
-from redbolt._lock.options import AcquireOptions
 from redbolt._lock.permits import check_permits
 from redbolt._operations.numbers import ask_number
+from redbolt._profile.layout import companion
+from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_LATCH, LATCH_COUNT
 from redbolt.lease import Lease
 from redbolt.node import NodeLike

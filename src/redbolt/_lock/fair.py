@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbolt._engine import Votes
 from redbolt._engine.drivers import OpenTracker, Sender, Step
-from redbolt._lock.options import AcquireOptions
+from redbolt._profile.options import AcquireOptions
 from redbolt._waiting.queue import Queue, Waiter
 from redbolt._waiting.turn import wait_for_turn
 from redbolt.lease import Lease

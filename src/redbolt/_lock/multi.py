@@ -20,7 +20,7 @@ from redbolt._holders.states import HolderState
 from redbolt._holders.together import Together
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase
-from redbolt._lock.layout import StringLayout
+from redbolt._profile.layout import StringLayout
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.quorum import GRANTED
 from redbolt.errors import LockError, LockLost, quoted

@@ -11,8 +11,8 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, OpenTracker, Sender, Sleep, Step
 from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend
-from redbolt._lock.layout import CommandCall, StringLayout, companion
-from redbolt._lock.options import AcquireOptions
+from redbolt._profile.layout import CommandCall, StringLayout, companion
+from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS
 from redbolt._redis.quorum import GRANTED
 from redbolt.errors import NodesUnavailable

@@ -10,9 +10,9 @@ from redbolt._engine.drivers import Sender, Step
 from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase
-from redbolt._lock.layout import Layout
-from redbolt._lock.redisson import PermitLayout
 from redbolt._operations.numbers import ask_number
+from redbolt._profile.layout import Layout
+from redbolt._profile.redisson import PermitLayout
 from redbolt._redis.commands import PERMIT_COUNT
 from redbolt.node import Node, NodeLike
 

@@ -14,8 +14,8 @@ from redbolt._engine.drivers import Sender, Step
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._lock.attributes import given_to
 from redbolt._lock.base import LockBase
-from redbolt._lock.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_LIMIT
 from redbolt._operations.by_key import ByKey
+from redbolt._profile.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_LIMIT
 from redbolt.node import NodeLike, as_nodes, check_key, with_own_names
 from redbolt.retry import Retry
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from redbolt._clock import now_ns
 from redbolt._engine.drivers import Ask, LockSpec, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._lock.options import NEVER, AcquireOptions
 from redbolt._operations.reenter import reenter, set_count
+from redbolt._profile.options import NEVER, AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt.errors import LockLost
 from redbolt.lease import Hold, Lease, Terms

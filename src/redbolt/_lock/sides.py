@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec
 from redbolt._holders.states import lease_of_side
-from redbolt._lock.options import AcquireOptions
+from redbolt._profile.options import AcquireOptions
 from redbolt.errors import LockError
 
 if TYPE_CHECKING:

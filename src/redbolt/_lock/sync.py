@@ -19,8 +19,8 @@ from redbolt._lock.attributes import Missing
 from redbolt._lock.base import LockBase, lost_in_block
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
-from redbolt._lock.layout import Layout
-from redbolt._lock.options import LockOptions
+from redbolt._profile.layout import Layout
+from redbolt._profile.options import LockOptions
 from redbolt.errors import LockError
 from redbolt.lease import Lease, Lost, Terms
 from redbolt.node import Node

@@ -23,7 +23,7 @@ from redbolt.retry import Retry
 __all__ = ["Extend", "reenter", "set_count"]
 
 Extend: TypeAlias = Callable[[Lease, int], tuple[Command, tuple[bytes, ...]]]
-"""`redbolt._lock.layout.Layout.extend`"""
+"""`redbolt._profile.layout.Layout.extend`"""
 
 
 def set_count(

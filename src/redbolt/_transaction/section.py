@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redbolt import _process
 from redbolt._engine.drivers import Sender
-from redbolt._lock.layout import companion
+from redbolt._profile.layout import companion
 from redbolt._redis.packing import pack_arguments
 from redbolt._transaction.commands import Reply, commit_words
 from redbolt._transaction.turns import Member, Turns

@@ -7,7 +7,7 @@ from redbolt._engine.drivers import drive
 from redbolt._engine.event_loop import loop_engine
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.counts import Counted, count_down, read_count, set_count, wait_until_open
-from redbolt._lock.redisson import LatchLayout
+from redbolt._profile.redisson import LatchLayout
 
 __all__ = ["CountDownLatch"]
 

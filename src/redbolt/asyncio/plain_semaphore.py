@@ -10,7 +10,7 @@ from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.released_at_end import AsyncReleasedAtEnd
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.counts import Counted, add_permits, read_permits, set_permits, take_permits
-from redbolt._lock.redisson import CountLayout
+from redbolt._profile.redisson import CountLayout
 from redbolt.errors import LockTimeout
 
 __all__ = ["PlainSemaphore"]

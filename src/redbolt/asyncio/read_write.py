@@ -6,8 +6,8 @@ from collections.abc import Coroutine
 from typing import Any
 
 from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.redisson import ReadLayout, WriteLayout
 from redbolt._lock.reenter import force_unlock, hold_count
+from redbolt._profile.redisson import ReadLayout, WriteLayout
 from redbolt.node import NodeLike
 
 __all__ = ["ReadLock", "ReadWriteLock", "WriteLock"]

@@ -6,9 +6,9 @@ from collections.abc import Coroutine
 from typing import Any
 
 from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.redisson import FairLayout, FencedLayout, RedissonLayout
 from redbolt._lock.redlock import QuorumLock
 from redbolt._lock.reenter import force_unlock, hold_count
+from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout
 
 __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]
 

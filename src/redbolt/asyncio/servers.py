@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from redbolt._lock.options import waiting_of_several, with_timeout, without_lease
+from redbolt._profile.options import waiting_of_several, with_timeout, without_lease
 from redbolt.asyncio.latch import CountDownLatch
 from redbolt.asyncio.lock import Lock, RedLock
 from redbolt.asyncio.multi import MultiLock

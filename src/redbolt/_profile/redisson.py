@@ -6,7 +6,7 @@ from typing import ClassVar, Final
 
 from redbolt import _process
 from redbolt._engine import MAX_KEY
-from redbolt._lock.layout import CommandCall, Layout, companion
+from redbolt._profile.layout import CommandCall, Layout, companion
 from redbolt._redis.commands import (
     COUNT_ACQUIRE,
     DELETE_LATCH,
