@@ -211,7 +211,7 @@ cdef struct NodeState:
     sockaddr_storage address[MOST_ADDRESSES]
     socklen_t address_size[MOST_ADDRESSES]
     int turn                    # index of the address to try first
-    void* discovery             # finds the host and the port, see redbolt._redis.discovery; or NULL
+    void* discovery             # finds the host and the port, see redbolt._clients.discovery; or NULL
     int resolving
     int64_t renames_ns          # until then, a connect waits for a running name lookup
     int numeric

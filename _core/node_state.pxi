@@ -84,7 +84,7 @@ cdef NodeState* node_new(object node) except NULL:
 
 
 cdef rb_tls_settings* tls_settings(object given) except NULL:
-    """A copy of the settings, see `redbolt._redis.tls_settings`."""
+    """A copy of the settings, see `redbolt._clients.tls_settings`."""
     cdef rb_tls_settings* settings
     cdef bytes text
     cdef int i

@@ -13,7 +13,7 @@
 
 #include "portable.h"
 
-/* The texts of `redbolt._redis.tls_settings.TlsSettings`, in its order. */
+/* The texts of `redbolt._clients.tls_settings.TlsSettings`, in its order. */
 enum {
     RB_CA_FILE, RB_CA_PATH, RB_CA_DATA, RB_SYSTEM_FILE, RB_SYSTEM_PATH, RB_CERTIFICATE, RB_KEY, RB_PASSWORD,
     RB_CIPHERS, RB_TLS_TEXTS

@@ -15,11 +15,11 @@ from redbolt._arguments import (
     seconds,
     token_bytes,
 )
+from redbolt._clients.valkey_errors import speak_as_clients
 from redbolt._engine import Votes, chosen
 from redbolt._engine.drivers import Sender, Step, run
 from redbolt._operations.by_key import ByKey
 from redbolt._profile.options import DRIFT_FACTOR, REDLOCK_LIMIT, node_limit
-from redbolt._redis.client_errors import speak_as_clients
 from redbolt.node import Node, NodeLike, as_node, as_nodes, check_key, with_grace, with_own_names
 from redbolt.retry import Retry
 

@@ -10,16 +10,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeAlias, Union
 
-from redbolt._redis.client_keys import PLAIN, KeyForm, is_stock
-from redbolt._redis.client_settings import (
+from redbolt._clients.dialer import Dialer
+from redbolt._clients.discovery import Discovery
+from redbolt._clients.key_names import PLAIN, KeyForm, is_stock
+from redbolt._clients.settings import (
     gives_settings,
     is_for_asyncio,
     refusal,
     settings_of_client,
     settings_of_url,
 )
-from redbolt._redis.dialer import Dialer
-from redbolt._redis.discovery import Discovery
 
 if TYPE_CHECKING:
     from redis.client import Redis

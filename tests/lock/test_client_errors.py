@@ -18,7 +18,7 @@ import valkey.asyncio
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, RedboltError
-from redbolt._redis.client_errors import also_of_valkey, speak_as_clients
+from redbolt._clients.valkey_errors import also_of_valkey, speak_as_clients
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.node import as_node, as_nodes
 from tests.compat.test_compat_redis_py_async import in_loop

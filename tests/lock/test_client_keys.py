@@ -14,7 +14,7 @@ import redis.asyncio
 import valkey
 import valkey.asyncio
 
-from redbolt._redis.client_keys import PLAIN, KeyForm, key_form
+from redbolt._clients.key_names import PLAIN, KeyForm, key_form
 from redbolt.node import Node, as_node, check_key, with_own_names
 
 CLIENTS: dict[str, Any] = {

@@ -16,8 +16,8 @@ import valkey.sentinel
 
 import redbolt
 from redbolt import Lock, Node
-from redbolt._redis.glide import FirstPrimary
-from redbolt._redis.sentinel import SentinelPrimary
+from redbolt._clients.glide import FirstPrimary
+from redbolt._clients.sentinel import SentinelPrimary
 
 THREE = (("a", 26379), ("b", 26379), ("c", 7))
 PRIMARY = SentinelPrimary("main", THREE)

@@ -14,8 +14,8 @@ import redis.sentinel
 import redbolt
 import redbolt.asyncio
 from redbolt import Lock, LockLost, NodesUnavailable, SetupError
-from redbolt._redis.sentinel import SentinelPrimary
-from redbolt._redis.switches import end_watches, watch
+from redbolt._clients.sentinel import SentinelPrimary
+from redbolt._clients.switches import end_watches, watch
 from redbolt.local import LocalNode, LocalSentinels
 from redbolt.node import Node
 from tests.support.clients import SLACK, eventually, raw

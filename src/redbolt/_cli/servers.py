@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import redis
 from redis.crc import key_slot
 
-from redbolt._redis.cluster import ClusterSeeds, read_slots
-from redbolt._redis.host_lists import Address
+from redbolt._clients.cluster import ClusterSeeds, read_slots
+from redbolt._clients.host_lists import Address
 from redbolt.node import Node
 
 __all__ = ["Server", "address", "reason", "servers"]

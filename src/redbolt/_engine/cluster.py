@@ -19,6 +19,8 @@ from typing import Any, Final, TypeAlias
 from redis.crc import key_slot
 
 from redbolt import _process
+from redbolt._clients.cluster import SLOTS, UNKNOWN_HOST, Group, read_slots
+from redbolt._clients.host_lists import listed
 from redbolt._clock import now_ns, sleep_until
 from redbolt._engine.contract import (
     Engine,
@@ -29,9 +31,7 @@ from redbolt._engine.contract import (
     Votes,
     WakeEvent,
 )
-from redbolt._redis.cluster import SLOTS, UNKNOWN_HOST, Group, read_slots
 from redbolt._redis.commands import ACQUIRE, COMMANDS, EXTEND, IN_CLUSTER, RELEASE, Command
-from redbolt._redis.host_lists import listed
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, validity_end_ns
 from redbolt._redis.server_errors import REDIRECTION
 from redbolt.node import Node
@@ -48,7 +48,7 @@ _UNDO_NS: Final = 1_000_000_000  # how long a server may take to delete a token 
 
 class Shard:
     """The servers that share some slots. The primary among them is found by `Cluster.refresh`; see
-    `redbolt._redis.discovery.Discovery`.
+    `redbolt._clients.discovery.Discovery`.
 
     Attributes:
         address: that of the primary.

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
+from redbolt._clients.sentinel import SentinelPrimary, on_find
+from redbolt._clients.switches import end_watches, watch
 from redbolt._engine.choice import engines, is_in_use, on_close
-from redbolt._redis.sentinel import SentinelPrimary, on_find
-from redbolt._redis.switches import end_watches, watch
 from redbolt.node import Node
 
 __all__ = ["expect_switches"]

@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 
 from redbolt import _process
 from redbolt._arguments import Seconds, as_seconds, check_bool, key_bytes, seconds, token_bytes
+from redbolt._clients.valkey_errors import speak_as_clients
 from redbolt._engine import Engine, EngineChoice, chosen
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._holders.states import Holders
@@ -26,7 +27,6 @@ from redbolt._profile.options import (
     polling,
     retry_of,
 )
-from redbolt._redis.client_errors import speak_as_clients
 from redbolt._waiting.queue import Queue, Waiting
 from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
 from redbolt.lease import Lease, Loss

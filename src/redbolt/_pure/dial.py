@@ -20,9 +20,9 @@ from types import FrameType
 from typing import Any
 
 from redbolt import _process
+from redbolt._clients.dialer import Dialer
 from redbolt._pure.opening import is_to_itself, keep_alive
 from redbolt._pure.tls import TlsSocket
-from redbolt._redis.dialer import Dialer
 from redbolt.node import Node
 
 __all__ = ["Dial", "Dialing"]

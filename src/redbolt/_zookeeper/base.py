@@ -12,10 +12,10 @@ from kazoo.exceptions import NoNodeError
 
 from redbolt import _process
 from redbolt._arguments import Seconds, check_bool, key_bytes, seconds
+from redbolt._clients.host_lists import listed, read_host_list
 from redbolt._clock import now_ns
 from redbolt._holders.labels import Holder, place_label
 from redbolt._lock.permits import check_permits
-from redbolt._redis.host_lists import listed, read_host_list
 from redbolt._tokens import new_token, read_label
 from redbolt._zookeeper.recipe import Contender, Rule, contenders, folder_of
 from redbolt._zookeeper.session import Session, Unavailable, session_for

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from redis import exceptions
 
+from redbolt._clients.settings import is_pipeline
 from redbolt._engine import EngineChoice
-from redbolt._redis.client_settings import is_pipeline
 from redbolt.node import Node, as_node
 
 __all__ = ["REDIS", "Library", "engine_node", "hand_to_own_lock", "library_for"]

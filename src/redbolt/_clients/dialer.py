@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from redbolt._redis.tls_port import watched
-from redbolt._redis.tls_settings import TlsSettings
+from redbolt._clients.tls_port import watched
+from redbolt._clients.tls_settings import TlsSettings
 
 __all__ = ["Dialer"]
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import redis
 from redis.exceptions import RedisError
 
-from redbolt._redis.host_lists import Address, listed, read_host_list
+from redbolt._clients.host_lists import Address, listed, read_host_list
 from redbolt._redis.server_errors import is_setup_fault, text_of
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ _LIMIT: Final = 0.5  # seconds for one server to answer
 
 @dataclass(frozen=True, slots=True)
 class ClusterSeeds:
-    """A cluster, by the addresses of some of its servers; see `redbolt._redis.discovery.Discovery`.
+    """A cluster, by the addresses of some of its servers; see `redbolt._clients.discovery.Discovery`.
 
     Args:
         addresses: hosts and ports.

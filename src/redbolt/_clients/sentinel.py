@@ -13,9 +13,9 @@ from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
 from redis.retry import Retry
 
-from redbolt._redis.host_lists import Address, host_name, listed, read_host_list
+from redbolt._clients.host_lists import Address, host_name, listed, read_host_list
+from redbolt._clients.urls import option_names, read_url
 from redbolt._redis.server_errors import is_setup_fault, text_of
-from redbolt._redis.urls import option_names, read_url
 
 __all__ = ["SentinelPrimary", "on_find", "primary_of_pool", "read_sentinel_url"]
 
@@ -41,7 +41,7 @@ def on_find(primary: SentinelPrimary, hook: Callable[[], object]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class SentinelPrimary:
-    """The primary that sentinels know by a name; see `redbolt._redis.discovery.Discovery`.
+    """The primary that sentinels know by a name; see `redbolt._clients.discovery.Discovery`.
 
     Args:
         name: the name of the group of servers.

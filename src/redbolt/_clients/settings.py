@@ -21,10 +21,10 @@ from redis.connection import Connection, SSLConnection
 from redis.credentials import CredentialProvider
 from redis.exceptions import RedisError
 
-from redbolt._redis.client_keys import is_for_asyncio, key_form
-from redbolt._redis.dialer import Dialer
-from redbolt._redis.tls_settings import TlsSettings
-from redbolt._redis.urls import option_names, read_url
+from redbolt._clients.dialer import Dialer
+from redbolt._clients.key_names import is_for_asyncio, key_form
+from redbolt._clients.tls_settings import TlsSettings
+from redbolt._clients.urls import option_names, read_url
 
 __all__ = [
     "gives_settings",
@@ -73,8 +73,8 @@ def settings_of_url(url: str) -> dict[str, Any]:
     scheme = url.partition("://")[0]
     if "sentinel" in scheme or "cluster" in scheme:
         # Imported here: few programs need them.
-        from redbolt._redis.cluster import read_cluster_url
-        from redbolt._redis.sentinel import read_sentinel_url
+        from redbolt._clients.cluster import read_cluster_url
+        from redbolt._clients.sentinel import read_sentinel_url
 
         found = read_sentinel_url(url) or read_cluster_url(url)
         if found is not None:
@@ -188,7 +188,7 @@ def is_glide(thing: object) -> bool:
 
 
 def _settings_of_glide(given: Any) -> dict[str, Any]:
-    from redbolt._redis.glide import FirstPrimary, source_of_glide  # here: few programs need it
+    from redbolt._clients.glide import FirstPrimary, source_of_glide  # here: few programs need it
     from redbolt.node import Node
 
     source = source_of_glide(given)
@@ -210,7 +210,7 @@ def is_cluster(client: object) -> bool:
 
 
 def _settings_of_cluster(client: Any) -> dict[str, Any]:
-    from redbolt._redis.cluster import cluster_of_client  # here: few programs need it
+    from redbolt._clients.cluster import cluster_of_client  # here: few programs need it
 
     found = cluster_of_client(client)
     if found is None:
@@ -242,7 +242,7 @@ def _connection_of_client(client: Any) -> dict[str, Any]:
 
 
 def _connection_by_sentinel(pool: Any, modules: list[Any]) -> dict[str, Any]:
-    from redbolt._redis.sentinel import primary_of_pool  # here: few programs need it
+    from redbolt._clients.sentinel import primary_of_pool  # here: few programs need it
 
     found = primary_of_pool(pool, _NOT_DIALLED)
     if found is None:

@@ -13,7 +13,7 @@ import redis
 from redis.exceptions import RedisError
 
 from redbolt import _process
-from redbolt._redis.sentinel import SentinelPrimary
+from redbolt._clients.sentinel import SentinelPrimary
 
 __all__ = ["end_watches", "watch"]
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
 from redis.exceptions import RedisError
 
-from redbolt._redis.cluster import ClusterSeeds, open_connection
-from redbolt._redis.host_lists import Address, listed
+from redbolt._clients.cluster import ClusterSeeds, open_connection
+from redbolt._clients.host_lists import Address, listed
 from redbolt._redis.server_errors import is_setup_fault, text_of
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ __all__ = ["FirstPrimary", "Source", "source_of_glide"]
 
 @dataclass(frozen=True, slots=True)
 class FirstPrimary:
-    """The one server out of several that is the primary; see `redbolt._redis.discovery.Discovery`.
+    """The one server out of several that is the primary; see `redbolt._clients.discovery.Discovery`.
 
     Args:
         addresses: hosts and ports.
