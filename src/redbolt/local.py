@@ -24,6 +24,6 @@ small supervisor process owns the servers, and removes them also when this proce
 from redbolt._local.cluster import LocalCluster
 from redbolt._local.nodes import LocalNode, LocalNodes
 from redbolt._local.sentinels import LocalSentinels
-from redbolt._server_program import find_server, server_version
+from redbolt._local.server_program import find_server, server_version
 
 __all__ = ["LocalCluster", "LocalNode", "LocalNodes", "LocalSentinels", "find_server", "server_version"]

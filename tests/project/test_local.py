@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 import redis
 
-from redbolt import _server_program, local
+from redbolt import local
 from redbolt._local import nodes as local_nodes
+from redbolt._local import server_program as _server_program
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, find_server, server_version
 from tests.support.clients import SLACK, eventually, fd_count, raw, thread_count
 

@@ -13,8 +13,8 @@ from types import TracebackType
 from typing import Any
 
 from redbolt._local.certificate import make_certificate
-from redbolt._server_program import find_server, server_version
-from redbolt._supervisor import Supervisor
+from redbolt._local.server_program import find_server, server_version
+from redbolt._local.supervisor import Supervisor
 
 __all__ = ["LocalNode", "LocalNodes", "free_port"]
 

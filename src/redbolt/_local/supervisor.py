@@ -1,4 +1,4 @@
-"""The client of the supervisor process (``_supervisor_main.py``), which owns the servers of ``local.py``."""
+"""The client of the supervisor process (``_local/supervisor_main.py``), which owns the servers of ``local.py``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from redbolt import _process
-from redbolt._server_program import server_environment
+from redbolt._local.server_program import server_environment
 
 _SOCKET_PATH_LIMIT = 100  # bytes; sun_path holds 104 on macOS, 108 on Linux
 
@@ -42,7 +42,7 @@ class Supervisor:
         self._stream, theirs = socket.socketpair()
         _supervisors.add(self)
         self._stream.settimeout(30)
-        script = Path(__file__).with_name("_supervisor_main.py")
+        script = Path(__file__).with_name("supervisor_main.py")
         arguments = [str(theirs.fileno()), str(os.getpid())]
         try:
             with theirs:
