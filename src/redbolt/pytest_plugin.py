@@ -10,7 +10,7 @@ import pytest
 from redbolt.local import LocalNode, LocalNodes
 
 if TYPE_CHECKING:
-    from redbolt._losses import LockLosses
+    from redbolt._lock_losses import LockLosses
 
 __all__ = ["lock_losses", "redbolt_node", "redbolt_nodes"]
 
@@ -40,6 +40,6 @@ def lock_losses() -> LockLosses:
     process had been paused there for too long. The test fails if something is written behind that, and names
     the lines.
     """
-    from redbolt._losses import LockLosses
+    from redbolt._lock_losses import LockLosses
 
     return LockLosses()
