@@ -5,7 +5,9 @@ import os
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 
-from redbolt import _clock, _process, _tokens
+from redbolt._base import clock as _clock
+from redbolt._base import process as _process
+from redbolt._base import tokens as _tokens
 from redbolt._engine import MAX_KEY, common_order
 from redbolt._redis.packing import MAX_PACKED
 
@@ -21,7 +23,7 @@ cdef int address_generation = 0
 
 
 cdef bytes fresh_token(bytes label=None):
-    """A new token: 128 random bits from the operating system, in hexadecimal. With a label, see `redbolt._tokens`. A
+    """A new token: 128 random bits from the operating system, in hexadecimal. With a label, see `redbolt._base.tokens`. A
     forked child refills the buffer.
     """
     cdef bytes token
@@ -412,7 +414,7 @@ cdef class Engine:
                 hurry_agent()
 
 
-cdef int known_generation = 1   # the last process generation that redbolt._process knows
+cdef int known_generation = 1   # the last process generation that redbolt._base.process knows
 
 
 def know_generation():

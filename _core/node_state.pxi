@@ -6,7 +6,7 @@ from cpython.buffer cimport PyBUF_WRITABLE, PyBuffer_Release, PyObject_GetBuffer
 import os
 from dataclasses import replace
 
-from redbolt import _process
+from redbolt._base import process as _process
 
 cdef enum:
     MOST_PENDING_UNDOS = 1024

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt import _clock, _process
+from redbolt._base import clock as _clock
+from redbolt._base import process as _process
 from redbolt._engine import Engine, choose, drivers, engine_for
 from redbolt._holders import loss_notifier as losses
 from redbolt._waiting import turn as acquire

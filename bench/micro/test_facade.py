@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._redis.quorum import GRANTED, validity_end_ns
 
 NODE = redbolt.Node.from_url("redis://127.0.0.1:1")

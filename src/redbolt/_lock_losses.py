@@ -16,7 +16,7 @@ import redis
 import redis.asyncio
 
 import redbolt
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._redis.quorum import GRANTED
 from redbolt.errors import LockError
 from redbolt.lease import Lease

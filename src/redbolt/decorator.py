@@ -7,7 +7,7 @@ from functools import lru_cache
 from inspect import iscoroutinefunction
 from typing import Any, Literal, ParamSpec, TypeVar
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._jobs.decorated import check_function, guarded, module_for, servers_of
 from redbolt._jobs.naming import LockName
 from redbolt.node import NodeLike

@@ -10,8 +10,8 @@ from types import TracebackType
 from typing import Any, Final, ParamSpec, Self, TypeVar
 
 from redbolt import lock
-from redbolt._arguments import Seconds, milliseconds
-from redbolt._durations import duration
+from redbolt._base.arguments import Seconds, milliseconds
+from redbolt._base.durations import duration
 from redbolt._jobs.decorated import check_function, guarded, module_for, servers_of
 from redbolt._jobs.leader import LeaderBase
 from redbolt._jobs.naming import LockName

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._lock.counts import Counted, count_down, read_count, set_count, wait_until_open

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from redbolt import _process
-from redbolt._arguments import Seconds, as_seconds
-from redbolt._clock import now_ns, sleep_until, wake_sleepers
+from redbolt._base import process
+from redbolt._base.arguments import Seconds, as_seconds
+from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Renewal, Votes
 from redbolt.errors import LockError
 
@@ -144,7 +144,7 @@ class Lease:
         self.latch = b""
         self.first_written = votes.maybe_written
         self.release_unknown = False  # a release has begun, and its result is unknown
-        self.generation = _process.generation
+        self.generation = process.generation
         self.renewal: Renewal | None = None
         self.engaged: Terms | None = None
         self._lock = lock  # the lock object that the lease belongs to
@@ -230,8 +230,8 @@ class Lease:
     @property
     def inherited(self) -> bool:
         """Whether the lease was acquired by a parent process, before a fork."""
-        _process.check_process()
-        return self.generation != _process.generation
+        process.check_process()
+        return self.generation != process.generation
 
     def is_troubled(self) -> bool:
         """Whether the lease was found lost, or belongs to another process."""
@@ -290,7 +290,7 @@ class Lease:
             wake_sleepers()
 
     def expect(self) -> None:
-        """Record that a thread waits for the end of the lease, until `redbolt._clock.wake_sleepers`."""
+        """Record that a thread waits for the end of the lease, until `redbolt._base.clock.wake_sleepers`."""
         self._awaited = True
 
     def _notify(self) -> None:
@@ -313,7 +313,7 @@ class Lease:
         # Do not use `inherited`: a finalizer may call this in a forked child that is not yet initialized.
         if renewal is None or self._abandoned:
             return
-        if self.generation == _process.generation and not _process.is_unaware():
+        if self.generation == process.generation and not process.is_unaware():
             renewal.stop()
             self._abandoned = True
 

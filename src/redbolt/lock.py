@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, overload
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
 from redbolt._lock.sync import SyncLock

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 from typing import Any
 
-from redbolt import _process
-from redbolt._arguments import (
+from redbolt._base import process
+from redbolt._base.arguments import (
     check_quorum,
     check_tries,
     key_bytes,
@@ -80,7 +80,7 @@ class Keys:
         self, key: str | bytes, timeout: float, retry_times: int, retry_delay: float
     ) -> tuple[bytes, int, Retry]:
         """Check the arguments of an acquire. Return the key, the lease in ms and the retry policy."""
-        _process.check_process()
+        process.check_process()
         name = self._name(key)
         retry = Retry(check_tries(retry_times, "retry_times"), seconds(retry_delay, "retry_delay", zero=True))
         return name, lease_ms(timeout, DRIFT_FACTOR), retry

@@ -22,8 +22,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Self, TypeAlias
 
 import redbolt.asyncio.multi as async_multi
-from redbolt import _process, multi
-from redbolt._clock import now_ns
+from redbolt import multi
+from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.multi import Member, await_calls, make_calls, undo_of
 from redbolt._lock.sync import SyncLock
@@ -482,4 +483,4 @@ def _forked() -> None:
         collector.reset()
 
 
-_process.on_fork(_forked)
+process.on_fork(_forked)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Self
 
-from redbolt import _process
-from redbolt._arguments import Seconds
+from redbolt._base import process
+from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._holders.released_at_end import ReleasedAtEnd
 from redbolt._lock.multi import (
@@ -56,7 +56,7 @@ class MultiLock(ReleasedAtEnd, MultiBase[SyncLock]):
         found = []
         for lock in [self.locks[index] for index in group]:
             state = lock._current()
-            found.append(Member(lock._backend, state, state.owner or _process.owner()))
+            found.append(Member(lock._backend, state, state.owner or process.owner()))
         return found
 
     def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Self
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.released_at_end import ReleasedAtEnd

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from redbolt._arguments import check_tries, seconds
+from redbolt._base.arguments import check_tries, seconds
 
 __all__ = ["Retry"]
 

@@ -16,9 +16,9 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Self
 
-from redbolt import _process
-from redbolt._arguments import Seconds, seconds
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.arguments import Seconds, seconds
+from redbolt._base.clock import now_ns
 from redbolt._holders.labels import Holder
 from redbolt._holders.released_at_end import ReleasedAtEnd
 from redbolt._lock.multi import make_calls
@@ -84,7 +84,7 @@ class Lock(ReleasedAtEnd, ZooKeeperBase):
     _noun = "thread"
 
     def _owner(self) -> int:
-        return _process.owner()
+        return process.owner()
 
     @property
     def lost(self) -> Lost:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, Event, KeyTracker
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import FAULT, YES

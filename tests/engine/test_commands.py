@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 import redbolt
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Votes
 from redbolt._redis.commands import (
     ACQUIRE,

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import KEY_CHANGED, MAX_KEY, MAX_REPLY, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event
 from redbolt._redis.commands import HAND_OFF, RELEASE, TTL
 from redbolt._redis.quorum import FAULT, NO, OPEN, YES

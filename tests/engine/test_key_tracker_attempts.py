@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import TTL_REPORTED
 from redbolt._redis.commands import ACQUIRE, REENTRANT_ACQUIRE, RELEASE, TTL
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES

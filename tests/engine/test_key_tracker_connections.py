@@ -12,7 +12,7 @@ import redis
 import redis.connection
 
 import redbolt
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event, engine_for
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, NO, UNDECIDED, YES

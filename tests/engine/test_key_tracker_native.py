@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, KeyTracker, engine_for
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import FAULT, YES

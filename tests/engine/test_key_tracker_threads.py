@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import TRACKING_LOST, Event
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import YES

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import (
     KEY_CHANGED,
     MAX_KEY,

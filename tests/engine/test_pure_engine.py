@@ -691,7 +691,7 @@ def _task(engine: Engine) -> Any:
 
 
 def now() -> int:
-    from redbolt._clock import now_ns
+    from redbolt._base.clock import now_ns
 
     return now_ns()
 

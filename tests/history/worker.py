@@ -15,7 +15,8 @@ import redis
 
 import redbolt
 import redbolt.asyncio
-from redbolt import LockError, _clock
+from redbolt import LockError
+from redbolt._base import clock as _clock
 from tests.history.claims import Event
 from tests.history.mistakes import MISTAKES
 from tests.simulation.mutants import mutated

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from redbolt._durations import duration
+from redbolt._base.durations import duration
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 
 import redbolt
-from redbolt import _clock
-from redbolt._clock import now_ns
+from redbolt._base import clock as _clock
+from redbolt._base.clock import now_ns
 from redbolt._redis.quorum import FAULT, GRANTED
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground, attempt, by_name, causes, said

@@ -11,7 +11,7 @@ import pytest
 
 import redbolt
 from redbolt import LockTimeout
-from redbolt._tokens import new_token, read_label
+from redbolt._base.tokens import new_token, read_label
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.actors import WAYS, Actors
 from tests.support.clients import SLACK, eventually, raw

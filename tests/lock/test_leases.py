@@ -18,7 +18,7 @@ import pytest
 
 import redbolt
 from redbolt import LockLost
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._redis.commands import (
     ACQUIRE,
     COMMANDS,

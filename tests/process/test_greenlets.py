@@ -17,7 +17,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from redbolt import _process
+from redbolt._base import process as _process
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import finish, program
 from tests.programs.greenlets import FIRST, IMPORTED, MADE, before_all

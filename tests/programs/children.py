@@ -20,7 +20,9 @@ from typing import Any
 import redis
 
 import redbolt
-from redbolt import Lock, LockNotOwned, ReentrantLock, _clock, _process
+from redbolt import Lock, LockNotOwned, ReentrantLock
+from redbolt._base import clock as _clock
+from redbolt._base import process as _process
 from tests.programs import main
 from tests.programs.forks import clients, fork, result
 from tests.programs.places import place

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from redbolt import LockNotOwned
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from tests.programs import main
 from tests.programs.places import place
 from tests.support.clients import SLACK, raw

@@ -79,7 +79,7 @@ class Value:
 def values(library: str, when: str) -> dict[str, bool]:
     """Which greenlets and threads get their own value from a `ThreadLocal`, and how long the value lives."""
     greenlets = Greenlets(library, when)
-    from redbolt import _process
+    from redbolt._base import process as _process
 
     local = _process.ThreadLocal(Value)
     mine, owner = local.get(), _process.owner()

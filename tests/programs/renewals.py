@@ -10,7 +10,7 @@ import traceback
 import warnings
 
 import redbolt
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, engine_for
 from redbolt._redis.commands import RELEASE
 from tests.programs import main

@@ -10,7 +10,7 @@ import threading
 import time
 from typing import Any
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from tests.programs import main
 from tests.programs.places import place
 from tests.support.clients import SLACK, eventually

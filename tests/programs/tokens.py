@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 import redbolt
-from redbolt import _tokens
+from redbolt._base import tokens as _tokens
 from tests.programs import main
 
 

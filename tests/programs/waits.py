@@ -12,7 +12,8 @@ from typing import Any
 import redis
 
 import redbolt
-from redbolt import Lock, ReentrantLock, _clock
+from redbolt import Lock, ReentrantLock
+from redbolt._base import clock as _clock
 from tests.programs import main
 from tests.programs.forks import fork, result
 from tests.programs.interrupts import Bell, Servers, Strikes, shots

@@ -21,7 +21,7 @@ from types import ModuleType
 import pytest
 
 import redbolt
-from redbolt._installed import how_to_compile
+from redbolt._base.installed import how_to_compile
 
 ROOT = Path(__file__).parents[2]
 HIREDIS = Path("_core/hiredis")

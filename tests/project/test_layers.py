@@ -9,7 +9,19 @@ from pathlib import Path
 import redbolt
 
 SOURCES = Path(redbolt.__file__).parent
-LAYERS = ["_redis", "_engine", "_waiting", "_operations", "_lock"]
+LAYERS = [
+    "_base",
+    "_redis",
+    "_clients",
+    "_engine",
+    "_waiting",
+    "_holders",
+    "_profile",
+    "_operations",
+    "_transaction",
+    "_lock",
+    "_jobs",
+]
 """From the lowest to the highest layer."""
 
 
@@ -18,7 +30,11 @@ def name_of(path: Path) -> str:
     return ".".join(parts).removesuffix(".__init__")
 
 
-MODULES = {name_of(path): path for path in SOURCES.rglob("*.py")}
+MODULES = {
+    name_of(path): path
+    for path in SOURCES.rglob("*.py")
+    if not path.read_text().startswith('"""Pickles of earlier versions')  # only `pickle` imports these
+}
 
 
 def imports(node: ast.AST) -> Iterator[str]:
@@ -54,7 +70,7 @@ def test_imports_go_downward() -> None:
         if (here := layer_of(name)) is not None and (there := layer_of(other)) is not None and there > here
     ]
     assert not upward
-    assert {layer_of(name) for name in GRAPH} >= {0, 1, 2, 3, 4}
+    assert {layer_of(name) for name in GRAPH} >= set(range(len(LAYERS)))
 
 
 def test_no_import_is_a_circle() -> None:

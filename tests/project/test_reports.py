@@ -30,7 +30,7 @@ from redbolt import (
     RedLock,
     ReleaseUnconfirmed,
 )
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import expect, finish, program
 from tests.support.clients import SLACK, eventually, raw

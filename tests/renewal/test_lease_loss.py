@@ -14,7 +14,7 @@ from typing import Any, Self
 import pytest
 
 from redbolt import LockLost, NodesUnavailable
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._holders import loss_notifier as losses
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import pytest
 
-from redbolt import _clock
+from redbolt._base import clock as _clock
 from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Engine
 from redbolt._redis.commands import ACQUIRE, RELEASE, SET_TIME
 from redbolt._redis.quorum import YES, drift_ns, give_up_ns

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 import redbolt
-from redbolt import _clock
+from redbolt._base import clock as _clock
 from redbolt._engine import GONE, RAN_OUT, UNANSWERED, Engine
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import give_up_ns

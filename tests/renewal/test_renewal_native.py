@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt import _clock
+from redbolt._base import clock as _clock
 from redbolt._engine import RAN_OUT, Engine, engine_for
 from redbolt._redis.commands import EXTEND, HAND_OFF, REENTRANT_HAND_OFF, REENTRANT_SET_COUNT, RELEASE
 from redbolt._redis.quorum import YES

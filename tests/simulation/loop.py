@@ -15,7 +15,9 @@ from typing import Any
 from unittest import mock
 
 import redbolt
-from redbolt import _clock, _process, retry
+from redbolt import retry
+from redbolt._base import clock as _clock
+from redbolt._base import process as _process
 from redbolt._engine import choice, event_loop
 from redbolt._lock import backend
 from redbolt._pure import (

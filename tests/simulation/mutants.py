@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._lock import backend
 from redbolt._profile import options
 from redbolt._pure import engine, loop_connections, maintenance, renewals, request, resp

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Event, Votes, event_loop
 from redbolt._redis.commands import ACQUIRE, Command
 from redbolt._redis.quorum import GRANTED, drift_ns

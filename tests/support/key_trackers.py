@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import KEY_CHANGED, NODE_READY, TTL_REPORTED, Engine, Event, KeyTracker, Votes
 from redbolt._redis.commands import ACQUIRE, Command
 from redbolt._redis.quorum import drift_ns

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from redbolt import _clock
+from redbolt._base import clock as _clock
 from redbolt._engine import Engine, Renewal, Votes, WakeEvent
 from redbolt._redis.commands import ACQUIRE, EXTEND, Command
 from redbolt._redis.quorum import GRANTED, drift_ns

@@ -14,7 +14,7 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, LockNotOwned, ReleaseUnconfirmed
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._redis.commands import ACQUIRE, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, REENTRANT_HAND_OFF, Command
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes

@@ -15,7 +15,7 @@ import pytest
 
 import redbolt
 from redbolt import LockNotOwned, Retry
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import LockSpec
 from redbolt._redis.commands import RELEASE
 from redbolt._waiting import turn as acquire

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._waiting.notifications import Notifications
 from redbolt._waiting.schedule import NEVER, Schedule
 from redbolt.local import LocalNode, LocalNodes

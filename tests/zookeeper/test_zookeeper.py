@@ -20,7 +20,7 @@ import redbolt
 import redbolt.asyncio.zookeeper
 import redbolt.zookeeper
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, SetupError
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._zookeeper.recipe import Contender
 from redbolt._zookeeper.session import session_for
 from tests.support.clients import SLACK, eventually

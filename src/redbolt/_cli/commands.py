@@ -14,11 +14,11 @@ from urllib.parse import urlsplit
 import click
 
 import redbolt
+from redbolt._base.durations import duration
 from redbolt._cli.held import Held, find, matching
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt._cli.run import run as run_command
 from redbolt._cli.servers import address, reason
-from redbolt._durations import duration
 from redbolt.errors import RedboltError, quoted
 
 __all__ = ["cli"]

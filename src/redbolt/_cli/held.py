@@ -10,9 +10,9 @@ from typing import Any
 
 import redis
 
+from redbolt._base.tokens import read_client_id, read_label
 from redbolt._cli.servers import address, reason, servers
 from redbolt._profile.layout import companion
-from redbolt._tokens import read_client_id, read_label
 from redbolt.errors import quoted
 
 __all__ = ["Held", "find", "matching", "read", "shown"]

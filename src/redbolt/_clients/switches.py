@@ -12,7 +12,7 @@ from typing import Any, Final
 import redis
 from redis.exceptions import RedisError
 
-from redbolt import _process
+from redbolt._base import process
 from redbolt._clients.sentinel import SentinelPrimary
 
 __all__ = ["end_watches", "watch"]
@@ -98,4 +98,4 @@ def end_watches() -> None:
         _watches.popitem()[1].end()
 
 
-_process.on_fork(_watches.clear)
+process.on_fork(_watches.clear)

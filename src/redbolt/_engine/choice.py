@@ -11,11 +11,11 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, Protocol, TypeGuard
 
-from redbolt import _process
+from redbolt._base import process
+from redbolt._base.tokens import new_token
 from redbolt._engine.contract import Engine, FastPath, Votes
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED
-from redbolt._tokens import new_token
 from redbolt.errors import SetupError
 from redbolt.node import Node
 
@@ -114,7 +114,7 @@ def _why_pure(node: Node) -> str:
 
 def _unfit() -> str:
     """Why the native engine cannot be used in this process at the moment; empty if it can."""
-    library = _process.patched_by()
+    library = process.patched_by()
     return library and (
         f"{library} has patched threads, and a greenlet that waits in the native engine blocks all others"
     )
@@ -149,7 +149,7 @@ def chosen(
         engine = _engines.get((name, nodes))
         if engine is None:
             kind_of = _class_of(name)
-            if _process.patched_by():
+            if process.patched_by():
                 _suit_greenlets()
             engine = _engines[name, nodes] = kind_of(nodes)
             _all.add(engine)
@@ -221,7 +221,7 @@ class _PythonFastPath:
 
     def acquire(self, votes: Votes, token: bytes | None = None, label: bytes = b"") -> bool | None:
         key, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra, _, _ = self.arguments
-        if not key or _process.is_unaware():
+        if not key or process.is_unaware():
             return None
         if token is None and label:
             token = new_token(label)
@@ -230,7 +230,7 @@ class _PythonFastPath:
         )
 
     def release(self, args: tuple[bytes, ...], maybe_written: int) -> Votes | Literal[True] | None:
-        if _process.is_unaware():
+        if process.is_unaware():
             return None
         key, _, quorum, _, node_timeout_ns, _, _, delete, latch = self.arguments
         votes = self.engine.votes()
@@ -247,7 +247,7 @@ def _move_to_pure() -> None:
     for the same nodes.
     """
     global _lock
-    library = _process.patched_by()
+    library = process.patched_by()
     if not library:
         return
     _lock = threading.RLock()  # the old one cannot distinguish greenlets
@@ -266,14 +266,14 @@ def _move_to_pure() -> None:
 
 def _suit_greenlets() -> None:
     """Have the pure engine wait without blocking other greenlets."""
-    from redbolt import _greenlets  # imported here: few programs need it
+    from redbolt._base import greenlets  # imported here: few programs need it
 
-    _greenlets.install()
+    greenlets.install()
 
 
 def _refuse(*args: Any, **options: Any) -> NoReturn:
     raise SetupError(
-        f"{_process.patched_by()} has patched threads after locks of the pure engine were used; it has to"
+        f"{process.patched_by()} has patched threads after locks of the pure engine were used; it has to"
         " patch first"
     )
 
@@ -289,7 +289,7 @@ def _load(kind: str) -> Any:
     """The module of an engine."""
     module = sys.modules.get(_KINDS[kind])
     if module is None or module not in _loaded:  # also while another thread is loading it
-        if kind == "native" and _process.is_subinterpreter():
+        if kind == "native" and process.is_subinterpreter():
             # A process can load it only once.
             raise ImportError("it is for the main interpreter, and this is another one")
         try:
@@ -297,7 +297,7 @@ def _load(kind: str) -> Any:
         except ModuleNotFoundError as error:
             if error.name != _KINDS[kind]:
                 raise
-            from redbolt._installed import how_to_compile  # imported here: seldom needed
+            from redbolt._base.installed import how_to_compile  # imported here: seldom needed
 
             raise ImportError(how_to_compile()) from error
         _loaded.add(module)
@@ -370,5 +370,5 @@ def _after_fork() -> None:
     _lock = threading.RLock()
 
 
-_process.on_fork(_after_fork)
-_process.on_patch(_move_to_pure)
+process.on_fork(_after_fork)
+process.on_patch(_move_to_pure)

@@ -18,10 +18,10 @@ from typing import Any, Final, TypeAlias
 
 from redis.crc import key_slot
 
-from redbolt import _process
+from redbolt._base import process
+from redbolt._base.clock import now_ns, sleep_until
 from redbolt._clients.cluster import SLOTS, UNKNOWN_HOST, Group, read_slots
 from redbolt._clients.host_lists import listed
-from redbolt._clock import now_ns, sleep_until
 from redbolt._engine.contract import (
     Engine,
     KeyTracker,
@@ -509,4 +509,4 @@ def _after_fork() -> None:
         cluster.after_fork()
 
 
-_process.on_fork(_after_fork)
+process.on_fork(_after_fork)

@@ -90,6 +90,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
+from redbolt._base.arguments import MAX_KEY
 from redbolt._redis.commands import ACQUIRE, EXTEND, RELEASE, Command
 from redbolt.node import Node
 
@@ -122,8 +123,6 @@ __all__ = [
     "common_order",
 ]
 
-MAX_KEY = 65_536
-"""Longest key and token that an engine packs, in bytes."""
 MAX_REPLY = 1_048_576
 """Most bytes of one reply; the connection to a server that sends more is closed."""
 
@@ -481,8 +480,8 @@ class FastPath(Protocol):
     """The two calls of an uncontended acquire and release, with all arguments that never change."""
 
     def acquire(self, votes: Votes, token: bytes | None = None, label: bytes = b"") -> bool | None:
-        """As `Engine.attempt`. A new token gets this label; see `redbolt._tokens`. None: nothing was sent,
-        since the lock has no name, or since this is a forked child that does not know it yet.
+        """As `Engine.attempt`. A new token gets this label; see `redbolt._base.tokens`. None: nothing was
+        sent, since the lock has no name, or since this is a forked child that does not know it yet.
         """
 
     def release(self, args: tuple[bytes, ...], maybe_written: int) -> Votes | Literal[True] | None:

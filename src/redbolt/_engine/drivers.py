@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Generator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from redbolt._clock import sleep_until
+from redbolt._base.clock import sleep_until
 from redbolt._engine import Attempt, Engine, Event, Votes
 from redbolt._redis.commands import ACQUIRE, COMMANDS, HAND_OFF, RELEASE, Command
 from redbolt.node import Node

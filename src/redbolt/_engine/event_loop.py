@@ -18,8 +18,8 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final
 
-from redbolt import _process
-from redbolt._clock import now_ns, on_wake_sleepers
+from redbolt._base import process
+from redbolt._base.clock import now_ns, on_wake_sleepers
 from redbolt._engine import (
     READABLE,
     TRACKING_LOST,
@@ -65,7 +65,7 @@ class Loop:
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self.ref = weakref.ref(loop)
-        self.generation = _process.generation
+        self.generation = process.generation
         self._context = Context()  # an empty context, not that of the first task
         self._alarms: list[tuple[int, int, Alarm]] = []
         self._numbers = itertools.count()
@@ -186,7 +186,7 @@ class Loop:
 
     async def sleep_until(self, until_ns: int, unless: Callable[[], bool] | None = None) -> None:
         """Sleep until the clock reads ``until_ns``, or until ``unless()`` is true after a
-        `redbolt._clock.wake_sleepers`.
+        `redbolt._base.clock.wake_sleepers`.
         """
         while now_ns() < until_ns and not (unless is not None and unless()):
             future: Future[None] = self.future()
@@ -564,7 +564,7 @@ def current() -> Loop:
     """
     loop = asyncio.get_running_loop()
     found: Loop | None = getattr(loop, _NAME, None)
-    if found is None or found.generation != _process.generation:
+    if found is None or found.generation != process.generation:
         _sweep()
         found = Loop(loop)
         setattr(loop, _NAME, found)
@@ -620,4 +620,4 @@ def _run_all_timers() -> None:
 
 on_close(_close)
 on_wake_sleepers(_run_all_timers)
-_process.on_fork(_loops.clear)
+process.on_fork(_loops.clear)

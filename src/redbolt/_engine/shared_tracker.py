@@ -11,7 +11,7 @@ from collections import deque
 from functools import partial
 from typing import Any, Final
 
-from redbolt import _process
+from redbolt._base import process
 from redbolt._engine import TRACKING_LOST, Attempt, Engine, Event, KeyTracker, Votes, is_of_slot
 from redbolt._engine.drivers import Tracker, WakeEvent
 from redbolt._redis.commands import ACQUIRE, Command
@@ -259,4 +259,4 @@ def _after_fork() -> None:
     _boards.clear()
 
 
-_process.on_fork(_after_fork)
+process.on_fork(_after_fork)

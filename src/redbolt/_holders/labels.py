@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from redbolt._base.tokens import clean, read_label
 from redbolt._engine.drivers import Ask, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.states import HolderState
 from redbolt._redis.commands import EXISTS
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, YES
-from redbolt._tokens import clean, read_label
 
 if TYPE_CHECKING:
     from redbolt._lock.backend import LockBackend

@@ -13,8 +13,8 @@ import weakref
 from collections.abc import Callable
 from typing import Final
 
-from redbolt import _process
-from redbolt._clock import now_ns, on_offset
+from redbolt._base import process
+from redbolt._base.clock import now_ns, on_offset
 from redbolt._engine import Engine, WakeEvent
 from redbolt.errors import quoted
 from redbolt.lease import Lease
@@ -127,4 +127,4 @@ def _on_offset(offset_ns: int) -> None:
 
 on_offset(_on_offset)
 atexit.register(_end)
-_process.on_fork(_all.clear)
+process.on_fork(_all.clear)

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Protocol, TypeAlias
 
-from redbolt import _process
+from redbolt._base import process
 from redbolt._engine import Engine, engines
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.commands import Command
@@ -38,7 +38,7 @@ class HolderState:
     __slots__ = ("__weakref__", "blocks", "label", "lease", "owner", "renewal_guard")
 
     def __init__(self, owner: int | None = None) -> None:
-        self.owner = _process.owner() if owner is None else owner
+        self.owner = process.owner() if owner is None else owner
         self.blocks = 0
         self.label = b""
         self.lease: Lease | None = None

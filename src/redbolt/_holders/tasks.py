@@ -13,9 +13,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
-from redbolt import _process
-from redbolt._arguments import Seconds, as_seconds
-from redbolt._clock import now_ns, wake_sleepers
+from redbolt._base import process
+from redbolt._base.arguments import Seconds, as_seconds
+from redbolt._base.clock import now_ns, wake_sleepers
 from redbolt._engine import Engine
 from redbolt._engine.event_loop import Loop, LoopEngine, current, loop_engine
 from redbolt._holders.loss_notifier import OnLost, losses_of
@@ -44,7 +44,7 @@ def number_of(task: Task[Any]) -> int:
     """The number of a task. No other task or thread ever gets the same number."""
     number = _numbers.get(task)
     if number is None:
-        number = _numbers[task] = _process.number()
+        number = _numbers[task] = process.number()
     return number
 
 
@@ -263,4 +263,4 @@ def _called(lease: Lease, task: asyncio.Future[Any]) -> None:
         _log.error("on_lost of lock %s has failed", quoted(lease.key), exc_info=error)
 
 
-_process.on_fork(_numbers.clear)
+process.on_fork(_numbers.clear)

@@ -7,11 +7,11 @@ import weakref
 from asyncio import _get_running_loop
 from typing import Protocol, TypeAlias
 
-from redbolt import _process
+from redbolt._base import process
+from redbolt._base.process import ThreadLocal
 from redbolt._engine import Engine
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._holders.states import HolderState, is_inside
-from redbolt._process import ThreadLocal
 from redbolt.lease import Lease
 
 __all__ = ["ThreadHolders", "holders_of_name", "holders_of_object"]
@@ -31,7 +31,7 @@ class ThreadHolders:
         self.current = states.get
 
     def number(self) -> int:
-        return self.current().owner or _process.owner()
+        return self.current().owner or process.owner()
 
     def is_inside(self, lease: Lease) -> bool:
         # Tasks of a running event loop share the thread, and waiting would block them all.
@@ -53,8 +53,8 @@ class _OneState:
         self._state = HolderState(0)
 
     def get(self) -> HolderState:
-        if threading.local is not _process.thread_kind:
-            _process.check_process()
+        if threading.local is not process.thread_kind:
+            process.check_process()
         return self._state
 
 
@@ -105,7 +105,7 @@ class _StatesOfName:
 
     def __init__(self, engine: Engine, key: bytes) -> None:
         # The engine's number, since a state must not keep the engine alive after its locks.
-        self._name = _engine_numbers.setdefault(engine, _process.number()), key
+        self._name = _engine_numbers.setdefault(engine, process.number()), key
 
     def get(self) -> HolderState:
         states = _of_thread.get()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Generic, TypeVar
 
-from redbolt._arguments import Seconds, check_bool, seconds
+from redbolt._base.arguments import Seconds, check_bool, seconds
 
 __all__ = ["Together"]
 

@@ -1,4 +1,4 @@
-"""The client of the supervisor process (``_local/supervisor_main.py``), which owns the servers of ``local.py``."""
+"""The client of the supervisor process (``supervisor_main.py``), which owns the servers of ``local.py``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from redbolt import _process
+from redbolt._base import process as _process
 from redbolt._local.server_program import server_environment
 
 _SOCKET_PATH_LIMIT = 100  # bytes; sun_path holds 104 on macOS, 108 on Linux

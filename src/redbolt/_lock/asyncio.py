@@ -11,8 +11,8 @@ from functools import cache
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
-from redbolt import _process
-from redbolt._arguments import Seconds
+from redbolt._base import process
+from redbolt._base.arguments import Seconds
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Step, drive
 from redbolt._engine.event_loop import LoopEngine, loop_engine
@@ -187,7 +187,7 @@ class AsyncLock(LockBase):
         votes: Votes | None = None
         begun = False
         if lease is not None:
-            _process.check_process()
+            process.check_process()
             try:
                 begun = backend.begin_release(state, lease)
                 if begun:

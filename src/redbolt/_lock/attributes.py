@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from redbolt._arguments import check_bool, seconds
+from redbolt._base.arguments import check_bool, seconds
 from redbolt._profile.options import retry_of
 
 if TYPE_CHECKING:

@@ -11,8 +11,9 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from redbolt import _process
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import new_token
 from redbolt._engine import Engine, FastPath, Votes, fast_path
 from redbolt._engine.drivers import Arguments, Ask, LockSpec, OpenTracker, Sender, Step, Try
 from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
@@ -38,7 +39,6 @@ from redbolt._profile.layout import Layout, companion
 from redbolt._profile.options import NEVER, AcquireOptions, LockOptions
 from redbolt._redis.commands import DELETE_LATCH
 from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._tokens import new_token
 from redbolt._waiting.queue import Queue, SharedQueue, Waiter, Waiting, queue_for
 from redbolt._waiting.turn import wait_for_turn
 from redbolt.errors import LockError, LockLost, LockNotOwned, LockTimeout, ReleaseUnconfirmed
@@ -540,7 +540,7 @@ class LockBackend:
         just being renewed.
         """
         queue = self.queue
-        if queue.waiters or lease.generation != _process.generation:
+        if queue.waiters or lease.generation != process.generation:
             return False
         if lease.special:
             if lease.count > 1 or lease.release_unknown or lease.in_transaction or lease.is_troubled():

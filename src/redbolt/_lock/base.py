@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar
 
-from redbolt import _process
-from redbolt._arguments import Seconds, as_seconds, check_bool, key_bytes, seconds, token_bytes
+from redbolt._base import process
+from redbolt._base.arguments import Seconds, as_seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._clients.valkey_errors import speak_as_clients
 from redbolt._engine import Engine, EngineChoice, chosen
 from redbolt._holders.loss_notifier import OnLost
@@ -250,7 +250,7 @@ class LockBase(ABC):
         """Check the arguments of one acquire. The settings of the lock replace omitted ones."""
         if unknown:
             raise unexpected("acquire()", unknown)
-        _process.check_process()
+        process.check_process()
         self._check_named()
         retry, timeout = self.retry, self.blocking_timeout
         if sleep is not None:

@@ -6,7 +6,7 @@ from collections.abc import Generator
 from copy import copy
 from typing import Any
 
-from redbolt._arguments import Seconds, whole
+from redbolt._base.arguments import Seconds, whole
 from redbolt._engine.drivers import OpenTracker, Sender, Step
 from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend

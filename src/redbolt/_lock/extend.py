@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any
 
-from redbolt._arguments import Seconds, check_bool, milliseconds
-from redbolt._clock import now_ns
+from redbolt._base.arguments import Seconds, check_bool, milliseconds
+from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import Ask, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.states import HolderState

@@ -12,8 +12,8 @@ from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
-from redbolt._arguments import Seconds
-from redbolt._clock import now_ns
+from redbolt._base.arguments import Seconds
+from redbolt._base.clock import now_ns
 from redbolt._engine import is_of_slot
 from redbolt._engine.drivers import Ask, LockSpec, Sender, Step, Try
 from redbolt._holders.states import HolderState

@@ -6,7 +6,7 @@ import random
 from collections.abc import Generator
 from typing import Any, Final, NamedTuple
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, OpenTracker, Sender, Sleep, Step
 from redbolt._holders.states import HolderState

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any
 
-from redbolt._arguments import Seconds, whole
+from redbolt._base.arguments import Seconds, whole
 from redbolt._engine.drivers import Sender, Step
 from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend

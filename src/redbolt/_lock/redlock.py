@@ -7,8 +7,8 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 from typing import Any, NoReturn
 
-from redbolt._arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, token_bytes, whole
-from redbolt._clock import now_ns
+from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, token_bytes, whole
+from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Sender, Step
 from redbolt._holders.loss_notifier import OnLost

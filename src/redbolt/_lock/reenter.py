@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import Ask, LockSpec, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._operations.reenter import reenter, set_count

@@ -7,8 +7,8 @@ from functools import cache, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-from redbolt import _process
-from redbolt._arguments import Seconds
+from redbolt._base import process
+from redbolt._base.arguments import Seconds
 from redbolt._engine import Engine, FastPath, Votes
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
@@ -108,7 +108,7 @@ class SyncLock(LockBase):
         # does not cache these lookups.
         current, backend, engine = self._current, self._backend, self._engine
         state = current()
-        owner = state.owner or _process.owner()
+        owner = state.owner or process.owner()
         votes: Votes | None = None
         made: list[Lease] = []
         try:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, TypeVar
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Ask, LockSpec, OpenTracker, Sender, Step, Try, run
 from redbolt._engine.outcomes import unavailable_error

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Final
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import Sleep, Step
 from redbolt.lease import Lease
 

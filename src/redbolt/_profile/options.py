@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from redbolt import _process
-from redbolt._arguments import (
+from redbolt._base import process
+from redbolt._base.arguments import (
     Seconds,
     as_seconds,
     check_bool,
@@ -185,7 +185,7 @@ class LockOptions(NamedTuple):
             raise ValueError("max_hold is for leases that are renewed; a fixed one has its timeout")
         if on_lost is not None and not callable(on_lost):
             raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
-        if (renewed or on_lost is not None) and _process.is_subinterpreter():
+        if (renewed or on_lost is not None) and process.is_subinterpreter():
             raise RuntimeError(
                 "there is no agent in a sub-interpreter, so no lease is renewed there: give a timeout, and"
                 " neither renew=True nor on_lost"

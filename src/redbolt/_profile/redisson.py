@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from redbolt import _process
+from redbolt._base import process
+from redbolt._base.tokens import client_id, read_client_id
 from redbolt._engine import MAX_KEY
 from redbolt._profile.layout import CommandCall, Layout, companion
 from redbolt._redis.commands import (
@@ -39,7 +40,6 @@ from redbolt._redis.commands import (
     WRITER_WAITS,
     Command,
 )
-from redbolt._tokens import client_id, read_client_id
 from redbolt.lease import Lease
 from redbolt.node import Node
 
@@ -109,20 +109,20 @@ class RedissonLayout(_OwnersLayout):
 
     def _name_client(self) -> None:
         """Set the client id of this process for the nodes. A forked process has another id."""
-        self._generation = _process.generation
+        self._generation = process.generation
         self._owner_form = client_id(self._nodes) + b":%d"
-        self._latch_form = self._latch + _process.client_id(self._nodes)[-12:] + b"%020x"
+        self._latch_form = self._latch + process.client_id(self._nodes)[-12:] + b"%020x"
 
     def new_token(self) -> bytes:
-        if self._generation != _process.generation:
+        if self._generation != process.generation:
             self._name_client()
-        return self._owner_form % _process.number()
+        return self._owner_form % process.number()
 
     def release(self, lease: Lease) -> CommandCall:
         if not lease.latch:  # created once and reused when the release is repeated
-            if self._generation != _process.generation:
+            if self._generation != process.generation:
                 self._name_client()
-            lease.latch = self._latch_form % _process.number()
+            lease.latch = self._latch_form % process.number()
         return REENTRANT_RELEASE, (lease.value, self.channel, lease.latch, _LATCH_MS)
 
     def extend(self, lease: Lease, length_ms: int) -> CommandCall:
@@ -200,10 +200,10 @@ class ReadLayout(_ReadWriteLayout):
     is_locked = READ_WRITE_MODE, (b"write",)
 
     def new_token(self) -> bytes:
-        return b"%b:%d" % (client_id(self._nodes), _process.number())
+        return b"%b:%d" % (client_id(self._nodes), process.number())
 
     def token_beside(self, other: bytes) -> bytes:
-        return b"%b:%d" % (other.removesuffix(b":write"), _process.number())
+        return b"%b:%d" % (other.removesuffix(b":write"), process.number())
 
 
 class WriteLayout(_ReadWriteLayout):
@@ -217,7 +217,7 @@ class WriteLayout(_ReadWriteLayout):
     announce = WRITER_WAITS, (_LEAD_MS,)
 
     def new_token(self) -> bytes:
-        return b"%b:%d:write" % (client_id(self._nodes), _process.number())
+        return b"%b:%d:write" % (client_id(self._nodes), process.number())
 
 
 class PermitLayout(Layout):

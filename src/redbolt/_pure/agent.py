@@ -15,7 +15,7 @@ import threading
 import time
 from typing import Final, Protocol
 
-from redbolt import _clock, _process
+from redbolt._base import clock, process
 from redbolt._pure.descriptors import Pipe
 
 __all__ = ["AGENT", "NEVER", "Agent", "Job"]
@@ -102,11 +102,11 @@ class Agent:
     def _start(self) -> bool:
         if sys.is_finalizing():
             return False  # called by a finalizer at the very end: the thread would never begin
-        if _process.is_subinterpreter():
+        if process.is_subinterpreter():
             return False  # a thread that outlives its subinterpreter is fatal to the process
         if not self._on_offset_set:
             self._on_offset_set = True
-            _clock.on_offset(self._on_offset)
+            clock.on_offset(self._on_offset)
         try:
             thread = threading.Thread(target=self._run, name="redbolt-agent", daemon=True)
             thread.start()
@@ -145,7 +145,7 @@ class Agent:
 
     def _ends(self) -> bool:
         """Whether the thread ends now. If not, `_rest_ns` is the time until which it waits for work."""
-        now = _clock.now_ns()
+        now = clock.now_ns()
         if self._called and not self._hurried:
             self._called = False
             self._rest_ns = now + _REST_NS
@@ -179,8 +179,8 @@ class Agent:
         self.ident = threading.get_ident()
         self._thread = threading.current_thread()
         self._called = True
-        generation = _process.generation
-        while generation == _process.generation:
+        generation = process.generation
+        while generation == process.generation:
             try:
                 reader = self._check_pipe()
                 self._run_once()
@@ -201,7 +201,7 @@ class Agent:
 
     def _run_once(self) -> None:
         self.wake_ns = 0
-        now = _clock.now_ns()
+        now = clock.now_ns()
         for job in list(self._jobs):
             if min(job.due_ns, job.surplus_ns) <= now or not self._ready.isdisjoint(job.descriptors):
                 job.due_ns = job.surplus_ns = NEVER
@@ -210,7 +210,7 @@ class Agent:
                     job.do_work()
                 except BaseException:
                     _log.exception("the agent goes on after an error")
-                    job.due_ns = min(job.due_ns, _clock.now_ns() + int(_PAUSE_S * 1e9))
+                    job.due_ns = min(job.due_ns, clock.now_ns() + int(_PAUSE_S * 1e9))
             if _is_quiet(job):  # it may be so since before its first run
                 self._jobs.pop(job, None)
                 if not _is_quiet(job):  # another thread has added work meanwhile
@@ -234,7 +234,7 @@ class Agent:
                 poll.register(fd, events)
         self.wake_ns = self._next_due()
         next_ns = min(self._next_due(), self._rest_ns)  # again: while `wake_ns` was 0, `due` woke no thread
-        timeout = max(0, -((_clock.now_ns() - next_ns) // 1_000_000))
+        timeout = max(0, -((clock.now_ns() - next_ns) // 1_000_000))
         self._ready = {fd for fd, _ in poll.poll(min(timeout, _REST_NS // 1_000_000))}
         if reader in self._ready and self._pipe.is_ours():
             self._pipe.drain()
@@ -253,5 +253,5 @@ def _is_there(thread: threading.Thread) -> bool:
 
 
 AGENT = Agent()
-_process.on_fork(AGENT.after_fork)
+process.on_fork(AGENT.after_fork)
 os.register_at_fork(before=AGENT.before_fork)

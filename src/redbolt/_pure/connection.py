@@ -17,7 +17,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from redbolt import _engine
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._pure import handshake
 from redbolt._pure.node_state import NodeState
 from redbolt._pure.opening import (

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import KEY_CHANGED, TTL_REPORTED, Event
 from redbolt._pure.connection import (
     READY,

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from redbolt import _process
+from redbolt._base import process
 from redbolt._clients.dialer import Dialer
 from redbolt._pure.opening import is_to_itself, keep_alive
 from redbolt._pure.tls import TlsSocket
@@ -278,4 +278,4 @@ def _in_child() -> None:
 
 
 os.register_at_fork(before=_before_fork, after_in_parent=_inherited.clear)
-_process.on_fork(_in_child)
+process.on_fork(_in_child)

@@ -7,8 +7,10 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from redbolt import _engine, _process
-from redbolt._clock import now_ns
+from redbolt import _engine
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import fresh_token
 from redbolt._engine import TRACKING_LOST
 from redbolt._pure.agent import AGENT, NEVER
 from redbolt._pure.connection import (
@@ -45,7 +47,6 @@ from redbolt._pure.wake_event import WakeEvent
 from redbolt._redis.commands import ACQUIRE, EXTEND, RELEASE, Command
 from redbolt._redis.packing import MAX_PACKED
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, UNDECIDED, WAITING, YES, validity_end_ns, verdict
-from redbolt._tokens import fresh_token
 from redbolt.node import Node
 
 __all__ = ["Engine", "Votes"]
@@ -122,7 +123,7 @@ class Engine:
     def __del__(self, over: Callable[[], bool] = sys.is_finalizing) -> None:
         """No reference is left: have the agent close the connections."""
         pool = None if over() else getattr(self, "_pool", None)
-        if pool is not None and pool.conn_sets and not _process.is_unaware():
+        if pool is not None and pool.conn_sets and not process.is_unaware():
             pool.closed_ns = now_ns()
             pool.wake()
 
@@ -159,7 +160,7 @@ class Engine:
         """
         if TYPE_CHECKING:
             assert isinstance(votes, Votes)  # it was made by `votes`
-        _process.check_process()
+        process.check_process()
         fresh = token is None
         votes.verdict = UNDECIDED
         votes.token = token = fresh_token() if token is None else token
@@ -211,7 +212,7 @@ class Engine:
         """Send ``command`` with ``key`` and ``args`` to the ``maybe_written`` nodes."""
         if TYPE_CHECKING:
             assert isinstance(votes, Votes)
-        _process.check_process()
+        process.check_process()
         prepared = PREPARED[command.index]
         votes.verdict = UNDECIDED
         check(prepared, key, *args)
@@ -241,7 +242,7 @@ class Engine:
         extra: tuple[bytes, ...] = (),
     ) -> None:
         """Queue a token-checked delete to the ``maybe_written`` nodes, without waiting for replies."""
-        _process.check_process()
+        process.check_process()
         prepared, arguments = PREPARED[command.index], (key, token, *extra)
         check(prepared, *arguments)
         self._pool.maintenance.undos.append((undo_for(prepared, arguments), maybe_written))
@@ -251,7 +252,7 @@ class Engine:
 
     def post(self, command: Command, key: bytes, args: tuple[bytes, ...], maybe_written: int = -1) -> None:
         """Send a command along with the next one to each ready node, or alone a little later."""
-        _process.check_process()
+        process.check_process()
         prepared = PREPARED[command.index]
         check(prepared, key, *args)
         request = Request(prepared, key, args, POST_LIMIT_NS, 0, self._size)
@@ -286,7 +287,7 @@ class Engine:
         wake_event: _engine.WakeEvent | None = None,
     ) -> Renewal:
         """Have the agent renew a lease that was just granted."""
-        _process.check_process()
+        process.check_process()
         prepared = None if command is None else PREPARED[command.index]
         again = None if restore is None else PREPARED[restore.index]
         if prepared is not None:
@@ -309,7 +310,7 @@ class Engine:
 
     def pending(self, token: bytes) -> bool:
         """Return whether a write of this token may still be executed."""
-        _process.check_process()
+        process.check_process()
         try:
             return self._pool.pending(token)
         except BaseException:
@@ -333,12 +334,12 @@ class Engine:
 
     def key_tracker(self, tracking: bool = True) -> KeyTracker:
         """Return a new key tracker."""
-        _process.check_process()
+        process.check_process()
         return KeyTracker(self, self._pool, tracking)
 
     def loop_connections(self, host: _engine.LoopAdapter, tracking: bool | None = None) -> LoopConnections:
         """Return new connections for an event loop."""
-        _process.check_process()
+        process.check_process()
         return LoopConnections(self, self._pool, self._order, host, tracking)
 
     def close(self) -> None:
@@ -543,7 +544,7 @@ class Engine:
                     self.time_out(request)
                     found = verdict(request.yes, request.no, request.open, size, quorum)
                 timeout = min(_SLICE_MS, -(-left // 1_000_000))
-        if request.generation != _process.generation:
+        if request.generation != process.generation:
             raise RuntimeError("the process was forked by a signal handler in the middle of a round")
         votes.ended_ns = ended
         votes.yes = request.yes
@@ -741,7 +742,7 @@ class Engine:
 
     def _give_up(self, votes: Votes, request: Request) -> None:
         """Clean up after an interrupt at any point. The agent does it, since nothing interrupts the agent."""
-        if request.generation != _process.generation:
+        if request.generation != process.generation:
             votes.verdict = UNDECIDED
             return  # the request and all that it wrote belong to the parent process
         while True:

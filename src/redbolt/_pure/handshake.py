@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._pure import server_runs
 from redbolt._pure.opening import BROKEN, HANDSHAKE
 from redbolt._pure.request import Request

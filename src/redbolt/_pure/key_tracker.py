@@ -9,8 +9,8 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Final
 
-from redbolt import _process
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._engine import KEY_CHANGED, MAX_KEY, TRACKING_LOST, Attempt, Event, Votes
 from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.request import Request, TtlQuery, key_id_of
@@ -50,7 +50,7 @@ class KeyTracker:
         self.tracking = tracking
         self._engine = engine
         self._pool = pool
-        self._generation = _process.generation
+        self._generation = process.generation
         self._conn_set: ConnectionSet | None = None
         self._limit_ns = _LIMIT_NS
         self._woken = False
@@ -68,7 +68,7 @@ class KeyTracker:
         """End the current wait, or else the next one."""
         self._woken = True
         conn_set = self._conn_set
-        if conn_set is None or self._generation != _process.generation:
+        if conn_set is None or self._generation != process.generation:
             return
         try:
             conn_set.wake_tracker()
@@ -167,7 +167,7 @@ class KeyTracker:
         """Close the key tracker, and return its connection set to the pool."""
         self._closed = True
         conn_set = self._conn_set
-        if conn_set is None or self._generation != _process.generation:
+        if conn_set is None or self._generation != process.generation:
             return
         try:
             if conn_set.owner is self._placeholder:  # else an attempt is running, which does this at its end
@@ -178,7 +178,7 @@ class KeyTracker:
             raise
 
     def __del__(self) -> None:
-        if getattr(self, "_conn_set", None) is not None and self._generation == _process.generation:
+        if getattr(self, "_conn_set", None) is not None and self._generation == process.generation:
             self._pool.maintenance.interrupted.append(self._placeholder)
             self._pool.wake()
 
@@ -202,7 +202,7 @@ class KeyTracker:
 
     def give_up(self) -> None:
         """After an interrupt, leave the connection set to the agent. The next use takes another one."""
-        if self._generation != _process.generation:
+        if self._generation != process.generation:
             return  # the connection set belongs to the parent process
         while True:
             try:
@@ -217,7 +217,7 @@ class KeyTracker:
     # ---- internal ----
 
     def _check_usable(self) -> None:
-        if self._generation != _process.generation:
+        if self._generation != process.generation:
             raise RuntimeError("the key tracker belongs to the parent of this process")
         if self._closed:
             raise RuntimeError("the key tracker is closed")
@@ -244,7 +244,7 @@ class KeyTracker:
                 return
             left_ms = max(0, min(-((now - due_ns) // _MS), slice_ms))
             happened = conn_set.poll.poll(None if left_ms == _LONGEST_MS else left_ms)
-            if self._generation != _process.generation:
+            if self._generation != process.generation:
                 raise RuntimeError("the process was forked by a signal handler in the middle of a wait")
             for fd, events in happened:
                 conn = conn_set.by_fd.get(fd)

@@ -14,8 +14,9 @@ from collections import deque
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
-from redbolt import _process
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import fresh_token
 from redbolt._engine import MAX_KEY, READABLE, TRACKING_LOST, WRITABLE, LoopAdapter
 from redbolt._pure.agent import NEVER
 from redbolt._pure.connection import HANDSHAKE, READY, Connection
@@ -35,7 +36,6 @@ from redbolt._pure.request import (
 from redbolt._pure.resp import PREPARED
 from redbolt._redis.commands import ACQUIRE, RELEASE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, WAITING, validity_end_ns, verdict
-from redbolt._tokens import fresh_token
 
 if TYPE_CHECKING:
     from redbolt import _engine
@@ -86,7 +86,7 @@ class LoopConnections:
         self._pool = pool
         self._order = order
         self._size = len(order)
-        self._generation = _process.generation
+        self._generation = process.generation
         self._thread = get_ident()  # the thread in which the loop ran last
         self._closed = False
         self._ends = False  # another thread has closed it, and its loop has not done so yet
@@ -464,8 +464,8 @@ class LoopConnections:
 
     def _same(self) -> ConnectionSet | None:
         """Return the current connection set, if there is one. Raise an error in a forked child."""
-        _process.check_process()
-        if self._generation != _process.generation:
+        process.check_process()
+        if self._generation != process.generation:
             raise RuntimeError("the connections of the loop belong to the parent of this process")
         return self._conn_set
 
@@ -488,7 +488,7 @@ class LoopConnections:
 
     def _is_foreign(self) -> bool:
         """Whether it belongs to the parent process. For methods that must not raise an error."""
-        return _process.is_unaware() or self._generation != _process.generation
+        return process.is_unaware() or self._generation != process.generation
 
     def _is_within(self, conn_set: ConnectionSet) -> bool:
         """Whether the calling thread holds a lock. A finalizer must not send then."""

@@ -11,7 +11,7 @@ import select
 from collections import deque
 from typing import TYPE_CHECKING
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._pure.agent import AGENT, NEVER
 from redbolt._pure.connection import (
     BROKEN,

@@ -6,8 +6,8 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from redbolt import _process
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._pure.request import PendingUndo
 from redbolt._pure.resolve import Resolver
 from redbolt._redis.commands import COMMANDS
@@ -84,7 +84,7 @@ class NodeState:
         self.unconfirmed = False  # it has ended a connection, and sent no reply since
         self.back_off_ns = 0
         self._next_ns = 0
-        self._apart = _process.pace(self.config.identity)
+        self._apart = process.pace(self.config.identity)
         self.moved_ns = 0  # connections that were opened earlier lead to another server
         self._turned_ns = 0  # when `moved_ns` was last set to a time
         self.forget()

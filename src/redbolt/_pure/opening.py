@@ -9,7 +9,7 @@ import socket
 import struct
 from typing import TYPE_CHECKING, Final
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._pure import descriptors
 from redbolt._pure.agent import NEVER
 from redbolt._pure.descriptors import NOBODY

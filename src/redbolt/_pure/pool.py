@@ -13,8 +13,9 @@ import time
 import weakref
 from collections import deque
 
-from redbolt import _clock, _engine, _process
-from redbolt._clock import now_ns
+from redbolt import _engine
+from redbolt._base import clock, process
+from redbolt._base.clock import now_ns
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
@@ -449,7 +450,7 @@ def _on_offset(offset_ns: int) -> None:
 
 def _at_exit() -> None:
     """Let the agent send the pending undos before it ends with the interpreter."""
-    if _process.is_unaware():
+    if process.is_unaware():
         return
     until_ns = now_ns() + _FAREWELL_NS
     owing = [pool for pool in list(_pools) if pool.maintenance.owes()]
@@ -460,5 +461,5 @@ def _at_exit() -> None:
 
 
 atexit.register(_at_exit)
-_process.on_fork(_after_fork)
-_clock.on_offset(_on_offset)
+process.on_fork(_after_fork)
+clock.on_offset(_on_offset)

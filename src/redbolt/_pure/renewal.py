@@ -13,8 +13,9 @@ import time
 import weakref
 from typing import TYPE_CHECKING, Final
 
-from redbolt import _engine, _process
-from redbolt._clock import now_ns
+from redbolt import _engine
+from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._pure.agent import AGENT, NEVER
 from redbolt._pure.connection import Connection
 from redbolt._pure.request import Request
@@ -89,7 +90,7 @@ class Renewal:
         wake_event: _engine.WakeEvent | None,
     ) -> None:
         self.renewals = renewals
-        self.generation = _process.generation
+        self.generation = process.generation
         self.key = key
         self.token = token
         self.maybe_written = maybe_written
@@ -123,8 +124,8 @@ class Renewal:
     @property
     def valid_until_ns(self) -> int:
         """End of validity; 0 once it is lost."""
-        _process.check_process()
-        return 0 if self.lost or self.generation != _process.generation else self.validity[2]
+        process.check_process()
+        return 0 if self.lost or self.generation != process.generation else self.validity[2]
 
     @property
     def started_ns(self) -> int:
@@ -139,7 +140,7 @@ class Renewal:
     @property
     def busy(self) -> bool:
         """Whether a renewal is under way that some node has not answered yet."""
-        return self.open_requests > 0 and self.generation == _process.generation
+        return self.open_requests > 0 and self.generation == process.generation
 
     @property
     def awaits_quorum(self) -> bool:
@@ -155,7 +156,7 @@ class Renewal:
             return
         self.stopped = True
         self._wake_waiters()
-        if self.generation != _process.generation:
+        if self.generation != process.generation:
             return
         self.renewals.drop(self)
         self._wait_for_agent()
@@ -210,11 +211,11 @@ class Renewal:
             self.waiters.append(wake_event)
             waiting.add(wake_event)
             while True:
-                _process.check_process()
+                process.check_process()
                 now = now_ns()
                 if self.lost:
                     return True
-                if self.stopped or self.generation != _process.generation or now >= until_ns:
+                if self.stopped or self.generation != process.generation or now >= until_ns:
                     return False
                 wake_event.wait(min(until_ns, now + CHECK_AGAIN_NS))
         finally:
@@ -231,7 +232,7 @@ class Renewal:
         """Wait while the agent works on the lease. It stops when it sees the flag that the caller has set."""
         while (
             self.in_hand
-            and self.generation == _process.generation
+            and self.generation == process.generation
             and threading.get_ident() != AGENT.ident  # called by a finalizer in the agent's thread
             and not sys.is_finalizing()  # the agent's thread does not run any more
         ):

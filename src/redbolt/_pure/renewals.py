@@ -16,8 +16,8 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from redbolt import _process
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._pure.agent import AGENT, NEVER
 from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, IDLE_NS, MOST_BACKLOG, READY, Connection
@@ -167,7 +167,7 @@ class RenewalScheduler:
 
     def change(self, renewal: Renewal) -> None:
         """Schedule a lease again after a change."""
-        if renewal.generation != _process.generation:
+        if renewal.generation != process.generation:
             return
         self._changed[renewal.ref] = None
         AGENT.due(self, min(renewal.due_ns(), renewal.give_up_ns()))
@@ -182,7 +182,7 @@ class RenewalScheduler:
         """End all renewals as if no node could be reached, and close the connections."""
         for ref in [*list(self._changed), *self._kept.copy()]:
             renewal = ref()
-            if renewal is not None and not renewal.stopped and renewal.generation == _process.generation:
+            if renewal is not None and not renewal.stopped and renewal.generation == process.generation:
                 renewal.lose(UNANSWERED)
             self._changed.pop(ref, None)
             self._kept.discard(ref)

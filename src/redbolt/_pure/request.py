@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, TypeAlias
 
-from redbolt import _process
+from redbolt._base import process
 from redbolt._engine import MAX_KEY, Event
 from redbolt._pure.resp import BULK, ERROR, INTEGER, PREPARED, STATUS, Answer, PreparedCommand, Reply, text_of
 from redbolt._redis.commands import TTL
@@ -93,7 +93,7 @@ class Request:
         )  # the token whose earlier writes must be sent first
         self.node_timeout_ns = node_timeout_ns
         self.due_ns = self.begun_ns = 0
-        self.generation = _process.generation
+        self.generation = process.generation
         self.expires_ns = expires_ns  # its undo is not needed after this time
         self.yes = self.no = self.deleted = 0
         self.open = self.asked = nodes

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from redbolt import _process
+from redbolt._base import process
 from redbolt.node import Node
 
 __all__ = ["Address", "LookUp", "Resolver"]
@@ -88,7 +88,7 @@ class Resolver:
         asking = self._asking
         if asking is None or asking.done:
             asking = LookUp()
-            if _process.is_subinterpreter():  # it may have no threads, or must not leave one running
+            if process.is_subinterpreter():  # it may have no threads, or must not leave one running
                 self._look_up(asking)
                 return asking
             try:

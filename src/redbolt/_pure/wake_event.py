@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 
 __all__ = ["WakeEvent"]
 

@@ -16,7 +16,7 @@ from collections.abc import Generator, Mapping, Sequence
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, Sender, Sleep, Step, Wait
 from redbolt._engine.outcomes import causes

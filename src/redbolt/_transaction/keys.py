@@ -6,8 +6,8 @@ import weakref
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from redbolt import _process
-from redbolt._clock import on_offset
+from redbolt._base import process
+from redbolt._base.clock import on_offset
 from redbolt._engine import MAX_KEY, Engine, is_of_slot
 from redbolt._redis.packing import pack_command
 from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS
@@ -139,7 +139,7 @@ def _on_offset(offset_ns: int) -> None:
             member.wake()
 
 
-_process.on_fork(_forget_all)
+process.on_fork(_forget_all)
 on_offset(_on_offset)
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from typing import Any, Final
 
-from redbolt import _process
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, OpenTracker, Sender, Sleep, Step, Try, Wait
 from redbolt._engine.outcomes import causes, unavailable_error
@@ -318,7 +318,7 @@ class LockedTransaction(Transaction):
         lease, state, backend = self.lease, self._state, self._backend
         assert lease is not None
         assert state is not None
-        if lease.generation != _process.generation:
+        if lease.generation != process.generation:
             raise LockNotOwned(
                 f"the transaction on lock {backend.key!r} belongs to the parent of this process", backend.key
             )
@@ -355,7 +355,7 @@ class LockedTransaction(Transaction):
             or self._size > MAX_BYTES
             or len(self.writes) > MAX_KEYS
             or lease.count > 1
-            or lease.generation != _process.generation
+            or lease.generation != process.generation
         ):
             return None
         state.drop(lease)
@@ -391,7 +391,7 @@ class LockedTransaction(Transaction):
         backend, session, lease, state = self._backend, self.session, self.lease or self._lease, self._state
         if lease is None and session is not None:
             lease = session.lease
-        if lease is None or state is None or lease.generation != _process.generation:
+        if lease is None or state is None or lease.generation != process.generation:
             return
         if self.lease is lease:
             backend.forget(state, lease)
@@ -424,7 +424,7 @@ class LockedTransaction(Transaction):
             or lease is None
             or state is None
             or lease.count > 1
-            or lease.generation != _process.generation
+            or lease.generation != process.generation
         ):
             return None
         arguments = group.commit_arguments(backend, lease, self._data, self.writes)

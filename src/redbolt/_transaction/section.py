@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from redbolt import _process
+from redbolt._base import process
 from redbolt._engine.drivers import Sender
 from redbolt._profile.layout import companion
 from redbolt._redis.packing import pack_arguments
@@ -76,8 +76,8 @@ class Group(Turns):
     def receipt(self, backend: LockBackend) -> bytes:
         """The key under which the server keeps the outcome of the last commit of this group."""
         if not self._receipt:
-            client = _process.client_id(backend.engine.nodes)
-            name = b":%b%x" % (client[-12:], _process.number())
+            client = process.client_id(backend.engine.nodes)
+            name = b":%b%x" % (client[-12:], process.number())
             self._receipt = companion("redbolt_commit", backend.key) + name
         return self._receipt
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._transaction.commands import (
     ASSIGN,
     DELETE,

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Final
 
-from redbolt import _process
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._engine import KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED, Attempt, Event, Votes
 from redbolt._engine.drivers import Listen, LockSpec, OpenTracker, Sender, Step, Tracker
 from redbolt._redis.quorum import GRANTED, REFUSED
@@ -134,14 +134,14 @@ class Notifications:
         """Stop tracking. May be called again."""
         tracker, self._tracker, self._waiter.tracker = self._tracker, None, None
         self._tracked = self._requested = 0
-        if tracker is not None and self._generation == _process.generation:
+        if tracker is not None and self._generation == process.generation:
             tracker.close()
 
     def _open(self) -> Tracker:
         tracker = self._tracker
         if tracker is None:
             method = self._methods[0]
-            self._generation = _process.generation
+            self._generation = process.generation
             tracker = self._tracker = self._open_tracker(method == "tracking", self._waiter.wake_event)
             self._waiter.tracker = tracker
             if self._queue.method != method or self._queue.method.reason == "not waited yet":
@@ -303,7 +303,7 @@ class Notifications:
         try:
             events: list[Event] = yield Listen(tracker, min(until_ns, ttl_end_ns), attempt)
         except RuntimeError:
-            if self._generation == _process.generation:
+            if self._generation == process.generation:
                 raise
             return _NEVER  # a signal handler forked; in this child the tracker is the parent's
         if attempt is not None and attempt[0].verdict == GRANTED:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import threading
 from typing import Final
 
-from redbolt import _process
+from redbolt._base import process
 from redbolt.node import Node
 
 __all__ = ["Outage", "one_line", "outage_of"]
@@ -91,4 +91,4 @@ def _after_fork() -> None:
     _outages.clear()
 
 
-_process.on_fork(_after_fork)
+process.on_fork(_after_fork)

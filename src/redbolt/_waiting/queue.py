@@ -12,8 +12,8 @@ import weakref
 from collections import deque
 from typing import Final
 
-from redbolt import _process
-from redbolt._clock import now_ns, on_offset
+from redbolt._base import process
+from redbolt._base.clock import now_ns, on_offset
 from redbolt._engine import Engine, Votes, common_order
 from redbolt._engine.drivers import LockSpec, Sender, Tracker, WakeEvent
 from redbolt._redis.commands import Command
@@ -92,7 +92,7 @@ class Waiter:
         self.target = target
         self._engine = weakref.ref(engine)
         self.owner = owner
-        self.generation = _process.generation
+        self.generation = process.generation
         self.wake_event: WakeEvent = engine.wake_event()
         self.accepts_handoff = accepts_handoff
         self.renewed = renewed
@@ -138,8 +138,8 @@ class Waiter:
 
     def stay(self) -> None:
         """The waiter is in a forked child: a lease that was being handed to it belongs to the parent."""
-        self.generation = _process.generation
-        self.owner = _process.owner()
+        self.generation = process.generation
+        self.owner = process.owner()
         self.handed.clear()
         self.accepted = self.gone = False
         self._open = [True]
@@ -343,7 +343,7 @@ class Queue:
     def return_to_front(self, waiter: Waiter) -> None:
         """The lock cannot be handed to this waiter: make it the first again."""
         self.handed_off_ns = -(1 << 62)
-        if waiter.generation != _process.generation:
+        if waiter.generation != process.generation:
             return  # a signal handler forked: the waiter is in the parent
         waiter.reopen()
         if not self.is_first(waiter):
@@ -427,4 +427,4 @@ def _after_fork() -> None:
 
 
 on_offset(_on_offset)
-_process.on_fork(_after_fork)
+process.on_fork(_after_fork)

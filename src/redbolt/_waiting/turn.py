@@ -16,8 +16,8 @@ import logging
 from collections.abc import Callable, Generator
 from typing import Any, Final, TypeAlias
 
-from redbolt import _process
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._engine import Attempt, Votes
 from redbolt._engine.drivers import Ask, LockSpec, OpenTracker, Sender, Step, Try, Wait
 from redbolt._engine.outcomes import (
@@ -94,12 +94,12 @@ def wait_for_turn(
     turn = _Turn(
         engine, spec, queue, waiter, notifications, first, token, retry, started_ns, deadline_ns, granted
     )
-    generation = _process.generation
+    generation = process.generation
     try:
         queue.join(waiter)
         while True:
-            if generation != _process.generation:  # a signal handler has forked: the child waits for itself
-                generation = _process.generation
+            if generation != process.generation:  # a signal handler has forked: the child waits for itself
+                generation = process.generation
                 notifications.close()
                 waiter.stay()
                 queue.join(waiter)

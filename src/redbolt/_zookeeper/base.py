@@ -10,13 +10,13 @@ from urllib.parse import unquote
 
 from kazoo.exceptions import NoNodeError
 
-from redbolt import _process
-from redbolt._arguments import Seconds, check_bool, key_bytes, seconds
+from redbolt._base import process
+from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import new_token, read_label
 from redbolt._clients.host_lists import listed, read_host_list
-from redbolt._clock import now_ns
 from redbolt._holders.labels import Holder, place_label
 from redbolt._lock.permits import check_permits
-from redbolt._tokens import new_token, read_label
 from redbolt._zookeeper.recipe import Contender, Rule, contenders, folder_of
 from redbolt._zookeeper.session import Session, Unavailable, session_for
 from redbolt.errors import LockError, LockNotOwned, LockTimeout, NodesUnavailable, quoted
@@ -129,7 +129,7 @@ class ZooKeeperBase:
     # ---- local state ----
 
     def _mine(self) -> Contender | None:
-        return self._held.get((_process.generation, self._owner()))
+        return self._held.get((process.generation, self._owner()))
 
     @property
     def held(self) -> bool:
@@ -204,7 +204,7 @@ class ZooKeeperBase:
         return True
 
     def _keep(self, contender: Contender) -> None:
-        self._held[_process.generation, self._owner()] = contender
+        self._held[process.generation, self._owner()] = contender
 
     def _give(self) -> Contender:
         """The caller's lock, which it does not have any more.
@@ -212,7 +212,7 @@ class ZooKeeperBase:
         Raises:
             LockNotOwned: it has none.
         """
-        mine = self._held.pop((_process.generation, self._owner()), None)
+        mine = self._held.pop((process.generation, self._owner()), None)
         if mine is None:
             raise LockNotOwned(
                 f"cannot release lock {quoted(self.name)}: it is not held by this {self._noun}"

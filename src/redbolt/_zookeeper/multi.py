@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._holders.together import Together
 from redbolt._lock.multi import Calls, acquire_all, release_all
 from redbolt._zookeeper.base import ZooKeeperBase

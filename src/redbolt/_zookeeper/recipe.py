@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from kazoo.exceptions import NoNodeError
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._zookeeper.session import Session, Unavailable
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed
 

@@ -29,8 +29,8 @@ from kazoo.exceptions import (
 from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.security import make_digest_acl
 
-from redbolt import _process
-from redbolt._clock import now_ns
+from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt.errors import SetupError
 
 __all__ = ["Session", "Unavailable", "close_sessions", "session_for"]
@@ -65,7 +65,7 @@ class Session:
     def __init__(self, hosts: str, timeout: float, login: str = "") -> None:
         self.hosts, self.timeout = hosts, timeout
         self.changed = threading.Condition()
-        self._generation = _process.generation
+        self._generation = process.generation
         self._client = KazooClient(hosts, timeout, **_identity(login))
         self._timeout_ns = int(timeout * 1e9)
         self._until_ns = 0
@@ -102,7 +102,7 @@ class Session:
 
     def valid_until_ns(self, session_id: int) -> int:
         """Until when the nodes of a session surely exist; 0 if it is over."""
-        if self._generation != _process.generation or session_id != self.id:
+        if self._generation != process.generation or session_id != self.id:
             return 0
         return self._until_ns
 
@@ -144,7 +144,7 @@ class Session:
 
     def _beat(self) -> None:
         while not self._over.wait(self.timeout / 10):
-            if self._generation != _process.generation:
+            if self._generation != process.generation:
                 return
             try:
                 self.ask("exists", "/", until_ns=now_ns() + self._timeout_ns)
@@ -198,7 +198,7 @@ class Session:
         """End the session: its locks are free at once."""
         self._over.set()
         self._until_ns = 0
-        if self._generation == _process.generation:
+        if self._generation == process.generation:
             self._client.stop()
             self._client.close()
 
@@ -238,4 +238,4 @@ def _forget() -> None:
     _sessions.clear()
 
 
-_process.on_fork(_forget)
+process.on_fork(_forget)

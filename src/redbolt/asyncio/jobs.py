@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Any, Final, Self
 
-from redbolt._arguments import Seconds
-from redbolt._durations import duration
+from redbolt._base.arguments import Seconds
+from redbolt._base.durations import duration
 from redbolt._jobs.leader import LeaderBase
 from redbolt.asyncio import lock
 from redbolt.errors import LockError, quoted

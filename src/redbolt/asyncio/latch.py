@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import drive
 from redbolt._engine.event_loop import loop_engine
 from redbolt._lock.asyncio import AsyncLock

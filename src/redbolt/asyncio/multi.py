@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import Any, Self
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import drive
 from redbolt._engine.event_loop import LoopEngine
 from redbolt._holders.released_at_end import AsyncReleasedAtEnd

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Self
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import drive
 from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.released_at_end import AsyncReleasedAtEnd

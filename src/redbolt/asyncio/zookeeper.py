@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, ClassVar, Final, Self, TypeVar
 
-from redbolt._arguments import Seconds
+from redbolt._base.arguments import Seconds
 from redbolt._holders.guard import BlockGuard
 from redbolt._holders.labels import Holder
 from redbolt._holders.released_at_end import AsyncReleasedAtEnd

@@ -17,7 +17,7 @@ from uuid import uuid4
 
 from redis.exceptions import LockError
 
-from redbolt._clock import now_ns
+from redbolt._base.clock import now_ns
 from redbolt._engine import Votes, chosen
 from redbolt._engine.drivers import Ask, Sender, Sleep, Step, Try
 from redbolt._redis.commands import (

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from redbolt import _process
+from redbolt._base import process
 
 __all__ = ["now_ns", "on_offset", "on_wake_sleepers", "set_offset_ns", "sleep_until", "wake_sleepers"]
 
@@ -82,4 +82,4 @@ def _after_fork() -> None:
     _moved = threading.Condition()  # the old one may be locked by a thread that does not exist in the child
 
 
-_process.on_fork(_after_fork)
+process.on_fork(_after_fork)

@@ -10,7 +10,7 @@ import threading
 from importlib import import_module
 from typing import Any, Protocol
 
-from redbolt import _process
+from redbolt._base import process
 
 __all__ = ["Poll", "install", "poll"]
 
@@ -25,7 +25,7 @@ class Poll(Protocol):
 
 def poll() -> Poll:
     """A `select.poll` for this program. Waiting with it blocks no other greenlet."""
-    library = _process.patched_by()
+    library = process.patched_by()
     if library == "gevent":
         return _GeventPoll()
     if library == "eventlet":
@@ -136,4 +136,4 @@ def _after_fork() -> None:
     _thread = 0
 
 
-_process.on_fork(_after_fork)
+process.on_fork(_after_fork)

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
-from redbolt import _process
+from redbolt._base import process
 
 __all__ = [
     "Label",
@@ -37,16 +37,16 @@ class _Tokens:
 
     def __init__(self) -> None:
         self._buffer: list[bytes] = []
-        _process.on_fork(self._buffer.clear)
+        process.on_fork(self._buffer.clear)
 
     def take(self) -> bytes:
         while True:
             try:
                 return self._buffer.pop()
             except IndexError:
-                generation = _process.generation
+                generation = process.generation
                 text = os.urandom(16 * 64).hex().encode()
-                if generation == _process.generation:  # no signal handler has forked meanwhile
+                if generation == process.generation:  # no signal handler has forked meanwhile
                     self._buffer.extend([text[at : at + 32] for at in range(0, len(text), 32)])
 
 
@@ -66,13 +66,13 @@ def address() -> bytes:
     return _addresses[0]
 
 
-_process.on_fork(_addresses.clear)
+process.on_fork(_addresses.clear)
 
 
 def client_id(nodes: Hashable) -> bytes:
     """The id under which this process holds Redisson's locks on these nodes: a UUID, host and process."""
     _, host, pid = address().split(b":")
-    return b"%b@%b/%b" % (_process.client_id(nodes), host, pid)
+    return b"%b@%b/%b" % (process.client_id(nodes), host, pid)
 
 
 def read_client_id(token: bytes) -> tuple[str, int] | tuple[()]:

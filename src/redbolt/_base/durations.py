@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from redbolt._arguments import Seconds, seconds
+from redbolt._base.arguments import Seconds, seconds
 
 __all__ = ["duration"]
 

@@ -7,15 +7,16 @@ import operator
 from datetime import timedelta
 from typing import Any, SupportsFloat, TypeAlias
 
-from redbolt._engine import MAX_KEY
-
 __all__ = [
-    "Seconds", "as_seconds", "check_bool", "check_drift", "check_handoffs", "check_quorum", "check_tries",
-    "key_bytes", "lease_ms", "milliseconds", "seconds", "token_bytes", "whole",
+    "MAX_KEY", "Seconds", "as_seconds", "check_bool", "check_drift", "check_handoffs", "check_quorum",
+    "check_tries", "key_bytes", "lease_ms", "milliseconds", "seconds", "token_bytes", "whole",
 ]  # fmt: skip
 
 Seconds: TypeAlias = SupportsFloat | timedelta
 """A duration: a timedelta, or a number of seconds of any type, such as a ``Decimal`` or a numpy number."""
+
+MAX_KEY = 65_536
+"""Longest key and token that an engine packs, in bytes."""
 
 _LONGEST_MS = 100 * 365 * 86_400_000  # 100 years; a longer TTL would overflow on a server
 

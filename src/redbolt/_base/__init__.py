@@ -1,0 +1,1 @@
+"""What every layer uses: the process, the clock, tokens, and checks of arguments."""
