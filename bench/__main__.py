@@ -11,11 +11,10 @@ from pathlib import Path
 import redis
 
 import redbolt
-from bench import aio, environments
-from bench.cores import HOW, Cores, can_pin
-from bench.lock_types import LockTypes, LockTypesOnNodes
-from bench.peers import PEERS
-from bench.report import (
+from bench import aio
+from bench.harness import environments
+from bench.harness.cores import HOW, Cores, can_pin
+from bench.harness.report import (
     Progress,
     draw,
     head,
@@ -25,7 +24,9 @@ from bench.report import (
     unwritable,
     without_credentials,
 )
-from bench.runner import Plan
+from bench.harness.runner import Plan
+from bench.lock_types import LockTypes, LockTypesOnNodes
+from bench.peers import PEERS
 from bench.scenarios import Imports, ManyNodes, OneNode, OneStopped, Result, Scenario, Setup, ThreadsOnKeys
 from redbolt.local import LocalNodes
 

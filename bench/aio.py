@@ -17,11 +17,12 @@ from typing import Any
 
 from redis.utils import HIREDIS_AVAILABLE
 
-from bench import environments, stock
+from bench import stock
 from bench.baseline import Baseline
-from bench.environments import Unavailable
+from bench.harness import environments
+from bench.harness.environments import Unavailable
+from bench.harness.runner import Slice, figures, rate, ratios, summary
 from bench.peers import Redbolt, Threads, Worker
-from bench.runner import Slice, figures, rate, ratios, summary
 from bench.scenarios import THREADS, Result, Scenario, Setup, at_least, at_most, beside_baseline
 from bench.stock_run import Entry, Place
 

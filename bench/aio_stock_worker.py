@@ -15,8 +15,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from typing import Any, Protocol
 
-from bench.aio_locks import LIBRARIES, Holder, loop_factory
-from bench.contenders import WARM_UP, Library, Lines, Unfit
+from bench.harness.aio_locks import LIBRARIES, Holder, loop_factory
+from bench.harness.contenders import WARM_UP, Library, Lines, Unfit
 from bench.stock_worker import Job, Market, Tally, tries_and_grants
 
 __all__ = ["Shelf", "contend", "main"]

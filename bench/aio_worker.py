@@ -16,14 +16,14 @@ from contextlib import ExitStack
 from time import perf_counter_ns
 from typing import Any, TextIO
 
-from bench.aio_locks import LIBRARIES, Holder, loop_factory, versions
-from bench.runner import PAUSE, Failures, Slice, quiet
+from bench.harness.aio_locks import LIBRARIES, Holder, loop_factory, versions
+from bench.harness.runner import PAUSE, Failures, Slice, quiet
 
 __all__ = ["crowd", "cycles", "main", "serve"]
 
 
 async def cycles(lock: Holder, seconds: float, limit: int, failures: Failures) -> tuple[array[int], int, int]:
-    """`bench.runner.cycles` as a task. Returns the durations, and when the task began and ended."""
+    """`bench.harness.runner.cycles` as a task. Returns the durations, and when the task began and ended."""
     acquire, release, clock = lock.acquire, lock.release, perf_counter_ns
     took_ns = array("q")
     add = took_ns.append

@@ -17,7 +17,7 @@ from time import perf_counter_ns
 
 import redis
 
-from bench.runner import LEASE_MS, Slice
+from bench.harness.runner import LEASE_MS, Slice
 from redbolt._redis.commands import (
     ACQUIRE,
     DELETE_LATCH,

@@ -22,13 +22,13 @@ from statistics import median
 from typing import Any
 
 from bench.baseline import build
-from bench.cores import HOW, Cores, can_pin
-from bench.environments import Unavailable
 from bench.handoff_baseline import SOURCE, TOLD_BY
 from bench.handoff_run import BETWEEN, Pair, Program
+from bench.harness.cores import HOW, Cores, can_pin
+from bench.harness.environments import Unavailable
+from bench.harness.report import Progress, head, json_file, publish
+from bench.harness.runner import Plan, Slice, figures, ratios, summary
 from bench.peers import CONTENDING, Contending
-from bench.report import Progress, head, json_file, publish
-from bench.runner import Plan, Slice, figures, ratios, summary
 from bench.scenarios import Result, Scenario, Setup, at_most
 from redbolt.local import LocalNodes
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import redis
 
 from bench.baseline import TOKEN, Command, build, connect, fill, known_form, pack, packed
-from bench.contenders import LEASE
 from bench.handoff_board import CELLS, Board
+from bench.harness.contenders import LEASE
 from redbolt._redis.commands import ACQUIRE, RELEASE
 
 __all__ = ["SOURCE", "TOLD_BY", "Baseline"]

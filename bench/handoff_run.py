@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from bench.handoff_board import JITTER, Board
+from bench.harness.runner import Slice
 from bench.peers import Process
-from bench.runner import Slice
 
 __all__ = ["BETWEEN", "Pair", "Program"]
 

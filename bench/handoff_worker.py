@@ -26,8 +26,8 @@ from dataclasses import dataclass, field
 from importlib.metadata import version
 from typing import Any
 
-from bench.contenders import LIBRARIES, Holder, Library, Lines, Unfit, granted, warm_up
 from bench.handoff_board import PAUSE, Board
+from bench.harness.contenders import LIBRARIES, Holder, Library, Lines, Unfit, granted, warm_up
 
 __all__ = ["Tally", "contend"]
 

@@ -6,9 +6,9 @@ import os
 from array import array
 from statistics import median
 
-from bench.environments import Unavailable
+from bench.harness.environments import Unavailable
+from bench.harness.runner import Slice, figures, ratios, summary
 from bench.peers import MULTI, Redbolt
-from bench.runner import Slice, figures, ratios, summary
 from bench.scenarios import Result, Scenario, Setup, at_least, at_most
 from tests.support.peers import PeerDied, PeerProcess
 from tests.support.redisson import JavaPeer, JavaRedisson, missing

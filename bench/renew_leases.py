@@ -12,7 +12,7 @@ from typing import Any
 
 import redis
 
-from bench.environments import Unavailable
+from bench.harness.environments import Unavailable
 from bench.peers import Contending, Process, Redbolt
 from bench.renew_worker import CROWDS
 from bench.scenarios import Result, Scenario, Setup

@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib.metadata import version
 from typing import Any, Protocol
 
-from bench.contenders import Unfit
+from bench.harness.contenders import Unfit
 
 __all__ = ["CROWDS", "Crowd", "measured"]
 

@@ -15,9 +15,8 @@ import redis
 from redis.utils import HIREDIS_AVAILABLE
 
 from bench.baseline import Baseline, ReentrantBaseline
-from bench.environments import Unavailable
-from bench.peers import Peer, Redbolt, RedisPy, RedlockPy, Threads, Worker
-from bench.runner import (
+from bench.harness.environments import Unavailable
+from bench.harness.runner import (
     Plan,
     Row,
     Slice,
@@ -32,6 +31,7 @@ from bench.runner import (
     ratios,
     summary,
 )
+from bench.peers import Peer, Redbolt, RedisPy, RedlockPy, Threads, Worker
 from redbolt.local import LocalNodes
 
 __all__ = ["Imports", "ManyNodes", "OneNode", "OneStopped", "Scenario", "Setup", "ThreadsOnKeys"]

@@ -34,10 +34,10 @@ from typing import Any
 
 from bench import stock_alone
 from bench.baseline import Baseline
-from bench.environments import Unavailable
+from bench.harness.environments import Unavailable
+from bench.harness.report import RANGE, Progress, head
+from bench.harness.runner import summary
 from bench.peers import CONTENDING
-from bench.report import RANGE, Progress, head
-from bench.runner import summary
 from bench.stock_run import Account, Entry, Missing, Place, run, unevenness
 from bench.stock_targets import Shape, targets
 from redbolt import Node

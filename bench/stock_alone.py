@@ -17,7 +17,7 @@ from typing import Any
 import redis
 
 import redbolt
-from bench.runner import LEASE, Plan, Slice, complete, figures, interleave, ratios, summary
+from bench.harness.runner import LEASE, Plan, Slice, complete, figures, interleave, ratios, summary
 from bench.stock_targets import alone_targets
 
 __all__ = ["ENGINES", "LEGEND", "TITLE", "measure"]

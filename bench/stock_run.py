@@ -21,8 +21,8 @@ from typing import Any, Self
 
 import redis
 
-from bench.contenders import WARM_UP
-from bench.runner import percentile
+from bench.harness.contenders import WARM_UP
+from bench.harness.runner import percentile
 from bench.stock_worker import Job
 from redbolt.local import LocalNode
 

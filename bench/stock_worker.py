@@ -29,7 +29,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from bench.contenders import LIBRARIES, WARM_UP, Holder, Library, Lines, Unfit, granted, warm_up
+from bench.harness.contenders import LIBRARIES, WARM_UP, Holder, Library, Lines, Unfit, granted, warm_up
 
 __all__ = ["Job", "Market", "Shelf", "Tally", "contend", "main", "tries_and_grants"]
 
@@ -46,7 +46,7 @@ class Job:
     """The job of a process.
 
     Attributes:
-        library: a name in `bench.contenders.LIBRARIES`.
+        library: a name in `bench.harness.contenders.LIBRARIES`.
         options: options for that library.
         urls: the nodes of the lock; the stock is on the first.
         key: the key of the lock, and the prefix of the keys for warming up.

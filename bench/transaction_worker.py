@@ -12,7 +12,7 @@ import time
 from typing import Any, Protocol
 
 from bench import aio_stock_worker, stock_worker
-from bench.contenders import Library
+from bench.harness.contenders import Library
 from bench.stock_worker import Market, Tally
 
 __all__ = ["contend", "contend_as_task"]

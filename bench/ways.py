@@ -12,9 +12,9 @@ from typing import Any
 import redis
 
 import redbolt
+from bench.harness.runner import LEASE, Slice, figures, ratios, summary
 from bench.peers import RedisPy
 from bench.peers.in_process import Python
-from bench.runner import LEASE, Slice, figures, ratios, summary
 from bench.scenarios import Result, Scenario, Setup, at_least, at_most
 from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
 
@@ -96,7 +96,7 @@ class FarAway(Scenario):
 
     def _network(self, seconds: float, ports: Sequence[str]) -> list[str]:
         """The URLs of the servers, behind a process that delays what is sent to them."""
-        argv = [sys.executable, "-m", "bench.delay", str(seconds), *ports]
+        argv = [sys.executable, "-m", "bench.harness.delay", str(seconds), *ports]
         process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self._stack.callback(process.wait)
         self._stack.callback(process.communicate)

@@ -16,9 +16,9 @@ from typing import Any
 
 from redis.connection import parse_url
 
-from bench import environments
-from bench.environments import Unavailable
-from bench.runner import LEASE_MS, Slice
+from bench.harness import environments
+from bench.harness.environments import Unavailable
+from bench.harness.runner import LEASE_MS, Slice
 
 __all__ = ["PEERS", "Peer", "Process", "Worker"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench import environments
+from bench.harness import environments
 
 __all__ = ["CONTENDING", "Contending"]
 
@@ -19,7 +19,7 @@ class Contending:
 
     Attributes:
         name: the title of its row, with an explanation if the name is not clear.
-        library: its name in `bench.contenders.LIBRARIES`.
+        library: its name in `bench.harness.contenders.LIBRARIES`.
         packages: the packages whose versions are reported; the first one names the environment.
         many_nodes: whether it is a peer of RedLock; if not, of Lock.
         polls: its polling interval in seconds, or the mean of it; 0 if it is notified.

@@ -12,7 +12,7 @@ import redis
 from redis.utils import HIREDIS_AVAILABLE
 
 import redbolt
-from bench.runner import LEASE, LEASE_MS, Holder, Row, Slice, attempt, cycles
+from bench.harness.runner import LEASE, LEASE_MS, Holder, Row, Slice, attempt, cycles
 from redbolt.compat import redis_py
 
 __all__ = ["MULTI", "Python", "Redbolt", "RedisPy", "RedlockPy", "Threads"]

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from importlib.metadata import version
 from typing import Any, TextIO
 
-from bench.runner import Holder, cycles, quiet
+from bench.harness.runner import Holder, cycles, quiet
 
 __all__ = ["serve"]
 

@@ -22,13 +22,12 @@ import redis
 
 import bench.__main__ as command
 import redbolt
-from bench import environments, report, scenarios
+from bench import scenarios
 from bench.baseline import Baseline, ReentrantBaseline, build
-from bench.environments import Unavailable
-from bench.peers import PEERS, Peer, Redbolt, Worker
-from bench.peers.worker import serve
-from bench.report import lines, picture, without_credentials
-from bench.runner import (
+from bench.harness import environments, report
+from bench.harness.environments import Unavailable
+from bench.harness.report import lines, picture, without_credentials
+from bench.harness.runner import (
     Plan,
     Slice,
     complete,
@@ -41,6 +40,8 @@ from bench.runner import (
     ratios,
     summary,
 )
+from bench.peers import PEERS, Peer, Redbolt, Worker
+from bench.peers.worker import serve
 from bench.scenarios import ManyNodes, OneNode, Scenario, Setup
 from redbolt.local import LocalNodes
 from tests.support.ports import free_port

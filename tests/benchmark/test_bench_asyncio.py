@@ -22,15 +22,16 @@ import pytest
 import redis
 
 import bench.__main__ as command
-from bench import aio, environments, stock
+from bench import aio, stock
 from bench.aio import BOUNDS, GROUPS, LOOPS, PEERS, Cycles, ManyTasks, Stock, as_result, scenarios
-from bench.aio_locks import LIBRARIES, versions
 from bench.aio_stock_worker import contend
 from bench.aio_worker import crowd, serve
-from bench.contenders import Library
-from bench.environments import Unavailable
+from bench.harness import environments
+from bench.harness.aio_locks import LIBRARIES, versions
+from bench.harness.contenders import Library
+from bench.harness.environments import Unavailable
+from bench.harness.runner import Plan, Slice
 from bench.peers import Worker
-from bench.runner import Plan, Slice
 from bench.scenarios import Setup
 from bench.stock_run import Account, Entry, Missing, Place, run
 from bench.stock_worker import Market
@@ -226,7 +227,7 @@ def test_the_loops_are_those_that_are_asked_for() -> None:
     pytest.importorskip("uvloop")
     code = """
 import asyncio, sys
-from bench.aio_locks import loop_factory
+from bench.harness.aio_locks import loop_factory
 with asyncio.Runner(loop_factory=loop_factory(sys.argv[1])) as runner:
     print(type(runner.get_loop()).__module__)
 """
@@ -294,7 +295,7 @@ def test_every_peer_has_a_library_and_its_pinned_environment_with_both_loops() -
 
 
 def test_versions_are_reported_where_the_header_omits_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bench.aio_locks.version", lambda package: f"of {package}")
+    monkeypatch.setattr("bench.harness.aio_locks.version", lambda package: f"of {package}")
     assert versions("redbolt", "asyncio") == versions("redis.asyncio", "asyncio") == ""
     assert versions("redbolt", "uvloop") == "uvloop of uvloop"
     peer = "pottery of pottery (redis of redis, hiredis of hiredis, uvloop of uvloop)"

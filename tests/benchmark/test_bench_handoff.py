@@ -24,14 +24,14 @@ import redis
 
 from bench import handoff, handoff_board
 from bench.baseline import build
-from bench.contenders import LIBRARIES, Library
-from bench.environments import Unavailable
 from bench.handoff import BASELINE, Handoff, arguments, main, plan
 from bench.handoff_baseline import SOURCE, TOLD_BY, Baseline
 from bench.handoff_board import CELLS, WAITS_NS, Board, asleep
 from bench.handoff_run import Pair, Program
 from bench.handoff_worker import Tally, contend
-from bench.runner import Plan, Slice
+from bench.harness.contenders import LIBRARIES, Library
+from bench.harness.environments import Unavailable
+from bench.harness.runner import Plan, Slice
 from bench.scenarios import Setup
 from redbolt.local import LocalNodes
 from tests.support.bench_workers import Peer, worker

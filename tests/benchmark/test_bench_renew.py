@@ -19,13 +19,13 @@ import pytest
 
 import redbolt
 from bench import renew, renew_leases, renew_worker
-from bench.environments import Unavailable
+from bench.harness.environments import Unavailable
+from bench.harness.report import lines
+from bench.harness.runner import Plan, Slice
 from bench.peers import CONTENDING, Contending
 from bench.renew import QUICK, Cycle, RenewedOrFixed, arguments, main, plan, size
 from bench.renew_leases import NORM, PEER, Crowd, Leases, Program, Size, cpu_s, figures, targets
 from bench.renew_worker import CROWDS, hold, measured, sockets, threads
-from bench.report import lines
-from bench.runner import Plan, Slice
 from bench.scenarios import Result, Setup
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.bench_workers import Peer, worker

@@ -18,8 +18,8 @@ import pytest
 import redis
 
 from bench import stock
-from bench.contenders import LIBRARIES, Holder, Library, Unfit
-from bench.environments import Unavailable
+from bench.harness.contenders import LIBRARIES, Holder, Library, Unfit
+from bench.harness.environments import Unavailable
 from bench.peers import CONTENDING, Contending
 from bench.stock import arguments, first_last, judge, main
 from bench.stock_run import Account, Entry, Missing, Place, Worker, run, split, unevenness

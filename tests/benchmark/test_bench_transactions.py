@@ -15,8 +15,8 @@ import pytest
 import redis
 
 from bench import stock, stock_alone
-from bench.contenders import LIBRARIES, Library
-from bench.runner import Plan, Slice
+from bench.harness.contenders import LIBRARIES, Library
+from bench.harness.runner import Plan, Slice
 from bench.stock import compiled, judge, run_beside
 from bench.stock_run import Account, Entry, Place, run
 from bench.stock_targets import alone_targets, targets

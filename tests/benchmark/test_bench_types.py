@@ -10,8 +10,8 @@ import pytest
 
 import bench.__main__ as command
 from bench import lock_types
+from bench.harness.runner import Plan, Slice
 from bench.lock_types import OF_REDISSON, LockTypes
-from bench.runner import Plan, Slice
 from bench.scenarios import Setup
 from redbolt.local import LocalNodes
 from tests.support import redisson

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import bench.__main__ as command
-from bench.runner import Slice
+from bench.harness.runner import Slice
 from bench.ways import FarAway, Ways
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench import environments
+from bench.harness import environments
 
 __all__ = ["Sdist", "fetch", "interpreter"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from textwrap import dedent
 
-from bench.environments import Unavailable
+from bench.harness.environments import Unavailable
 from bench.peers import Contending
 
 

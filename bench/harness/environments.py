@@ -14,7 +14,7 @@ from pathlib import Path
 
 __all__ = ["Unavailable", "node_modules", "python"]
 
-PINS = Path(__file__).with_name("pins")
+PINS = Path(__file__).parents[1] / "pins"
 BUILD_DIR = PINS.parent.parent / "build" / "peers"
 PATIENCE = 600
 """Seconds that one step of an installation may take."""

@@ -1,6 +1,6 @@
 """Forwards connections to servers, with a delay on the way there: a network for benchmarks.
 
-    python -m bench.delay SECONDS PORT ...
+    python -m bench.harness.delay SECONDS PORT ...
 
 Prints the port that stands for each one given, and ends with its standard input.
 """

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from importlib.metadata import version
 from typing import Any, Protocol
 
-from bench.contenders import LEASE, Library, Options, Urls, of_redbolt
+from bench.harness.contenders import LEASE, Library, Options, Urls, of_redbolt
 
 __all__ = ["LIBRARIES", "Holder", "loop_factory", "versions"]
 

@@ -19,7 +19,7 @@ from typing import Any, TextIO
 import redis
 
 import redbolt
-from bench.runner import Slice
+from bench.harness.runner import Slice
 
 __all__ = [
     "Progress", "draw", "head", "json_file", "lines", "picture", "publish", "unwritable",
