@@ -18,7 +18,7 @@ from typing import Any
 from redis.utils import HIREDIS_AVAILABLE
 
 from bench import stock
-from bench.baseline import Baseline
+from bench.baselines.baseline import Baseline
 from bench.harness import environments
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Slice, figures, rate, ratios, summary

@@ -1,7 +1,7 @@
 """``python -m bench handoff``: the time from the holder's call of release() until the waiter has the lock.
 
 Two contenders, in two processes or in two threads of one process, hand a lock back and forth. Each sleeps in
-its blocking acquire() for at least 3 ms before the other one calls release(); see `bench.handoff_board`. The
+its blocking acquire() for at least 3 ms before the other one calls release(); see `bench.baselines.handoff_board`. The
 lock is then held for up to 2 ms more, or, if the library polls, for a random part of its polling interval.
 The rows run in turn, in short slices. The baselines are C programs: the waiter blocks in recv until the first
 node notifies it, by a message or by a list element, and then sends SET NX to all nodes; see `handoff.c`.
@@ -21,8 +21,8 @@ from dataclasses import replace
 from statistics import median
 from typing import Any
 
-from bench.baseline import build
-from bench.handoff_baseline import SOURCE, TOLD_BY
+from bench.baselines.baseline import build
+from bench.baselines.handoff_baseline import SOURCE, TOLD_BY
 from bench.handoff_run import BETWEEN, Pair, Program
 from bench.harness.cores import HOW, Cores, can_pin
 from bench.harness.environments import Unavailable

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from bench.handoff_board import JITTER, Board
+from bench.baselines.handoff_board import JITTER, Board
 from bench.harness.runner import Slice
 from bench.peers import Process
 

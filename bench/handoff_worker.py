@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from importlib.metadata import version
 from typing import Any
 
-from bench.handoff_board import PAUSE, Board
+from bench.baselines.handoff_board import PAUSE, Board
 from bench.harness.contenders import LIBRARIES, Holder, Library, Lines, Unfit, granted, warm_up
 
 __all__ = ["Tally", "contend"]
@@ -44,7 +44,7 @@ Contender = Callable[[], Tally]
 
 
 def contend(lock: Holder, library: Library, board: Board, number: int) -> Tally:
-    """Take every second turn of the lock; see `bench.handoff_board`."""
+    """Take every second turn of the lock; see `bench.baselines.handoff_board`."""
     tally = Tally()
     clock = time.monotonic_ns
     turn = number
@@ -69,7 +69,7 @@ def contender(begun: Mapping[str, Any], board: Board, number: int) -> Contender:
     urls = [node["url"] for node in begun["nodes"]]
     key, options = begun["key"], begun["options"]
     if begun["library"] == "baseline":
-        from bench.handoff_baseline import Baseline
+        from bench.baselines.handoff_baseline import Baseline
 
         baseline = Baseline(urls, key, number, options["told_by"])
         return lambda: Tally(baseline.run(board))

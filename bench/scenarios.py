@@ -14,7 +14,7 @@ from typing import Any
 import redis
 from redis.utils import HIREDIS_AVAILABLE
 
-from bench.baseline import Baseline, ReentrantBaseline
+from bench.baselines.baseline import Baseline, ReentrantBaseline
 from bench.harness.environments import Unavailable
 from bench.harness.runner import (
     Plan,

@@ -33,7 +33,7 @@ from subprocess import CalledProcessError
 from typing import Any
 
 from bench import stock_alone
-from bench.baseline import Baseline
+from bench.baselines.baseline import Baseline
 from bench.harness.environments import Unavailable
 from bench.harness.report import RANGE, Progress, head
 from bench.harness.runner import summary

@@ -23,7 +23,7 @@ import redis
 import bench.__main__ as command
 import redbolt
 from bench import scenarios
-from bench.baseline import Baseline, ReentrantBaseline, build
+from bench.baselines.baseline import Baseline, ReentrantBaseline, build
 from bench.harness import environments, report
 from bench.harness.environments import Unavailable
 from bench.harness.report import lines, picture, without_credentials

@@ -22,11 +22,12 @@ from typing import Any
 import pytest
 import redis
 
-from bench import handoff, handoff_board
-from bench.baseline import build
+from bench import handoff
+from bench.baselines import handoff_board
+from bench.baselines.baseline import build
+from bench.baselines.handoff_baseline import SOURCE, TOLD_BY, Baseline
+from bench.baselines.handoff_board import CELLS, WAITS_NS, Board, asleep
 from bench.handoff import BASELINE, Handoff, arguments, main, plan
-from bench.handoff_baseline import SOURCE, TOLD_BY, Baseline
-from bench.handoff_board import CELLS, WAITS_NS, Board, asleep
 from bench.handoff_run import Pair, Program
 from bench.handoff_worker import Tally, contend
 from bench.harness.contenders import LIBRARIES, Library
@@ -276,7 +277,7 @@ def test_all_languages_use_the_same_cell_numbers() -> None:
     ]
     assert [getattr(handoff_board, name) for name in names] == [*range(CELLS)]
     c = re.search(r"enum \{ (HELD[^}]*) \}", SOURCE.read_text())
-    js = re.search(r"\[(HELD[^\]]*)\]", (SOURCE.parent / "peers" / "handoff_worker.js").read_text())
+    js = re.search(r"\[(HELD[^\]]*)\]", (SOURCE.parents[1] / "peers" / "handoff_worker.js").read_text())
     for found in (c, js):
         assert found
         assert found[1].split(", ") == names

@@ -194,7 +194,7 @@ def test_without_a_compiler_there_is_no_baseline(
     def build() -> None:
         raise FileNotFoundError("cc")
 
-    monkeypatch.setattr("bench.baseline.build", build)
+    monkeypatch.setattr("bench.baselines.baseline.build", build)
     assert compiled([node.url]) is None
     assert "needs a C compiler: cc" in capsys.readouterr().err
 

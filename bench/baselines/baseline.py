@@ -42,7 +42,7 @@ __all__ = [
 ]
 
 SOURCE = Path(__file__).with_name("baseline.c")
-BUILD_DIR = SOURCE.parent.parent / "build" / "bench"
+BUILD_DIR = SOURCE.parents[2] / "build" / "bench"
 FLAGS = ("-std=c11", "-D_GNU_SOURCE", "-O2", "-Wall", "-Wextra", "-shared", "-fPIC")
 TOKEN = b"0" * 32
 CYCLES_PER_SECOND = 200_000

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import redis
 
-from bench.baseline import TOKEN, Command, build, connect, fill, known_form, pack, packed
-from bench.handoff_board import CELLS, Board
+from bench.baselines.baseline import TOKEN, Command, build, connect, fill, known_form, pack, packed
+from bench.baselines.handoff_board import CELLS, Board
 from bench.harness.contenders import LEASE
 from redbolt._redis.commands import ACQUIRE, RELEASE
 
