@@ -11,7 +11,18 @@ from pathlib import Path
 import redis
 
 import redbolt
-from bench import aio
+from bench.cycles import aio
+from bench.cycles.lock_types import LockTypes, LockTypesOnNodes
+from bench.cycles.scenarios import (
+    Imports,
+    ManyNodes,
+    OneNode,
+    OneStopped,
+    Result,
+    Scenario,
+    Setup,
+    ThreadsOnKeys,
+)
 from bench.harness import environments
 from bench.harness.cores import HOW, Cores, can_pin
 from bench.harness.report import (
@@ -25,9 +36,7 @@ from bench.harness.report import (
     without_credentials,
 )
 from bench.harness.runner import Plan
-from bench.lock_types import LockTypes, LockTypesOnNodes
 from bench.peers import PEERS
-from bench.scenarios import Imports, ManyNodes, OneNode, OneStopped, Result, Scenario, Setup, ThreadsOnKeys
 from redbolt.local import LocalNodes
 
 FULL = Plan(passes=30, seconds=0.25)
@@ -142,12 +151,12 @@ def choose(
             yield closed(make())
         return
     if args.zookeeper:
-        from bench.zookeeper import OnZooKeeper
+        from bench.cycles.zookeeper import OnZooKeeper
 
         yield closed(OnZooKeeper(setup))
         return
     if args.ways:
-        from bench.ways import FarAway, Ways
+        from bench.cycles.connections import FarAway, Ways
 
         yield closed(Ways(setup))
         yield closed(FarAway(setup))

@@ -23,13 +23,13 @@ from typing import Any
 
 from bench.baselines.baseline import build
 from bench.baselines.handoff_baseline import SOURCE, TOLD_BY
+from bench.cycles.scenarios import Result, Scenario, Setup, at_most
 from bench.handoff_run import BETWEEN, Pair, Program
 from bench.harness.cores import HOW, Cores, can_pin
 from bench.harness.environments import Unavailable
 from bench.harness.report import Progress, head, json_file, publish
 from bench.harness.runner import Plan, Slice, figures, ratios, summary
 from bench.peers import CONTENDING, Contending
-from bench.scenarios import Result, Scenario, Setup, at_most
 from redbolt.local import LocalNodes
 
 __all__ = ["BASELINE", "Handoff", "main"]

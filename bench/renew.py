@@ -20,13 +20,13 @@ from statistics import median
 from typing import Any
 
 import redbolt
+from bench.cycles.scenarios import Result, Scenario, Setup, at_most
 from bench.harness.cores import HOW, Cores, can_pin
 from bench.harness.environments import Unavailable
 from bench.harness.report import Progress, head, json_file, publish
 from bench.harness.runner import Plan, Slice, cycles, figures, ratios, summary
 from bench.peers import CONTENDING
 from bench.renew_leases import NORM, Leases, Size
-from bench.scenarios import Result, Scenario, Setup, at_most
 from redbolt.local import LocalNodes
 
 __all__ = ["Cycle", "RenewedOrFixed", "main"]

@@ -12,10 +12,10 @@ from typing import Any
 
 import redis
 
+from bench.cycles.scenarios import Result, Scenario, Setup
 from bench.harness.environments import Unavailable
 from bench.peers import Contending, Process, Redbolt
 from bench.renew_worker import CROWDS
-from bench.scenarios import Result, Scenario, Setup
 from redbolt.local import LocalNode
 
 __all__ = ["NORM", "PEER", "Crowd", "Leases", "Program", "Size", "figures", "targets"]

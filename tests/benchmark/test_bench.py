@@ -22,8 +22,9 @@ import redis
 
 import bench.__main__ as command
 import redbolt
-from bench import scenarios
 from bench.baselines.baseline import Baseline, ReentrantBaseline, build
+from bench.cycles import scenarios
+from bench.cycles.scenarios import ManyNodes, OneNode, Scenario, Setup
 from bench.harness import environments, report
 from bench.harness.environments import Unavailable
 from bench.harness.report import lines, picture, without_credentials
@@ -42,7 +43,6 @@ from bench.harness.runner import (
 )
 from bench.peers import PEERS, Peer, Redbolt, Worker
 from bench.peers.worker import serve
-from bench.scenarios import ManyNodes, OneNode, Scenario, Setup
 from redbolt.local import LocalNodes
 from tests.support.ports import free_port
 

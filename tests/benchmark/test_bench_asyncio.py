@@ -22,24 +22,25 @@ import pytest
 import redis
 
 import bench.__main__ as command
-from bench import aio, stock
-from bench.aio import BOUNDS, GROUPS, LOOPS, PEERS, Cycles, ManyTasks, Stock, as_result, scenarios
+from bench import stock
 from bench.aio_stock_worker import contend
-from bench.aio_worker import crowd, serve
+from bench.cycles import aio
+from bench.cycles.aio import BOUNDS, GROUPS, LOOPS, PEERS, Cycles, ManyTasks, Stock, as_result, scenarios
+from bench.cycles.aio_worker import crowd, serve
+from bench.cycles.scenarios import Setup
 from bench.harness import environments
 from bench.harness.aio_locks import LIBRARIES, versions
 from bench.harness.contenders import Library
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Plan, Slice
 from bench.peers import Worker
-from bench.scenarios import Setup
 from bench.stock_run import Account, Entry, Missing, Place, run
 from bench.stock_worker import Market
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK
 
 KEY = "bench:asyncio"
-ROOT = Path(aio.__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 LONG_NS = 600 * 10**9
 
 needs_cc = pytest.mark.skipif(
@@ -206,7 +207,7 @@ def test_tasks_without_a_lock_sell_the_same_piece_twice() -> None:
 def test_a_worker_runs_its_cycles_on_the_requested_event_loop(loop: str, node: LocalNode) -> None:
     if loop == "uvloop":
         pytest.importorskip("uvloop")
-    command = [sys.executable, "-P", "-m", "bench.aio_worker"]
+    command = [sys.executable, "-P", "-m", "bench.cycles.aio_worker"]
     words = {"library": "redis.asyncio", "loop": loop, "tasks": 3, "options": {}}
     row = Worker("redis", command, [node.url], KEY, {"PYTHONPATH": str(ROOT)}, **words)  # type: ignore[arg-type]
     try:
@@ -244,7 +245,7 @@ def without(*modules: str) -> str:
 @pytest.mark.parametrize("module", ["uvloop", "redis.asyncio"])
 def test_what_is_not_installed_is_missing(module: str, node: LocalNode) -> None:
     begin = {"library": "redis.asyncio", "loop": "uvloop" if module == "uvloop" else "asyncio"}
-    cycles = [sys.executable, "-c", without(module) + "from bench.aio_worker import main; main()"]
+    cycles = [sys.executable, "-c", without(module) + "from bench.cycles.aio_worker import main; main()"]
     with pytest.raises(ImportError, match=module):
         Worker("one", cycles, [node.url], KEY, {"PYTHONPATH": str(ROOT)}, tasks=1, options={}, **begin)  # type: ignore[arg-type]
     selling = [sys.executable, "-c", without(module) + "from bench.aio_stock_worker import main; main()"]
@@ -281,7 +282,7 @@ worker.main()
 
 def test_the_asyncio_workers_need_only_the_standard_library() -> None:
     """The programs must run in environments that contain only another library."""
-    code = "import sys; sys.path.append(sys.argv[1]); import bench.aio_worker, bench.aio_stock_worker"
+    code = "import sys; sys.path.append(sys.argv[1]); import bench.cycles.aio_worker, bench.aio_stock_worker"
     subprocess.run([sys.executable, "-I", "-S", "-c", code, str(ROOT)], check=True, timeout=60 * SLACK)
 
 

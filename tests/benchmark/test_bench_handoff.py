@@ -27,13 +27,13 @@ from bench.baselines import handoff_board
 from bench.baselines.baseline import build
 from bench.baselines.handoff_baseline import SOURCE, TOLD_BY, Baseline
 from bench.baselines.handoff_board import CELLS, WAITS_NS, Board, asleep
+from bench.cycles.scenarios import Setup
 from bench.handoff import BASELINE, Handoff, arguments, main, plan
 from bench.handoff_run import Pair, Program
 from bench.handoff_worker import Tally, contend
 from bench.harness.contenders import LIBRARIES, Library
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Plan, Slice
-from bench.scenarios import Setup
 from redbolt.local import LocalNodes
 from tests.support.bench_workers import Peer, worker
 from tests.support.clients import SLACK, eventually

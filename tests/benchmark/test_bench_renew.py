@@ -19,6 +19,7 @@ import pytest
 
 import redbolt
 from bench import renew, renew_leases, renew_worker
+from bench.cycles.scenarios import Result, Setup
 from bench.harness.environments import Unavailable
 from bench.harness.report import lines
 from bench.harness.runner import Plan, Slice
@@ -26,7 +27,6 @@ from bench.peers import CONTENDING, Contending
 from bench.renew import QUICK, Cycle, RenewedOrFixed, arguments, main, plan, size
 from bench.renew_leases import NORM, PEER, Crowd, Leases, Program, Size, cpu_s, figures, targets
 from bench.renew_worker import CROWDS, hold, measured, sockets, threads
-from bench.scenarios import Result, Setup
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.bench_workers import Peer, worker
 from tests.support.clients import SLACK, eventually, raw

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 import bench.__main__ as command
-from bench import lock_types
+from bench.cycles import lock_types
+from bench.cycles.lock_types import OF_REDISSON, LockTypes
+from bench.cycles.scenarios import Setup
 from bench.harness.runner import Plan, Slice
-from bench.lock_types import OF_REDISSON, LockTypes
-from bench.scenarios import Setup
 from redbolt.local import LocalNodes
 from tests.support import redisson
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import bench.__main__ as command
+from bench.cycles.connections import FarAway, Ways
 from bench.harness.runner import Slice
-from bench.ways import FarAway, Ways
 
 
 @pytest.mark.slow

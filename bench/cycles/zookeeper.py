@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
+from bench.cycles.scenarios import Result, Scenario, Setup
 from bench.harness.runner import LEASE, Slice, figures, ratios, summary
 from bench.peers import Redbolt
 from bench.peers.in_process import Python
-from bench.scenarios import Result, Scenario, Setup
 from tests.support.zookeeper import ZooKeepers, missing
 
 __all__ = ["OnZooKeeper"]

@@ -1,7 +1,7 @@
 """``python -m bench --asyncio``: tasks instead of threads, on asyncio's own event loop and on uvloop.
 
-Each asyncio row runs in its own process and keeps one event loop for the whole run; see `bench.aio_worker`.
-A row is compared with the peers on the same loop.
+Each asyncio row runs in its own process and keeps one event loop for the whole run; see
+`bench.cycles.aio_worker`. A row is compared with the peers on the same loop.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from redis.utils import HIREDIS_AVAILABLE
 
 from bench import stock
 from bench.baselines.baseline import Baseline
+from bench.cycles.scenarios import THREADS, Result, Scenario, Setup, at_least, at_most, beside_baseline
 from bench.harness import environments
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Slice, figures, rate, ratios, summary
 from bench.peers import Redbolt, Threads, Worker
-from bench.scenarios import THREADS, Result, Scenario, Setup, at_least, at_most, beside_baseline
 from bench.stock_run import Entry, Place
 
 __all__ = ["GROUPS", "NOTE", "Cycles", "ManyTasks", "Stock", "scenarios"]
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 LOOPS = ("asyncio", "uvloop")
 GROUPS = ("cycles", "tasks", "stock")
 PEERS: Mapping[str, str] = {
@@ -80,7 +80,7 @@ class _Asyncio(Scenario):
     ) -> Worker:
         """Start a row. If the library is a peer with its own environment, the row runs there."""
         interpreter = environments.python(library) if library in PEERS else sys.executable
-        command = [str(interpreter), "-P", "-m", "bench.aio_worker"]
+        command = [str(interpreter), "-P", "-m", "bench.cycles.aio_worker"]
         env = {"PYTHONPATH": str(ROOT)}
         key = self.setup.key()
         return Worker(name, command, urls, key, env, library=library, loop=loop, tasks=tasks, options=options)

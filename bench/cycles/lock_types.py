@@ -6,10 +6,10 @@ import os
 from array import array
 from statistics import median
 
+from bench.cycles.scenarios import Result, Scenario, Setup, at_least, at_most
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Slice, figures, ratios, summary
 from bench.peers import MULTI, Redbolt
-from bench.scenarios import Result, Scenario, Setup, at_least, at_most
 from tests.support.peers import PeerDied, PeerProcess
 from tests.support.redisson import JavaPeer, JavaRedisson, missing
 

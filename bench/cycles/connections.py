@@ -12,10 +12,10 @@ from typing import Any
 import redis
 
 import redbolt
+from bench.cycles.scenarios import Result, Scenario, Setup, at_least, at_most
 from bench.harness.runner import LEASE, Slice, figures, ratios, summary
 from bench.peers import RedisPy
 from bench.peers.in_process import Python
-from bench.scenarios import Result, Scenario, Setup, at_least, at_most
 from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
 
 __all__ = ["FarAway", "Ways"]

@@ -1,4 +1,4 @@
-"""Runs cycles of asyncio locks in a separate process: ``python -m bench.aio_worker``.
+"""Runs cycles of asyncio locks in a separate process: ``python -m bench.cycles.aio_worker``.
 
 All asyncio rows use it, so that nothing else runs in the process of their event loop. The protocol is that of
 `bench.peers.worker`. The loop exists as long as the process and does not run between slices.
