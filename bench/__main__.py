@@ -224,7 +224,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
 
 def main(argv: Sequence[str]) -> int:
     if argv[:1] == ["stock"]:
-        from bench import stock
+        from bench.stock import command as stock
 
         return stock.main(list(argv[1:]))
     if argv[:1] == ["handoff"]:

@@ -17,14 +17,14 @@ from typing import Any
 
 from redis.utils import HIREDIS_AVAILABLE
 
-from bench import stock
 from bench.baselines.baseline import Baseline
 from bench.cycles.scenarios import THREADS, Result, Scenario, Setup, at_least, at_most, beside_baseline
 from bench.harness import environments
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Slice, figures, rate, ratios, summary
 from bench.peers import Redbolt, Threads, Worker
-from bench.stock_run import Entry, Place
+from bench.stock import command as stock
+from bench.stock.run import Entry, Place
 
 __all__ = ["GROUPS", "NOTE", "Cycles", "ManyTasks", "Stock", "scenarios"]
 
@@ -207,7 +207,7 @@ class Stock(_Asyncio):
 
     def choose(self, lock: str) -> Iterator[Entry]:
         """Yield rows for threads, for tasks on each loop, for redis.asyncio and for no lock at all."""
-        command = (sys.executable, "-P", "-m", "bench.aio_stock_worker")
+        command = (sys.executable, "-P", "-m", "bench.stock.aio_worker")
         ours = [("engine", engine) for engine in self.setup.engines]
         native = [each for each in ours if each[1] == "native"]
         tasks = partial(Entry, command=command, env=(("PYTHONPATH", str(ROOT)),))

@@ -45,7 +45,8 @@ class Contending:
             modules = environments.node_modules("node-redlock")
             return ["node", str(HERE / f"{what}.js")], {"NODE_PATH": str(modules)}
         interpreter = environments.python(self.packages[0])
-        return [str(interpreter), "-P", "-m", f"bench.{what}"], {"PYTHONPATH": str(ROOT)}
+        module = "bench." + what.replace("stock_", "stock.")
+        return [str(interpreter), "-P", "-m", module], {"PYTHONPATH": str(ROOT)}
 
 
 CONTENDING = (

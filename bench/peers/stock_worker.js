@@ -1,5 +1,5 @@
 "use strict";
-// Contenders with node redlock, all in one process; it is spoken to as bench/stock_worker.py is.
+// Contenders with node redlock, all in one process; it is spoken to as bench/stock/worker.py is.
 
 const { Redlock, clock, connect, holder, lines, run, sleep, tell, warmUp } = require("./node_redlock.js");
 

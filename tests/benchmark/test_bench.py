@@ -713,7 +713,7 @@ def test_a_server_that_does_not_answer_is_named(capsys: pytest.CaptureFixture[st
 
 
 def test_stock_has_its_own_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    from bench import stock
+    from bench.stock import command as stock
 
     monkeypatch.setattr(stock, "main", lambda argv: [argv, 7][-1] if argv == ["--quick", "x"] else 1)
     assert command.main(["stock", "--quick", "x"]) == 7

@@ -22,8 +22,6 @@ import pytest
 import redis
 
 import bench.__main__ as command
-from bench import stock
-from bench.aio_stock_worker import contend
 from bench.cycles import aio
 from bench.cycles.aio import BOUNDS, GROUPS, LOOPS, PEERS, Cycles, ManyTasks, Stock, as_result, scenarios
 from bench.cycles.aio_worker import crowd, serve
@@ -34,8 +32,10 @@ from bench.harness.contenders import Library
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Plan, Slice
 from bench.peers import Worker
-from bench.stock_run import Account, Entry, Missing, Place, run
-from bench.stock_worker import Market
+from bench.stock import command as stock
+from bench.stock.aio_worker import contend
+from bench.stock.run import Account, Entry, Missing, Place, run
+from bench.stock.worker import Market
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK
 
@@ -248,7 +248,7 @@ def test_what_is_not_installed_is_missing(module: str, node: LocalNode) -> None:
     cycles = [sys.executable, "-c", without(module) + "from bench.cycles.aio_worker import main; main()"]
     with pytest.raises(ImportError, match=module):
         Worker("one", cycles, [node.url], KEY, {"PYTHONPATH": str(ROOT)}, tasks=1, options={}, **begin)  # type: ignore[arg-type]
-    selling = [sys.executable, "-c", without(module) + "from bench.aio_stock_worker import main; main()"]
+    selling = [sys.executable, "-c", without(module) + "from bench.stock.aio_worker import main; main()"]
     entry = Entry("one", begin["library"], (("loop", begin["loop"]),), command=(*selling,))
     with pytest.raises(Missing, match=module):
         run(entry, Place([node.url], 1, 1, 1, 60), KEY)
@@ -256,7 +256,7 @@ def test_what_is_not_installed_is_missing(module: str, node: LocalNode) -> None:
 
 @pytest.mark.parametrize("library", ["redis.asyncio", "none"])
 def test_tasks_of_a_process_sell_the_stock(library: str, node: LocalNode) -> None:
-    command = (sys.executable, "-P", "-m", "bench.aio_stock_worker")
+    command = (sys.executable, "-P", "-m", "bench.stock.aio_worker")
     env = (("PYTHONPATH", str(ROOT)),)
     entry = Entry("", library, (("loop", "asyncio"),), library != "none", command=command, env=env)
     done = run(entry, Place([node.url], 4, 1, 40, 60 * SLACK), f"{KEY}:{library}")
@@ -269,7 +269,7 @@ def test_tasks_of_a_process_sell_the_stock(library: str, node: LocalNode) -> Non
 
 def test_an_error_of_a_task_ends_its_process(node: LocalNode) -> None:
     code = """
-import bench.aio_stock_worker as worker
+import bench.stock.aio_worker as worker
 async def put(self, left):
     raise OSError("no luck today")
 worker._RedisShelf.put = put
@@ -282,7 +282,7 @@ worker.main()
 
 def test_the_asyncio_workers_need_only_the_standard_library() -> None:
     """The programs must run in environments that contain only another library."""
-    code = "import sys; sys.path.append(sys.argv[1]); import bench.cycles.aio_worker, bench.aio_stock_worker"
+    code = "import sys; sys.path.append(sys.argv[1]); import bench.cycles.aio_worker, bench.stock.aio_worker"
     subprocess.run([sys.executable, "-I", "-S", "-c", code, str(ROOT)], check=True, timeout=60 * SLACK)
 
 

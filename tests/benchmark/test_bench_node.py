@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from bench import stock
 from bench.handoff_run import Pair, Program
-from bench.stock_run import Worker
-from bench.stock_worker import Job
+from bench.stock import command as stock
+from bench.stock.run import Worker
+from bench.stock.worker import Job
 from tests.support.clients import SLACK
 
-PROGRAMS = Path(stock.__file__).with_name("peers")
+PROGRAMS = Path(stock.__file__).parents[1] / "peers"
 URLS = ["redis://me:secret@127.0.0.1:7/3", "redis://127.0.0.1:8"]
 KEY = "bench:node"
 

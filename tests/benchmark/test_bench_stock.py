@@ -17,20 +17,20 @@ from typing import Any
 import pytest
 import redis
 
-from bench import stock
 from bench.harness.contenders import LIBRARIES, Holder, Library, Unfit
 from bench.harness.environments import Unavailable
 from bench.peers import CONTENDING, Contending
-from bench.stock import arguments, first_last, judge, main
-from bench.stock_run import Account, Entry, Missing, Place, Worker, run, split, unevenness
-from bench.stock_targets import targets
-from bench.stock_worker import Job, Market, Shelf, Tally, contend, tries_and_grants
+from bench.stock import command as stock
+from bench.stock.command import arguments, first_last, judge, main
+from bench.stock.run import Account, Entry, Missing, Place, Worker, run, split, unevenness
+from bench.stock.targets import targets
+from bench.stock.worker import Job, Market, Shelf, Tally, contend, tries_and_grants
 from redbolt import Node
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.ports import free_port
 
-PINS = Path(stock.__file__).parent / "pins"
+PINS = Path(stock.__file__).parents[1] / "pins"
 LONG_NS = 600 * 10**9
 LOCK, NO_LOCK = Entry("a lock", "none"), Entry("no lock", "none", locked=False)
 
@@ -610,7 +610,7 @@ def test_an_external_program_can_implement_the_worker_protocol(place: Place) -> 
 
 
 COUNTING = """
-import types, bench.stock_worker as worker
+import types, bench.stock.worker as worker
 queue = types.SimpleNamespace(tries=3, grants=2)
 def library(urls, options):
     def lock(key):
@@ -780,7 +780,7 @@ def test_the_first_node_of_the_common_order_comes_last() -> None:
 
 # Each sale takes some time, so that the node is stopped before the end.
 SLOW = """
-import bench.stock_worker as worker, time
+import bench.stock.worker as worker, time
 put = worker._RedisShelf.put
 worker._RedisShelf.put = lambda self, left: (time.sleep(0.005), put(self, left))
 worker.main()
@@ -840,5 +840,5 @@ def test_the_stock_and_handoff_workers_need_only_the_standard_library() -> None:
     code = "import sys; sys.path.append(sys.argv[1]); import " + ", ".join(
         f"bench.{name}" for name in programs
     )
-    root = Path(stock.__file__).parents[1]
+    root = Path(__file__).parents[2]
     subprocess.run([sys.executable, "-I", "-S", "-c", code, str(root)], check=True, timeout=60 * SLACK)

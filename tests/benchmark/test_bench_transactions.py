@@ -14,14 +14,15 @@ from typing import Any, Self
 import pytest
 import redis
 
-from bench import stock, stock_alone
 from bench.harness.contenders import LIBRARIES, Library
 from bench.harness.runner import Plan, Slice
-from bench.stock import compiled, judge, run_beside
-from bench.stock_run import Account, Entry, Place, run
-from bench.stock_targets import alone_targets, targets
-from bench.stock_worker import Market, Tally
-from bench.transaction_worker import contend, contend_as_task
+from bench.stock import alone as stock_alone
+from bench.stock import command as stock
+from bench.stock.command import compiled, judge, run_beside
+from bench.stock.run import Account, Entry, Place, run
+from bench.stock.targets import alone_targets, targets
+from bench.stock.transaction_worker import contend, contend_as_task
+from bench.stock.worker import Market, Tally
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK
 

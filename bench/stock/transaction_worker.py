@@ -1,8 +1,8 @@
 """One process of contenders that sell by redbolt's transactions, for ``python -m bench stock``.
 
-``python -m bench.transaction_worker threads`` does what `bench.stock_worker` does and uses the same protocol,
-``... tasks`` does what `bench.aio_stock_worker` does. All contenders of the process use one lock object. A
-sale is made when its transaction has ended, so that it is confirmed.
+``python -m bench.stock.transaction_worker threads`` does what `bench.stock.worker` does and uses the same
+protocol, ``... tasks`` does what `bench.stock.aio_worker` does. All contenders of the process use one lock
+object. A sale is made when its transaction has ended, so that it is confirmed.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ import sys
 import time
 from typing import Any, Protocol
 
-from bench import aio_stock_worker, stock_worker
 from bench.harness.contenders import Library
-from bench.stock_worker import Market, Tally
+from bench.stock import aio_worker as aio_stock_worker
+from bench.stock import worker as stock_worker
+from bench.stock.worker import Market, Tally
 
 __all__ = ["contend", "contend_as_task"]
 
@@ -59,7 +60,7 @@ class _Sales:
 
 
 def contend(lock: Any, library: Library[Any], shelf: Shelf, market: Market) -> Tally:
-    """`bench.stock_worker.contend` with a transaction for each sale."""
+    """`bench.stock.worker.contend` with a transaction for each sale."""
     sales, stock, clock = _Sales(library, market), shelf.key, time.monotonic_ns
     while sales.open():
         try:
@@ -98,4 +99,4 @@ if __name__ == "__main__":
     elif sys.argv[1:] == ["threads"]:
         stock_worker.main(contend)
     else:
-        sys.exit("usage: python -m bench.transaction_worker threads|tasks")
+        sys.exit("usage: python -m bench.stock.transaction_worker threads|tasks")

@@ -1,6 +1,6 @@
-"""One process of tasks for the stock of ``python -m bench --asyncio``: ``python -m bench.aio_stock_worker``.
+"""One process of tasks for the stock of ``python -m bench --asyncio``: ``python -m bench.stock.aio_worker``.
 
-It does what `bench.stock_worker` does and uses the same protocol, but its contenders are tasks of one event
+It does what `bench.stock.worker` does and uses the same protocol, but its contenders are tasks of one event
 loop. The option ``loop`` names the event loop.
 """
 
@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 from bench.harness.aio_locks import LIBRARIES, Holder, loop_factory
 from bench.harness.contenders import WARM_UP, Library, Lines, Unfit
-from bench.stock_worker import Job, Market, Tally, tries_and_grants
+from bench.stock.worker import Job, Market, Tally, tries_and_grants
 
 __all__ = ["Shelf", "contend", "main"]
 
@@ -68,7 +68,7 @@ async def warm_up(lock: Holder, library: Library[Holder]) -> None:
 
 
 async def contend(lock: Holder, library: Library[Holder], shelf: Shelf, market: Market) -> Tally:
-    """`bench.stock_worker.contend` as a task."""
+    """`bench.stock.worker.contend` as a task."""
     tally = Tally()
     clock = time.monotonic_ns
     asked_ns = clock()

@@ -1,4 +1,4 @@
-"""One process of contenders for ``python -m bench stock``: ``python -m bench.stock_worker``.
+"""One process of contenders for ``python -m bench stock``: ``python -m bench.stock.worker``.
 
 It is a separate program, so that a library can also run in its own environment, or in another language. The
 protocol consists of lines:

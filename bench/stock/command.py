@@ -32,14 +32,14 @@ from statistics import median
 from subprocess import CalledProcessError
 from typing import Any
 
-from bench import stock_alone
 from bench.baselines.baseline import Baseline
 from bench.harness.environments import Unavailable
 from bench.harness.report import RANGE, Progress, head
 from bench.harness.runner import summary
 from bench.peers import CONTENDING
-from bench.stock_run import Account, Entry, Missing, Place, run, unevenness
-from bench.stock_targets import Shape, targets
+from bench.stock import alone as stock_alone
+from bench.stock.run import Account, Entry, Missing, Place, run, unevenness
+from bench.stock.targets import Shape, targets
 from redbolt import Node
 from redbolt.local import LocalNode, LocalNodes
 
@@ -126,7 +126,7 @@ def transactions(engine: str) -> Iterator[Entry]:
             f"redbolt Lock, {engine}, transactions, {contenders}",
             "redbolt",
             (("engine", engine), ("transactions", contenders), ("loop", "asyncio")),
-            command=(sys.executable, "-m", "bench.transaction_worker", contenders),
+            command=(sys.executable, "-m", "bench.stock.transaction_worker", contenders),
             times=10,
         )
 

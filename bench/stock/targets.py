@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from statistics import median
 from typing import Any
 
-from bench.stock_run import Account, Entry, unevenness
+from bench.stock.run import Account, Entry, unevenness
 
 __all__ = ["NODE_LIMIT_MS", "Shape", "alone_targets", "targets"]
 

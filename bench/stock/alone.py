@@ -18,7 +18,7 @@ import redis
 
 import redbolt
 from bench.harness.runner import LEASE, Plan, Slice, complete, figures, interleave, ratios, summary
-from bench.stock_targets import alone_targets
+from bench.stock.targets import alone_targets
 
 __all__ = ["ENGINES", "LEGEND", "TITLE", "measure"]
 

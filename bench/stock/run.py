@@ -23,13 +23,13 @@ import redis
 
 from bench.harness.contenders import WARM_UP
 from bench.harness.runner import percentile
-from bench.stock_worker import Job
+from bench.stock.worker import Job
 from redbolt.local import LocalNode
 
 __all__ = ["Account", "Entry", "Missing", "Place", "Worker", "run", "split"]
 
-ROOT = Path(__file__).parent.parent
-WORKER = (sys.executable, "-m", "bench.stock_worker")
+ROOT = Path(__file__).parents[2]
+WORKER = (sys.executable, "-m", "bench.stock.worker")
 READY = 3 * WARM_UP
 GRACE = 30
 """Seconds after the time limit within which the last acquire of a contender must return."""
@@ -53,7 +53,7 @@ class Entry:
         options: options for that library.
         locked: whether there is a lock, so that nothing may be oversold. Default True.
         alone: whether one contender does all the work. Default False.
-        command: a program that follows the protocol of `bench.stock_worker`, which is the default.
+        command: a program that follows the protocol of `bench.stock.worker`, which is the default.
         env: environment variables for the program.
         unfit: why the row cannot run; empty if it can.
         beside: the rows with the same value are compared with the ``alone`` row among them.
@@ -246,7 +246,7 @@ class Worker:
         self._say(str(at_ns))
 
     def result(self, deadline: float) -> dict[str, Any]:
-        """Return their result; see `bench.stock_worker`."""
+        """Return their result; see `bench.stock.worker`."""
         return self._hear(deadline)
 
     def close(self) -> None:
