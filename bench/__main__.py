@@ -228,7 +228,7 @@ def main(argv: Sequence[str]) -> int:
 
         return stock.main(list(argv[1:]))
     if argv[:1] == ["handoff"]:
-        from bench import handoff
+        from bench.handoff import command as handoff
 
         return handoff.main(list(argv[1:]))
     if argv[:1] == ["renew"]:

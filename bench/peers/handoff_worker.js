@@ -1,5 +1,5 @@
 "use strict";
-// One contender with node redlock; it is spoken to as bench/handoff_worker.py is, and takes turns as it does.
+// One contender with node redlock; it is spoken to as bench/handoff/worker.py is, and takes turns as it does.
 
 const fs = require("node:fs");
 const { Redlock, clock, connect, holder, lines, run, sleep, tell, versions, warmUp } = require("./node_redlock.js");

@@ -22,15 +22,15 @@ from typing import Any
 import pytest
 import redis
 
-from bench import handoff
 from bench.baselines import handoff_board
 from bench.baselines.baseline import build
 from bench.baselines.handoff_baseline import SOURCE, TOLD_BY, Baseline
 from bench.baselines.handoff_board import CELLS, WAITS_NS, Board, asleep
 from bench.cycles.scenarios import Setup
-from bench.handoff import BASELINE, Handoff, arguments, main, plan
-from bench.handoff_run import Pair, Program
-from bench.handoff_worker import Tally, contend
+from bench.handoff import command as handoff
+from bench.handoff.command import BASELINE, Handoff, arguments, main, plan
+from bench.handoff.run import Pair, Program
+from bench.handoff.worker import Tally, contend
 from bench.harness.contenders import LIBRARIES, Library
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Plan, Slice
@@ -456,13 +456,13 @@ def test_a_row_whose_library_is_missing_breaks_or_passes_nothing_on(urls: list[s
 
 BLOCKED = """
 import sys; sys.modules["redbolt._core"] = None
-import bench.handoff_worker as worker; worker.main()
+import bench.handoff.worker as worker; worker.main()
 """
 
 
 def test_a_contender_that_breaks_ends_its_process_with_the_other_one(urls: list[str]) -> None:
     code = """
-        import bench.handoff_worker as worker, time
+        import bench.handoff.worker as worker, time
         class Bad:
             def __init__(self, key): self.key = key
             def acquire(self):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.handoff_run import Pair, Program
+from bench.handoff.run import Pair, Program
 from bench.stock import command as stock
 from bench.stock.run import Worker
 from bench.stock.worker import Job

@@ -836,7 +836,7 @@ def test_targets_stand_beside_their_rows(
 
 def test_the_stock_and_handoff_workers_need_only_the_standard_library() -> None:
     """The programs must run in environments that contain only another library."""
-    programs = ("stock_worker", "handoff_worker")
+    programs = ("stock.worker", "handoff.worker")
     code = "import sys; sys.path.append(sys.argv[1]); import " + ", ".join(
         f"bench.{name}" for name in programs
     )

@@ -1,4 +1,4 @@
-"""One process with one or both contenders of ``python -m bench handoff``: ``python -m bench.handoff_worker``.
+"""One process with one or both contenders of ``python -m bench handoff``: ``python -m bench.handoff.worker``.
 
 The protocol consists of lines of JSON:
 

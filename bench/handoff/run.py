@@ -19,7 +19,7 @@ from bench.peers import Process
 
 __all__ = ["BETWEEN", "Pair", "Program"]
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 GRACE = 90.0
 """Seconds by which a slice may exceed its time; a contender waits up to 30 s for the other one."""
 
@@ -29,7 +29,7 @@ BETWEEN: dict[str, list[list[int]]] = {"processes": [[0], [1]], "threads": [[0, 
 
 def _own() -> tuple[list[str], dict[str, str]]:
     paths = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
-    return [sys.executable, "-P", "-m", "bench.handoff_worker"], {"PYTHONPATH": os.pathsep.join(paths)}
+    return [sys.executable, "-P", "-m", "bench.handoff.worker"], {"PYTHONPATH": os.pathsep.join(paths)}
 
 
 @dataclass(frozen=True)

@@ -1,10 +1,11 @@
 """``python -m bench handoff``: the time from the holder's call of release() until the waiter has the lock.
 
 Two contenders, in two processes or in two threads of one process, hand a lock back and forth. Each sleeps in
-its blocking acquire() for at least 3 ms before the other one calls release(); see `bench.baselines.handoff_board`. The
-lock is then held for up to 2 ms more, or, if the library polls, for a random part of its polling interval.
-The rows run in turn, in short slices. The baselines are C programs: the waiter blocks in recv until the first
-node notifies it, by a message or by a list element, and then sends SET NX to all nodes; see `handoff.c`.
+its blocking acquire() for at least 3 ms before the other one calls release(); see
+`bench.baselines.handoff_board`. The lock is then held for up to 2 ms more, or, if the library polls, for a
+random part of its polling interval. The rows run in turn, in short slices. The baselines are C programs: the
+waiter blocks in recv until the first node notifies it, by a message or by a list element, and then sends SET
+NX to all nodes; see `handoff.c`.
 
 By default contenders and servers run on one core. A hand-off is a chain of steps that wait for each other. On
 several cores most of its time is the wake-up of the cores, which hides the computing time of a row. On one
@@ -24,7 +25,7 @@ from typing import Any
 from bench.baselines.baseline import build
 from bench.baselines.handoff_baseline import SOURCE, TOLD_BY
 from bench.cycles.scenarios import Result, Scenario, Setup, at_most
-from bench.handoff_run import BETWEEN, Pair, Program
+from bench.handoff.run import BETWEEN, Pair, Program
 from bench.harness.cores import HOW, Cores, can_pin
 from bench.harness.environments import Unavailable
 from bench.harness.report import Progress, head, json_file, publish
