@@ -232,7 +232,7 @@ def main(argv: Sequence[str]) -> int:
 
         return handoff.main(list(argv[1:]))
     if argv[:1] == ["renew"]:
-        from bench import renew
+        from bench.renew import command as renew
 
         return renew.main(list(argv[1:]))
     args = arguments(argv)

@@ -45,7 +45,7 @@ class Contending:
             modules = environments.node_modules("node-redlock")
             return ["node", str(HERE / f"{what}.js")], {"NODE_PATH": str(modules)}
         interpreter = environments.python(self.packages[0])
-        module = "bench." + what.replace("stock_", "stock.").replace("handoff_", "handoff.")
+        module = "bench." + what.replace("_", ".")
         return [str(interpreter), "-P", "-m", module], {"PYTHONPATH": str(ROOT)}
 
 

@@ -18,15 +18,17 @@ from typing import Any
 import pytest
 
 import redbolt
-from bench import renew, renew_leases, renew_worker
 from bench.cycles.scenarios import Result, Setup
 from bench.harness.environments import Unavailable
 from bench.harness.report import lines
 from bench.harness.runner import Plan, Slice
 from bench.peers import CONTENDING, Contending
-from bench.renew import QUICK, Cycle, RenewedOrFixed, arguments, main, plan, size
-from bench.renew_leases import NORM, PEER, Crowd, Leases, Program, Size, cpu_s, figures, targets
-from bench.renew_worker import CROWDS, hold, measured, sockets, threads
+from bench.renew import command as renew
+from bench.renew import leases as renew_leases
+from bench.renew import worker as renew_worker
+from bench.renew.command import QUICK, Cycle, RenewedOrFixed, arguments, main, plan, size
+from bench.renew.leases import NORM, PEER, Crowd, Leases, Program, Size, cpu_s, figures, targets
+from bench.renew.worker import CROWDS, hold, measured, sockets, threads
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.bench_workers import Peer, worker
 from tests.support.clients import SLACK, eventually, raw
@@ -224,8 +226,8 @@ def test_a_lease_that_is_not_renewed_is_no_row(monkeypatch: pytest.MonkeyPatch) 
 
 def test_the_renew_worker_needs_only_the_standard_library() -> None:
     """The program must run in environments that contain only another library."""
-    code = "import sys; sys.path.append(sys.argv[1]); import bench.renew_worker"
-    root = Path(renew.__file__).parents[1]
+    code = "import sys; sys.path.append(sys.argv[1]); import bench.renew.worker"
+    root = Path(__file__).parents[2]
     subprocess.run([sys.executable, "-I", "-S", "-c", code, str(root)], check=True, timeout=60 * SLACK)
 
 
@@ -361,7 +363,7 @@ def test_a_process_whose_library_is_missing_or_breaks(valkeys: LocalNodes) -> No
             import types
             for name in ("redis", "redis_lock"):
                 sys.modules[name] = types.SimpleNamespace(Lock=object)
-            import bench.renew_worker as worker
+            import bench.renew.worker as worker
             worker.Parent.hear = lambda self: begun
             worker.main()
         """

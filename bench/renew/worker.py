@@ -1,4 +1,4 @@
-"""A process that holds many leases for ``python -m bench renew``: ``python -m bench.renew_worker``.
+"""A process that holds many leases for ``python -m bench renew``: ``python -m bench.renew.worker``.
 
 The protocol consists of lines of JSON:
 

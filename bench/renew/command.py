@@ -26,7 +26,7 @@ from bench.harness.environments import Unavailable
 from bench.harness.report import Progress, head, json_file, publish
 from bench.harness.runner import Plan, Slice, cycles, figures, ratios, summary
 from bench.peers import CONTENDING
-from bench.renew_leases import NORM, Leases, Size
+from bench.renew.leases import NORM, Leases, Size
 from redbolt.local import LocalNodes
 
 __all__ = ["Cycle", "RenewedOrFixed", "main"]

@@ -15,12 +15,12 @@ import redis
 from bench.cycles.scenarios import Result, Scenario, Setup
 from bench.harness.environments import Unavailable
 from bench.peers import Contending, Process, Redbolt
-from bench.renew_worker import CROWDS
+from bench.renew.worker import CROWDS
 from redbolt.local import LocalNode
 
 __all__ = ["NORM", "PEER", "Crowd", "Leases", "Program", "Size", "figures", "targets"]
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 GRACE = 60.0
 """Seconds by which a process may exceed its time, and which it has to acquire a thousand locks."""
 
@@ -48,7 +48,7 @@ MOST_CPU = 10
 
 def _own() -> tuple[list[str], dict[str, str]]:
     paths = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
-    return [sys.executable, "-P", "-m", "bench.renew_worker"], {"PYTHONPATH": os.pathsep.join(paths)}
+    return [sys.executable, "-P", "-m", "bench.renew.worker"], {"PYTHONPATH": os.pathsep.join(paths)}
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ def cpu_s(nodes: Sequence[LocalNode]) -> float | None:
 
 
 def figures(name: str, nodes: int, leases: int, done: Mapping[str, Any]) -> Result:
-    """Build the result of a row from the output of its process; see `bench.renew_worker.measured`."""
+    """Build the result of a row from the output of its process; see `bench.renew.worker.measured`."""
     row: Result = {
         "row": name,
         "nodes": nodes,
