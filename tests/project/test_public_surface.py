@@ -1,6 +1,6 @@
-"""A program that was written for commit e5c6cf9 still works: what it imports, calls, reads and sets exists.
+"""A program written for an earlier release still works: what it imports, calls, reads and sets exists.
 
-Additions are allowed. `python -m tests.surface` has recorded the public API of that commit.
+Additions are allowed. `python -m tests.surface` has recorded the public API of each release.
 """
 
 from __future__ import annotations
@@ -15,21 +15,27 @@ from packaging.requirements import Requirement
 from tests.surface import describe, project
 
 ROOT = Path(__file__).parents[2]
-THEN = json.loads((ROOT / "tests/surface/e5c6cf9.json").read_text())
-THINGS = THEN["things"]
+RELEASES = {
+    name: json.loads((ROOT / f"tests/surface/{name}.json").read_text()) for name in ("e5c6cf9", "77e3ceb")
+}
 
 LOCKS = ["Lock", "RedLock", "ReentrantLock", "asyncio.Lock", "asyncio.RedLock", "asyncio.ReentrantLock"]
 FIXED = {
     describe.OWN: "it may be a misspelt setting: only locks of a derived class can have more attributes",
 }
-"""Attributes of a lock that a program could set at that commit but cannot set any more, and the reason."""
+"""Attributes of a lock that a program could set at e5c6cf9 but cannot set any more, and the reason."""
+
+
+def recorded(section):
+    """Each release with each entry of a section of its record."""
+    return [(release, name) for release, record in RELEASES.items() for name in record.get(section, ())]
 
 
 def check(lost):
     """Fail with a list of everything that is missing, one line each."""
     __tracebackhide__ = True
     if lost := list(lost):
-        pytest.fail("\n".join(["a program written for e5c6cf9 misses this:", *lost]), pytrace=False)
+        pytest.fail("\n".join(["a program written for that release misses this:", *lost]), pytrace=False)
 
 
 # ---- calls ----
@@ -42,10 +48,14 @@ def lost_parameters(before, after):
     named = {name: new for name, new in after.parameters.items() if new.kind not in various}
     for place, (name, old) in enumerate(before.parameters.items()):
         new = named.pop(name, None)
+        if old.kind in various:
+            if all(each.kind is not old.kind for each in after.parameters.values()):
+                yield f"parameter {old} is gone"
+            continue
         by_place = old.kind is old.POSITIONAL_OR_KEYWORD
         if new is None:
             yield f"parameter {name} is gone"
-        elif new.kind is new.POSITIONAL_ONLY:
+        elif new.kind is new.POSITIONAL_ONLY and old.kind is not old.POSITIONAL_ONLY:
             yield f"parameter {name} cannot be given by name"
         elif by_place and (new.kind is new.KEYWORD_ONLY or places.index(name) != place):
             yield f"parameter {name} cannot be given at its place"
@@ -79,7 +89,7 @@ def lost_members(path, members, kind):
     """The members that a class no longer has, or that are called differently."""
     for name, texts in members.items():
         member = getattr(kind, name, None)
-        if not hasattr(kind, name) or member is getattr(object, name, None):
+        if not hasattr(kind, name) or (hasattr(object, name) and member is getattr(object, name)):
             yield f"{path}.{name} is gone"
         else:
             yield from lost_calls(f"{path}.{name}", texts, describe.ways_of(member))
@@ -98,9 +108,9 @@ def lost_attributes(path, attributes, thing):
             yield f"{path}().{name} cannot be set"
 
 
-def lost_of(path):
+def lost_of(release, path):
     """Everything that a program misses of a class, a function or a value."""
-    then, sample = THINGS[path], describe.sample(path)
+    then, sample = RELEASES[release]["things"][path], describe.sample(path)
     thing = type(sample) if "(" in path else describe.find(path)
     if thing is None:
         yield f"{path} is gone"
@@ -128,9 +138,9 @@ def fixed(face, name):
 # ---- the package ----
 
 
-@pytest.mark.parametrize("module", THEN["modules"])
-def test_every_name_can_be_imported(module):
-    names, offered = THEN["modules"][module], describe.names(module)
+@pytest.mark.parametrize(("release", "module"), recorded("modules"))
+def test_every_name_can_be_imported(release, module):
+    names, offered = RELEASES[release]["modules"][module], describe.names(module)
     found = {name: describe.find(f"{module}.{name}") for name in names}
     check(f"{module}.{name} is gone" for name in names if found[name] is None)
     check(f"{name} is not in {module}.__all__" for name in names if name not in offered)
@@ -138,9 +148,10 @@ def test_every_name_can_be_imported(module):
     check(f"{module}.{name} is another one than {path}" for name, path in others.items())
 
 
-def test_an_import_brings_the_same_modules():
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_import_brings_the_same_modules(release):
     """`import redbolt` is enough for `redbolt.errors.LockError`."""
-    then = THEN["imported with"]
+    then = RELEASES[release]["imported with"]
     now = describe.imported_with(*then)
     check(
         f"import {each} does not bring {name}"
@@ -150,10 +161,10 @@ def test_an_import_brings_the_same_modules():
     )
 
 
-@pytest.mark.parametrize("path", THINGS)
-def test_it_can_be_used_as_before(path):
+@pytest.mark.parametrize(("release", "path"), recorded("things"))
+def test_it_can_be_used_as_before(release, path):
     known = {fixed(face, name) for face in LOCKS for name in FIXED}
-    check(lost for lost in lost_of(path) if lost not in known)
+    check(lost for lost in lost_of(release, path) if lost not in known)
 
 
 def changed(name, why):
@@ -163,15 +174,27 @@ def changed(name, why):
 
 @pytest.mark.parametrize("name", [changed(name, why) for name, why in FIXED.items()])
 def test_every_attribute_of_a_lock_can_be_set(name):
-    check(lost for face in LOCKS for lost in lost_of(f"redbolt.{face}") if lost == fixed(face, name))
+    check(
+        lost for face in LOCKS for lost in lost_of("e5c6cf9", f"redbolt.{face}") if lost == fixed(face, name)
+    )
 
 
 # ---- outside the package ----
 
 
-@pytest.mark.parametrize("command", THEN["bench"])
-def test_the_benchmark_has_the_same_options(command):
-    parser, then = project.parser(command), THEN["bench"][command]
+@pytest.mark.parametrize(("release", "command"), recorded("cli"))
+def test_the_command_has_the_same_options(release, command):
+    then, now = RELEASES[release]["cli"][command], project.cli()[command]
+    check(f"{command} has no {name}" for name in then if name not in now)
+    check(
+        f"{command} {name} has lost: {fact}" for name in then for fact in then[name] if fact not in now[name]
+    )
+    check(f"{command} requires {name}" for name in now.keys() - then.keys() if "optional" not in now[name])
+
+
+@pytest.mark.parametrize(("release", "command"), recorded("bench"))
+def test_the_benchmark_has_the_same_options(release, command):
+    parser, then = project.parser(command), RELEASES[release]["bench"][command]
     call = f"python -m bench {command}".strip()
     check(f"{call} {way}: {why}" for way in then["ways"] if (why := project.refusal(parser, way)))
     now = project.options(parser)["defaults"]
@@ -180,19 +203,25 @@ def test_the_benchmark_has_the_same_options(command):
     check(f"{call}: the default of {name} was {value} and is {now[name]}" for name, value in changed.items())
 
 
-@pytest.mark.parametrize("what", THEN["make"])
-def test_make_has_the_same_targets_and_variables(what):
+@pytest.mark.parametrize(("release", "what"), recorded("make"))
+def test_make_has_the_same_targets_and_variables(release, what):
     now = project.making(ROOT)[what]
-    check(f"{name} is not among the {what} of the Makefile" for name in THEN["make"][what] if name not in now)
+    check(
+        f"{name} is not among the {what} of the Makefile"
+        for name in RELEASES[release]["make"][what]
+        if name not in now
+    )
 
 
-def test_the_same_variables_of_the_environment_are_read():
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_same_variables_of_the_environment_are_read(release):
     now = project.variables(ROOT)
-    check(f"nothing reads {name}" for name in THEN["environment"] if name not in now)
+    check(f"nothing reads {name}" for name in RELEASES[release]["environment"] if name not in now)
 
 
-def test_it_can_be_installed_as_before():
-    then, now = THEN["installing"], project.installing(ROOT)
+@pytest.mark.parametrize("release", RELEASES)
+def test_it_can_be_installed_as_before(release):
+    then, now = RELEASES[release]["installing"], project.installing(ROOT)
     check(f"there is no redbolt[{extra}]" for extra in then["extras"] if extra not in now["extras"])
     least = dict(need.split(">=") for need in then["needs"])
     needs = [(need, least.get(need.name)) for need in map(Requirement, now["needs"])]

@@ -1,7 +1,7 @@
 """Record the public API of a checkout, for `tests/project/test_public_surface.py` to compare with:
 
-git worktree add /tmp/old e5c6cf9
-python -m tests.surface /tmp/old > tests/surface/e5c6cf9.json
+git worktree add /tmp/old 77e3ceb
+python -m tests.surface /tmp/old > tests/surface/77e3ceb.json
 
 Nothing has to be compiled in that checkout.
 """
@@ -28,12 +28,14 @@ def surface(root):
             path = modules[module][name] = first.setdefault(id(thing), f"{module}.{name}")
             things[path] = thing
     for path in describe.SAMPLES:
-        things.setdefault(path, type(describe.sample(path)))
+        if (sample := describe.sample(path)) is not None:
+            things.setdefault(path, type(sample))
     return {
         "modules": modules,
         "imported with": describe.imported_with("redbolt", "redbolt.asyncio"),
         "things": {path: described(path, things[path]) for path in sorted(things)},
         "bench": {command: project.options(project.parser(command)) for command in project.commands()},
+        "cli": project.cli(),
         "make": project.making(root),
         "installing": project.installing(root),
         "environment": sorted(project.variables(root) & project.documented(root)),

@@ -4,10 +4,13 @@ A call is recorded as Python shows its signature, without annotations: ``(self, 
 with "async" before it if the result must be awaited.
 """
 
+import ast
+import atexit
 import functools
 import inspect
 import os
 import pkgutil
+import socket
 import subprocess
 import sys
 import typing
@@ -20,7 +23,12 @@ import redis.asyncio
 import redbolt
 import redbolt.asyncio
 
-URL = "redis://127.0.0.1:1"
+_reserved = socket.socket()
+_reserved.bind(("127.0.0.1", 0))
+atexit.register(_reserved.close)
+ADDRESS = "{}:{}".format(*_reserved.getsockname())
+ZOOKEEPER_URL = f"zookeeper://{ADDRESS}"
+URL = f"redis://{ADDRESS}"
 """No server listens there. Creating a lock sends nothing."""
 OWN = "an_attribute_of_ones_own"
 """No object has this attribute, but a program may add it to one."""
@@ -65,7 +73,12 @@ def names(module):
 def find(path):
     """The object that a path such as ``redbolt.asyncio.Lock`` names; None if it does not exist."""
     module, _, name = path.rpartition(".")
-    return getattr(import_module(module), name, None)
+    try:
+        return getattr(import_module(module), name, None)
+    except ModuleNotFoundError as error:
+        if error.name != module:
+            raise
+        return None
 
 
 def imported_with(*modules):
@@ -95,9 +108,20 @@ def calls(function):
     for each in typing.get_overloads(function) or [function]:
         found = inspect.signature(each)
         awaited = inspect.iscoroutinefunction(each) or str(found.return_annotation).startswith("Coroutine")
-        bare = [parameter.replace(annotation=parameter.empty) for parameter in found.parameters.values()]
+        bare = [_recordable(parameter) for parameter in found.parameters.values()]
         ways.append((inspect.Signature(bare), awaited))
     return ways
+
+
+def _recordable(parameter):
+    """A parameter without its annotation. A default that is no literal is replaced by a placeholder."""
+    default = parameter.default
+    if default is not parameter.empty:
+        try:
+            ast.literal_eval(repr(default))
+        except (SyntaxError, ValueError):
+            default = "<object>"
+    return parameter.replace(annotation=parameter.empty, default=default)
 
 
 def written(ways):
@@ -182,7 +206,36 @@ def _error(kind):
     return kind("message", "name", {"node": "cause"})
 
 
+def _on_zookeeper(lock_class, *arguments):
+    return lock_class(ZOOKEEPER_URL, "name", *arguments)
+
+
+def _beside(kind, name):
+    """The class with this name in the same API as ``kind``: for threads or for tasks."""
+    return find(f"redbolt.asyncio.{name}" if "asyncio" in kind.__module__ else f"redbolt.{name}")
+
+
+_IN_BOTH_APIS = {
+    "CountDownLatch": _lock,
+    "FairLock": _lock,
+    "FencedLock": _lock,
+    "MultiLock": lambda kind: kind(_lock(_beside(kind, "Lock"))),
+    "PlainSemaphore": _lock,
+    "ReadWriteLock": _lock,
+    "ReentrantRedLock": lambda kind: kind([URL], "name"),
+    "Semaphore": lambda kind: kind(URL, "name", 2),
+    "read_write.ReadLock": _lock,
+    "read_write.WriteLock": _lock,
+    "servers.Servers": lambda kind: _beside(kind, "connect")(URL),
+    "zookeeper.Lock": _on_zookeeper,
+    "zookeeper.MultiLock": lambda kind: kind(_on_zookeeper(_beside(kind, "zookeeper.Lock"))),
+    "zookeeper.ReadWriteLock": _on_zookeeper,
+    "zookeeper.Semaphore": lambda kind: _on_zookeeper(kind, 2),
+    "zookeeper.Servers": lambda kind: _beside(kind, "connect")(ZOOKEEPER_URL),
+}
+
 SAMPLES = {
+    **{f"redbolt{api}.{name}": make for api in ("", ".asyncio") for name, make in _IN_BOTH_APIS.items()},
     "redbolt.EngineChoice": lambda kind: redbolt.engine("pure"),
     "redbolt.Grant": lambda kind: kind(validity=False, token=None, validity_ms=0, servers=0),
     "redbolt.Lock": _lock,
@@ -200,18 +253,20 @@ SAMPLES = {
     "redbolt.ReleaseUnconfirmed": _error,
     "redbolt.Retry": lambda kind: kind(),
     "redbolt.SetupError": _error,
+    "redbolt.TransactionError": _error,
     "redbolt.asyncio.Lock": _lock,
     "redbolt.asyncio.Lock().guard()": lambda face: _lock(face).guard(),
     "redbolt.asyncio.Locker": lambda face: face(URL),
     "redbolt.asyncio.Lost": lambda kind: redbolt.asyncio.Lock(URL, "name").lost,
     "redbolt.asyncio.RedLock": lambda face: face([URL], "name"),
     "redbolt.asyncio.ReentrantLock": _lock,
-    "redbolt.compat.redis_py.AsyncLock": lambda face: face(redis.asyncio.Redis(port=1), "name"),
-    "redbolt.compat.redis_py.Lock": lambda face: face(redis.Redis(port=1), "name"),
+    "redbolt.compat.redis_py.AsyncLock": lambda face: face(redis.asyncio.from_url(URL), "name"),
+    "redbolt.compat.redis_py.Lock": lambda face: face(redis.from_url(URL), "name"),
     "redbolt.local.LocalNode": lambda kind: kind(
         SimpleNamespace(folder="folder"), 0, "no server", port=1, aof=False, password=None, config=(),
         start_timeout=1.0,
     ),
     "redbolt.local.LocalNodes": lambda kind: kind(),
+    "redbolt.monitoring.Stats": lambda kind: kind(),
 }  # fmt: skip
 """How to make a sample object, by the path of the class or of the call that returns the object."""

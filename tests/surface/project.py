@@ -1,5 +1,5 @@
-"""Describe what a checkout offers besides the package: the options of the benchmark, the make targets, the
-environment variables, and the extras that can be installed.
+"""Describe what a checkout offers besides the package: the options of the command and of the benchmark, the
+make targets, the environment variables, and the extras that can be installed.
 """
 
 import argparse
@@ -8,8 +8,9 @@ import tomllib
 from unittest.mock import patch
 
 from bench.__main__ import main
+from tests.surface import describe
 
-_READ = re.compile(r"""environ(?:\.get\(|\[)"(REDBOLT_\w+)""")
+_READ = re.compile(r"""(?:environ(?:ment)?(?:\.get\(|\[)|envvar=)"(REDBOLT_\w+)""")
 _SWITCH = re.compile(r"""switch\("(\w+)"\)""")
 
 
@@ -62,6 +63,38 @@ def refusal(parser, way):
     return "; ".join(told)
 
 
+# ---- the command redbolt ----
+
+
+def cli():
+    """The parameters of ``redbolt`` and of each of its commands; empty if the checkout lacks it."""
+    if describe.find("redbolt._cli.main") is None:
+        return {}
+    group = describe.find("redbolt._cli.commands.cli")
+    commands = {"redbolt": group, **{f"redbolt {name}": each for name, each in group.commands.items()}}
+    return {name: dict(_parameters(command)) for name, command in commands.items()}
+
+
+def _parameters(command):
+    """Yield each spelling of an option, and each position of an argument, with what a caller relies on."""
+    position = 0
+    for parameter in command.params:
+        info = parameter.to_info_dict()
+        facts = [
+            f"{key}={info[key]!r}"
+            for key in ("nargs", "default", "envvar", "multiple", "is_flag")
+            if info.get(key)
+        ]
+        facts += [f"choice {choice}" for choice in info["type"].get("choices", ())]
+        if not parameter.required:
+            facts.append("optional")
+        if parameter.param_type_name == "argument":
+            position += 1
+            yield f"argument {position}", facts
+        else:
+            yield from ((spelling, facts) for spelling in parameter.opts + parameter.secondary_opts)
+
+
 # ---- files ----
 
 
@@ -82,7 +115,7 @@ def making(root):
 
 
 def variables(root):
-    """The environment variables that the package, its installation, the benchmark or the tests read."""
+    """The environment variables that the package, its installation, the benchmark or the tests use."""
     folders = [root / "src", root / "bench", root / "tests"]
     files = [root / "setup.py", *(file for folder in folders for file in folder.rglob("*.py"))]
     text = "\n".join(file.read_text() for file in files)

@@ -1,0 +1,172 @@
+"""An upgrade from release 77e3ceb is safe: its pickles work, and its processes share locks with new ones."""
+
+import asyncio
+import inspect
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from valkey.exceptions import LockError as ValkeyLockError
+
+import redbolt
+import redbolt.asyncio
+from redbolt.local import LocalCluster, LocalSentinels
+from tests.support import old_release
+from tests.support.clients import raw
+from tests.surface import pickles
+
+SETTINGS = "name", "timeout", "sleep", "blocking", "blocking_timeout", "nodes", "permits"
+
+CONTENDER = """
+import sys, redbolt
+lock = redbolt.Lock(sys.argv[1], "name")
+print(redbolt.__file__)
+print(lock.acquire(blocking=False))
+with lock:
+    print("held")
+    sys.stdin.read()
+"""
+
+
+def pickled_by_release(url, expressions):
+    return pickle.loads(old_release.run("-m", pickles.__name__, url, *expressions))
+
+
+@pytest.fixture(scope="module")
+def pickled(_five_valkeys):
+    return pickled_by_release(_five_valkeys[0].url, pickles.ON_ONE_NODE)
+
+
+@pytest.fixture
+def run(kind, monkeypatch):
+    """Runs a coroutine, with each engine in turn as the default."""
+    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+    with asyncio.Runner() as runner:
+        yield runner.run
+        runner.run(redbolt.asyncio.close())
+    redbolt.close()
+
+
+@pytest.fixture
+def pairs(pickled, valkey):
+    """Yields, for each expression, the object that the release has pickled and one that is created now."""
+
+    def load(expressions):
+        for expression in expressions:
+            print(expression)  # shown if the test fails
+            raw(valkey, "FLUSHALL")
+            yield pickle.loads(pickled[expression]), pickles.create(expression, valkey.url)
+
+    return load
+
+
+async def result(value):
+    return await value if inspect.isawaitable(value) else value
+
+
+def settings(lock):
+    return type(lock), {name: getattr(lock, name, None) for name in SETTINGS}
+
+
+async def is_free(lock):
+    """Whether another thread or task can acquire the lock."""
+
+    async def attempt():
+        if acquired := await result(lock.acquire(blocking=False)):
+            await result(lock.release())
+        return bool(acquired)
+
+    return await asyncio.to_thread(asyncio.run, attempt())
+
+
+async def check_excludes(lock, rival):
+    assert await result(lock.acquire(blocking=False))
+    assert not await is_free(rival)
+    await result(lock.release())
+    assert await is_free(rival)
+
+
+def test_old_and_new_processes_exclude_one_another(kind, valkey):
+    lock = redbolt.Lock(valkey.url, "name", engine=kind, blocking_timeout=10)
+    command = [sys.executable, "-u", "-c", CONTENDER, valkey.url]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    assert lock.acquire()
+    with subprocess.Popen(command, env=old_release.environment(), **pipes) as old:
+        try:
+            assert Path(old.stdout.readline().strip()).is_relative_to(old_release.source())
+            assert old.stdout.readline() == "False\n"
+        finally:
+            lock.release()
+        assert old.stdout.readline() == "held\n"
+        assert not lock.acquire(blocking=False)
+        old.stdin.close()
+        assert lock.acquire()
+        lock.release()
+    assert old.returncode == 0
+
+
+def test_pickled_locks_keep_their_settings_and_exclude_new_ones(run, pairs):
+    for old, new in pairs(pickles.LOCKS):
+        assert settings(old) == settings(new)
+        run(check_excludes(old, new))
+
+
+def test_pickled_read_write_locks_exclude_new_ones(run, pairs):
+    for old, new in pairs(pickles.READ_WRITE_LOCKS):
+        run(check_excludes(old.read, new.write))
+        run(check_excludes(old.write, new.read))
+
+
+def test_pickled_servers_create_the_same_locks(run, pairs):
+    for old, new in pairs(pickles.SERVERS):
+        run(check_excludes(old.lock("name"), new.lock("name")))
+
+
+def test_pickled_latches_and_plain_semaphores_share_their_counts(run, pairs):
+    async def check():
+        for old, new in pairs(pickles.LATCHES):
+            assert await result(new.set_count(3))
+            assert await result(old.count_down()) == 2
+        for old, new in pairs(pickles.PLAIN_SEMAPHORES):
+            assert await result(new.set_permits(1))
+            await check_excludes(old, new)
+
+    run(check())
+
+
+def test_pickled_locks_for_tls_clusters_sentinels_and_zookeeper_keep_their_settings(run, pairs):
+    for old, new in pairs(pickles.UNCONNECTED):
+        assert settings(old) == settings(new)
+        assert repr(old) == repr(new)
+
+
+def test_pickled_values_are_loaded(run, pairs):
+    for old, new in pairs(pickles.VALUES):
+        assert old == new
+    [(old, new)] = pairs([pickles.HOLDER])
+    assert (type(old), old.host) == (type(new), new.host)
+
+
+def test_pickled_errors_keep_their_types_and_facts(pairs, pickled):
+    for old, new in pairs(pickles.ERRORS):
+        assert (type(old), str(old), vars(old)) == (type(new), str(new), vars(new))
+    error = pickle.loads(pickled[pickles.VALKEY_ERROR])
+    assert isinstance(error, redbolt.LockError)
+    assert isinstance(error, ValkeyLockError)
+    assert error.lock_name == "name"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("start", "expressions"),
+    [
+        pytest.param(lambda: LocalCluster(replicas=0), pickles.IN_CLUSTER, id="cluster"),
+        pytest.param(lambda: LocalSentinels(1, 1), pickles.BEHIND_SENTINEL, id="sentinel"),
+    ],
+)
+def test_pickled_locks_find_their_primary(run, start, expressions):
+    with start() as servers:
+        for data in pickled_by_release(servers.url, expressions).values():
+            run(check_excludes(pickle.loads(data), redbolt.Lock(servers.url, "name")))

@@ -1,0 +1,127 @@
+"""The objects that release 77e3ceb can pickle, each as the expression that creates it.
+
+A pickle contains the address of its server, so the release makes the pickles during the test run:
+``python -m tests.surface.pickles URL EXPRESSION ...`` writes a pickled dictionary of them.
+"""
+
+import pickle
+import sys
+from importlib import import_module
+from urllib.parse import urlsplit
+
+import redis.asyncio
+import valkey.asyncio
+
+import redbolt.asyncio
+
+
+def in_both_apis(*calls):
+    return [f"{module}.{call}" for module in ("redbolt", "redbolt.asyncio") for call in calls]
+
+
+def by_clients(call):
+    """A lock on this client, for redis-py and valkey-py, for threads and tasks. ``{}`` is Redis or Valkey."""
+    return [
+        f"redbolt{api}.Lock({library}{api}.{call.format(library.title())}, 'name')"
+        for api in ("", ".asyncio")
+        for library in ("redis", "valkey")
+    ]
+
+
+BY_URL = in_both_apis("Lock(url, 'name')")
+LOCKS = [
+    *BY_URL,
+    *by_clients("from_url(url)"),
+    *in_both_apis(
+        "Lock(url, b'name', 7, prefix='shop:', fence=True, renew=True, max_hold=60, retry=redbolt.Retry(2))",
+        "RedLock([url], 'name')",
+        "ReentrantLock(url, 'name')",
+        "ReentrantRedLock([url], 'name')",
+        "FairLock(url, 'name')",
+        "FencedLock(url, 'name')",
+        "Semaphore(url, 'name', 1)",
+        "ReadWriteLock(url, 'name').write",
+    ),
+    "redbolt.Lock(glide.GlideClientConfiguration([address, address]), 'name')",
+    "changed(redbolt.Lock(url, 'name', 5), blocking=False, blocking_timeout=3)",
+    "redbolt.MultiLock(redbolt.Lock(url, 'a'), redbolt.Lock(url, 'b'))",
+    "redbolt.asyncio.MultiLock(redbolt.asyncio.Lock(url, 'a'), redbolt.asyncio.Lock(url, 'b'))",
+]
+READ_WRITE_LOCKS = in_both_apis("ReadWriteLock(url, 'name')")
+LATCHES = in_both_apis("CountDownLatch(url, 'name')")
+PLAIN_SEMAPHORES = in_both_apis("PlainSemaphore(url, 'name')")
+SERVERS = in_both_apis("connect(url, prefix='shop:')")
+BEHIND_SENTINEL = [*BY_URL, *by_clients("Sentinel([(host, port)]).master_for('main')")]
+IN_CLUSTER = [*BY_URL, *by_clients("cluster.{}Cluster(host, port)")]
+ON_ZOOKEEPER = in_both_apis(
+    "zookeeper.Lock(url, 'name')",
+    "zookeeper.Semaphore(url, 'name', 1)",
+    "zookeeper.ReadWriteLock(url, 'name').write",
+)
+UNCONNECTED = [
+    *(f"redbolt.Lock(f'{scheme}://{{host}}:{{port}}', 'name')" for scheme in ("rediss", "cluster")),
+    "redbolt.Lock(f'sentinel://{host}:{port}/main', 'name')",
+    "redbolt.Lock(redis.Redis(host, port, ssl=True), 'name')",
+    "redbolt.Lock(glide.GlideClusterClientConfiguration([address], address_resolver=resolve), 'name')",
+    *(each.replace("url", "f'zookeeper://{host}:{port}'") for each in ON_ZOOKEEPER),
+]
+"""Locks that need another kind of server. Loading them sends nothing."""
+VALUES = ["redbolt.Node.from_url(url)", "redbolt.Retry(3, 0.5)", "redbolt.engine('pure')"]
+HOLDER = "holder_of(redbolt.Lock(url, 'held'))"
+ERRORS = [
+    "redbolt.RedboltError('message')",
+    *(
+        f"redbolt.{name}('message', 'name', {{'node': 'cause'}})"
+        for name in (
+            "LockError", "LockLost", "LockNotOwned", "LockTimeout", "NodesUnavailable", "ReleaseUnconfirmed",
+            "SetupError", "TransactionError",
+        )
+    ),
+]  # fmt: skip
+VALKEY_ERROR = "raised_by(redbolt.Lock(valkey.from_url(url), 'name').release)"
+ON_ONE_NODE = [
+    *LOCKS, *READ_WRITE_LOCKS, *LATCHES, *PLAIN_SEMAPHORES, *SERVERS, *UNCONNECTED, *VALUES, HOLDER, *ERRORS,
+    VALKEY_ERROR,
+]  # fmt: skip
+
+
+def changed(lock, **attributes):
+    for name, value in attributes.items():
+        setattr(lock, name, value)
+    return lock
+
+
+def resolve(host, port):
+    return host, port
+
+
+def holder_of(lock):
+    with lock:
+        return lock.holder()
+
+
+def raised_by(call):
+    try:
+        call()
+    except redbolt.LockError as error:
+        return error
+    raise AssertionError(f"{call} raised no error")
+
+
+def create(expression, url):
+    """Evaluate an expression. Its ``host`` and ``port`` are those of the first server in the URL."""
+    if "zookeeper" in expression:
+        import_module("redbolt.zookeeper")
+        import_module("redbolt.asyncio.zookeeper")
+    host, port = urlsplit(url).netloc.split(",")[0].split(":")
+    names = {"url": url, "host": host, "port": int(port), "redis": redis, "valkey": valkey}
+    if "glide" in expression:
+        glide = import_module("glide")
+        names |= {"glide": glide, "address": glide.NodeAddress(host, int(port))}
+    return eval(expression, globals(), names)
+
+
+if __name__ == "__main__":
+    from tests.surface.pickles import create  # so that no pickle names a function of __main__
+
+    pickle.dump({each: pickle.dumps(create(each, sys.argv[1])) for each in sys.argv[2:]}, sys.stdout.buffer)
