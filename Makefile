@@ -3,17 +3,21 @@
 #   make test PYTHON=python3.13 VENV=.venv-3.13     another Python, beside the first
 #   make test ARGS="-k lock -x"                     arguments for pytest (bench, mutants, soak: for those)
 #
-# Tests mostly wait, so three processes share them, also on two cores; with ARGS there is one. Many judge a time, and
-# one process may starve another: so what has failed is run once more, by itself, and has to pass then.
+# Tests mostly wait, so several processes share them, also on two cores; with ARGS there is one. One process may starve
+# another, so the tests that are marked `timing` run afterwards, alone.
 
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
-SHARED ?= --numprocesses=3 --dist=loadfile
+SHARED ?= --numprocesses=4 --dist=loadfile
 
 BIN := $(VENV)/bin
 CORE := setup.py pyproject.toml $(wildcard _core/*.pyx _core/*.pxi _core/*.pxd _core/*.h)
 SANITIZED := build/sanitize
+PYTEST := $(BIN)/python -m pytest
+
+# Without cached bytecode, each process that a test starts would compile the library and the tests again.
+unexport PYTHONDONTWRITEBYTECODE
 
 # The first redis-py and click that pyproject.toml allows, and the tests of what depends on them. Those that compare our
 # locks with redis-py's own are for the newest.
@@ -23,7 +27,7 @@ OLDEST_TESTS ?= $(addsuffix .py,$(addprefix tests/lock/test_,errors node adoptio
 	$(addprefix tests/compat/test_compat_,own_lock valkey_py) $(addprefix tests/engine/test_,dialing tls_port)) \
 	tests/cli/test_cli.py
 
-.PHONY: setup bench bench-micro test test-oldest lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
+.PHONY: setup bench bench-micro test test-rest test-all test-oldest lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
 .DEFAULT_GOAL := setup
 
 setup: $(VENV)/.core
@@ -45,15 +49,18 @@ bench: setup
 	$(BIN)/python -m bench --quick $(ARGS)
 
 bench-micro: setup
-	$(BIN)/python -m pytest bench/micro --benchmark-warmup=on --benchmark-disable-gc --benchmark-max-time=0.5 \
+	$(PYTEST) bench/micro --benchmark-warmup=on --benchmark-disable-gc --benchmark-max-time=0.5 \
 		--benchmark-group-by=group --benchmark-sort=name --benchmark-columns=min,median,iqr,rounds $(ARGS)
 
 test: setup
+	$(PYTEST) --quick $(or $(ARGS),$(SHARED))
+
+test-rest: CASES := --rest
+test-rest test-all: setup
 ifeq ($(ARGS),)
-	$(BIN)/python -m pytest $(SHARED) || { [ $$? -eq 1 ] && \
-		$(BIN)/python -m pytest --last-failed --last-failed-no-failures=none; }
+	$(PYTEST) $(CASES) $(SHARED) -m "not timing"; status=$$?; $(PYTEST) $(CASES) -m timing && exit $$status
 else
-	$(BIN)/python -m pytest $(ARGS)
+	$(PYTEST) $(CASES) $(ARGS)
 endif
 
 # The old redis-py takes the place of the usual one by PYTHONPATH.
@@ -65,8 +72,7 @@ build/redis-$(OLDEST): | setup
 test-oldest: export PYTHONPATH = $(CURDIR)/build/redis-$(OLDEST)
 test-oldest: build/redis-$(OLDEST)
 	$(BIN)/python -c 'import redis; assert redis.__version__ == "$(OLDEST)", redis.__file__'
-	$(BIN)/python -m pytest $(or $(ARGS),$(SHARED) $(OLDEST_TESTS)) || { [ $$? -eq 1 ] && \
-		$(BIN)/python -m pytest --last-failed --last-failed-no-failures=none $(OLDEST_TESTS); }
+	$(PYTEST) $(or $(ARGS),$(SHARED) $(OLDEST_TESTS))
 
 mutants: setup
 	$(BIN)/python -m tests.mutants $(ARGS)
@@ -105,9 +111,8 @@ format: setup
 # A second copy of the package, compiled with AddressSanitizer and UndefinedBehaviorSanitizer, takes the place
 # of the first by PYTHONPATH. A report ends the process that it is about. What ASan reports goes to files, so that a
 # child's report is seen too: any file is a failure. UBSan only writes to standard error, hence --capture=sys.
-# The quarantine is small, since some tests measure memory. What has failed is run once more, as above; a
-# report stays a failure. Without ARGS a look for leaks and random replies follow. ASan needs the C++ library from the
-# beginning, since greenlet throws.
+# The quarantine is small, since some tests measure memory. Without ARGS a look for leaks and random replies follow.
+# ASan needs the C++ library from the beginning, since greenlet throws.
 ASAN := quarantine_size_mb=1:thread_local_quarantine_size_kb=64:halt_on_error=1:log_path='$(CURDIR)/$(SANITIZED)/reports/asan'
 UNDER_ASAN = PYTHONPATH="$(CURDIR)/$(SANITIZED)/lib" PYTHONMALLOC=malloc REDBOLT_SLACK=4 \
 	LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libstdc++.so)" \
@@ -121,11 +126,9 @@ sanitize: setup
 	REDBOLT_REQUIRE_CORE=1 REDBOLT_SANITIZE=1 $(BIN)/python setup.py --quiet \
 		build --build-lib $(SANITIZED)/lib --build-temp $(SANITIZED)/temp
 	@status=0; \
-	suite() { $(UNDER_ASAN) ASAN_OPTIONS="detect_leaks=0:$(ASAN)" \
-		$(BIN)/python -m pytest --capture=sys -o timeout=600 "$$@"; }; \
-	suite $(or $(ARGS),$(SHARED)) || status=$$?; \
+	$(UNDER_ASAN) ASAN_OPTIONS="detect_leaks=0:$(ASAN)" \
+		$(PYTEST) --capture=sys -o timeout=600 $(or $(ARGS),$(SHARED)) || status=$$?; \
 	if [ -z '$(ARGS)' ]; then \
-		if [ $$status -eq 1 ]; then suite --last-failed --last-failed-no-failures=none && status=0; fi; \
 		$(UNDER_ASAN) ASAN_OPTIONS=detect_leaks=1 $(BIN)/python -m tests.leaks || status=$$?; \
 		$(UNDER_ASAN) ASAN_OPTIONS="detect_leaks=0:$(ASAN)" $(BIN)/python -m tests.fuzz --seconds 60 || status=$$?; \
 	fi; \

@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -160,9 +161,8 @@ def engine_of(kind: str) -> Callable[..., Engine]:
     return make
 
 
-@pytest.fixture
-def clock() -> Iterator[Callable[[float], None]]:
-    """Move the library's clock: ``clock(seconds)`` adds to its offset, which is reset after the test."""
+@contextmanager
+def _moved_clock() -> Iterator[Callable[[float], None]]:
     offset = 0
 
     def move(seconds: float) -> None:
@@ -170,9 +170,18 @@ def clock() -> Iterator[Callable[[float], None]]:
         offset += int(seconds * 1e9)
         _clock.set_offset_ns(offset)
 
-    yield move
-    _clock.set_offset_ns(0)
-    _forget_paces()  # these times are on the moved clock, and would delay new connections
+    try:
+        yield move
+    finally:
+        _clock.set_offset_ns(0)
+        _forget_paces()  # these times are on the moved clock, and would delay new connections
+
+
+@pytest.fixture
+def clock() -> Iterator[Callable[[float], None]]:
+    """Move the library's clock: ``clock(seconds)`` adds to its offset, which is reset after the test."""
+    with _moved_clock() as move:
+        yield move
 
 
 @pytest.fixture
@@ -233,7 +242,12 @@ def _leaves_nothing(_agents_running: None) -> Iterator[None]:
         assert thread_count() <= threads
         return True
 
-    eventually(settled, 5, "descriptors and threads are back at the baseline")
+    try:
+        eventually(settled, 0.05)
+    except AssertionError:
+        with _moved_clock() as move:
+            move(1)  # for a second, a closed engine tries to reach nodes to which it owes an undo
+            eventually(settled, 5, "descriptors and threads are back at the baseline")
     gc.freeze()  # pytest keeps a report of each test, and a scan of thousands takes longer than a test
 
 

@@ -48,10 +48,7 @@ def main() -> int:
     os.environ["REDBOLT_TEST_ENGINES"] = " ".join(wanted)
     left_out = "not uvloop" if "native" in wanted else "not uvloop and not two_engines"
     command = [sys.executable, "-m", "pytest", "-m", "not slow", "-k", left_out, "-q", *TESTS, *others]
-    # Many tests judge a time. What has failed on a busy machine has to pass by itself.
-    return subprocess.call(command) and subprocess.call(
-        [*command, "--last-failed", "--last-failed-no-failures=none"]
-    )
+    return subprocess.call(command)
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ jobs:
 
   test: # each run covers both engines: the suite goes through them by itself
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
@@ -43,6 +43,7 @@ jobs:
           allow-prereleases: true
       - run: sudo apt-get update && sudo apt-get install -y redis-server zookeeper && sudo systemctl stop redis-server
       - run: make test
+      - run: make test-rest
 
   oldest: # the first redis-py that is allowed
     runs-on: ubuntu-latest
@@ -77,7 +78,7 @@ jobs:
           server=${IMAGE%%[:/]*}-server
           docker cp --follow-link "$(docker create "$IMAGE"):/usr/local/bin/$server" redis-server
           sudo install redis-server /usr/local/bin
-      - run: make test ARGS="--numprocesses=3 --dist=loadfile -k redis- --ignore=tests/interop --ignore=tests/project"
+      - run: make test-all ARGS="--numprocesses=3 --dist=loadfile -k redis- --ignore=tests/interop --ignore=tests/project"
 
   sanitize:
     runs-on: ubuntu-latest

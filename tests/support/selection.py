@@ -6,13 +6,16 @@ parameters, so they vary from function to function and every run is the same.
 
 from __future__ import annotations
 
+import gc
 import hashlib
 from collections import defaultdict
+from collections.abc import Generator
 
 import pytest
 
 LEFT_OUT = ("slow", "timing", "peers")
 SERVER_FIXTURES = {"server", "valkeys"}
+PEER_FIXTURES = {"_npm", "java_peer", "zookeepers"}
 SLOW = 1.0  # seconds
 
 
@@ -24,6 +27,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.quick and config.option.rest:
         raise pytest.UsageError("--quick and --rest exclude each other; leave both out to run every case")
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    if not PEER_FIXTURES.isdisjoint(item.fixturenames):
+        item.add_marker("peers")
+    if item.path.parent.name == "benchmark":
+        item.add_marker("slow")
 
 
 def _quick_cases(items: list[pytest.Function]) -> set[pytest.Function]:
@@ -69,3 +79,13 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         terminalreporter.section("over a second, but not marked slow")
         for took, case in slow:
             terminalreporter.line(f"{took:5.1f} s  {case}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Collect without the garbage collector, which would scan the thousands of cases again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()

@@ -1,0 +1,71 @@
+"""The suite's own pytest plugins: which cases run, and how often."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+ROOT = Path(__file__).parents[2]
+
+CASES = """
+engines = pytest.mark.parametrize("kind", ["native", "pure"])
+numbers = pytest.mark.parametrize("number", range(3))
+@engines
+@numbers
+def test_sampled(kind, number): pass
+@numbers
+def test_table(number): pass
+@engines
+@numbers
+@pytest.mark.slow
+@pytest.mark.every_case
+def test_whole(kind, number): pass
+@pytest.mark.timing
+def test_timed(): pass
+"""
+
+FAILURES = """
+attempts = []
+def test_plain():
+    attempts.append("plain")
+    assert attempts.count("plain") == 2
+@pytest.mark.timing
+@pytest.mark.parametrize("needed", [2, 3])
+def test_timed(needed):
+    attempts.append(needed)
+    assert attempts.count(needed) == needed
+def test_clock():
+    time.time = lambda real=time.time: real() + 60
+    assert False
+"""
+
+
+def run(folder, source, *options):
+    path = folder / "test_it.py"
+    path.write_text(f"import time, pytest\n{source}")
+    plugins = ["-p", "tests.support.selection", "-p", "tests.support.real_time"]
+    command = [sys.executable, "-m", "pytest", "-rA", f"--rootdir={folder}", *plugins, *options, path]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout
+
+
+def cases(outcome, output):
+    return sorted(re.findall(rf"^{outcome} \S*::test_(\S+)", output, re.MULTILINE))
+
+
+def test_quick_and_rest_run_each_case_once(tmp_path):
+    quick, rest = (cases("PASSED", run(tmp_path, CASES, option)) for option in ("--quick", "--rest"))
+    assert sorted(quick + rest) == cases("PASSED", run(tmp_path, CASES))
+    assert [case.partition("[")[0] for case in quick] == 2 * ["sampled"] + 3 * ["table"] + 6 * ["whole"]
+    assert {"pure" in case for case in quick[:2]} == {True, False}
+
+
+@pytest.mark.parametrize("workers", ["0", "1"])
+def test_only_timing_tests_get_a_second_attempt(tmp_path, workers):
+    output = run(tmp_path, FAILURES, "-n", workers)
+    assert cases("PASSED", output) == ["timed[2]"]
+    assert cases("FAILED", output) == ["plain", "timed[3]"]
+    assert re.search(r"tried a second time =+\n.*test_timed\[2\].*\n.*test_timed\[3\]", output)
+    assert "test_clock failed while the wall clock was set" in output
