@@ -146,6 +146,7 @@ def found(servers: Sequence[Any], key: str = "name") -> set[Any]:
 
 
 # redis/redis-py 3847
+@pytest.mark.slow
 def test_a_lock_can_be_released_after_a_cancelled_release(
     kind: str, loop_kind: str, servers: list[LocalNode]
 ) -> None:
@@ -178,6 +179,7 @@ def test_a_lock_can_be_released_after_a_cancelled_release(
 
 
 # redis/redis-py 2665, 2624
+@pytest.mark.slow
 def test_a_cancelled_command_left_its_reply_for_the_next_caller(
     kind: str, loop_kind: str, servers: list[LocalNode]
 ) -> None:
@@ -290,6 +292,8 @@ def test_the_release_used_the_cancelled_context_of_its_caller(
 
 
 # bsm/redislock 79
+@pytest.mark.slow
+@pytest.mark.timing
 def test_who_waited_in_vain_got_the_error_of_the_deadline(
     kind: str, loop_kind: str, servers: list[LocalNode]
 ) -> None:

@@ -192,6 +192,7 @@ async def test_a_lease_that_is_lost(place: Tasks, clock: Callable[[float], None]
         delete(place)
 
 
+@pytest.mark.slow
 @in_tasks
 async def test_nodes_that_cannot_be_reached(cut: Cut, loop_kind: str) -> None:
     lock, other = cut.lock(), cut.lock("other")
@@ -236,6 +237,8 @@ async def _released(lock: AnyLock) -> None:
     raise AssertionError("the release is not confirmed")
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @in_tasks
 async def test_a_release_is_confirmed_soon_after_an_outage(kind: str, valkeys: LocalNodes) -> None:
     """The pending undo is under way already, and the release does not wait for its reply in vain."""
@@ -257,6 +260,7 @@ async def test_a_release_is_confirmed_soon_after_an_outage(kind: str, valkeys: L
     assert min(took) < 0.5 * SLACK
 
 
+@pytest.mark.timing
 @in_tasks
 async def test_nodes_that_do_not_answer(cut: Cut, clock: Callable[[float], None]) -> None:
     """The node timeout follows the clock of the library."""

@@ -128,6 +128,7 @@ def no_key_is_left(urls: Sequence[str], limit: float = 2.0) -> None:
 # ---- one loop after another ----
 
 
+@pytest.mark.slow
 def test_the_same_locks_in_one_loop_after_another(kind: str, loop_kind: str, urls: list[str]) -> None:
     lock, other = lock_at(urls, kind), lock_at(urls, kind, "other", None)
     counted = ReentrantLock(urls[0], "counted", 10, engine=kind)
@@ -146,6 +147,7 @@ def test_the_same_locks_in_one_loop_after_another(kind: str, loop_kind: str, url
     no_key_is_left(urls)
 
 
+@pytest.mark.slow
 def test_a_lock_that_a_task_of_the_last_loop_held(kind: str, loop_kind: str, urls: list[str]) -> None:
     lock = lock_at(urls, kind, timeout=0.5)
 
@@ -196,6 +198,7 @@ def test_connections_go_with_their_loop(kind: str, loop_kind: str, urls: list[st
     eventually(lambda: connections(urls) <= before + len(urls) // 2 + 1, what="they are closed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("debug", [False, True])
 def test_many_loops_one_after_another_leave_nothing(
     kind: str, loop_kind: str, urls: list[str], debug: bool

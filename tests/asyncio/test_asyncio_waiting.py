@@ -191,6 +191,7 @@ async def test_no_lock_is_handed_off_without_the_local_queue(place: Tasks) -> No
 # ---- time limits ----
 
 
+@pytest.mark.timing
 @in_tasks
 async def test_the_waiting_time_is_over(place: Tasks, loop_kind: str) -> None:
     """For the first waiter, and for one behind it."""
@@ -235,6 +236,7 @@ async def test_the_waiting_time_is_over_by_the_clock(place: Tasks, clock: Callab
     assert time.monotonic() - started < SOON
 
 
+@pytest.mark.slow
 @in_tasks
 async def test_the_clock_is_moved_over_the_end_of_the_lease(
     place: Tasks, clock: Callable[[float], None]
@@ -379,6 +381,7 @@ async def test_a_server_that_is_restarted(plain: Tasks, loop_kind: str) -> None:
         assert await waits - freed < SOON
 
 
+@pytest.mark.slow
 @in_tasks
 async def test_a_server_that_stands_still(kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
     """It is the server that sends the notifications."""
@@ -408,6 +411,7 @@ async def test_a_server_that_stands_still(kind: str, valkeys: LocalNodes, loop_k
 # ---- many at once ----
 
 
+@pytest.mark.slow
 @in_tasks
 async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
     """Each task waits for a name of its own, and all are woken."""
@@ -436,6 +440,7 @@ async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
     assert raw(server, "DBSIZE") == 0
 
 
+@pytest.mark.slow
 @in_tasks
 async def test_hundreds_listen_to_channels_on_one_connection(reentrant: Tasks) -> None:
     server, names = reentrant.servers[0], [f"name {number}" for number in range(200)]
@@ -454,6 +459,7 @@ async def test_hundreds_listen_to_channels_on_one_connection(reentrant: Tasks) -
     nothing_left([server])
 
 
+@pytest.mark.slow
 @in_tasks
 async def test_tasks_share_one_connection_to_each_node(place: Tasks, loop_kind: str) -> None:
     before = [connections(server) for server in place.servers]
@@ -505,6 +511,7 @@ class Account:
             self.inside -= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [20, None], ids=["fixed", "renewed"])
 @in_tasks
 async def test_nothing_is_oversold(place: Tasks, timeout: float | None) -> None:
@@ -516,6 +523,7 @@ async def test_nothing_is_oversold(place: Tasks, timeout: float | None) -> None:
     nothing_left(place.servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", [True, False], ids=["line", "no line"])
 @in_tasks
 async def test_nothing_is_oversold_by_tasks_and_threads(place: Tasks, line: bool) -> None:
@@ -537,6 +545,7 @@ async def test_nothing_is_oversold_by_tasks_and_threads(place: Tasks, line: bool
     nothing_left(place.servers)
 
 
+@pytest.mark.slow
 @in_tasks
 async def test_a_round_of_a_task_is_not_held_up_by_those_that_wait(place: Tasks) -> None:
     """The waiters have a connection of their own."""

@@ -20,7 +20,7 @@ PROGRAMS = Path(stock.__file__).parents[1] / "peers"
 URLS = ["redis://me:secret@127.0.0.1:7/3", "redis://127.0.0.1:8"]
 KEY = "bench:node"
 
-pytestmark = pytest.mark.skipif(shutil.which("node") is None, reason="no Node")
+pytestmark = [pytest.mark.peers, pytest.mark.skipif(shutil.which("node") is None, reason="no Node")]
 
 IOREDIS = """
 const stock = new Map();

@@ -160,6 +160,7 @@ def test_names_that_are_not_utf_8(call, valkey: LocalNode) -> None:
     assert raw(valkey, "EXISTS", name) == 0
 
 
+@pytest.mark.slow
 def test_names_that_the_terminal_cannot_show(valkey: LocalNode) -> None:
     raw(valkey, "SET", "заказ", "a" * 32)
     environment = {**os.environ, "PYTHONIOENCODING": "latin-1", "REDBOLT_NODE": valkey.url}
@@ -233,6 +234,7 @@ def test_unlock_spares_who_came_during_the_question(
     second.release()
 
 
+@pytest.mark.slow
 def test_unlock_asks_beside_the_json(call, valkey: LocalNode) -> None:
     raw(valkey, "SET", "job", "a" * 32)
     command = [sys.executable, "-m", "redbolt", "unlock", "job", "--json", "--node", valkey.url]
@@ -240,6 +242,7 @@ def test_unlock_asks_beside_the_json(call, valkey: LocalNode) -> None:
     assert json.loads(done.stdout)["released"]
 
 
+@pytest.mark.slow
 def test_watch(valkey: LocalNode) -> None:
     command = [
         sys.executable,
@@ -284,6 +287,7 @@ def test_doctor(call, valkey: LocalNode) -> None:
         raw(valkey, "ACL", "DELUSER", "clerk")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group", [LocalSentinels, LocalCluster])
 def test_groups_of_servers(call, group) -> None:
     with group() as servers:
@@ -326,6 +330,7 @@ def test_a_refusal_is_no_missing_answer(call, valkey: LocalNode) -> None:
     assert "no answer" not in done.output
 
 
+@pytest.mark.slow
 def test_a_slot_that_no_server_has(call) -> None:
     with LocalCluster() as servers:
         for server in servers:
@@ -348,6 +353,7 @@ def test_servers_that_do_not_answer(call) -> None:
             assert reason in done.output
 
 
+@pytest.mark.slow
 def test_demo(call) -> None:
     rows = [json.loads(line) for line in call("demo", "--json").output.splitlines()]
     assert len(rows) == 4
@@ -355,6 +361,7 @@ def test_demo(call) -> None:
     assert [row["sold"] for row in rows[1:]] == [rows[0]["chairs"]] * 3
 
 
+@pytest.mark.slow
 def test_help_and_completion(call) -> None:
     assert call("--help").exit_code == 0
     assert redbolt.__version__ in call("--version").output

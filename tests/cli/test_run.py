@@ -56,6 +56,7 @@ def gone(pid: int) -> bool:
         return True
 
 
+@pytest.mark.slow
 def test_the_command_runs_with_the_lock(node: LocalNode) -> None:
     script = "cat; echo $REDBOLT_LOCK $REDBOLT_FENCE >&2; exit 7"
     done = redbolt_run("backup", "--", "sh", "-c", script, input="through")
@@ -69,6 +70,7 @@ def test_the_command_runs_with_the_lock(node: LocalNode) -> None:
     assert " left" in seen.stdout
 
 
+@pytest.mark.slow
 def test_options_of_the_command_are_its_own(node: LocalNode) -> None:
     """They were taken for those of `redbolt run`, also `tail -n 3`, which gave it another server."""
     told = "--ttl soon --no-such -n -- x"
@@ -77,6 +79,7 @@ def test_options_of_the_command_are_its_own(node: LocalNode) -> None:
         assert (done.returncode, done.stdout) == (0, f"{told}\n"), done.stderr
 
 
+@pytest.mark.slow
 def test_a_taken_lock(node: LocalNode) -> None:
     with redbolt.Lock(node.url, "backup", 60):
         for options in (["--no-wait"], ["--wait", "50ms"], ["--wait", "0"]):
@@ -85,6 +88,7 @@ def test_a_taken_lock(node: LocalNode) -> None:
             assert f"'backup' is taken: process {os.getpid()} on " in done.stderr
 
 
+@pytest.mark.slow
 def test_once_in_a_period(node: LocalNode) -> None:
     for expected in ("made\n", "", ""):
         done = redbolt_run("report", "--every", "24h", "--", "echo", "made")
@@ -93,12 +97,14 @@ def test_once_in_a_period(node: LocalNode) -> None:
     assert redbolt_run("other", "--every", "24h", "--", "echo", "again").stdout == "again\n"
 
 
+@pytest.mark.slow
 def test_a_job_inside_a_lock_does_not_get_its_fence(node: LocalNode) -> None:
     inner = [sys.executable, "-m", "redbolt", "run", "report", "--every", "24h", "--"]
     done = redbolt_run("backup", "--", *inner, "sh", "-c", "echo $REDBOLT_LOCK $REDBOLT_FENCE")
     assert done.stdout == "report\n"
 
 
+@pytest.mark.slow
 def test_signals_and_their_exit_codes(node: LocalNode) -> None:
     with started(
         "job", "--", "sh", "-c", "trap 'kill $!; echo caught; exit 3' TERM; echo begun; sleep 60 & wait"
@@ -112,6 +118,7 @@ def test_signals_and_their_exit_codes(node: LocalNode) -> None:
     assert raw(node, "EXISTS", "job") == 0
 
 
+@pytest.mark.slow
 def test_a_lost_lock_ends_the_command(node: LocalNode, tmp_path: Path) -> None:
     """And whatever it has started, even if it does not care."""
     script = f"trap '' TERM; sleep 60 & echo $! > {tmp_path}/pid; echo begun; wait; wait"
@@ -123,6 +130,7 @@ def test_a_lost_lock_ends_the_command(node: LocalNode, tmp_path: Path) -> None:
     assert raw(node, "GET", "job") == b"somebody else"
 
 
+@pytest.mark.slow
 def test_servers_that_go_away_end_the_command_before_its_lease_does(monkeypatch: pytest.MonkeyPatch) -> None:
     with LocalNodes(1) as nodes:
         monkeypatch.setenv("REDBOLT_NODE", nodes[0].url)
@@ -137,12 +145,14 @@ def test_servers_that_go_away_end_the_command_before_its_lease_does(monkeypatch:
             assert time.monotonic() - began < ttl + 1.5 * SLACK  # the release takes a moment, too
 
 
+@pytest.mark.slow
 def test_the_end_of_max_hold(node: LocalNode) -> None:
     done = redbolt_run("job", "--ttl", "1s", "--max-hold", "1500ms", "--", "sleep", "60")
     assert done.returncode == 70
     assert "the time of --max-hold is over" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_command_ends_although_nobody_reads_the_messages(node: LocalNode, tmp_path: Path) -> None:
     """It ran on without its lock until somebody read why it had to end."""
     reader, writer = os.pipe()
@@ -165,6 +175,7 @@ def test_a_command_ends_although_nobody_reads_the_messages(node: LocalNode, tmp_
     assert gone(int((tmp_path / "pid").read_text()))
 
 
+@pytest.mark.slow
 def test_a_server_that_is_gone_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """The lock was valid to the end, but the exit code told that it was lost."""
     with LocalNodes(1) as nodes:

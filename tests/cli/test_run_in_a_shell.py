@@ -74,6 +74,7 @@ def test_a_pager_behind_the_command_can_read(shell: Shell) -> None:
     shell.until(PROMPT)
 
 
+@pytest.mark.slow
 def test_a_pager_goes_on_when_the_command_has_read(shell: Shell) -> None:
     """Whoever reads without having the terminal is stopped."""
     command = "echo pass''word?; read x < /dev/tty; echo text; sleep 1"
@@ -127,6 +128,7 @@ def test_ctrl_z_stops_the_command_until_fg(shell: Shell, valkey: LocalNode) -> N
     assert raw(valkey, "EXISTS", "job") == 0
 
 
+@pytest.mark.slow
 def test_a_stopped_command_does_not_go_on_without_its_lock(
     shell: Shell, valkey: LocalNode, tmp_path: Path
 ) -> None:

@@ -719,6 +719,7 @@ def _taken(lock: Any) -> bool:
         return False
 
 
+@pytest.mark.timing
 def test_an_acquire_that_times_out_raises_the_redis_py_error_and_is_undone(
     ours: Make, connect: Connect, valkey: LocalNode
 ) -> None:
@@ -961,6 +962,7 @@ def test_client_retries_last_until_the_server_has_restarted(
     lock.release()
 
 
+@pytest.mark.slow
 def test_a_client_without_time_limit(ours: Make, connect: Connect, valkey: LocalNode) -> None:
     """Without a socket timeout the lock waits for the server, unlike `redbolt.Lock`."""
     lock = ours(connect(valkey, socket_timeout=None), "name")

@@ -811,6 +811,7 @@ async def test_the_password_is_wrong(password: str, ours: Make) -> None:
     assert {kind for kind, _ in told} == {redis.exceptions.AuthenticationError}
 
 
+@pytest.mark.timing
 @in_loop
 async def test_an_acquire_that_times_out_raises_the_redis_py_error_and_is_undone(
     ours: Make, valkey: LocalNode

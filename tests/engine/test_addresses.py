@@ -103,6 +103,8 @@ def pair(valkeys: LocalNodes) -> Iterator[list[str]]:
     raw(first, "REPLICAOF", "NO", "ONE")
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("way", WAYS)
 def test_an_unresponsive_first_address_is_skipped_on_the_next_attempt(
     run: Run, silent_port: int, valkeys: LocalNodes, way: str

@@ -79,6 +79,7 @@ def dialers() -> int:
 # ---- slow connects ----
 
 
+@pytest.mark.timing
 def test_a_slow_connect_never_blocks_a_lock_longer_than_its_node_timeout(
     valkey: LocalNode, gate: Gate
 ) -> None:
@@ -94,6 +95,7 @@ def test_a_slow_connect_never_blocks_a_lock_longer_than_its_node_timeout(
     assert gate.waiting == 1
 
 
+@pytest.mark.timing
 def test_the_other_nodes_are_not_held_up(valkeys: LocalNodes, gate: Gate) -> None:
     nodes = [valkeys[0].url, valkeys[1].url, own(valkeys[2], Gated, gate=gate)]
     lock = RedLock(nodes, "name", node_timeout=5, timeout=20)

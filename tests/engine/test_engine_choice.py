@@ -60,15 +60,18 @@ def test_the_native_engine_is_compiled() -> None:
     assert type(core.verdict).__name__ in ("cython_function_or_method", "builtin_function_or_method")
 
 
+@pytest.mark.slow
 def test_the_pure_engine_does_not_need_the_core() -> None:
     code = "redbolt.Lock('redis://127.0.0.1:1', 'name', engine='pure'); print('redbolt._core' in sys.modules)"
     assert python(BLOCKED + code) == "False"
 
 
+@pytest.mark.slow
 def test_without_force_the_native_engine_is_the_default() -> None:
     assert python("import redbolt; print(redbolt.engine())") == "native (the default)"
 
 
+@pytest.mark.slow
 def test_an_unforced_engine_falls_back_to_pure_and_reports_the_reason() -> None:
     said = python(BLOCKED + "print(redbolt.engine())")
     assert said == "pure (the native engine cannot be loaded: the core is blocked by a test)"
@@ -76,6 +79,7 @@ def test_an_unforced_engine_falls_back_to_pure_and_reports_the_reason() -> None:
     assert python(BLOCKED + code) == "pure"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["argument", "environment"])
 def test_a_forced_engine_never_falls_back(how: str) -> None:
     argument = ", engine='native'" if how == "argument" else ""
@@ -94,6 +98,7 @@ for call in (lambda: redbolt.engine({argument[9:]}), lambda: redbolt.Lock(url, '
     assert python(BLOCKED + code, None if how == "argument" else "native").splitlines() == [told, told]
 
 
+@pytest.mark.slow
 def test_the_environment_forces_an_engine() -> None:
     code = "import redbolt; print(redbolt.engine(), redbolt.Lock('redis://127.0.0.1:1', 'name')._engine.kind)"
     assert python(code, "pure") == "pure (forced by REDBOLT_ENGINE) pure"
@@ -101,6 +106,7 @@ def test_the_environment_forces_an_engine() -> None:
     assert python(code, "") == "native (the default) native"
 
 
+@pytest.mark.slow
 def test_an_argument_wins_over_the_environment() -> None:
     code = "import redbolt; print(redbolt.Lock('redis://127.0.0.1:1', 'name', engine='native')._engine.kind)"
     assert python(code, "pure") == "native"
@@ -159,6 +165,7 @@ first.join()
 """
 
 
+@pytest.mark.slow
 def test_threads_that_make_the_first_locks_at_once() -> None:
     """While the core is being loaded, its classes exist before the data that they need."""
     done = subprocess.run([sys.executable, "-c", SLOW], capture_output=True, text=True, check=False)

@@ -217,6 +217,7 @@ def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
 # ---- threads ----
 
 
+@pytest.mark.timing
 def test_another_thread_runs_while_a_reply_is_held_back(engine_of) -> None:
     with ScriptedNode([expect("SET"), sleep(0.2), send(OK), serve(by_name())]) as node:
         engine = engine_of(node.url)
@@ -329,6 +330,7 @@ def full_backlog(listener: socket.socket, stack: ExitStack) -> None:
             pass
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX])
 def test_a_connect_that_hangs_ends_with_the_limit(engine_of, tmp_path: Path, family: int) -> None:
     with ExitStack() as stack:
@@ -345,6 +347,7 @@ def test_a_connect_that_hangs_ends_with_the_limit(engine_of, tmp_path: Path, fam
         engine.close()
 
 
+@pytest.mark.timing
 def test_a_refused_connection_is_reported_at_once(engine_of) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -364,6 +367,7 @@ def test_a_host_name_is_resolved_and_all_its_addresses_are_tried(engine_of) -> N
         assert said(attempt(engine_of(f"redis://localhost:{node.port}"), limit=5.0)) == [YES]
 
 
+@pytest.mark.timing
 def test_a_name_that_does_not_exist_costs_no_more_than_the_limit(engine_of) -> None:
     started = time.monotonic()
     votes = attempt(engine_of("redis://no-such-host.invalid:6379"), limit=0.1)

@@ -260,6 +260,7 @@ def test_a_user_who_may_not_name_connections(kind: str, node: LocalNode) -> None
 # ---- how long connecting may take ----
 
 
+@pytest.mark.timing
 def test_a_connect_timeout_that_is_shorter_than_the_round(kind: str) -> None:
     """The backlog of the port is full, so the kernel does not answer the connect."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:

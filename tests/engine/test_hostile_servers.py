@@ -186,6 +186,7 @@ ENDLESS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("start", "block"), ENDLESS.values(), ids=ENDLESS)
 def test_a_reply_without_end_is_cut_off(engine_of, start: bytes, block: bytes) -> None:
     sent: list[int] = []
@@ -235,6 +236,8 @@ FLOODS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("block", FLOODS.values(), ids=FLOODS)
 def test_a_flood_of_replies_delays_neither_a_round_nor_the_agent(engine_of, block: bytes) -> None:
     """It delays neither the request that reads it, nor the agent that reads the connection to its end."""

@@ -36,6 +36,7 @@ def middle(valkey: LocalNode) -> Iterator[Middlebox]:
         yield middle
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("reset", [False, True], ids=["silent", "reset"])
 def test_a_job_that_runs_every_ten_minutes(
     make: Make, middle: Middlebox, clock: Callable[[float], None], reset: bool
@@ -68,6 +69,7 @@ def test_the_release_of_a_long_job(
     assert raw(valkey, "EXISTS", NAME) == 0
 
 
+@pytest.mark.timing
 def test_all_nodes_forget(make: Make, valkeys: LocalNodes, clock: Callable[[float], None]) -> None:
     middles = [Middlebox(server) for server in list(valkeys)[:3]]
     try:
@@ -128,6 +130,7 @@ def test_an_idle_connection_is_asked_first(
         assert len(node.peers) == 1 or isinstance(answer, Step)
 
 
+@pytest.mark.timing
 def test_an_unresponsive_node_is_reported_within_its_timeout_after_idle_time(
     make: Make, middle: Middlebox, valkey: LocalNode, clock: Callable[[float], None]
 ) -> None:

@@ -137,6 +137,7 @@ def test_a_key_change_is_reported(watching, node: LocalNode, change: Change) -> 
     watch.wait(now_ns() + S // 50)  # its expiry may be reported separately
 
 
+@pytest.mark.timing
 def test_the_expiry_of_a_lease_is_reported(watching, node: LocalNode) -> None:
     raw(node, "SET", KEY, TOKEN, "PX", 150)
     engine, watch = watching(node.url)

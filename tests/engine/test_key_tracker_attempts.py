@@ -54,6 +54,7 @@ def test_an_attempt_and_its_ttl_query_send_the_expected_bytes(watching) -> None:
         assert tracking.argv == (b"CLIENT", b"TRACKING", b"ON", b"NOLOOP")
 
 
+@pytest.mark.timing
 def test_an_attempt_does_not_wait_for_the_reply_to_its_ttl_query(watching) -> None:
     go = threading.Event()
     script = [expect("SET"), expect("PTTL"), send(NIL), wait(go), send(b":5\r\n")]
@@ -315,6 +316,7 @@ def test_a_posted_write_goes_only_to_the_nodes_of_the_mask(engine_of) -> None:
         assert [len([one for one in node.received() if TOKEN in one.argv]) for node in nodes] == [1, 0, 1]
 
 
+@pytest.mark.slow
 def test_a_posted_write_that_was_not_answered_is_undone_on_the_next_connection(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("SET"), hang_up()]
     with ScriptedNode(script, answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:

@@ -70,6 +70,7 @@ def test_a_connection_that_ends_between_two_tries(watching, valkey: LocalNode) -
     assert events[1][:3] == life(engine, 0)[:3]
 
 
+@pytest.mark.timing
 def test_an_unresponsive_node_is_reported_as_tracking_lost(watching, valkeys: LocalNodes) -> None:
     engine, watch = watching(valkeys[0].url, valkeys[1].url)
     armed(watch, nodes=0b01)
@@ -130,6 +131,7 @@ def test_a_key_is_tracked_even_if_the_node_replies_late(watching, valkey: LocalN
     assert heard(watch) == [changed(engine)]
 
 
+@pytest.mark.slow
 def test_a_node_that_never_answers_is_connected_anew(watching) -> None:
     script = [expect("PTTL"), send(b":-2\r\n"), ignore_rest()]
     with ScriptedNode(script, answer=by_name(PTTL=b":5\r\n"), background=handshake) as node:
@@ -142,6 +144,7 @@ def test_a_node_that_never_answers_is_connected_anew(watching) -> None:
         assert len(node.peers) >= 2
 
 
+@pytest.mark.slow
 def test_a_request_on_a_connection_that_has_fallen_silent_is_answered(watching) -> None:
     """The node answers on other connections, so it does not count as unresponsive. A waiter that asks for a
     key on the silent one would wait for ever.
@@ -159,6 +162,7 @@ def test_a_request_on_a_connection_that_has_fallen_silent_is_answered(watching) 
         eventually(lambda: arms(engine, watch, 1), 10)
 
 
+@pytest.mark.slow
 def test_a_node_that_only_a_tracker_found_unresponsive_recovers(watching, valkey: LocalNode) -> None:
     """By then the tracker has given up its connection, and no reply is pending on that of the engine."""
     engine, watch = watching(valkey.url)
@@ -174,6 +178,8 @@ def test_a_node_that_only_a_tracker_found_unresponsive_recovers(watching, valkey
     assert eventually(lambda: arms(engine, watch, 1))
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 def test_a_server_that_accepts_but_never_replies_is_reported_as_tracking_lost(
     watching, valkey: LocalNode
 ) -> None:
@@ -532,6 +538,7 @@ class Slow(redis.connection.Connection):
         super().connect()
 
 
+@pytest.mark.timing
 def test_a_node_becomes_available_when_a_slow_redis_client_has_connected(valkey: LocalNode) -> None:
     gate = threading.Event()
     pool = redis.ConnectionPool(connection_class=Slow, gate=gate, host=valkey.host, port=valkey.port)

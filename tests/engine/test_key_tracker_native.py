@@ -75,6 +75,7 @@ def test_wakes_before_a_wait_are_remembered_as_one() -> None:
     assert gate.wait(0) is False
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("seconds", [0.0005, 0.02, 0.12])
 def test_a_wait_on_a_wake_event_ends_at_its_deadline(seconds: float) -> None:
     started = time.monotonic()
@@ -98,6 +99,7 @@ def test_a_wake_ends_the_wait(on_main: bool) -> None:
             assert waiter.result() is True
 
 
+@pytest.mark.slow
 def test_no_wake_is_missed() -> None:
     """Many threads wake each other in turn. A thread may be woken just before it sleeps."""
     gates = [_core.WakeEvent() for _ in range(50)]
@@ -145,6 +147,7 @@ def test_a_moved_clock_ends_the_waits_that_are_over(clock: Callable[[float], Non
     assert longest.result() is True
 
 
+@pytest.mark.timing
 def test_waiting_on_a_wake_event_uses_no_cpu_time() -> None:
     gate = _core.WakeEvent()
     waiter = InBackground(lambda: (gate.wait(FAR), time.thread_time())[1])
@@ -164,6 +167,7 @@ def alarm(handler: Callable[..., object], seconds: float) -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
+@pytest.mark.timing
 def test_a_signal_handler_runs_while_the_main_thread_waits() -> None:
     class Ring(Exception):
         pass

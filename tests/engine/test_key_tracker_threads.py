@@ -25,6 +25,7 @@ from tests.support.steps import split
 # ---- waiting and waking ----
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("connected", [False, True])
 def test_it_waits_until_its_time(watching, valkey: LocalNode, connected: bool) -> None:
     _, watch = watching(valkey.url)
@@ -46,6 +47,7 @@ def test_a_time_that_is_over_brings_what_is_there(watching, valkey: LocalNode) -
     assert watch.wait(0) == [changed(engine)]
 
 
+@pytest.mark.timing
 def test_a_wait_without_end_costs_no_time(watching, valkey: LocalNode) -> None:
     _, watch = watching(valkey.url)
     armed(watch)
@@ -64,6 +66,7 @@ def test_a_wait_without_end_costs_no_time(watching, valkey: LocalNode) -> None:
     assert spent[0] < 0.01 * SLACK
 
 
+@pytest.mark.timing
 def test_a_wake_before_a_wait_ends_only_the_next_wait(watching, valkey: LocalNode) -> None:
     _, watch = watching(valkey.url)
     for _ in range(2):
@@ -78,6 +81,7 @@ def test_a_wake_before_a_wait_ends_only_the_next_wait(watching, valkey: LocalNod
         armed(watch)
 
 
+@pytest.mark.timing
 def test_a_wake_ends_the_current_wait(watching, valkey: LocalNode) -> None:
     _, watch = watching(valkey.url)
     for _ in range(3):
@@ -129,6 +133,7 @@ def test_pokes_of_many_threads(watching, valkey: LocalNode) -> None:
     assert [event for event in watch.wait(0) if event[0] == TRACKING_LOST] == []
 
 
+@pytest.mark.timing
 def test_pokes_do_not_disturb_a_try(watching) -> None:
     with listening(SET=split(OK, 1, pause=0.03)) as node:
         engine, watch = watching(node.url)
@@ -140,6 +145,7 @@ def test_pokes_do_not_disturb_a_try(watching) -> None:
         assert time.thread_time() - before < 0.05 * SLACK
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("seconds", [30.0, -30.0])
 def test_a_moved_clock_ends_the_wait_if_it_is_over(
     watching, valkey: LocalNode, clock, seconds: float
@@ -263,6 +269,7 @@ def alarm() -> Iterator[Callable[[float], object]]:
         signal.signal(signal.SIGALRM, before)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("until", [S, 1 << 62])
 def test_an_interrupted_wait_is_over_at_once(watching, valkey: LocalNode, until: int) -> None:
     engine, watch = watching(valkey.url)
@@ -295,6 +302,7 @@ def test_a_handler_that_returns_does_not_end_a_wait(watching, valkey: LocalNode)
     assert len(calls) > 5
 
 
+@pytest.mark.timing
 def test_a_handler_that_pokes_ends_a_wait(watching, valkey: LocalNode) -> None:
     _, watch = watching(valkey.url)
     armed(watch)

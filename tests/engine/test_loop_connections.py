@@ -346,6 +346,7 @@ async def test_tokens_are_fresh_and_only_one_task_gets_the_lock(engine_of, valke
 # ---- one write per iteration of the loop, and replies in order ----
 
 
+@pytest.mark.slow
 @on_linux
 @on_loop
 async def test_what_is_asked_in_one_turn_is_one_packet_for_each_node(engine_of, loop_kind: str) -> None:
@@ -380,6 +381,8 @@ async def test_what_waits_for_a_connection_is_one_packet(engine_of) -> None:
         assert len(node.peers) == 1
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @on_loop
 async def test_thousands_of_tasks_may_ask_in_one_turn(engine_of, valkey) -> None:
     """A busy service may do this. No request fails because of too many unanswered commands."""

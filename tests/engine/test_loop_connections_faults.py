@@ -127,6 +127,7 @@ async def test_a_stopped_node_of_five_costs_its_limit_at_most_once(
     await gone(valkeys)
 
 
+@pytest.mark.timing
 @on_loop
 async def test_a_node_that_swallows_everything_costs_its_limit_at_most_once(engine_of, valkeys) -> None:
     """All connections look open, also those that are opened later."""
@@ -495,6 +496,7 @@ def full_backlog(listener: socket.socket, stack: ExitStack) -> None:
             pass
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX], ids=["tcp", "unix"])
 @on_loop
 async def test_a_connect_that_hangs_ends_with_the_limit(engine_of, tmp_path: Path, family: int) -> None:
@@ -572,6 +574,7 @@ async def test_a_password_is_sent_first(engine_of, valkey) -> None:
         raw(url, "CONFIG", "SET", "requirepass", "")
 
 
+@pytest.mark.slow
 @on_loop
 async def test_tls(tmp_path: Path, valkey, loop_kind: str) -> None:
     """Only the pure engine supports TLS. A thread makes the handshake, and all decrypted data is read."""
@@ -893,6 +896,7 @@ def in_the_child(asker: Asker, held: Asked, running: Asked, url: str) -> int:
 # ---- all faults together ----
 
 
+@pytest.mark.slow
 @on_loop
 async def test_nothing_is_left_of_many_tasks_that_are_cancelled(engine_of, valkeys, loop_kind: str) -> None:
     """Tasks are cancelled at random moments, proxies lose some replies, and a thread uses the same engine."""

@@ -43,6 +43,7 @@ def deletes(node: ScriptedNode, token: bytes = TOKEN) -> list[Received]:
 # ---- order ----
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("command", [RELEASE, EXTEND], ids=lambda command: command.name)
 def test_a_later_write_follows_an_unanswered_one_of_another_thread(engine_of, command) -> None:
     """The thread that sends it does not wait: the other thread reads the reply."""
@@ -255,6 +256,7 @@ def test_the_undo_follows_also_when_other_connections_are_idle(engine_of) -> Non
         assert len(set(connections)) == 1
 
 
+@pytest.mark.timing
 def test_an_interrupted_try_is_undone(engine_of) -> None:
     class Interrupt(BaseException):
         pass

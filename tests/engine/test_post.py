@@ -75,6 +75,7 @@ def test_it_goes_before_whatever_comes_next(engine_of, command) -> None:
         assert len(names(node)) == 4
 
 
+@pytest.mark.timing
 def test_it_goes_alone_when_nothing_comes(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
@@ -267,6 +268,7 @@ def test_a_connection_that_ends_with_its_reply_missing(engine_of) -> None:
         assert len(node.peers) == 2
 
 
+@pytest.mark.slow
 def test_a_node_that_never_answers_it_is_connected_anew(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), ignore_rest()]
     with ScriptedNode(script, answer=by_name(SET=OK)) as node:

@@ -299,6 +299,7 @@ def clients(valkeys: Any) -> Iterator[list[Client]]:
         client.socket.close()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("nodes", [1, 5])
 def test_interrupts_at_random_moments_leave_nothing(valkeys: Any, clients: list[Client], nodes: int) -> None:
     """Tokens are deleted within 150 ms, and no descriptor, thread or unnoticed lock remains."""
@@ -388,6 +389,7 @@ def engine_code() -> Iterator[CodeType]:
                         yield function.__code__
 
 
+@pytest.mark.slow
 @pytest.mark.skipif("coverage" in sys.modules, reason="there can be one trace function only")
 @pytest.mark.parametrize("connected", [True, False], ids=["connected", "connecting"])
 @pytest.mark.parametrize("verb", ["attempt", "release"])
@@ -492,6 +494,7 @@ def test_an_interrupted_tracker_reports_lost_tracking_and_can_track_again(valkey
     watch.close()
 
 
+@pytest.mark.timing
 def test_a_tracker_applies_the_shortest_timeout_of_its_unanswered_requests(valkey: Any) -> None:
     engine = engine_of(valkey.url)
     watch = engine.key_tracker()
@@ -542,6 +545,7 @@ def can_be_armed(watch: Any) -> bool:
     return heard == {0, 1}
 
 
+@pytest.mark.timing
 def test_an_interrupted_wait_is_over_at_once(valkey: Any) -> None:
     engine = engine_of(valkey.url)
     ask(engine, EXISTS)
@@ -754,6 +758,7 @@ def test_a_dead_node_leaves_no_maintenance_scheduled(valkey: Any) -> None:
     valkey.start()
 
 
+@pytest.mark.slow
 def test_the_agent_sleeps_while_nothing_is_outstanding(valkeys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = engine_of(*(node.url for node in valkeys))
     looks: list[int] = []
@@ -1020,6 +1025,7 @@ def test_the_backlog_of_a_unix_socket_may_be_full(tmp_path: Any) -> None:
             one.close()
 
 
+@pytest.mark.timing
 def test_repeated_attempts_on_a_closed_port_fail_fast_and_leak_no_sockets() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -1100,6 +1106,7 @@ def test_a_child_forked_by_a_signal_handler_does_not_continue_the_parents_round(
     eventually(lambda: not engine.pending(TOKEN))
 
 
+@pytest.mark.slow
 def test_a_fork_during_the_rounds_of_other_threads_ends_well(valkeys: Any) -> None:
     engine = engine_of(*(node.url for node in valkeys[:3]))
     stop = threading.Event()
@@ -1125,6 +1132,8 @@ def test_a_fork_during_the_rounds_of_other_threads_ends_well(valkeys: Any) -> No
             thread.result()
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("silent", [False, True])
 def test_the_end_of_the_interpreter_is_quiet_and_quick(valkeys: Any, silent: bool) -> None:
     urls = [node.url for node in valkeys[:3]]

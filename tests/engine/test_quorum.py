@@ -97,6 +97,7 @@ def errors() -> Iterator[bytes]:
             yield from (text[:end], text[:end].upper(), text[:end].swapcase(), b"- " + text[:end])
 
 
+@pytest.mark.slow
 def test_the_core_reads_errors_as_python_does() -> None:
     seen = set()
     for text in errors():

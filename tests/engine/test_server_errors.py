@@ -172,6 +172,7 @@ def make(request: pytest.FixtureRequest, kind: str) -> Iterator[Callable[..., An
 # ---- their effect on a lock ----
 
 
+@pytest.mark.timing
 def test_who_waits_tries_until_it_is_over(make, bad: LocalNode, word: str) -> None:
     lock = make(bad.url)
     with STATES[word](bad):
@@ -280,6 +281,7 @@ def test_they_pass(kind: str, text: str, face: str) -> None:
 # ---- flushed scripts ----
 
 
+@pytest.mark.slow
 def test_scripts_are_forgotten_between_every_two_verbs(make, nodes: LocalNodes) -> None:
     """Debian's Redis has no commands that compare, so extensions and releases use scripts."""
     for urls in ([nodes[0].url], [node.url for node in nodes]):

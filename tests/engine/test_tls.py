@@ -211,6 +211,7 @@ def test_a_certificate_that_has_expired(kind: str, valkey_node: LocalNode, tmp_p
         redbolt.close()
 
 
+@pytest.mark.slow
 def test_a_certificate_that_is_replaced(kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
     """The files are read again for new connections, as long-running programs outlive their certificates."""
     ca = tmp_path / "ca.crt"
@@ -246,6 +247,7 @@ def test_the_oldest_version_of_tls(kind: str, valkey_node: LocalNode, certificat
         redbolt.close()
 
 
+@pytest.mark.timing
 def test_a_handshake_that_is_never_answered(kind: str, certificate: Certificate) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"rediss://127.0.0.1:{silent.getsockname()[1]}?ssl_ca_certs={certificate.path}"
@@ -256,6 +258,7 @@ def test_a_handshake_that_is_never_answered(kind: str, certificate: Certificate)
         redbolt.close()
 
 
+@pytest.mark.slow
 @on_loop
 async def test_tasks_over_tls(kind: str, loop_kind: str, front: TlsFront) -> None:
     locks = [redbolt.asyncio.Lock(front.url, f"name {i}", engine=kind, node_timeout=5) for i in range(20)]
@@ -384,6 +387,8 @@ def test_threads_that_share_the_engine(kind: str, front: TlsFront, valkey_node: 
 # ---- interrupts and forks, with the same programs as for plain connections ----
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 def test_an_interrupt_at_any_moment(kind: str, front: TlsFront, valkey_node: LocalNode) -> None:
     arguments: dict[str, Any] = {"times": 100, "span": 0.0015, "contended": False}
     with program("interrupts", "interrupt_acquires", urls=[front.url], kind=kind, **arguments) as process:
@@ -394,6 +399,7 @@ def test_an_interrupt_at_any_moment(kind: str, front: TlsFront, valkey_node: Loc
     eventually(lambda: raw(valkey_node, "DBSIZE") == 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["while_holding", "then_take_over"])
 def test_a_fork(kind: str, front: TlsFront, valkey_node: LocalNode, scenario: str) -> None:
     """The child does not end the TLS streams of its parent, which the parent still uses."""

@@ -61,6 +61,7 @@ def make_suspect(engine: Engine) -> None:
 # ---- left out ----
 
 
+@pytest.mark.timing
 def test_an_unresponsive_node_receives_only_deletes(engine_of) -> None:
     with ScriptedNode([ignore_rest()], answer=by_name()) as node:
         engine = engine_of(node.url)
@@ -83,6 +84,7 @@ def test_an_unresponsive_node_receives_only_deletes(engine_of) -> None:
         engine.close()
 
 
+@pytest.mark.timing
 def test_an_unresponsive_node_does_not_delay_requests_to_the_others(engine_of) -> None:
     with ExitStack() as stack:
         silent = stack.enter_context(ScriptedNode([ignore_rest()], answer=by_name()))

@@ -63,6 +63,7 @@ async def cancelled(task: asyncio.Task[Any], turns: int) -> Any:
         return await task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["abc", "abcdefgh"])
 @in_tasks
 async def test_a_multi_lock_whose_release_is_cancelled_is_free(
@@ -85,6 +86,7 @@ async def test_a_multi_lock_whose_release_is_cancelled_is_free(
         await gone([valkey])
 
 
+@pytest.mark.slow
 @in_tasks
 async def test_a_multi_lock_that_is_cancelled_twice_leaves_nothing(kind: str, valkey: LocalNode) -> None:
     """The second time while it releases what it has."""

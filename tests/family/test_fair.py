@@ -73,6 +73,7 @@ def test_a_waiter_that_gives_up_leaves_the_queue(actors: Actors) -> None:
     actors.free()
 
 
+@pytest.mark.slow
 def test_the_first_one_is_told_and_a_dead_one_is_passed_over(actors: Actors) -> None:
     """A client of Redisson is the first, and never comes: it has 3 seconds from the release on."""
     lock, one, two = actors.lock("FairLock"), actors.new(), actors.new()
@@ -136,6 +137,7 @@ def test_it_is_reentrant_and_can_be_taken_by_force(actors: Actors) -> None:
     actors.free()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_random_turns_as_in_a_model(actors: Actors, seed: int) -> None:
     """Six holders queue, release, and queue again. Some leave the queue because their time is over."""

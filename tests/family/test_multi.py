@@ -67,6 +67,7 @@ def test_all_or_none(actors: Actors, face: str) -> None:
     eventually(lambda: not [key for key in actors.ask("KEYS", "*") if b"latch" not in key])
 
 
+@pytest.mark.slow
 def test_two_never_wait_for_each_other(actors: Actors) -> None:
     """Whatever the order of the names. All increments of a number are counted."""
     everybody = [actors.new() for _ in range(6)]
@@ -96,6 +97,7 @@ def test_two_never_wait_for_each_other(actors: Actors) -> None:
     actors.free()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_random_calls_as_in_a_model(actors: Actors, seed: int) -> None:
     """By four callers, for one to four of five names."""

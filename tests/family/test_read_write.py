@@ -175,6 +175,7 @@ def test_a_writer_that_waits_goes_before_later_readers(actors: Actors) -> None:
     assert try_once(readers[0], lock.read) or readers[0].do(lock.read.release) is None
 
 
+@pytest.mark.slow
 def test_a_writer_that_gives_up_lets_readers_in(actors: Actors) -> None:
     lock, one, two = actors.lock("ReadWriteLock"), actors.new(), actors.new()
     one.do(lock.read.acquire)
@@ -184,6 +185,7 @@ def test_a_writer_that_gives_up_lets_readers_in(actors: Actors) -> None:
     two.do(lock.read.release)
 
 
+@pytest.mark.slow
 def test_both_sides_are_renewed(actors: Actors) -> None:
     """Also while another reader's lease ends."""
     lock, one, two = actors.lock("ReadWriteLock", 0.6 * SLACK, renew=True), actors.new(), actors.new()
@@ -274,6 +276,7 @@ def test_other_keys_and_calls(actors: Actors) -> None:
     assert repr(lock).startswith("<ReadWriteLock b'name' on ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_random_calls_as_in_a_model(actors: Actors, seed: int) -> None:
     """Calls that do not wait, by four holders: who holds what is always as a simple model says."""

@@ -47,6 +47,7 @@ def test_it_is_renewed_and_its_loss_is_reported(kind: str, valkeys: LocalNodes) 
         lock.release()
 
 
+@pytest.mark.slow
 def test_it_survives_servers_that_forget_it_one_after_the_other(kind: str, valkeys: LocalNodes) -> None:
     """A renewal writes it again where it is missing, and the release deletes that, too."""
     lock = make(valkeys, kind, timeout=0.6 * SLACK, renew=True)

@@ -100,6 +100,7 @@ def test_what_is_not_an_answer_is_shown(driver: Callable[[str], Path]) -> None:
             peer.call("babble")
 
 
+@pytest.mark.timing
 def test_a_peer_that_hangs_is_waited_for_within_bounds_and_can_be_ended(
     driver: Callable[[str], Path],
 ) -> None:
@@ -270,6 +271,7 @@ def test_redisson_writes_a_hash_with_a_count_and_a_lease(
     eventually(lambda: raw(node, "DBSIZE") == 0, what="its latches are gone, too")
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("name", ["name", "Schlüssel 🔒", "{tag}:x", "x:{tag}"])
 def test_a_redisson_unlock_notifies_the_waiters(
     node: LocalNode, node_redisson: Callable[..., NodeRedisson], name: str

@@ -79,6 +79,7 @@ def test_a_reader_of_redisson_that_leaves_keeps_ours_in(ours: Actors, java: Java
     assert write.try_lock()
 
 
+@pytest.mark.timing
 def test_a_reader_wakes_when_a_writer_of_the_other_side_releases(ours: Actors, java: JavaRedisson) -> None:
     lock, actor = ours.lock("ReadWriteLock", sleep=60), ours.new()
     read, write = java.lock("name", "1", "read"), java.lock("name", "2", "write")
@@ -134,6 +135,7 @@ def test_a_fair_lock_has_one_order_for_both(ours: Actors, java: JavaRedisson) ->
     eventually(lambda: ours.ask("EXISTS", "name", QUEUE) == 0)
 
 
+@pytest.mark.timing
 def test_a_fair_lock_wakes_the_first_one_of_the_other_side(ours: Actors, java: JavaRedisson) -> None:
     lock, actor, theirs = ours.lock("FairLock", sleep=60), ours.new(), java.lock("name", "1", "fair")
 

@@ -189,6 +189,7 @@ def test_what_one_side_holds_is_refused_to_the_other(make: Make, client: JavaRed
         assert theirs.ttl_ms() == -2
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("way", ["tracking", "channel"])
 def test_our_waiter_wakes_when_they_unlock(make: Make, theirs: JavaLock, valkey: LocalNode, way: str) -> None:
     ours = make(waiting=way)
@@ -205,6 +206,7 @@ def test_our_waiter_wakes_when_they_unlock(make: Make, theirs: JavaLock, valkey:
     assert median(late) < WAKE, late
 
 
+@pytest.mark.timing
 def test_their_waiter_wakes_when_we_release(ours: OwnerLock, theirs: JavaLock, valkey: LocalNode) -> None:
     late: list[float] = []
     for _ in range(HAND_OVERS):
@@ -293,6 +295,7 @@ def test_renewal_keeps_the_lock_from_the_other_side(
     assert client.lock("ours").try_lock() is True
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("owners", [ThreadOwner], indirect=True, ids=["threads"])
 def test_the_lock_of_a_killed_jvm_is_free_for_us_when_its_lease_ends(
@@ -314,6 +317,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_the_lock_of_a_killed_python_is_free_for_them_when_its_lease_ends(
     kind: str, valkey: LocalNode, theirs: JavaLock

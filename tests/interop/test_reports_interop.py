@@ -189,6 +189,7 @@ def sets(node: LocalNode) -> int:
 
 
 # redis/redis-py 498, jazzband/django-redis 596
+@pytest.mark.timing
 @pytest.mark.parametrize("place", ["constructor", "call", "call over constructor"])
 @pytest.mark.usefixtures("theirs")
 def test_blocking_timeout_limits_the_wait(kind: str, node: LocalNode, place: str) -> None:
@@ -204,6 +205,7 @@ def test_blocking_timeout_limits_the_wait(kind: str, node: LocalNode, place: str
 
 
 # redis/redis-py 498, jazzband/django-redis 596
+@pytest.mark.timing
 @pytest.mark.usefixtures("theirs")
 def test_that_it_must_not_wait_was_ignored(kind: str, node: LocalNode) -> None:
     started = time.monotonic()

@@ -149,6 +149,7 @@ def test_a_callback_that_awaits_a_cancelled_task(kind: str, valkey: LocalNode) -
     run(main)
 
 
+@pytest.mark.slow
 def test_arguments_for_waiting_do_not_apply(kind: str, valkey: LocalNode) -> None:
     """The lead is waited for as long as it takes."""
     news: list[bool] = []

@@ -185,6 +185,7 @@ def test_the_clock_of_a_host_does_not_matter(
     assert job() is None
 
 
+@pytest.mark.slow
 def test_a_host_that_dies_half_way(kind: str, valkey: LocalNode) -> None:
     """Its lock ends, and another host runs the job."""
     code = f"""
@@ -239,6 +240,7 @@ def test_a_server_that_was_down_remembers_a_run(job_of, kind: str, fails: bool) 
         eventually(lambda: raw(nodes[2], "EXISTS", MEMORY), what="it remembers the run")
 
 
+@pytest.mark.slow
 def test_hosts_that_begin_at_the_same_moment(
     job_of, kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -168,6 +168,7 @@ def test_no_setting_of_a_client_is_ignored(client_class: Any, setting: str) -> N
     assert seen(Node.from_client(client_class(**given))) == expected
 
 
+@pytest.mark.slow
 def test_valkey_py_is_not_imported() -> None:
     code = """
 import sys, redis, redbolt

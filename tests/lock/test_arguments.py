@@ -349,6 +349,7 @@ FOREIGN = {
 }
 
 
+@pytest.mark.timing
 def test_a_key_of_another_type_counts_as_locked_and_is_not_changed(kind: str, nodes: LocalNodes) -> None:
     for what, command in FOREIGN.items():
         for node in nodes:

@@ -148,6 +148,7 @@ def test_copies_are_valkey_pys_as_well(copies: Callable[[Any], Any]) -> None:
     assert type(also_of_valkey(KeyError("no"))) is KeyError
 
 
+@pytest.mark.slow
 def test_valkey_py_is_not_loaded_for_others(valkey: LocalNode) -> None:
     sent = pickle.dumps(also_of_valkey(LockError("no", "name")))
     command = (

@@ -112,6 +112,7 @@ def tries(node) -> int:
     return calls(node, "set")
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("way", ["tracking", "polling"])
 def test_the_deadline_of_a_waiting_acquire_goes_by_the_clock(
     kind: str, valkey, clock: Move, way: str
@@ -132,6 +133,7 @@ def test_the_deadline_of_a_waiting_acquire_goes_by_the_clock(
     assert time.monotonic() - started < 0.1 * SLACK + E
 
 
+@pytest.mark.timing
 def test_a_round_that_waits_is_ended_by_the_clock(engine_of, clock: Move) -> None:
     with ScriptedNode([ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)

@@ -217,6 +217,7 @@ def test_acquire_retries_after_a_temporary_server_error(kind: str) -> None:
         assert len(node.received("SET")) == 3
 
 
+@pytest.mark.timing
 def test_a_permission_error_is_raised_without_a_retry(kind: str) -> None:
     with ScriptedNode(
         answer=lambda argv: error("NOPERM no") if argv[0] == b"SET" else handshake(argv)

@@ -104,6 +104,7 @@ def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant: Place) -> None:
     nothing_left(reentrant.servers)
 
 
+@pytest.mark.slow
 def test_of_two_that_adopt_one_wins(place: Place) -> None:
     for _ in range(20):
         lease = handed(renewed(place))

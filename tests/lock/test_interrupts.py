@@ -49,6 +49,8 @@ SCENARIOS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_an_interrupt_at_any_moment_of_acquire(kind: str, valkeys: LocalNodes, scenario: str) -> None:
     count, times, span, contended, delay = SCENARIOS[scenario]
@@ -70,6 +72,8 @@ def test_an_interrupt_at_any_moment_of_acquire(kind: str, valkeys: LocalNodes, s
     assert set(left) <= ({b"somebody else's"} if contended else set())
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize(("count", "span"), [(1, 0.0003), (5, 0.0006)])
 def test_an_interrupt_at_any_moment_of_release(
     kind: str, valkeys: LocalNodes, count: int, span: float
@@ -81,6 +85,8 @@ def test_an_interrupt_at_any_moment_of_release(
     assert result["inside"] > 10
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
 @pytest.mark.parametrize("how", ["taken", "silent"])
 def test_a_handler_that_raises_ends_the_wait(kind: str, valkeys: LocalNodes, count: int, how: str) -> None:
@@ -107,6 +113,8 @@ def test_a_handler_that_raises_ends_the_wait(kind: str, valkeys: LocalNodes, cou
         assert raw(node, "DBSIZE") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
 def test_a_handler_that_returns_changes_nothing(kind: str, valkeys: LocalNodes, count: int) -> None:
     result = outcome("handlers_that_return", urls=[node.url for node in valkeys][:count], kind=kind)
@@ -115,6 +123,7 @@ def test_a_handler_that_returns_changes_nothing(kind: str, valkeys: LocalNodes, 
     assert result["count"] > 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 5])
 def test_a_signal_handler_can_acquire_another_lock(kind: str, valkeys: LocalNodes, count: int) -> None:
     result = outcome("handlers_that_lock", urls=[node.url for node in valkeys][:count], kind=kind)
@@ -236,6 +245,7 @@ def most(request: pytest.FixtureRequest) -> Iterator[int]:
     stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["acquire", "__enter__"])
 def test_an_interrupt_at_each_place_of_acquire(kind: str, urls: list[str], most: int, method: str) -> None:
     verb = getattr(redbolt.Lock, method)
@@ -248,6 +258,7 @@ def test_an_interrupt_at_each_place_of_acquire(kind: str, urls: list[str], most:
     no_token_is_left(urls)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("face", [redbolt.Lock, redbolt.ReentrantLock])  # by one command, and one by one
 def test_an_interrupt_at_each_place_of_a_multi_lock(
     kind: str, valkey: LocalNode, face: type[Any], most: int
@@ -270,6 +281,7 @@ def test_an_interrupt_at_each_place_of_a_multi_lock(
     no_token_is_left([valkey.url])
 
 
+@pytest.mark.slow
 def test_an_interrupt_at_each_place_of_a_waiting_acquire(kind: str, urls: list[str], most: int) -> None:
     def waiting(name: str) -> redbolt.Lock:
         for url in urls:
@@ -304,6 +316,7 @@ def test_an_interrupt_at_each_place_of_release(kind: str, urls: list[str], most:
     no_token_is_left(urls)
 
 
+@pytest.mark.slow
 def test_an_interrupt_at_each_place_of_extend(kind: str, urls: list[str]) -> None:
     """The extend may have run or not. The lock never reports more time than a majority of servers has."""
 

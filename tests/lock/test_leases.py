@@ -177,6 +177,7 @@ def test_a_lock_held_three_times_is_renewed_as_such(reentrant: Place, clock) -> 
     nothing_left(reentrant.servers)
 
 
+@pytest.mark.slow
 def test_counting_while_renewals_run(reentrant: Place) -> None:
     """The lease is so short that a renewal is nearly always under way. The server's count is always right."""
     wrong: list[Any] = []
@@ -276,6 +277,7 @@ def test_it_is_not_held_for_longer_than_max_hold(place: Place, clock) -> None:
     nothing_left(place.servers)
 
 
+@pytest.mark.timing
 def test_a_stuck_holder_makes_room_in_time(place: Place) -> None:
     """The key is gone from the servers when `max_hold` is over, although the holder does not release it."""
     stuck = renewed(place, 0.4, max_hold=1.0)
@@ -505,6 +507,7 @@ def late_writes(
     return late
 
 
+@pytest.mark.slow
 def test_nothing_writes_a_token_after_its_release(place: Place) -> None:
     """Renewals run meanwhile, and on five servers also writes that restore deleted tokens."""
     threads, rounds = 9, 38
@@ -572,6 +575,7 @@ def test_nothing_writes_a_token_after_its_release(place: Place) -> None:
 # ---- acquisitions that are interrupted ----
 
 
+@pytest.mark.slow
 def test_what_was_interrupted_is_never_renewed(place: Place, clock) -> None:
     """Not even if the exception is kept, and with it all objects that its frames refer to."""
     if place.face == "ReentrantLock":
@@ -594,6 +598,7 @@ def test_what_was_interrupted_is_never_renewed(place: Place, clock) -> None:
     only_the_witness_is_renewed(place, clock)
 
 
+@pytest.mark.slow
 def test_a_waiter_that_is_interrupted_keeps_nothing(place: Place, clock) -> None:
     """The interrupt may come before or after the lease is handed to the waiter."""
     if place.face == "ReentrantLock":
@@ -740,6 +745,7 @@ def test_a_thread_that_has_ended_holds_nothing(
 # ---- holders that compute ----
 
 
+@pytest.mark.slow
 def test_a_holder_that_computes_is_renewed(place: Place) -> None:
     """A separate thread renews the lease, not the loop that does the work (rq 1354)."""
     with renewed(place, 0.4 * SLACK) as lock:
@@ -753,6 +759,7 @@ def test_a_holder_that_computes_is_renewed(place: Place) -> None:
     nothing_left(place.servers)
 
 
+@pytest.mark.slow
 def test_a_native_thread_needs_no_interpreter(valkeys: LocalNodes) -> None:
     """The holder's C call keeps the GIL for longer than a lease, so no other Python thread runs."""
     sleep = ctypes.PyDLL(None).usleep  # a call through PyDLL keeps the GIL

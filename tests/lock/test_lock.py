@@ -221,6 +221,7 @@ def test_the_key_never_lacks_an_expiry(kind: str, node: LocalNode) -> None:
         assert watching.result(5) == {True, False}  # it has seen the key present and absent
 
 
+@pytest.mark.timing
 def test_a_second_acquire_by_the_holder_is_an_error_at_once(place: Place) -> None:
     with place.lock() as lock:
         token = place.token(lock)
@@ -279,6 +280,7 @@ def test_a_waiting_acquire_gets_the_lock_when_it_is_released(
     assert waiting.result(2 * SLACK) is True
 
 
+@pytest.mark.timing
 def test_a_waiting_acquire_gets_the_lock_when_the_lease_of_a_dead_holder_ends(place: Place) -> None:
     started = time.monotonic()
     place.lock(timeout=0.15).acquire()
@@ -289,6 +291,7 @@ def test_a_waiting_acquire_gets_the_lock_when_the_lease_of_a_dead_holder_ends(pl
 # ---- the arguments of acquire, and of the constructor ----
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("options", "arguments"),
     [
@@ -309,6 +312,7 @@ def test_an_acquire_that_does_not_wait(
         assert time.monotonic() - started < E
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("options", "arguments"),
     [
@@ -418,6 +422,7 @@ def test_validity_ends_before_the_key_does(place: Place, clock: Callable[[float]
     place.key_is(None)
 
 
+@pytest.mark.timing
 def test_held_and_left_send_no_commands(place: Place) -> None:
     lock = place.lock()
     lock.acquire()
@@ -510,6 +515,7 @@ def test_a_release_does_not_delete_the_token_of_another_client(any_place: Place)
     any_place.ttl_is(50, 60)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("how", ["kill", "pause"])
 def test_an_unconfirmed_release_claims_nothing_and_can_be_repeated(place: Place, how: str) -> None:
     lock = place.lock(node_timeout=0.1)
@@ -975,6 +981,7 @@ def test_the_clock_drift_is_subtracted_from_the_validity(five: Place) -> None:
     five.ttl_is(19, 20)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("limit", [0.03, 0.2])
 def test_the_node_timeout_limits_the_wait_for_unresponsive_nodes(five: Place, limit: float) -> None:
     lock = five.lock(node_timeout=limit)
@@ -985,6 +992,7 @@ def test_the_node_timeout_limits_the_wait_for_unresponsive_nodes(five: Place, li
         assert limit <= time.monotonic() - started < limit + E
 
 
+@pytest.mark.timing
 def test_a_locks_node_timeout_is_by_default_its_clients_socket_timeout(kind: str, valkey: LocalNode) -> None:
     lock = redbolt.Lock(f"{valkey.url}?socket_timeout=0.1", "name", engine=kind)
     with paused(valkey):
@@ -994,6 +1002,7 @@ def test_a_locks_node_timeout_is_by_default_its_clients_socket_timeout(kind: str
         assert 0.1 <= time.monotonic() - started < 0.1 + E
 
 
+@pytest.mark.timing
 def test_a_waiting_acquire_without_a_quorum_goes_on_until_its_deadline(place: Place) -> None:
     for node in place.nodes:
         node.kill()
@@ -1003,6 +1012,7 @@ def test_a_waiting_acquire_without_a_quorum_goes_on_until_its_deadline(place: Pl
     assert 0.15 <= time.monotonic() - started < 0.15 + E
 
 
+@pytest.mark.timing
 def test_an_endless_acquire_without_a_quorum_gives_up_after_one_lease_length(place: Place) -> None:
     for node in place.nodes:
         node.kill()

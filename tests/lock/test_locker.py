@@ -320,6 +320,7 @@ def test_a_second_release_returns_false(locks: Locks, servers: list[LocalNode]) 
     all_answer(servers, 0, "DBSIZE")
 
 
+@pytest.mark.timing
 def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
     locks: Locks, servers: list[LocalNode]
 ) -> None:
@@ -626,6 +627,7 @@ def places_of(prepare: Callable[[str], Any], verb: Callable[[str, Any], object],
     return outside + random.sample(inside, min(most, len(inside)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waiting", [False, True])
 @pytest.mark.parametrize("count", [1, 5], indirect=True)
 def test_an_interrupted_acquire_leaves_no_token(

@@ -106,6 +106,7 @@ def until_it_works(verb: Callable[[], Any]) -> Any:
             time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_acquire(wire: Wire) -> None:
     lock, other = wire.lock(), wire.lock(blocking=False)
 
@@ -123,6 +124,7 @@ def test_acquire(wire: Wire) -> None:
         eventually(lambda: wire.tokens() == set())
 
 
+@pytest.mark.slow
 def test_extend(wire: Wire) -> None:
     """A repeated extend adds the time only once, and no server has a longer TTL."""
     lock = wire.lock()

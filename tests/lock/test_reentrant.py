@@ -495,6 +495,7 @@ def test_the_two_engines_exclude_one_another(valkey: LocalNode) -> None:
             assert other.hold_count == 0
 
 
+@pytest.mark.slow
 def test_another_process_is_excluded(spot: Spot) -> None:
     command = f"""
 import redbolt
@@ -1149,6 +1150,7 @@ def test_the_number_of_tries_is_bounded(spot: Spot, monitor: Monitor) -> None:
         assert [argv[0] for argv in monitor.seen()].count(".EXISTS") == 4
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("inside", [False, True])
 def test_blocking_timeout_bounds_the_wait(spot: Spot, inside: bool) -> None:
     with spot.stranger() as stranger:
@@ -1164,6 +1166,7 @@ def test_blocking_timeout_bounds_the_wait(spot: Spot, inside: bool) -> None:
         assert spot.holders() == {owner_of(stranger): b"1"}
 
 
+@pytest.mark.timing
 def test_an_acquire_that_does_not_wait(spot: Spot) -> None:
     with spot.stranger():
         started = time.monotonic()

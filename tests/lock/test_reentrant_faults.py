@@ -155,6 +155,7 @@ def struck(spot: Spot, fault: str) -> Iterator[Bad]:
         bad.close()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", SILENT)
 def test_a_failed_acquire_leaves_no_key(spot: Spot, fault: str) -> None:
     with struck(spot, fault) as bad:
@@ -206,6 +207,7 @@ def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
         repeated(lock.locked)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_an_acquire_whose_reply_is_lost_is_undone(
     spot: Spot, proxy: FaultProxy, ear: Ear, monitor: Monitor, then: Any
@@ -249,6 +251,7 @@ def test_a_waiting_acquire_succeeds_after_the_server_recovers(
         eventually(lambda: spot.locks() == [], 2, "nothing is left")
 
 
+@pytest.mark.timing
 def test_a_waiting_acquire_without_a_server_ends_with_its_time(spot: Spot) -> None:
     spot.node.kill()
     with within(0.2 + T + E), pytest.raises(NodesUnavailable):
@@ -260,6 +263,7 @@ def test_a_waiting_acquire_without_a_server_ends_with_its_time(spot: Spot) -> No
 # ---- while it is held ----
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", SILENT)
 @pytest.mark.parametrize("inside", [False, True])
 def test_a_reentry_that_cannot_be_answered_changes_no_count(spot: Spot, fault: str, inside: bool) -> None:
@@ -315,6 +319,7 @@ def test_a_reentry_is_repeated_within_its_time(spot: Spot, fault: str) -> None:
         assert spot.locks() == []
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("bound", ["time", "tries"])
 def test_a_reentry_gives_up_in_time(spot: Spot, bound: str) -> None:
     lock = through(spot.node.url, spot.kind, 20)
@@ -328,6 +333,7 @@ def test_a_reentry_gives_up_in_time(spot: Spot, bound: str) -> None:
     assert lock.held
 
 
+@pytest.mark.timing
 def test_a_reentry_that_the_lease_does_not_live_to_see(
     spot: Spot, clock: Callable[[float], None], background: ThreadPoolExecutor
 ) -> None:
@@ -341,6 +347,7 @@ def test_a_reentry_that_the_lease_does_not_live_to_see(
     assert (lock.held, lock.hold_count, lock.lease) == (False, 0, None)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", SILENT)
 def test_a_partial_release_needs_no_answer(spot: Spot, fault: str) -> None:
     with struck(spot, fault) as bad:
@@ -377,6 +384,7 @@ def test_the_block_of_a_partial_release_ends_well_without_a_server(spot: Spot) -
             assert lock.hold_count == 1
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", SILENT)
 def test_a_release_that_cannot_be_answered_can_be_repeated(spot: Spot, ear: Ear, fault: str) -> None:
     with struck(spot, fault) as bad:
@@ -402,6 +410,7 @@ def test_a_release_that_cannot_be_answered_can_be_repeated(spot: Spot, ear: Ear,
         assert type(caught.value) is LockNotOwned
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("then", ["silence", "reset"])
 @pytest.mark.parametrize("late", [False, True])
 def test_a_release_whose_reply_was_lost_is_answered_by_its_latch(
@@ -473,6 +482,7 @@ def test_the_latch_of_one_release_does_not_answer_for_another(spot: Spot) -> Non
         lock.release()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_a_reentry_whose_reply_was_lost(spot: Spot, proxy: FaultProxy, then: Any) -> None:
     lock = through(proxy.url, spot.kind)
@@ -610,6 +620,7 @@ def refuses_at_once(lock: ReentrantLock, verb: Callable[[ReentrantLock], object]
         verb(lock)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("verb", [ReentrantLock.acquire, ReentrantLock.__enter__])
 def test_a_missing_script_permission_raises_setup_error_at_once(
     any_spot: Spot, limited: Callable[[str], str], verb: Callable[[ReentrantLock], object]
@@ -619,6 +630,7 @@ def test_a_missing_script_permission_raises_setup_error_at_once(
     assert any_spot.locks() == []
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("verb", [ReentrantLock.acquire, ReentrantLock.__enter__])
 def test_a_forbidden_command_in_a_script_raises_setup_error_at_once(
     spot: Spot, verb: Callable[[ReentrantLock], object]
@@ -632,6 +644,7 @@ def test_a_forbidden_command_in_a_script_raises_setup_error_at_once(
         spot.ask("ACL", "DELUSER", "limited")
 
 
+@pytest.mark.timing
 def test_a_held_lock_can_be_released_after_a_revoked_permission_is_restored(
     any_spot: Spot, limited: Callable[[str], str]
 ) -> None:
@@ -777,6 +790,7 @@ def test_an_interrupt_at_each_place_of_acquire(spot: Spot, verb: Callable[[Reent
     nothing_is_left(spot)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ENTRIES)
 def test_an_interrupt_at_each_place_of_a_reentry(spot: Spot, verb: Callable[[ReentrantLock], object]) -> None:
     for number, at in enumerate(some(lambda name: once(spot, name), verb)):
@@ -795,6 +809,7 @@ def test_an_interrupt_at_each_place_of_a_reentry(spot: Spot, verb: Callable[[Ree
     nothing_is_left(spot)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", EXITS)
 def test_an_interrupt_at_each_place_of_a_partial_release(
     spot: Spot, verb: Callable[[ReentrantLock], object]
@@ -811,6 +826,7 @@ def test_an_interrupt_at_each_place_of_a_partial_release(
     nothing_is_left(spot)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", EXITS)
 def test_an_interrupt_at_each_place_of_the_last_release(
     spot: Spot, verb: Callable[[ReentrantLock], object]
@@ -903,6 +919,7 @@ def interrupt_anything(url: str, kind: str, times: int, span: float) -> dict[str
     return {"inside": inside, "wrong": wrong}
 
 
+@pytest.mark.slow
 def test_an_interrupt_at_any_moment(spot: Spot) -> None:
     outcome = run("interrupt_anything", url=spot.node.url, kind=spot.kind, times=400, span=0.0004)
     assert outcome["wrong"] == []
@@ -956,6 +973,7 @@ def fork_while_holding(url: str, kind: str) -> dict[str, Any]:
     return {"childs": childs, "parents": parents}
 
 
+@pytest.mark.slow
 def test_a_fork_while_it_is_held(spot: Spot, monitor: Monitor) -> None:
     found = run("fork_while_holding", url=spot.node.url, kind=spot.kind)
     owners = {side: [owner for owner, _ in found[side][1:]] for side in ("childs", "parents")}
@@ -986,6 +1004,7 @@ def fork_and_take_over(url: str, kind: str) -> dict[str, Any]:
     return {"count": result(started)}
 
 
+@pytest.mark.slow
 def test_a_forked_child_acquires_the_lock_after_its_parent_releases_it(spot: Spot) -> None:
     assert run("fork_and_take_over", url=spot.node.url, kind=spot.kind) == {"count": 2}
     assert spot.locks() == []

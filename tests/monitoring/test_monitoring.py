@@ -45,6 +45,7 @@ def events() -> Iterator[list[Event]]:
     assert SyncLock.acquire is monitoring._PLAIN[SyncLock, "acquire"]
 
 
+@pytest.mark.timing
 def test_what_is_reported(actors: Actors, events: list[Event]) -> None:
     lock, one, two = actors.lock("Lock", name="order:17"), actors.new(), actors.new()
     one.do(lock.acquire)

@@ -50,6 +50,7 @@ def urls_for(face: str, nodes: LocalNodes) -> list[str]:
 # ---- forks ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_a_lock_stays_the_parents(kind: str, urls: list[str], thread_local: bool) -> None:
     with program("forks", "while_holding", urls=urls, kind=kind, thread_local=thread_local) as process:
@@ -57,6 +58,7 @@ def test_a_lock_stays_the_parents(kind: str, urls: list[str], thread_local: bool
     gone(urls)
 
 
+@pytest.mark.slow
 def test_a_forked_child_acquires_the_inherited_lock_after_its_parents_release(
     kind: str, urls: list[str]
 ) -> None:
@@ -65,17 +67,20 @@ def test_a_forked_child_acquires_the_inherited_lock_after_its_parents_release(
     gone(urls)
 
 
+@pytest.mark.slow
 def test_a_grandchild(kind: str, valkey: LocalNode) -> None:
     with program("forks", "twice", urls=[valkey.url], kind=kind) as process:
         finish(process)
     gone([valkey.url])
 
 
+@pytest.mark.slow
 def test_tokens_are_different_after_a_fork(kind: str, valkey: LocalNode) -> None:
     with program("forks", "tokens", urls=[valkey.url], kind=kind, children=3) as process:
         finish(process)
 
 
+@pytest.mark.slow
 def test_a_fork_by_a_signal_handler_in_the_middle_of_a_round(
     kind: str, valkeys: LocalNodes, urls: list[str]
 ) -> None:
@@ -105,6 +110,7 @@ def test_a_fork_by_a_signal_handler_between_two_rounds(kind: str, urls: list[str
 # ---- forks while leases are renewed ----
 
 
+@pytest.mark.slow
 @no_proc
 @pytest.mark.parametrize(
     ("face", "way", "holder"),
@@ -127,6 +133,7 @@ def test_a_renewed_lock_stays_the_parents(
     gone(where)
 
 
+@pytest.mark.slow
 @no_proc
 @no_asan
 def test_a_fork_at_any_moment_of_rounds_and_renewals(kind: str, valkeys: LocalNodes) -> None:
@@ -135,6 +142,7 @@ def test_a_fork_at_any_moment_of_rounds_and_renewals(kind: str, valkeys: LocalNo
         finish(process, 60)
 
 
+@pytest.mark.slow
 @no_proc
 @pytest.mark.parametrize("face", ["RedLock", "ReentrantLock"])
 def test_a_child_forked_in_c_does_not_own_its_parents_lock(kind: str, valkeys: LocalNodes, face: str) -> None:
@@ -150,6 +158,7 @@ def test_a_child_of_a_fork_in_c_that_never_had_a_lease(kind: str, valkeys: Local
         finish(process)
 
 
+@pytest.mark.slow
 def test_workers_of_a_server_that_has_used_locks_before(kind: str, valkeys: LocalNodes) -> None:
     """The workers are forked by a master that keeps holding a lock, and are restarted once."""
     where = urls_for("RedLock", valkeys)
@@ -195,6 +204,7 @@ def test_an_executed_child_inherits_no_connection(kind: str, valkeys: LocalNodes
             assert inherited() == before
 
 
+@pytest.mark.slow
 @no_proc
 def test_an_executed_child_inherits_nothing_of_the_agent(kind: str, valkeys: LocalNodes) -> None:
     """This also holds while leases are renewed continuously and a thread waits for the loss of one."""

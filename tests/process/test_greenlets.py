@@ -52,6 +52,7 @@ def urls(nodes: LocalNodes) -> list[str]:
     return [node.url for node in nodes][:3]
 
 
+@pytest.mark.slow
 @libraries
 @moments
 def test_a_greenlet_has_its_own_value_whenever_threads_were_patched(library: str, when: str) -> None:
@@ -82,6 +83,7 @@ def test_a_thread_has_its_own_value_until_it_ends() -> None:
     assert _process.patched_by() == ""
 
 
+@pytest.mark.slow
 @libraries
 @moments
 def test_the_pure_engine_is_chosen_for_greenlets_and_the_native_one_refused(library: str, when: str) -> None:
@@ -99,6 +101,7 @@ def test_the_pure_engine_is_chosen_for_greenlets_and_the_native_one_refused(libr
         assert "leave that out, or force the engine 'pure'" in text
 
 
+@pytest.mark.slow
 @libraries
 @moments
 def test_greenlets_wait_for_each_other_while_others_run(library: str, when: str, valkeys: LocalNodes) -> None:
@@ -107,6 +110,7 @@ def test_greenlets_wait_for_each_other_while_others_run(library: str, when: str,
     assert set(seen.values()) == {"held waits ran ran ran ran ran released held"}
 
 
+@pytest.mark.slow
 @libraries
 @moments
 def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
@@ -117,6 +121,7 @@ def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
     assert seen == {face: [tried, heard, held, calls] for face in FACES}
 
 
+@pytest.mark.slow
 @libraries
 def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: LocalNodes) -> None:
     require(library)
@@ -124,6 +129,7 @@ def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: 
         assert json.loads(finish(process)) == dict.fromkeys(FACES, True)
 
 
+@pytest.mark.slow
 @libraries
 @moments
 def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str, valkeys: LocalNodes) -> None:
@@ -132,22 +138,26 @@ def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str,
     assert seen == {face: [["timeout"] * 3, waiters, free, again] for face in FACES}
 
 
+@pytest.mark.slow
 @libraries
 def test_local_servers_start_without_a_complaint(library: str) -> None:
     assert told("servers", library, FIRST) is True
 
 
+@pytest.mark.slow
 @moments
 def test_real_threads_and_greenlets_exclude_one_another(when: str, valkeys: LocalNodes) -> None:
     assert told("crowd", "gevent", when, urls=urls(valkeys)) == dict.fromkeys(FACES, 45)
 
 
+@pytest.mark.slow
 def test_real_threads_beside_eventlet_are_refused(valkeys: LocalNodes) -> None:
     said = told("refused", "eventlet", FIRST, urls=urls(valkeys), forced=None)
     text = "eventlet has patched threads, and its locks do not work in real ones (eventlet.tpool)"
     assert said == dict.fromkeys(FACES, f"RuntimeError: {text}")
 
 
+@pytest.mark.slow
 @libraries
 def test_patching_after_the_pure_engine_was_used_is_refused(library: str, valkeys: LocalNodes) -> None:
     said = told("refused", library, MADE, urls=urls(valkeys), forced="pure")
@@ -173,6 +183,7 @@ def server(url: str, *command: str, **options: Any) -> Iterator[subprocess.Popen
                 raise
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preload", [False, True], ids=["loaded by the workers", "preloaded"])
 def test_requests_to_gunicorn_with_gevent_exclude_one_another(preload: bool, valkey: LocalNode) -> None:
     """With ``--preload`` the lock is created in the master process, before gevent patches the workers."""
@@ -194,6 +205,7 @@ def test_requests_to_gunicorn_with_gevent_exclude_one_another(preload: bool, val
     assert int(raw(valkey, "GET", "count")) == 30
 
 
+@pytest.mark.slow
 @libraries
 def test_tasks_of_celery_exclude_one_another(library: str, valkey: LocalNode) -> None:
     require(library, "celery")

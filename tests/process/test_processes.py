@@ -67,6 +67,7 @@ def test_eight_threads_on_one_key(kind: str, urls: list[str], objects: str) -> N
     assert number == 8 * 15
 
 
+@pytest.mark.slow
 def test_processes_on_one_key(kind: str, valkeys: LocalNodes) -> None:
     urls = [node.url for node in valkeys]
     with (
@@ -82,6 +83,7 @@ def test_processes_on_one_key(kind: str, valkeys: LocalNodes) -> None:
 # ---- several interpreters in one process ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isolated", [True, False], ids=["isolated", "not isolated"])
 @pytest.mark.parametrize("first", ["main", "another"])
 def test_a_sub_interpreter(valkeys: LocalNodes, first: str, isolated: bool) -> None:

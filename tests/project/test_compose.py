@@ -78,6 +78,7 @@ def started(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Started]
         yield made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("started", ["redlock"], indirect=True)
 def test_five_independent_nodes(started: Started) -> None:
     with redbolt.RedLock(list(started.urls.values()), "name", node_timeout=2) as lock:
@@ -85,6 +86,7 @@ def test_five_independent_nodes(started: Started) -> None:
     assert b"always" in started.ask("node1", "CONFIG", "GET", "appendfsync")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("started", ["sentinel"], indirect=True)
 def test_three_sentinels_watch_a_primary_with_two_replicas(started: Started) -> None:
     primary = started.urls["primary"].rpartition(":")[2].encode()
@@ -94,6 +96,8 @@ def test_three_sentinels_watch_a_primary_with_two_replicas(started: Started) -> 
     eventually(lambda: started.ask("primary", "INFO", "replication")["connected_slaves"] == 2)
 
 
+@pytest.mark.peers
+@pytest.mark.slow
 def test_an_ensemble_of_three(tmp_path: Path) -> None:
     """With the files that the image writes from the variables."""
     require()

@@ -21,6 +21,7 @@ def runner():
     command.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", PYTHON, ids=str)
 def test_a_block_runs_by_itself(block, runner, valkeys):
     imported = set(re.findall(r"^(?:from|import) (\w+)", block.code, re.MULTILINE))

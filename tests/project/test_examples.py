@@ -36,12 +36,14 @@ SHOWS = {
 """What each program prints: text, or a pattern if it has ``.*`` or ``..``."""
 
 
+@pytest.mark.slow
 def test_every_example_is_in_the_table() -> None:
     programs = {path.name for path in FOLDER.glob("*.py")}
     assert programs == set(SHOWS)
     assert set(re.findall(r"examples/(\w+\.py)", (FOLDER / "README.md").read_text())) == programs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SHOWS)
 def test_an_example_shows_what_it_says(name: str) -> None:
     done = subprocess.run(

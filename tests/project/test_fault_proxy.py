@@ -71,6 +71,7 @@ def test_proxy_before_something_that_is_not_resp() -> None:
                 assert client.read() == b"\x16\x03 world"
 
 
+@pytest.mark.timing
 def test_delay_in_each_direction(proxy: FaultProxy, client: Client, node: LocalNode) -> None:
     for way in ({"up": 0.05}, {"down": 0.05}):
         proxy.delay(**way)

@@ -45,6 +45,7 @@ def own_client(node: Any, **settings: Any) -> redis.Redis:
 # ---- recipes ----
 
 
+@pytest.mark.slow
 def test_equal_clients_share_their_connections() -> None:
     provider = Provider()
     options: dict[str, Any] = {"socket_keepalive_options": (1, 2)}
@@ -62,6 +63,7 @@ def test_equal_clients_share_their_connections() -> None:
         assert engine_for((one,)) is engine_for((other,))
 
 
+@pytest.mark.slow
 def test_different_clients_do_not() -> None:
     nodes = [
         Node.from_client(client)
@@ -79,6 +81,7 @@ def test_different_clients_do_not() -> None:
     assert len(set(nodes)) == len(nodes)
 
 
+@pytest.mark.slow
 def test_unhashable_client_options_are_kept_alive() -> None:
     def node() -> Node:
         return Node.from_client(own_client(Node(), socket_keepalive_options={1: 2}))
@@ -88,6 +91,7 @@ def test_unhashable_client_options_are_kept_alive() -> None:
     assert len(set(nodes)) == 20
 
 
+@pytest.mark.slow
 def test_a_recipe_does_not_change_with_its_client() -> None:
     client = redis.Redis("example.org", ssl=True)
     node = Node.from_client(client)
@@ -102,6 +106,7 @@ def test_a_recipe_does_not_change_with_its_client() -> None:
         assert twin == node
 
 
+@pytest.mark.slow
 def test_one_server_is_not_two_nodes_by_its_recipes() -> None:
     for other in (
         "redis://example.org",
@@ -115,6 +120,7 @@ def test_one_server_is_not_two_nodes_by_its_recipes() -> None:
 # ---- secrets ----
 
 
+@pytest.mark.slow
 def test_no_secret_is_ever_shown(valkey: LocalNode, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("DEBUG")
     wrong = {"username": "ann", "password": "seesame-seesame"}
@@ -132,6 +138,7 @@ def test_no_secret_is_ever_shown(valkey: LocalNode, caplog: pytest.LogCaptureFix
     assert not [text for text in texts if "seesame" in text]
 
 
+@pytest.mark.slow
 def test_a_server_that_repeats_the_password_of_a_provider() -> None:
     echo = error(f"ERR unknown command `AUTH`, with args beginning with: `ann`, `{SECRET}`")
     with ScriptedNode(answer=by_name(AUTH=echo)) as server:

@@ -165,6 +165,7 @@ def test_with_decoded_replies_the_token_was_compared_as_text_with_bytes(
 
 
 # redis/redis-py 818, 554
+@pytest.mark.slow
 def test_the_key_never_exists_without_a_ttl(kind: str, node: LocalNode, b: Client) -> None:
     program = (
         "import sys, redbolt\n"
@@ -264,6 +265,7 @@ def test_one_unreachable_node_made_the_acquire_fail(kind: str, nodes: LocalNodes
 
 
 # redisson/redisson 1636
+@pytest.mark.timing
 @pytest.mark.parametrize("how", ["swallow", "pause", "kill"])
 def test_with_one_node_down_each_acquire_waited_for_its_time_limit(
     kind: str, nodes: LocalNodes, proxy: FaultProxy, how: str
@@ -350,6 +352,7 @@ def test_a_missing_script_was_known_by_its_sentence(kind: str, text: str) -> Non
 
 
 # redis/redis 4850
+@pytest.mark.slow
 def test_a_connection_cut_in_the_middle_of_an_acquire_left_the_lock_for_ever(
     kind: str, node: LocalNode, proxy: FaultProxy, b: Client
 ) -> None:
@@ -473,6 +476,7 @@ def test_renewing_released_the_lock(node: LocalNode, a: Client, clock: Callable[
 
 
 # redisson/redisson 624
+@pytest.mark.slow
 def test_a_lease_shorter_than_the_waiting_time_let_several_in(kind: str, valkeys: LocalNodes) -> None:
     spans: list[tuple[int, int]] = []
     end = time.monotonic() + 1.2
@@ -547,6 +551,7 @@ def test_a_second_acquire_overwrote_the_first_token(
 
 
 # mike-marcacci/node-redlock 313, 65, 168
+@pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
 def test_releasing_an_expired_lock_was_retried_for_ever(
     kind: str, nodes: LocalNodes, clock: Callable[[float], None], count: int
@@ -615,6 +620,7 @@ def test_an_extension_took_milliseconds_for_seconds(node: LocalNode, a: Client) 
 
 
 # CERT-Polska/Artemis 2632
+@pytest.mark.slow
 def test_children_made_by_fork_had_no_renewal(kind: str, node: LocalNode) -> None:
     with program("forks", "renewed_in_a_child", urls=[node.url], kind=kind, timeout=0.5 * SLACK) as process:
         finish(process)
@@ -643,6 +649,7 @@ def test_a_server_that_refused_writes_made_a_release_fail_in_silence(kind: str) 
 
 
 # coleifer/walrus 110
+@pytest.mark.timing
 def test_who_waited_for_a_dead_holder_slept_in_the_wrong_unit(node: LocalNode, a: Client) -> None:
     raw(node, "SET", "name", "of somebody who has died", "PX", 300)
     started = time.monotonic()
@@ -651,6 +658,8 @@ def test_who_waited_for_a_dead_holder_slept_in_the_wrong_unit(node: LocalNode, a
 
 
 # coleifer/huey 308
+@pytest.mark.slow
+@pytest.mark.timing
 def test_the_lock_of_a_killed_worker_stayed_for_ever(kind: str, node: LocalNode, a: Client) -> None:
     lease = 0.6 * SLACK
     with program("stops", "hold", urls=[node.url], kind=kind, timeout=lease) as process:  # it is renewed

@@ -39,11 +39,13 @@ def test_what_was_found(seed: int) -> None:
     play(seed)
 
 
+@pytest.mark.slow
 def test_transactions() -> None:
     """A list was replaced by a string when another transaction followed under the same lease."""
     play_transactions(0)
 
 
+@pytest.mark.slow
 def test_a_simulation_depends_only_on_its_seed() -> None:
     """The result depends only on the seed, not on earlier runs or on the process."""
     first, second = play(3), play_transactions(3)
@@ -53,6 +55,7 @@ def test_a_simulation_depends_only_on_its_seed() -> None:
         assert f" {first.events + second.events} events" in finish(process)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_mistakes_are_found(mutant: str) -> None:
     with simulate("--first", str(FIRST.get(mutant, 0)), "--seeds", "200", "--mutant", mutant) as process:

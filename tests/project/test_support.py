@@ -203,6 +203,7 @@ def fails(*scripts: list[Step], talk: Callable[[Client], object], match: str) ->
             node.check()
 
 
+@pytest.mark.slow
 def test_script_that_goes_wrong_fails_the_test() -> None:
     def ask(*argv: str) -> Callable[[Client], object]:
         return lambda client: client.socket.sendall(command(*argv))

@@ -101,6 +101,7 @@ def test_every_connection_of_the_process_is_of_the_same_doubt(make: Make, servic
     assert raw(service.new, "DBSIZE") == 0
 
 
+@pytest.mark.slow
 def test_a_renewed_lock_survives(make: Make, service: Service) -> None:
     lock = make(service.url, timeout=1.2 * SLACK, renew=True)
     assert lock.acquire(blocking=False)
@@ -117,6 +118,7 @@ def test_a_renewed_lock_survives(make: Make, service: Service) -> None:
     assert raw(service.new, "EXISTS", NAME) == 0
 
 
+@pytest.mark.slow
 def test_a_tracking_waiter_acquires_the_lock_on_the_new_primary(make: Make, service: Service) -> None:
     for server in (service.old, service.new):
         raw(server, "SET", NAME, "somebody else's", "PX", int(1500 * SLACK))

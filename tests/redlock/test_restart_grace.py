@@ -44,6 +44,7 @@ def granted(lock: Any) -> bool:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grace", [None, LEASE], ids=["trusted", "grace"])
 def test_a_quorum_that_has_forgotten_grants_twice_or_not(
     kind: str, way: str, valkeys: LocalNodes, grace: float | None
@@ -82,6 +83,7 @@ def test_what_a_young_server_refuses_counts(kind: str, valkeys: LocalNodes) -> N
     assert not lock.acquire()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("face", ["Lock", "ReentrantLock", "Locker"])
 def test_a_single_server_grants_again_when_its_grace_is_over(
     kind: str, valkeys: LocalNodes, face: str

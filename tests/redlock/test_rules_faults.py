@@ -50,6 +50,7 @@ def check_causes(field: Field, error: NodesUnavailable) -> None:
         assert f"{address}: {cause}" in str(error)
 
 
+@pytest.mark.timing
 def test_acquire(field: Field) -> None:
     """Succeeds if a quorum answers. Otherwise it fails in time, names the causes, and leaves no token."""
     lock = field.lock(NAME)
@@ -76,6 +77,7 @@ def test_acquire(field: Field) -> None:
     eventually(absent(field.servers(), NAME), 1)
 
 
+@pytest.mark.timing
 def test_extend(field: Field) -> None:
     """A quorum sets the new TTL. Otherwise the old one stays, or the lock is known to be lost."""
     lock = field.lock(NAME, timeout=10)
@@ -99,6 +101,7 @@ def test_extend(field: Field) -> None:
     field.heal()
 
 
+@pytest.mark.timing
 def test_release(field: Field) -> None:
     """A quorum confirms the release. Otherwise it can be repeated until it is confirmed, without an error."""
     lock = field.lock(NAME, timeout=10)
@@ -141,6 +144,7 @@ BREAKING = ("paused", "killed", "cut", "partitioned", "refused", "garbage")
 WAITING = ("lock", "two of five", "all five")
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("field", WAITING, indirect=True)
 @pytest.mark.parametrize(
     "fault", ["paused", "killed", "cut", "partitioned", "refused", "garbage"], indirect=True

@@ -51,6 +51,7 @@ class Foreign:
             assert abs(raw(server, "PTTL", self.name) - (self._ttl_ms - before)) < 1000
 
 
+@pytest.mark.timing
 def test_acquire_returns_false_if_a_quorum_holds_another_token(field: Field) -> None:
     """This holds for any number of other nodes that fail."""
     foreign = Foreign(field.good)
@@ -69,6 +70,7 @@ def test_acquire_returns_false_if_a_quorum_holds_another_token(field: Field) -> 
     foreign.check()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", SILENT, indirect=True)
 def test_another_token_on_a_minority_is_not_reported_as_a_held_lock(field: Field) -> None:
     """Two of five nodes refuse and two do not answer, so it is unknown whether the lock is taken."""
@@ -88,6 +90,7 @@ def test_another_token_on_a_minority_is_not_reported_as_a_held_lock(field: Field
     foreign.check()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", HARMLESS, indirect=True)
 def test_a_lock_is_acquired_although_a_minority_holds_another_token(field: Field) -> None:
     foreign = Foreign(field.good[:2])
@@ -100,6 +103,7 @@ def test_a_lock_is_acquired_although_a_minority_holds_another_token(field: Field
     foreign.check()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("of", [1, 5])
 def test_one_holder_and_one_dead_node(kind: str, valkeys: LocalNodes, of: int) -> None:
     for fault in ("paused", "killed", "refused"):
@@ -116,6 +120,7 @@ def test_one_holder_and_one_dead_node(kind: str, valkeys: LocalNodes, of: int) -
             lock.release()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("of", [1, 5])
 @pytest.mark.parametrize(
     "fault", ["paused", "cut", "lost", "sliced", "refused", "partitioned"], indirect=True
@@ -144,6 +149,7 @@ def test_release_and_extend_do_not_change_the_next_holders_key(
             one.check()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("of", [1, 5])
 def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
     kind: str, nodes: LocalNodes, of: int
@@ -168,6 +174,7 @@ def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
             assert raw(server, "LRANGE", NAME, 0, -1) == raw(server, "LRANGE", "held", 0, -1) == [b"item"]
 
 
+@pytest.mark.timing
 def test_nodes_that_never_had_the_token_count_for_the_release(kind: str, valkeys: LocalNodes) -> None:
     """The token is absent on a quorum: two nodes were unreachable when it was set, and two deleted it."""
     with Field(valkeys, 5, 2, "refused", kind) as field:
@@ -181,6 +188,7 @@ def test_nodes_that_never_had_the_token_count_for_the_release(kind: str, valkeys
         eventually(absent([*field.good[1:], *(one.server for one in field.bad if one.server)], NAME), T + E)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("of", "dead"), [(4, 2), (5, 3), (3, 2), (2, 1)])
 def test_half_of_the_nodes_is_no_quorum(kind: str, valkeys: LocalNodes, of: int, dead: int) -> None:
     with Field(valkeys, of, dead, "refused", kind) as field:

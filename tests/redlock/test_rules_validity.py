@@ -34,6 +34,7 @@ def field(request: pytest.FixtureRequest, kind: str, fault: str, valkeys: LocalN
         yield made
 
 
+@pytest.mark.timing
 def test_held_ends_with_validity_whatever_the_nodes_do(field: Field, clock: Move) -> None:
     lock = field.lock(NAME, timeout=10)
     assert lock.acquire()
@@ -168,6 +169,7 @@ def test_an_extension_that_comes_too_late_does_not_revive(slow: Field, clock: Mo
 # ---- nodes that resume later ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of", [1, 5])
 def test_what_a_paused_node_was_sent_is_gone_when_it_wakes(kind: str, valkeys: LocalNodes, of: int) -> None:
     """The attempt timed out. The node runs it when it resumes, and then the undo that follows it."""
@@ -236,6 +238,7 @@ def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
         second.release()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lock_class", [Lock, ReentrantLock])
 def test_a_late_short_extension_is_reckoned_with(
     kind: str, valkey: LocalNode, lock_class: type[Lock] | type[ReentrantLock]

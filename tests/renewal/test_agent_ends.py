@@ -39,6 +39,8 @@ def _nothing_is_left(kind: str) -> None:
     eventually(lambda: not agents(kind), 20)
 
 
+@pytest.mark.every_case
+@pytest.mark.slow
 @only_linux
 def test_it_ends_a_second_after_the_last_lease(kind: str, valkey: LocalNode) -> None:
     for _ in range(2):
@@ -49,6 +51,7 @@ def test_it_ends_a_second_after_the_last_lease(kind: str, valkey: LocalNode) -> 
         eventually(lambda: not agents(kind), 3, "it ends")
 
 
+@pytest.mark.slow
 @only_linux
 def test_it_is_not_started_for_each_lock(kind: str, valkey: LocalNode) -> None:
     seen: set[int] = set()

@@ -326,6 +326,7 @@ def test_what_was_released_is_not_lost(place: Cut, clock) -> None:
 # ---- waiting for a loss ----
 
 
+@pytest.mark.timing
 def test_waiting_for_a_loss_has_an_end(place: Cut, clock) -> None:
     with renewed(place) as lock:
         started = time.monotonic()
@@ -400,6 +401,7 @@ def test_only_the_adopting_lock_is_notified_of_a_loss(place: Cut, clock) -> None
 # ---- leases that are not renewed ----
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("listens", [True, False])
 def test_a_fixed_lease_is_lost_by_the_clock(place: Cut, clock, listens: bool) -> None:
     told = Told()
@@ -471,6 +473,7 @@ def test_an_extension_that_finds_the_key_missing_reports_the_loss(place: Cut, re
 # ---- extensions of leases that are renewed ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["extend", "reacquire"])
 def test_extensions_while_renewals_are_under_way(place: Cut, verb: str) -> None:
     """An extension succeeds while a renewal is under way, if the nodes are healthy."""
@@ -546,6 +549,7 @@ def test_an_extension_adds_to_what_is_really_left(place: Cut, clock) -> None:
 # ---- nodes that fail for a while ----
 
 
+@pytest.mark.slow
 def test_a_short_cut_does_not_end_it(place: Cut) -> None:
     """In Artemis 2371 the renewal ended at the first error."""
     told = Told()
@@ -680,6 +684,7 @@ def test_a_loss_is_reported_while_the_callback_thread_ends(
         lock.release()
 
 
+@pytest.mark.timing
 def test_a_loss_after_a_handoff_is_reported_to_the_next_holder_in_time(place: Cut, clock) -> None:
     """Also if the previous holder had no ``on_lost`` callback."""
     told = Told()

@@ -116,6 +116,7 @@ def test_what_is_due_soon_goes_along(engine: Engine, clock: Clock) -> None:
     assert later.renewal.renewed == 0
 
 
+@pytest.mark.slow
 def test_in_real_time(engine: Engine, valkeys: LocalNodes) -> None:
     """The clock is not moved: the agent wakes by itself."""
     kept = keep(engine, lease=3 * SLACK)
@@ -281,6 +282,7 @@ def test_validity_can_be_shortened(one: Engine, clock: Clock) -> None:
     assert kept.lost() == RAN_OUT
 
 
+@pytest.mark.slow
 def test_no_later_renewal_is_good_for_longer_than_the_least_doubt(one: Engine, clock: Clock) -> None:
     kept = keep(one)
     renewal = kept.renewal
@@ -367,6 +369,7 @@ def test_it_is_busy_until_the_nodes_have_answered(engine_of, clock: Clock) -> No
 # ---- stop, close, and what is left behind ----
 
 
+@pytest.mark.slow
 def test_stop_against_renewals(engine: Engine, valkeys: LocalNodes) -> None:
     """Whenever the stop comes, no write of the token follows the delete of the release."""
     seed = random.randrange(1 << 32)
@@ -472,6 +475,7 @@ def test_a_stop_waits_for_what_is_in_hand(one: Engine, clock: Clock, monkeypatch
     settled(one)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leases", [2000])
 def test_many_leases(kind: str, engine: Engine, valkeys: LocalNodes, clock: Clock, leases: int) -> None:
     attempt(engine, b"warm up")
@@ -514,6 +518,7 @@ class Interrupt(Exception):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["called", "interrupted"])
 def test_signal_handlers(engine: Engine, valkeys: LocalNodes, how: str) -> None:
     """A handler may call any method of a lease, or interrupt any call: nothing hangs or becomes unusable."""
@@ -574,6 +579,7 @@ def test_signal_handlers(engine: Engine, valkeys: LocalNodes, how: str) -> None:
     assert tokens(valkeys) == [TOKEN] * 5
 
 
+@pytest.mark.slow
 def test_a_fork(kind: str, valkeys: LocalNodes) -> None:
     """The renewals end in the child, and go on in the parent."""
     urls = [node.url for node in valkeys]
@@ -581,6 +587,7 @@ def test_a_fork(kind: str, valkeys: LocalNodes) -> None:
         finish(process)
 
 
+@pytest.mark.slow
 def test_a_program_exits_cleanly_while_leases_are_renewed(kind: str, valkeys: LocalNodes) -> None:
     urls = [node.url for node in valkeys]
     for scenario in ("ends", "ends_in_a_cycle"):

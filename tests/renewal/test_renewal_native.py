@@ -86,6 +86,7 @@ print(json.dumps([over, renewal.lost, renewal.renewed, kept.left() > 0]))
 """
 
 
+@pytest.mark.slow
 def test_a_program_that_holds_the_gil_keeps_its_lock(valkeys: LocalNodes) -> None:
     lease, seconds = 0.8 * SLACK, 2.8 * SLACK
     rival = engine_of(*valkeys)
@@ -241,6 +242,7 @@ print([os.readlink(f"/proc/self/fd/{fd}") for fd in fds if os.path.lexists(f"/pr
 """
 
 
+@pytest.mark.slow
 @only_linux
 @pytest.mark.skipif(
     "asan" in os.environ.get("LD_PRELOAD", ""),
@@ -266,6 +268,7 @@ def resident() -> int:
         return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
+@pytest.mark.slow
 @only_linux
 def test_the_memory_of_many_leases(valkey: LocalNode) -> None:
     engine = engine_of(valkey)
@@ -367,6 +370,7 @@ def test_an_answer_for_a_lease_that_is_no_more(clock: Clock, how: str) -> None:
 # ---- under load ----
 
 
+@pytest.mark.slow
 def test_stops_while_a_thousand_leases_are_renewed(valkeys: LocalNodes) -> None:
     """After a stop and a release, no write of the token reaches a server: neither a renewal nor a restore.
     There are many restores, because one server is flushed all the time.
@@ -428,6 +432,7 @@ def test_more_than_may_be_unanswered_at_once(valkeys: LocalNodes, clock: Clock) 
     assert [kept.renewal.failed for kept in leases] == [0] * 250
 
 
+@pytest.mark.slow
 def test_methods_from_many_threads(valkeys: LocalNodes) -> None:
     """No thread holds a mutex that the agent needs while it waits for the GIL, or the other way round."""
     engine = engine_of(*valkeys)

@@ -121,6 +121,7 @@ def stand_still(kind: str, nodes: LocalNodes, size: int, rounds: int, hog: bool)
         rival.stays_free()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
 def test_a_holder_that_was_stopped_for_longer_than_its_lease(
     kind: str, valkeys: LocalNodes, size: int
@@ -128,11 +129,14 @@ def test_a_holder_that_was_stopped_for_longer_than_its_lease(
     stand_still(kind, valkeys, size, 5, hog=False)
 
 
+@pytest.mark.slow
 def test_a_holder_whose_agent_did_not_get_the_gil(valkeys: LocalNodes) -> None:
     """The pure engine cannot renew then. It reports the loss, and leaves the rival's lock alone."""
     stand_still("pure", valkeys, 3, 3, hog=True)
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("size", [1, 5], ids=["Lock", "RedLock"])
 def test_a_holder_that_is_killed(kind: str, valkeys: LocalNodes, size: int) -> None:
     """Its lock is not renewed any more. A waiter acquires it when the lease ends."""
@@ -303,6 +307,7 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> str:
     return library
 
 
+@pytest.mark.slow
 def test_the_wall_clock_is_set(kind: str, valkeys: LocalNodes, shim: str, tmp_path: Path) -> None:
     """One hour forward, then two hours back: no lease, wait or renewal is affected."""
     shift = tmp_path / "shift"

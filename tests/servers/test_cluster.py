@@ -163,6 +163,7 @@ def test_a_slot_on_its_way(kind: str, cluster: LocalCluster) -> None:
         assert lock.owned()
 
 
+@pytest.mark.slow
 def test_connections_while_a_slot_is_on_its_way(kind: str, cluster: LocalCluster) -> None:
     """They stay: a new one would lead to the same server, and costs much with TLS."""
     name = f"connections {kind}"
@@ -275,6 +276,7 @@ def test_redirections_while_servers_are_asked_for_their_slots(monkeypatch: pytes
     refreshing.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["cluster", "clusters"])
 def test_a_server_of_a_cluster_that_does_not_answer(scheme: str) -> None:
     """It is given up soon, also with TLS, so that another one can be asked."""
@@ -300,6 +302,7 @@ def test_an_undo_on_a_server_that_has_lost_the_slot() -> None:
     assert node.may_have_moved(later, later + 1, later + second // 20)
 
 
+@pytest.mark.slow
 def test_a_lease_whose_slot_moves(kind: str, cluster: LocalCluster) -> None:
     """It is renewed before, while and after its key goes to another server, and a waiter gets it there."""
     name = f"held {kind}"
@@ -369,6 +372,7 @@ def test_a_primary_that_falls_silent(kind: str, cluster: LocalCluster) -> None:
     eventually(lambda: raw(silent, "INFO", "replication").get("master_link_status") == "up", 20)
 
 
+@pytest.mark.slow
 @on_loop
 async def test_tasks_while_a_slot_moves(kind: str, loop_kind: str, cluster: LocalCluster) -> None:
     name = f"tasks {kind} {loop_kind}"

@@ -71,6 +71,7 @@ def test_a_user_who_may_not_ask_the_sentinels(kind: str, group: LocalSentinels) 
         lock.acquire(blocking_timeout=5)
 
 
+@pytest.mark.slow
 def test_a_sentinel_that_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next one is asked at once."""
     pauses: list[float] = []
@@ -110,6 +111,7 @@ def test_sentinels_that_have_not_heard_of_a_failover(monkeypatch: pytest.MonkeyP
     assert (node.discovery.find()[0], asked[7:]) == ("old", [3])
 
 
+@pytest.mark.slow
 def test_a_failover_that_was_asked_for(kind: str, group: LocalSentinels) -> None:
     """The old primary goes on as if nothing had happened, for ten seconds. Renewals go to the new one."""
     follows(group)
@@ -127,6 +129,7 @@ def test_a_failover_that_was_asked_for(kind: str, group: LocalSentinels) -> None
     assert raw(group.primary, "EXISTS", "name") == 0
 
 
+@pytest.mark.slow
 def test_a_failover_that_was_asked_for_and_connections_of_a_client(group: LocalSentinels) -> None:
     """The sentinels' report counts for connections that the client's own class makes, too."""
     follows(group)

@@ -130,6 +130,7 @@ async def test_wrong_arguments(data: Data) -> None:
     assert data.ask("DBSIZE") <= 1
 
 
+@pytest.mark.slow
 @in_both
 async def test_the_limits(data: Data) -> None:
     """As much as is permitted is written and read; nothing of more."""

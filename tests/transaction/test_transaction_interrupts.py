@@ -89,6 +89,7 @@ def whole(data: Data, key: str) -> bool:
     return values[0] is not None
 
 
+@pytest.mark.slow
 def test_an_interrupt_at_each_place(threads: Data, options: dict[str, Any]) -> None:
     def use(name: str) -> None:
         with threads.lock(name, **options).transaction(f"{name} a") as tx:

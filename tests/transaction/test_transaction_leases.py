@@ -270,6 +270,7 @@ def test_max_hold(data: Data, clock: Callable[[float], None]) -> None:
 # ---- processes ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("local_queue", [True, False])
 def test_a_fork_inside_a_block(kind: str, valkey: LocalNode, local_queue: bool) -> None:
     with program(
@@ -281,6 +282,7 @@ def test_a_fork_inside_a_block(kind: str, valkey: LocalNode, local_queue: bool) 
     free(valkey, "lock")
 
 
+@pytest.mark.slow
 def test_two_processes(kind: str, valkey: LocalNode) -> None:
     """Transactions and plain blocks of both exclude each other."""
     times = 40

@@ -83,6 +83,7 @@ def test_every_option(data: Data, options: str) -> None:
     assert data.is_free()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_threads_and_two_event_loops(kind: str, valkey: LocalNode, thread_local: bool) -> None:
     data = Data("threads", kind, valkey)
@@ -94,6 +95,7 @@ def test_threads_and_two_event_loops(kind: str, valkey: LocalNode, thread_local:
     assert data.is_free()
 
 
+@pytest.mark.slow
 def test_plain_blocks_and_transactions_take_turns(data: Data) -> None:
     """Both kinds of blocks exclude each other."""
     threads = Data("threads", data.kind, data.server, data.face)

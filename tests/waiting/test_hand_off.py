@@ -523,6 +523,7 @@ def test_a_renewed_lease_and_a_fixed_one(place: Place, holder_is: str) -> None:
 MINORITY = ["paused", "killed", "emptied", "sliced", "cut", "lost", "partitioned", "refused"]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", MINORITY)
 @pytest.mark.parametrize("bad", [1, 2])
 def test_while_less_than_a_quorum_fails_it_is_handed_on(
@@ -554,6 +555,7 @@ def test_while_less_than_a_quorum_fails_it_is_handed_on(
         nothing_left(field.servers(), 2)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", ["paused", "killed", "cut", "lost", "partitioned", "refused"])
 @pytest.mark.parametrize(("of", "bad"), [(1, 1), (5, 3), (5, 5)])
 def test_without_a_quorum_nothing_is_handed_on(
@@ -723,6 +725,7 @@ def test_it_is_sent_behind_an_unanswered_write_of_the_token_before(
         engine.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("held", ["up", "down"])
 def test_chains_while_a_node_is_late(kind: str, valkeys: LocalNodes, held: Literal["up", "down"]) -> None:
     """Delayed commands reach the node in any order across its connections, some of which other threads use
@@ -998,6 +1001,7 @@ def test_the_releaser_is_interrupted_at_each_place(place: Place, longest: str) -
     nothing_left(place.servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("longest", ["fixed", "renewed"])
 def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(place: Place, longest: str) -> None:
     """The interrupt hits around the time of the hand-off: the lock is released, or the waiter holds it."""
@@ -1048,6 +1052,7 @@ def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(place: Place, lon
     nothing_left(place.servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["acquire", "release"])
 @pytest.mark.parametrize("longest", ["fixed", "renewed"])
 @pytest.mark.parametrize("face", ["Lock", "RedLock"])

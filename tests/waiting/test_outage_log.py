@@ -39,6 +39,7 @@ def log(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
     return caplog
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("face", FACES)
 def test_one_waiter_speaks_for_all(
     kind: str, valkeys: LocalNodes, face: str, log: pytest.LogCaptureFixture
@@ -80,6 +81,7 @@ def test_a_short_outage_is_not_logged(kind: str, valkeys: LocalNodes, log: pytes
     assert not said(log, logging.INFO)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("face", ["thread", "task"])
 def test_outage_messages_have_one_line_and_no_password(
     kind: str, face: str, log: pytest.LogCaptureFixture
@@ -101,6 +103,7 @@ def test_outage_messages_have_one_line_and_no_password(
     assert warning.isprintable()
 
 
+@pytest.mark.slow
 def test_many_short_waits_in_a_row(kind: str, valkeys: LocalNodes, log: pytest.LogCaptureFixture) -> None:
     """Many short waits log as much as a single long one."""
     with Cut("Lock", kind, list(valkeys)) as cut:

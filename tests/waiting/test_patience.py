@@ -61,6 +61,7 @@ def quiet(cut: Cut, seconds: float) -> None:
 # ---- the servers come back ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", [True, False], ids=["in line", "each for itself"])
 def test_a_short_outage_after_a_long_wait(cut: Cut, line: bool) -> None:
     """A waiter that has waited for longer than one lease does not give up at the first fault."""
@@ -73,6 +74,7 @@ def test_a_short_outage_after_a_long_wait(cut: Cut, line: bool) -> None:
     assert all(one.ended()[0] for one in waiting)
 
 
+@pytest.mark.slow
 @in_tasks
 async def test_a_short_outage_after_a_long_wait_of_tasks(cut: Cut, loop_kind: str) -> None:
     async def work(line: bool) -> bool:
@@ -89,6 +91,7 @@ async def test_a_short_outage_after_a_long_wait_of_tasks(cut: Cut, loop_kind: st
     assert await asyncio.gather(*waiting) == [True] * 4
 
 
+@pytest.mark.slow
 def test_one_outage_after_the_other(cut: Cut) -> None:
     """Each reply of the servers ends an outage, and the time limit starts again with the next one. The waiter
     may listen to other servers than before.
@@ -112,6 +115,7 @@ def test_one_outage_after_the_other(cut: Cut) -> None:
 # ---- the servers do not come back ----
 
 
+@pytest.mark.slow
 def test_all_waiters_give_up_together_after_an_outage_of_one_lease_length(cut: Cut) -> None:
     """All give up at the same time, not one after the other."""
     waiting = [Waiting(cut.thread_lock(timeout=LEASE)) for _ in range(5)]
@@ -124,6 +128,8 @@ def test_all_waiters_give_up_together_after_an_outage_of_one_lease_length(cut: C
         assert LEASE <= at - gone < LEASE + LATE
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 def test_who_came_later_gives_up_later(cut: Cut) -> None:
     """Each waiter gives up after an outage of one lease length of its own, during which it has waited."""
     waiting = [Waiting(cut.thread_lock(timeout=LEASE))]
@@ -137,6 +143,7 @@ def test_who_came_later_gives_up_later(cut: Cut) -> None:
         assert lease <= at - one.began < lease + LATE + LEASE / 2
 
 
+@pytest.mark.slow
 def test_a_waiter_gives_up_before_a_first_waiter_with_a_longer_timeout(cut: Cut) -> None:
     first = Waiting(cut.thread_lock(timeout=LEASE), blocking_timeout=LEASE + 2 * LATE)
     quiet(cut, 0)

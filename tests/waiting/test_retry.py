@@ -218,6 +218,7 @@ def test_a_number_of_tries(kind: str, count: int) -> None:
         assert len(tries(node)) == 2 * count
 
 
+@pytest.mark.timing
 def test_the_retry_count_limits_attempts_on_unreachable_nodes(kind: str, valkeys: LocalNodes) -> None:
     for node in valkeys:
         node.kill()
@@ -227,6 +228,7 @@ def test_the_retry_count_limits_attempts_on_unreachable_nodes(kind: str, valkeys
     assert 0.04 <= time.monotonic() - started < 0.04 + E
 
 
+@pytest.mark.timing
 def test_a_number_of_tries_ends_before_the_time_does(kind: str) -> None:
     with ScriptedNode(answer=taken) as node:
         started = time.monotonic()
@@ -236,6 +238,7 @@ def test_a_number_of_tries_ends_before_the_time_does(kind: str) -> None:
         assert len(tries(node)) == 2
 
 
+@pytest.mark.timing
 def test_the_time_ends_before_the_number_of_tries_does(kind: str) -> None:
     with ScriptedNode(answer=taken) as node:
         started = time.monotonic()
@@ -245,6 +248,7 @@ def test_the_time_ends_before_the_number_of_tries_does(kind: str) -> None:
         assert len(tries(node)) < 10
 
 
+@pytest.mark.timing
 def test_retry_overrides_sleep_and_an_argument_of_acquire_overrides_both(kind: str, draws: Draws) -> None:
     with ScriptedNode(answer=taken) as node:
         lock = Lock(node.url, "name", sleep=30, retry=Retry(3, 0.02), engine=kind)
@@ -260,6 +264,7 @@ def test_retry_overrides_sleep_and_an_argument_of_acquire_overrides_both(kind: s
 # ---- the pauses ----
 
 
+@pytest.mark.timing
 def test_pauses_between_attempts_follow_the_retry_policy(kind: str, draws: Draws) -> None:
     with ScriptedNode(answer=taken) as node:
         lock = Lock(node.url, "name", retry=Retry(5, 0.01, 2, 0.05), engine=kind)
@@ -289,6 +294,7 @@ def test_a_try_that_is_granted_ends_the_waiting(kind: str) -> None:
 # ---- the time ----
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("delay", [0.0, 0.013, 60.0])
 @pytest.mark.parametrize("backoff", [None, 3])
 @pytest.mark.parametrize("waiting", ["tracking", "polling"])
@@ -332,6 +338,7 @@ def test_no_try_is_sent_after_the_deadline_by_the_librarys_clock(kind: str, cloc
         assert len(tries(node)) == 1
 
 
+@pytest.mark.timing
 def test_unresponsive_nodes_extend_the_wait_by_at_most_the_node_timeout(
     kind: str, valkeys: LocalNodes
 ) -> None:

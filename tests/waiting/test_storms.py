@@ -80,6 +80,7 @@ class Hammer:
         eventually(lambda: all(now > then + 2 for now, then in zip(self.cycles, before, strict=True)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["threads", "tasks"])
 @pytest.mark.parametrize("count", [1, 5], ids=["Lock", "RedLock"])
 def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
@@ -104,6 +105,7 @@ def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
         assert time.monotonic() - started < 1.5 * SLACK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kinds", [["native"], ["pure"], ["native", "pure"]], ids=["native", "pure", "both"])
 def test_all_locks_of_a_process_connect_at_one_pace(valkeys: LocalNodes, kinds: list[str]) -> None:
     """This includes locks on one node and on five, on another database of the node, and of both engines."""
@@ -160,6 +162,7 @@ def test_connections_that_are_killed_are_replaced_without_a_fault(
     assert calm >= 7, hammer.faults
 
 
+@pytest.mark.slow
 def test_fifty_processes_at_the_restart_of_a_node(kind: str, valkeys: LocalNodes) -> None:
     """No acquire fails, since four of five nodes are available. The fifth is not flooded when it is back."""
     count = 50 if SLACK == 1 else 12  # a sanitizer needs more memory for each process
@@ -221,6 +224,7 @@ def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
     assert calls(valkeys[0], "DELIFEQ", "EVAL") <= calls(valkeys[0], "SET") + 2
 
 
+@pytest.mark.slow
 def test_without_descriptors(kind: str, valkeys: LocalNodes) -> None:
     urls = [server.url for server in valkeys]
     for some in (urls[:1], urls):
@@ -228,6 +232,7 @@ def test_without_descriptors(kind: str, valkeys: LocalNodes) -> None:
             finish(process)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["names", "ports"])
 def test_on_a_network_of_its_own(kind: str, what: str) -> None:
     """Host names that the name server does not resolve in time, and no free local port."""

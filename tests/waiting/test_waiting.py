@@ -97,6 +97,7 @@ def test_a_release_is_published(place: Place) -> None:
     assert (lock.waiting, lock.waiting.reason) == ("channel", "it was asked for")
 
 
+@pytest.mark.timing
 @only("face", ["ReentrantLock"], indirect=True)
 def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(place: Place) -> None:
     place.take(ttl_ms=400)
@@ -279,6 +280,8 @@ def test_a_user_who_may_not(kind: str, face: str, node: LocalNode, rights: str) 
 # ---- work while waiting ----
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 def test_who_waits_does_nothing(place: Place) -> None:
     place.take(ttl_ms=60_000)
     with (
@@ -315,6 +318,7 @@ RENEWALS: dict[str, list[str | int]] = {
 }
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @only("renewal", RENEWALS)
 def test_each_renewal_costs_at_most_one_ttl_query(place: Place, renewal: str) -> None:
@@ -384,6 +388,7 @@ def test_ttl_queries_are_rate_limited_during_frequent_renewals(place: Place, ren
 # ---- the arguments of `acquire`, and the deadline ----
 
 
+@pytest.mark.timing
 def test_acquire_arguments_override_the_blocking_timeout_of_the_lock(place: Place) -> None:
     place.take()
     for lock in (
@@ -431,6 +436,7 @@ NOISES: dict[str, Callable[[Place, int], object]] = {
 }
 
 
+@pytest.mark.timing
 @only("noise", NOISES)
 def test_wake_ups_move_no_deadline(place: Place, noise: str) -> None:
     place.take()
@@ -445,6 +451,7 @@ def test_wake_ups_move_no_deadline(place: Place, noise: str) -> None:
     assert 0.495 < outcome.took < 0.5 + E
 
 
+@pytest.mark.timing
 def test_each_waiter_has_its_own_deadline(place: Place) -> None:
     place.take()
     first = place.waiter(blocking_timeout=0.2)
@@ -471,6 +478,7 @@ def test_a_moved_clock_ends_the_waiting(place: Place, clock: Callable[[float], N
     assert place.looks() < looks + 20
 
 
+@pytest.mark.timing
 def test_with_a_number_of_tries_it_ends_after_them(place: Place) -> None:
     place.take()
     lock = place.lock(retry=redbolt.Retry(3, 0.05))

@@ -208,6 +208,7 @@ def test_a_refused_attempt_is_repeated_if_its_ttl_query_finds_no_key(kind: str) 
 # ---- lost notifications ----
 
 
+@pytest.mark.timing
 def test_a_message_that_gets_lost(front: Front) -> None:
     """The waiter knows the TTL, and so when the key expires at the latest."""
     place = front.place
@@ -252,6 +253,7 @@ def lazy(server: str | None) -> Iterator[LocalNodes]:
         yield made
 
 
+@pytest.mark.timing
 def test_the_end_of_a_lease_needs_no_message(face: str, kind: str, lazy: LocalNodes) -> None:
     for node in lazy:
         raw(node, "FLUSHALL")
@@ -267,6 +269,8 @@ def test_the_end_of_a_lease_needs_no_message(face: str, kind: str, lazy: LocalNo
         assert max(late) < 0.3 * SLACK
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 @only("count", [1, 5], ids=["Lock", "RedLock"])
 def test_a_holder_that_is_killed(kind: str, nodes: LocalNodes, count: int) -> None:
     urls = [node.url for node in nodes][:count]
@@ -313,6 +317,7 @@ def test_a_key_without_an_end_is_removed_by_hand(place: Place) -> None:
     assert waiting.result().at - freed < SOON
 
 
+@pytest.mark.timing
 def test_a_waiter_follows_changes_of_the_ttl(place: Place) -> None:
     """A key without a TTL gets one, loses it, and gets a shorter one."""
     place.take(ttl_ms=None)
@@ -392,6 +397,7 @@ def test_a_connection_that_is_killed_just_after_the_release(place: Place) -> Non
         assert waiting.result().at - freed < SOON
 
 
+@pytest.mark.timing
 def test_connections_that_are_killed_all_the_time(place: Place) -> None:
     """The waiter does not flood the servers with connects, and keeps its deadline."""
     place.take()
@@ -442,6 +448,7 @@ def test_a_server_that_is_stopped_for_a_while(place: Place, nodes: LocalNodes) -
     assert waiting.result().at - freed < 2 * SOON
 
 
+@pytest.mark.timing
 @only("face", ["Lock", "ReentrantLock"], indirect=True)
 def test_an_unreachable_server_does_not_extend_the_blocking_timeout(place: Place, nodes: LocalNodes) -> None:
     for how in ("pause", "kill"):
@@ -479,6 +486,7 @@ def first_of(place: Place) -> LocalNode:
     return first
 
 
+@pytest.mark.timing
 @only("how", ["pause", "kill"])
 def test_a_release_is_noticed_after_the_first_node_fails(five: Place, how: str) -> None:
     five.take()
@@ -494,6 +502,7 @@ def test_a_release_is_noticed_after_the_first_node_fails(five: Place, how: str) 
         first_of(five).resume()
 
 
+@pytest.mark.timing
 @only("how", ["pause", "kill"])
 def test_a_release_is_noticed_if_the_first_node_is_down_from_the_start(five: Place, how: str) -> None:
     with others(five) as stranger:
@@ -522,6 +531,8 @@ def test_the_two_first_nodes_are_killed(five: Place) -> None:
         assert waiting.result().at - freed < SOON
 
 
+@pytest.mark.slow
+@pytest.mark.timing
 def test_the_two_first_nodes_are_stopped(five: Place) -> None:
     """No node reports the release, so the lock is acquired when the lease ends at the latest."""
     five.take(ttl_ms=1200)
@@ -578,6 +589,7 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
         assert waiting.result().at - freed < SOON
 
 
+@pytest.mark.timing
 def test_a_lost_notification_costs_at_most_the_ttl_if_one_node_lacks_tracking(
     kind: str, valkeys: LocalNodes
 ) -> None:
@@ -592,6 +604,7 @@ def test_a_lost_notification_costs_at_most_the_ttl_if_one_node_lacks_tracking(
         assert outcome.took < 0.8 + 4 * T + E
 
 
+@pytest.mark.timing
 def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
     kind: str, nodes: LocalNodes
 ) -> None:
@@ -699,6 +712,7 @@ def test_a_stale_token_on_one_node_does_not_delay_the_first_attempt(five: Place)
         assert outcome.took < SOON
 
 
+@pytest.mark.slow
 def test_two_nodes_are_empty(five: Place) -> None:
     """The holder has three of five nodes. The waiter is refused, and does not flood the nodes."""
     for free in (five.in_order()[:2], five.in_order()[3:]):

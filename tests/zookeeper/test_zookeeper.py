@@ -337,6 +337,7 @@ def test_replies_that_are_lost_leave_no_node(zookeepers: ZooKeepers) -> None:
         redbolt.zookeeper.close()
 
 
+@pytest.mark.timing
 def test_silence_ends_a_lock_before_its_session_does() -> None:
     """A suspended connection counts as a loss when the session could have expired. An acquire works
     afterwards, and after a restart.
