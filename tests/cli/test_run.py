@@ -186,6 +186,7 @@ def test_a_server_that_is_gone_at_the_end(monkeypatch: pytest.MonkeyPatch) -> No
             assert run.returncode == 3
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_ignored_signals_stay_ignored(node: LocalNode) -> None:
     """`nohup redbolt run` did not keep its command alive. Without SIGCHLD, each exit code was 0."""
@@ -201,6 +202,7 @@ def test_ignored_signals_stay_ignored(node: LocalNode) -> None:
         assert run.returncode == 3
 
 
+@pytest.mark.slow
 def test_a_signal_just_after_the_acquire_leaves_no_lock(node: LocalNode) -> None:
     program = """
 import os, signal, sys, redbolt
@@ -217,6 +219,7 @@ sys.exit(run(Lock(sys.argv[1], "job", 30), ["true"], 30, 75, bool))
     assert raw(node, "EXISTS", "job") == 0
 
 
+@pytest.mark.slow
 def test_the_command_gets_all_open_files(node: LocalNode) -> None:
     """`redbolt run job -- diff <(one) <(other)` found neither."""
     reader, writer = os.pipe()
@@ -226,6 +229,7 @@ def test_the_command_gets_all_open_files(node: LocalNode) -> None:
     os.close(reader)
 
 
+@pytest.mark.slow
 def test_a_killed_run_takes_its_command_along(node: LocalNode, tmp_path: Path) -> None:
     with started("job", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; echo begun; sleep 60") as run:
         run.kill()
@@ -233,6 +237,7 @@ def test_a_killed_run_takes_its_command_along(node: LocalNode, tmp_path: Path) -
         eventually(lambda: gone(int((tmp_path / "pid").read_text())))
 
 
+@pytest.mark.slow
 def test_commands_that_do_not_start(node: LocalNode, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no program")
     assert redbolt_run("job", "--", "no-such-command").returncode == 127
@@ -255,6 +260,7 @@ def test_servers_that_do_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "refused" in done.stderr
 
 
+@pytest.mark.slow
 def test_on_a_quorum(valkeys: LocalNodes) -> None:
     nodes = [part for node in valkeys for part in ("--node", node.url)]
     done = redbolt_run("job", *nodes, "--", "sh", "-c", "echo $REDBOLT_FENCE")
@@ -262,6 +268,7 @@ def test_on_a_quorum(valkeys: LocalNodes) -> None:
     assert int(done.stdout) > 0
 
 
+@pytest.mark.slow
 def test_what_cannot_work(node: LocalNode) -> None:
     for arguments, told in {
         ("job",): "Missing argument 'COMMAND...'",

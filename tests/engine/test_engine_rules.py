@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from pathlib import Path
 
 from redbolt._engine import contract
+from tests.support.selection import LEFT_OUT
 
 RULES = re.split(r"\n(?=\d+\. )", contract.__doc__ or "")[1:]
 
 
-def test_each_rule_names_tests_that_exist() -> None:
-    tests = Path(__file__).parents[1]
-    known = {
-        name for path in tests.rglob("test_*.py") for name in re.findall(r"def (test_\w+)", path.read_text())
-    }
+def is_quick(source: str, name: str) -> bool:
+    test = next(node for node in ast.parse(source).body if getattr(node, "name", None) == name)
+    markers = {ast.unparse(node).removeprefix("pytest.mark.") for node in test.decorator_list}
+    return "every_case" in markers or markers.isdisjoint(LEFT_OUT)
+
+
+def test_each_rule_names_tests_that_exist_and_a_quick_one() -> None:
+    sources = [path.read_text() for path in Path(__file__).parents[1].rglob("test_*.py")]
+    known = {name: source for source in sources for name in re.findall(r"def (test_\w+)", source)}
     assert len(RULES) == 18
     for rule in RULES:
         named = re.findall(r"`(test_\w+)`", rule)
-        assert named, rule
-        assert set(named) <= known, rule
+        assert set(named) <= set(known), rule
+        assert any(is_quick(known[name], name) for name in named), rule

@@ -36,6 +36,7 @@ def memory() -> int:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") // 1024
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells how much memory is used now")
 @on_loop
 async def test_it_needs_no_more_memory_after_many_rounds(valkey: LocalNode) -> None:
@@ -89,6 +90,7 @@ async def test_a_dropped_future_is_kept_alive_only_until_its_result(valkey: Loca
     assert (await asker.ask(RELEASE, TOKEN)).deleted == 1
 
 
+@pytest.mark.slow
 @on_loop
 async def test_many_tasks_ask_in_one_turn(valkey: LocalNode) -> None:
     """Together the commands are larger than what one thread may leave unanswered."""

@@ -10,6 +10,7 @@ from tests.support.both_apis import WAYS
 from tests.support.clients import SLACK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_a_self_connect_is_reported_as_refused_and_frees_the_port(kind: str, way: str) -> None:
     with program("itself", "meets_itself", kind=kind, way=way) as process:

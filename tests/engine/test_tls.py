@@ -256,6 +256,9 @@ def test_a_handshake_that_is_never_answered(kind: str, certificate: Certificate)
             Lock(url, "name", engine=kind, node_timeout=0.2).acquire(blocking=False)
         assert time.monotonic() - started < 0.5 * SLACK
         redbolt.close()
+        connection, _ = silent.accept()
+    with connection:  # the ssl module leaks a socket that is reset before its handshake has begun
+        connection.recv(1)
 
 
 @pytest.mark.slow

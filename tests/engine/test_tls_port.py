@@ -20,6 +20,7 @@ def dialled(url: str) -> Any:
     return dialer.make()
 
 
+@pytest.mark.slow
 def test_a_plain_port_for_a_url_with_tls(valkey: LocalNode) -> None:
     url = valkey.url.replace("redis://", "rediss://")
     with pytest.raises(redis.ConnectionError, match="no TLS: its URL begins with redis://, not rediss://"):

@@ -11,6 +11,7 @@ from tests.programs import finish, program
 from tests.support.clients import SLACK, eventually, raw
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_a_lock_stays_held_after_the_program_closes_all_descriptors(kind: str, valkey: LocalNode) -> None:
     with program("daemons", "closed_descriptors", url=valkey.url, kind=kind) as process:

@@ -28,6 +28,7 @@ def test_a_lock_that_cannot_be_renewed_is_not_granted(kind: str, valkey: LocalNo
     assert result == {"there": 0, "left": 0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("face", FACES)
 def test_a_fixed_lease_needs_no_thread(kind: str, valkey: LocalNode, face: str) -> None:
     assert found(kind, valkey, face, renew=False) == {"told": "True", "there": 1, "left": 0}

@@ -21,6 +21,7 @@ from redbolt._local import nodes as local_nodes
 from redbolt._local import server_program as _server_program
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, find_server, server_version
 from tests.support.clients import SLACK, eventually, fd_count, raw, thread_count
+from tests.support.ports import free_port
 
 SRC = str(Path(local.__file__).parents[1])
 
@@ -218,7 +219,7 @@ def test_first_start_moves_on_from_a_second_port_in_use(which: str, monkeypatch:
 
 def test_first_start_moves_on_from_the_usual_cluster_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     choose = local_nodes.free_port
-    port = choose(set())
+    port = next(port for port in iter(free_port, None) if port > 12_000) - 10_000
     ports = [port]
     monkeypatch.setattr(local_nodes, "free_port", lambda taken: ports.pop() if ports else choose(taken))
     with socket.create_server(("127.0.0.1", port + 10_000)):

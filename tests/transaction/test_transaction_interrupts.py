@@ -112,6 +112,7 @@ def data_of(name: str) -> str:
     return f"{name}'s data"
 
 
+@pytest.mark.slow
 def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> None:
     """One transaction is ahead of the interrupted one, and two are behind it."""
 
