@@ -236,6 +236,7 @@ async def test_the_waiting_time_is_over_by_the_clock(place: Tasks, clock: Callab
     assert time.monotonic() - started < SOON
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @in_tasks
 async def test_the_clock_is_moved_over_the_end_of_the_lease(
@@ -248,10 +249,12 @@ async def test_the_clock_is_moved_over_the_end_of_the_lease(
     await place.hears(before)
     for _ in range(3):
         looks, deadline = place.looks(), time.monotonic() + 5 * SLACK
+        pause = 0.02
         while place.looks() <= looks:  # the waiter may not have read the TTL yet
             assert time.monotonic() < deadline
             clock(21)
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(pause)
+            pause *= 2  # each move times out the requests in flight, so leave them more and more time
         assert not waiting.done()
     freed = place.free(publish=False)
     assert await waiting - freed < SOON
@@ -381,6 +384,7 @@ async def test_a_server_that_is_restarted(plain: Tasks, loop_kind: str) -> None:
         assert await waits - freed < SOON
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @in_tasks
 async def test_a_server_that_stands_still(kind: str, valkeys: LocalNodes, loop_kind: str) -> None:

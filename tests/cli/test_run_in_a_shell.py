@@ -88,6 +88,7 @@ def test_a_pager_goes_on_when_the_command_has_read(shell: Shell) -> None:
     shell.until(PROMPT)
 
 
+@pytest.mark.slow
 def test_two_locks(shell: Shell) -> None:
     """Each `redbolt run` is the shell of the next one."""
     shell.type(f"{RUN} one -- {RUN} two -- sh -c 'echo be''gun; read x; echo got $x; read x'\n")

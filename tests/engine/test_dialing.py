@@ -466,6 +466,7 @@ def test_a_child_has_none_of_its_parents_connections(valkey: LocalNode) -> None:
     assert in_child(lambda: acquired(lock) and lock.held)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_a_fork_while_a_dial_is_under_way(valkey: LocalNode) -> None:
     """Only the thread that makes the connection knows its socket, and the child does not have that thread."""

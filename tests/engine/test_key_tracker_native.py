@@ -315,6 +315,7 @@ def test_the_first_element_of_a_push_determines_its_type() -> None:
         redbolt.close()
 
 
+@pytest.mark.slow
 def test_tries_on_watches_and_rounds_at_once(valkey: LocalNode) -> None:
     """Several threads at once acquire through key trackers, and release through the engine."""
     engine = engine_of(valkey.url)

@@ -389,6 +389,7 @@ def engine_code() -> Iterator[CodeType]:
                         yield function.__code__
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.skipif("coverage" in sys.modules, reason="there can be one trace function only")
 @pytest.mark.parametrize("connected", [True, False], ids=["connected", "connecting"])
@@ -430,6 +431,7 @@ def test_an_interrupt_before_any_bytecode(
     assert returning <= 1
 
 
+@pytest.mark.timing
 @pytest.mark.skipif("coverage" in sys.modules, reason="there can be one trace function only")
 @pytest.mark.parametrize("verb", ["attempt", "track", "wait", "close"])
 @pytest.mark.parametrize("connected", [True, False], ids=["connected", "connecting"])

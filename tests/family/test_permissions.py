@@ -69,6 +69,7 @@ def test_the_table_has_all_types() -> None:
     }  # fmt: skip
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("waiting", [None, "channel"], ids=["usual way", "by channel"])
 def test_these_rights_are_enough(
     url: str, face: str, kind: str, waiting: str | None, node: LocalNode

@@ -185,6 +185,7 @@ def test_a_writer_that_gives_up_lets_readers_in(actors: Actors) -> None:
     two.do(lock.read.release)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_both_sides_are_renewed(actors: Actors) -> None:
     """Also while another reader's lease ends."""

@@ -312,6 +312,7 @@ def test_a_redisson_waiter_waits_for_a_notification_or_lease_expiry(
     assert third.is_held()
 
 
+@pytest.mark.timing
 def test_redissons_watchdog_renews_until_the_unlock(
     node: LocalNode, node_redisson: Callable[..., NodeRedisson]
 ) -> None:

@@ -167,6 +167,7 @@ def test_a_fair_lock_wakes_the_first_one_of_the_other_side(ours: Actors, java: J
     assert fastest(we_wake) < WAKE
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("type", ["fair", "read"])
 def test_what_a_killed_jvm_held_is_free_when_its_lease_ends(kind: str, valkey: LocalNode, type: str) -> None:

@@ -276,6 +276,7 @@ def test_their_force_unlock_frees_our_lock(make: Make, theirs: JavaLock, valkey:
     assert theirs.force_unlock() is False
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_renewal_keeps_the_lock_from_the_other_side(
     make: Make, valkey: LocalNode, java_redisson: Callable[..., JavaRedisson]

@@ -226,6 +226,7 @@ def test_their_unlock_frees_it_for_us(spot: Spot, theirs: RedissonLock) -> None:
     assert spot.locks() == []
 
 
+@pytest.mark.timing
 def test_a_lock_stays_held_while_redisson_renews_it(
     spot: Spot, node_redisson: Callable[..., NodeRedisson]
 ) -> None:
@@ -247,6 +248,7 @@ def test_a_lock_stays_held_while_redisson_renews_it(
     ours.release()
 
 
+@pytest.mark.timing
 def test_the_lock_of_their_dead_client_is_free_when_its_lease_ends(
     spot: Spot, node_redisson: Callable[..., NodeRedisson]
 ) -> None:

@@ -218,6 +218,7 @@ def test_that_it_must_not_wait_was_ignored(kind: str, node: LocalNode) -> None:
 
 
 # redis/redis-py 498, jazzband/django-redis 596
+@pytest.mark.slow
 @pytest.mark.usefixtures("theirs")
 def test_the_pause_between_two_tries_was_ignored(
     kind: str, node: LocalNode, monkeypatch: pytest.MonkeyPatch

@@ -206,6 +206,7 @@ def test_a_wrapper_around_a_block_is_reentrant(kind: str, valkey: LocalNode) -> 
     assert not is_there(valkey)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("face", FACES)
 def test_the_outer_block_reports_its_loss_after_the_lock_was_acquired_again(
     kind: str, valkey: LocalNode, face: Any

@@ -507,6 +507,7 @@ def late_writes(
     return late
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_nothing_writes_a_token_after_its_release(place: Place) -> None:
     """Renewals run meanwhile, and on five servers also writes that restore deleted tokens."""
@@ -745,6 +746,7 @@ def test_a_thread_that_has_ended_holds_nothing(
 # ---- holders that compute ----
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_holder_that_computes_is_renewed(place: Place) -> None:
     """A separate thread renews the lease, not the loop that does the work (rq 1354)."""
@@ -759,6 +761,7 @@ def test_a_holder_that_computes_is_renewed(place: Place) -> None:
     nothing_left(place.servers)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_native_thread_needs_no_interpreter(valkeys: LocalNodes) -> None:
     """The holder's C call keeps the GIL for longer than a lease, so no other Python thread runs."""

@@ -155,6 +155,7 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
             assert all(0 < life <= 1500 * SLACK for life in left), left  # no longer renewed
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("all_ways", [False, True], ids=["one lock", "in all ways"])
 def test_an_exit_in_development_mode_reports_no_errors_or_unclosed_resources(

@@ -30,7 +30,8 @@ def a_lock(face: str, urls: list[str], kind: str, **options: Any) -> Lock | Reen
 
 def work(face: str, urls: list[str], kind: str) -> None:
     """Wait for the lock. For each input line print the CPU time so far, until the lock is acquired."""
-    lock = a_lock(face, urls, kind)
+    # A stall beyond RedLock's default of 50 ms counts as an outage, after which a waiter sends more.
+    lock = a_lock(face, urls, kind, node_timeout=2 * SLACK)
     done = threading.Event()
 
     def wait() -> None:

@@ -44,6 +44,7 @@ def granted(lock: Any) -> bool:
         return False
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("grace", [None, LEASE], ids=["trusted", "grace"])
 def test_a_quorum_that_has_forgotten_grants_twice_or_not(

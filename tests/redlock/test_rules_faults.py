@@ -169,6 +169,7 @@ def test_a_waiting_acquire_uses_its_time_and_no_more(field: Field) -> None:
     eventually(absent(field.servers(), NAME), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["all five"], indirect=True)
 @pytest.mark.parametrize("fault", ["lost"], indirect=True)
 def test_a_waiting_acquire_outlives_a_lost_reply(field: Field) -> None:

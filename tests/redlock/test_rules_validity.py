@@ -169,6 +169,7 @@ def test_an_extension_that_comes_too_late_does_not_revive(slow: Field, clock: Mo
 # ---- nodes that resume later ----
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("of", [1, 5])
 def test_what_a_paused_node_was_sent_is_gone_when_it_wakes(kind: str, valkeys: LocalNodes, of: int) -> None:

@@ -369,6 +369,7 @@ def test_it_is_busy_until_the_nodes_have_answered(engine_of, clock: Clock) -> No
 # ---- stop, close, and what is left behind ----
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_stop_against_renewals(engine: Engine, valkeys: LocalNodes) -> None:
     """Whenever the stop comes, no write of the token follows the delete of the release."""
@@ -475,6 +476,7 @@ def test_a_stop_waits_for_what_is_in_hand(one: Engine, clock: Clock, monkeypatch
     settled(one)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("leases", [2000])
 def test_many_leases(kind: str, engine: Engine, valkeys: LocalNodes, clock: Clock, leases: int) -> None:
@@ -518,6 +520,7 @@ class Interrupt(Exception):
     pass
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["called", "interrupted"])
 def test_signal_handlers(engine: Engine, valkeys: LocalNodes, how: str) -> None:

@@ -161,6 +161,7 @@ def test_a_minority_that_fails_costs_nothing(
     whole(valkeys)
 
 
+@pytest.mark.slow
 def test_replies_behind_the_quorum_count_for_renewals(kind: str, valkeys: LocalNodes) -> None:
     """Nobody waits for the last replies to an acquire. Once they are there, their nodes renew the lease."""
     lock = redbolt.RedLock(
@@ -175,6 +176,7 @@ def test_replies_behind_the_quorum_count_for_renewals(kind: str, valkeys: LocalN
     lock.release()
 
 
+@pytest.mark.slow
 def test_a_reply_behind_the_quorum_counts_for_the_next_renewal(kind: str, valkeys: LocalNodes) -> None:
     """A silent node keeps that renewal open, so there is no other one in time."""
     first, second, third = valkeys[0], valkeys[1], valkeys[2]
@@ -190,6 +192,7 @@ def test_a_reply_behind_the_quorum_counts_for_the_next_renewal(kind: str, valkey
     lock.release()
 
 
+@pytest.mark.slow
 def test_a_release_during_a_renewal_is_confirmed(kind: str, valkeys: LocalNodes) -> None:
     """If its delete is queued behind the renewal, nobody waits for the replies of the nodes that work."""
     lock = redbolt.RedLock(

@@ -218,6 +218,7 @@ def test_switches_are_reported_after_a_close_and_a_fork(kind: str, group: LocalS
     use(1)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_primary_that_dies(kind: str, group: LocalSentinels) -> None:
     """Locks work again within a second of the failover. A holder whose lock is not there learns of it."""
@@ -306,6 +307,7 @@ def test_replicas_that_write_to_disk(kind: str, group: LocalSentinels) -> None:
             raw(node, "CONFIG", "SET", "appendonly", "no")
 
 
+@pytest.mark.slow
 def test_a_renewal_counts_when_the_next_one_follows(kind: str, group: LocalSentinels) -> None:
     """Its replica may not have it yet. So the lease is valid only as long as the renewal before it allows."""
     with Lock(group.url, "name", 3, renew=True, replicas=1, engine=kind) as lock:

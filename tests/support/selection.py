@@ -15,7 +15,7 @@ import pytest
 
 LEFT_OUT = ("slow", "timing", "peers")
 SERVER_FIXTURES = {"server", "valkeys"}
-PEER_FIXTURES = {"_npm", "java_peer", "zookeepers"}
+PEER_FIXTURES = {"_npm", "java_peer"}
 SLOW = 1.0  # seconds
 
 

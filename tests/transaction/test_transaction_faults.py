@@ -60,6 +60,7 @@ async def test_a_lost_reply_to_the_commit(data: Data, proxy: FaultProxy, then: A
     assert proxy.replies_lost == 4
 
 
+@pytest.mark.slow
 @in_both
 async def test_a_commit_that_does_not_arrive(data: Data, proxy: FaultProxy) -> None:
     lock = data.lock(node_timeout=SOON)

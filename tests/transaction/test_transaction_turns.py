@@ -174,6 +174,7 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
     assert data.ask("GET", "key") == b"2"
 
 
+@pytest.mark.slow
 def test_an_event_loop_that_was_closed_while_it_sent(kind: str, face: str, valkey: LocalNode) -> None:
     """Its task has passed the lease on, and waits for ever for the reply. The next one sends in its place."""
     data, threads = Data("tasks", kind, valkey, face), Data("threads", kind, valkey, face)
@@ -220,6 +221,7 @@ def test_an_event_loop_that_was_closed_while_it_sent(kind: str, face: str, valke
 # ---- who follows whom ----
 
 
+@pytest.mark.timing
 def test_the_next_ones_follow_under_one_lease(queue: Queued) -> None:
     """They send no acquire, and their writes share requests."""
     server = queue.data.server

@@ -474,8 +474,9 @@ def test_a_late_release_of_a_renewed_lease_does_not_free_the_lock(place: Place) 
 
 
 def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(place: Place, clock) -> None:
-    line, stay = Waiters(lambda: renewed(place)), Stay()
-    holder = Holder(renewed(place))
+    patient = {"node_timeout": 8}  # or moving the clock would time out the requests that are in flight
+    line, stay = Waiters(lambda: renewed(place, **patient)), Stay()
+    holder = Holder(renewed(place, **patient))
     everywhere(place, holder.token)
     line.join(0, inside=stay)
     line.listens()

@@ -29,6 +29,8 @@ from tests.support.requests import InBackground
 from tests.support.zookeeper import ZooKeepers
 from tests.zookeeper.conftest import SESSION, People
 
+pytestmark = pytest.mark.peers
+
 
 def nodes_of(url: str, name: str = "name") -> list[str]:
     """The contenders that the server knows."""
