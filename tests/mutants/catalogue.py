@@ -7,28 +7,18 @@ from typing import NamedTuple
 __all__ = ["MUTANTS", "Change", "Mutant"]
 
 BLOCKS = "tests/lock/test_blocks.py"
-CANCELS = "tests/asyncio/test_asyncio_cancel.py::test_a_call_cancelled_at_any_await_leaves_nothing_behind"
 CLOCK = "tests/lock/test_clock.py"
-EXITS = "tests/process/test_exit.py"
-FAULTS = "tests/redlock/test_rules_faults.py"
 GRACE = "tests/redlock/test_restart_grace.py"
 HAND_ON = "tests/waiting/test_hand_off.py"
-HOLDERS = "tests/redlock/test_rules_holders.py"
 LEASES = "tests/lock/test_leases.py"
-LOSSES = "tests/renewal/test_lease_loss.py"
 RENEWALS = "tests/renewal/test_renewal_engine.py"
 RENEWAL_FAULTS = "tests/renewal/test_renewal_faults.py"
-INTERRUPTS = "tests/lock/test_interrupts.py"
 ORDER = "tests/engine/test_order_and_undo.py"
 QUEUE = "tests/waiting/test_queue.py"
-REPORTS = "tests/project/test_reports.py"
-STORMS = "tests/waiting/test_storms.py"
+RULES = "tests/mutants/test_rules.py"
 SUSPECTS = "tests/engine/test_unresponsive_nodes.py"
-TASKS = "tests/asyncio/test_asyncio_locks.py::test_the_lock_belongs_to_the_task_that_calls_acquire"
-TRANSACTIONS = "tests/transaction"
+TRANSACTIONS = "tests/transaction/test_transaction_turns.py"
 VALIDITY = "tests/redlock/test_rules_validity.py"
-WAITING = "tests/waiting/test_waiting.py"
-WAITING_FAULTS = "tests/waiting/test_waiting_faults.py"
 WATCH = "tests/engine/test_key_tracker_attempts.py"
 
 COMMANDS = "src/redbolt/_redis/commands.py"
@@ -61,11 +51,19 @@ ROUND = "_core/request.pxi"
 
 
 class Change(NamedTuple):
-    """One replacement of text, which must occur exactly once in the file."""
+    """One replacement of text, which must occur exactly once in the file.
+
+    All changes to ``_core/`` are compiled into one extension. Their new text must behave like the old text
+    unless ``MUTATED`` is true.
+    """
 
     file: str
     old: str
     new: str
+
+    @property
+    def compiled(self) -> bool:
+        return self.file.startswith("_core/")
 
 
 class Mutant(NamedTuple):
@@ -74,7 +72,7 @@ class Mutant(NamedTuple):
     name: str
     native: tuple[Change, ...]
     pure: tuple[Change, ...]
-    tests: tuple[str, ...]  # the tests that are most likely to fail
+    tests: tuple[str, ...]  # test functions; a case that `make test` runs must fail
 
 
 def _both(name: str, *changes: Change, tests: tuple[str, ...]) -> Mutant:
@@ -89,7 +87,7 @@ MUTANTS = (
             "        lease, current = block.lease, block.state.lease\n",
             "        lease = current = block.state.lease or block.lease\n",
         ),
-        tests=(BLOCKS,),
+        tests=(f"{BLOCKS}::test_a_block_that_outlives_its_lease_does_not_release_the_next_holders_lock",),
     ),
     _both(
         "a token that somebody has read goes to the next holder",
@@ -117,7 +115,7 @@ MUTANTS = (
             "elif built_on := section.read & self._spoiled:",
             "elif built_on := section.read & set():",
         ),
-        tests=(TRANSACTIONS,),
+        tests=(f"{TRANSACTIONS}::test_what_builds_on_a_refused_commit_is_refused",),
     ),
     _both(
         "a transaction returns before its writes are confirmed",
@@ -127,7 +125,7 @@ MUTANTS = (
             "        self._unsent.append(section)\n        section.done = True\n"
             "        if not self.group.pass_on(section, self):\n",
         ),
-        tests=(TRANSACTIONS,),
+        tests=(f"{TRANSACTIONS}::test_what_builds_on_a_refused_commit_is_refused",),
     ),
     _both(
         "blind delete: a release deletes whatever is there",
@@ -136,12 +134,12 @@ MUTANTS = (
             '((b"DELIFEQ", KEY, 1), (b"DELEX", KEY, b"IFEQ", 1), *script("release", 1)),\n    native=2,',
             '((b"DEL", KEY),),\n    native=1,',
         ),
-        tests=(REPORTS, HOLDERS),
+        tests=(f"{RULES}::test_a_release_does_not_delete_the_token_of_another_client",),
     ),
     _both(
         "quorum N/2: half of the nodes are enough",
         Change(ARGUMENTS, "majority = nodes // 2 + 1", "majority = max(1, nodes // 2)"),
-        tests=(FAULTS, HOLDERS),
+        tests=(f"{RULES}::test_two_of_four_nodes_do_not_grant_a_lock",),
     ),
     Mutant(
         "validity counted from the end of the try",
@@ -149,9 +147,13 @@ MUTANTS = (
             Change(
                 ENGINE,
                 "votes.valid_until_ns = r.started_ns + r.valid_ns",
-                "votes.valid_until_ns = r.ended_ns + r.valid_ns",
+                "votes.valid_until_ns = (r.ended_ns if MUTATED else r.started_ns) + r.valid_ns",
             ),
-            Change(ROUND, "r.ended_ns >= r.started_ns + r.valid_ns", "r.ended_ns >= r.ended_ns + r.valid_ns"),
+            Change(
+                ROUND,
+                "r.ended_ns >= r.started_ns + r.valid_ns",
+                "r.ended_ns >= (r.ended_ns if MUTATED else r.started_ns) + r.valid_ns",
+            ),
         ),
         pure=(
             Change(
@@ -160,7 +162,7 @@ MUTANTS = (
                 "validity_end_ns(votes.ended_ns, lease_ms, drift_ns) if",
             ),
         ),
-        tests=(VALIDITY, REPORTS),
+        tests=(f"{VALIDITY}::test_the_duration_of_the_attempt_is_subtracted_from_the_validity",),
     ),
     Mutant(
         "no undo: a try that was not granted is left behind",
@@ -168,7 +170,7 @@ MUTANTS = (
             Change(
                 ROUND,
                 "        if r.undo != NULL and not conn_put_undo(",
-                "        if False and not conn_put_undo(",
+                "        if not MUTATED and r.undo != NULL and not conn_put_undo(",
             ),
         ),
         pure=(
@@ -182,7 +184,7 @@ MUTANTS = (
                 ("enumerate(request.written[:0]):\n            answer = None\n            vote = OPEN"),
             ),
         ),
-        tests=(ORDER, FAULTS),
+        tests=(f"{ORDER}::test_a_try_that_is_not_granted_is_undone_where_it_may_have_been_done",),
     ),
     Mutant(
         "undo on another connection: it may overtake the try",
@@ -191,7 +193,7 @@ MUTANTS = (
                 ROUND,
                 "    if conn.state == READY:\n        if r.asking:",
                 (
-                    '    conn_fail(r.engine, r.conn_set, conn, b"given up", True)\n'
+                    '    if MUTATED:\n        conn_fail(r.engine, r.conn_set, conn, b"given up", True)\n'
                     "    if conn.state == READY:\n        if r.asking:"
                 ),
             ),
@@ -208,7 +210,7 @@ MUTANTS = (
                 ),
                 (
                     "            if conn.state == READY:\n"
-                    "                conn.site.add_undo(request.pending_undo(), request.expires_ns)\n"
+                    "                conn.node.add_undo(request.pending_undo(), request.expires_ns)\n"
                     "                conn.unanswered.clear()\n"
                     "                conn.close()\n"
                     "                conn_set.conns[index] = None\n"
@@ -216,15 +218,12 @@ MUTANTS = (
                 ),
             ),
         ),
-        tests=(ORDER, VALIDITY),
+        tests=(f"{ORDER}::test_the_undo_follows_an_unanswered_try_on_its_connection",),
     ),
     _both(
         "a lease that was handed on does not end",
         Change(HANDING_ON, "    lease.end()\n    return Lease(", "    return Lease("),
-        tests=(
-            f"{HAND_ON}::test_it_is_one_write",
-            f"{HAND_ON}::test_a_second_release_by_the_previous_holder_does_not_free_the_lock",
-        ),
+        tests=(f"{HAND_ON}::test_it_is_one_write",),
     ),
     _both(
         "validity of a lease that was handed on counted from the end of the exchange",
@@ -240,12 +239,12 @@ MUTANTS = (
     _both(
         "an exchange without a quorum counts as done",
         Change(BACKEND, "                if done is True:", "                if done:"),
-        tests=(f"{HAND_ON}::test_without_a_quorum_nothing_is_handed_on",),
+        tests=(f"{RULES}::test_a_hand_off_does_not_overwrite_the_token_of_another_client",),
     ),
     _both(
         "an exchange without a quorum is not taken back",
         Change(COMMANDS, "    undo=19,\n    after=2,", "    undo=3,\n    after=2,"),
-        tests=(f"{HAND_ON}::test_without_a_quorum_nothing_is_handed_on",),
+        tests=(f"{RULES}::test_a_hand_off_that_only_a_minority_accepts_is_undone",),
     ),
     _both(
         "an exchange does not look at the old token",
@@ -254,12 +253,12 @@ MUTANTS = (
             '((b"SET", KEY, 1, b"IFEQ", 2, b"PX", 3), *script("hand_off", 1, 2, 3))',
             '((b"SET", KEY, 1, b"PX", 3),)',
         ),
-        tests=(f"{HAND_ON}::test_a_lock_held_by_another_client_is_not_handed_off",),
+        tests=(f"{RULES}::test_a_hand_off_does_not_overwrite_the_token_of_another_client",),
     ),
     _both(
         "what was put back on a node is not released there",
         Change(HANDING_ON, "        successor.touch(lost)  # before the token is written there\n", ""),
-        tests=(f"{ORDER}::test_a_token_restored_on_a_node_is_deleted_there_by_the_release",),
+        tests=(f"{RULES}::test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release",),
     ),
     _both(
         "what was given to a waiter that then goes stays on the servers",
@@ -294,19 +293,21 @@ MUTANTS = (
         Change(
             TURN,
             "            if both.verdict == GRANTED:\n                self.granted(both)",
-            "            if both.verdict == GRANTED or self.hearing._hinted:\n"
+            "            if both.verdict == GRANTED or self.notifications._was_notified:\n"
             "                self.granted(both)",
         ),
-        tests=(f"{WAITING}::test_each_renewal_costs_at_most_one_ttl_query",),
+        tests=(f"{RULES}::test_a_change_of_the_key_does_not_give_a_waiter_the_lock",),
     ),
     _both(
         "the end of a life is not waited for",
         Change(HEARING, "        ttl_end_ns = self._ttl_end_ns(wanted)\n", "        ttl_end_ns = _NEVER\n"),
-        tests=(CLOCK,),
+        tests=(f"{CLOCK}::test_a_tracking_waiter_retries_when_the_lease_expires_by_the_local_clock",),
     ),
     Mutant(
         "no arming: a try asks for no life, and so hears of no change",
-        native=(Change(ROUND, "    elif done and r.key_id:\n", "    elif done and r.key_id and False:\n"),),
+        native=(
+            Change(ROUND, "    elif done and r.key_id:\n", "    elif done and r.key_id and not MUTATED:\n"),
+        ),
         pure=(
             Change(
                 PURE_CONNECTION,
@@ -323,11 +324,15 @@ MUTANTS = (
             "            if others is not None and others.verdict == GRANTED:\n",
             "            if False and others is not None:\n",
         ),
-        tests=(f"{INTERRUPTS}::test_an_interrupt_at_each_place_of_a_waiting_acquire",),
+        tests=(f"{RULES}::test_an_interrupt_after_both_steps_of_an_attempt_frees_all_nodes",),
     ),
     Mutant(
         "who has lost the token votes for its renewal",
-        native=(Change(RENEWAL_REQUESTS, "    if vote == YES:\n", "    if vote == YES or vote == NO:\n"),),
+        native=(
+            Change(
+                RENEWAL_REQUESTS, "    if vote == YES:\n", "    if vote == YES or (MUTATED and vote == NO):\n"
+            ),
+        ),
         pure=(
             Change(
                 PURE_RENEWALS,
@@ -339,7 +344,11 @@ MUTANTS = (
     ),
     Mutant(
         "nothing is put back on a node that has lost the token",
-        native=(Change(RENEWAL_REQUESTS, "and k.no & ~k.restored:\n", "and False:\n"),),
+        native=(
+            Change(
+                RENEWAL_REQUESTS, "and k.no & ~k.restored:\n", "and k.no & ~k.restored and not MUTATED:\n"
+            ),
+        ),
         pure=(
             Change(
                 PURE_RENEWALS,
@@ -351,7 +360,7 @@ MUTANTS = (
     ),
     Mutant(
         "what was stopped is renewed",
-        native=(Change(RENEWAL, "change_now(self.k, STOP)", "change_now(self.k, LOOK)"),),
+        native=(Change(RENEWAL, "change_now(self.k, STOP)", "if not MUTATED: change_now(self.k, STOP)"),),
         pure=(Change(PURE_RENEWAL, "        if self.stopped and not self.in_hand:\n", "        if True:\n"),),
         tests=(f"{RENEWALS}::test_a_stopped_lease_is_not_renewed_and_not_lost",),
     ),
@@ -362,13 +371,13 @@ MUTANTS = (
             "        if lease is not None and not self.over:\n",
             "        if False and lease is not None:\n",
         ),
-        tests=(f"{LEASES}::test_a_thread_that_has_ended_holds_nothing",),
+        tests=(f"{RULES}::test_the_lease_of_a_thread_that_has_ended_is_not_renewed",),
     ),
     _both(
         "a release says nothing of the loss",
         Change(BACKEND, '        lost = "" if begun else lease.found_lost\n', '        lost = ""\n'),
         Change(BACKEND, " or lease.is_troubled()", ""),
-        tests=(f"{LOSSES}::test_a_loss_is_reported_before_the_validity_ends",),
+        tests=(f"{RULES}::test_a_release_reports_a_loss_even_if_the_token_is_back",),
     ),
     _both(
         "what a cancelled task has tried is left where it was sent",
@@ -378,10 +387,7 @@ MUTANTS = (
             "                except BaseException:\n",
         ),
         Change(DRIVE, "                    tracker.cancel(step.votes)\n", "                    pass\n"),
-        tests=(
-            f"{CANCELS}[native-asyncio-direct-Lock-acquire]",
-            f"{CANCELS}[pure-asyncio-direct-Lock-acquire]",
-        ),
+        tests=(f"{RULES}::test_an_acquire_that_is_cancelled_before_its_reply_is_undone",),
     ),
     _both(
         "all tasks are one owner",
@@ -390,7 +396,7 @@ MUTANTS = (
             "        if last is not None and last.task() is task:\n",
             "        if last is not None:\n",
         ),
-        tests=(TASKS,),
+        tests=(f"{RULES}::test_a_task_does_not_hold_the_lock_of_another_task",),
     ),
     _both(
         "who cannot listen to any node waits for ever",
@@ -399,23 +405,35 @@ MUTANTS = (
             "        return self._losses > 1 or not self._wanted()\n",
             "        return self._losses > 1\n",
         ),
-        tests=(f"{WAITING_FAULTS}::test_a_waiter_survives_a_short_loss_of_all_connections",),
+        tests=(f"{RULES}::test_a_waiter_that_can_listen_to_no_node_polls",),
     ),
     Mutant(
         "the end of a process waits for nothing that is owed",
-        native=(Change(AGENT, "or not has_more_to_send():\n", "or True:\n"),),
+        native=(Change(AGENT, "or not has_more_to_send():\n", "or MUTATED or not has_more_to_send():\n"),),
         pure=(Change(PURE_POOL, "atexit.register(_at_exit)\n", ""),),
-        tests=(f"{EXITS}::test_a_pending_undo_reaches_the_nodes_when_the_program_exits",),
+        tests=(f"{RULES}::test_an_exiting_process_finishes_a_handshake_to_send_its_undo",),
     ),
     Mutant(
         "a server that has just restarted grants what it has forgotten",
-        native=(Change(REPLY, "slot.sent_ns < conn.grants_ns and ", "False and "),),
+        native=(
+            Change(
+                REPLY,
+                "< conn.grants_ns and ",
+                "< conn.grants_ns and not MUTATED and ",
+            ),
+        ),
         pure=(Change(PURE_CONNECTION, "if request.begun_ns < self.grants_ns and ", "if False and "),),
         tests=(f"{GRACE}::test_what_a_young_server_refuses_counts",),
     ),
     Mutant(
         "whoever wants a node that is away connects to it",
-        native=(Change(NODE, "lets = now >= node.next_ns and now >= apart_ns and ", "lets = "),),
+        native=(
+            Change(
+                NODE,
+                "lets = now >= node.next_ns and now >= apart_ns and ",
+                "lets = (MUTATED or (now >= node.next_ns and now >= apart_ns)) and ",
+            ),
+        ),
         pure=(
             Change(
                 PURE_SITE,
@@ -423,20 +441,20 @@ MUTANTS = (
                 "",
             ),
         ),
-        tests=(f"{STORMS}::test_one_connect_finds_out_whether_a_node_is_there",),
+        tests=(f"{RULES}::test_a_failed_connect_delays_the_connects_of_other_locks",),
     ),
     _both(
         "each engine connects to a node that is away at a pace of its own",
         Change(PROCESS, "    key = (_getpid(), server)\n", "    key = object()\n"),
-        tests=(f"{STORMS}::test_all_locks_of_a_process_connect_at_one_pace",),
+        tests=(f"{RULES}::test_a_failed_connect_delays_the_connects_of_other_locks",),
     ),
     Mutant(
         "a write whose answer got lost is taken back when its connection has ended",
         native=(
             Change(
                 CONNECTION,
-                "            if not prepared[reply_slot.command].deletes and not conn.unneeded:\n",
-                "            if False:\n",
+                "if not prepared[reply_slot.command].deletes and not conn.unneeded:\n",
+                "if not MUTATED and not prepared[reply_slot.command].deletes and not conn.unneeded:\n",
             ),
         ),
         pure=(

@@ -1,4 +1,4 @@
-"""`make mutants` takes long: here, each of its changes still finds its place."""
+"""The mutants still fit the code and the tests, and `make mutants` counts only real kills."""
 
 from __future__ import annotations
 
@@ -7,12 +7,53 @@ from pathlib import Path
 import pytest
 
 from tests.mutants.catalogue import MUTANTS, Mutant
+from tests.mutants.outcome import run_pytest
 
 ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_the_text_that_a_mutant_replaces_is_there_once(mutant: Mutant) -> None:
-    for file, old, new in (*mutant.native, *mutant.pure):
-        assert (ROOT / file).read_text().count(old) == 1, old
-        assert new != old
+    for change in (*mutant.native, *mutant.pure):
+        text = (ROOT / change.file).read_text()
+        assert text.count(change.old) == 1, change.old
+        assert change.new != change.old
+        assert ("MUTATED" in change.new) == change.compiled
+
+
+def test_the_tests_that_mutants_name_exist() -> None:
+    for test in {test for mutant in MUTANTS for test in mutant.tests}:
+        file, function = test.split("::")
+        assert f"def {function}(" in (ROOT / file).read_text(), test
+
+
+SAMPLE = """
+import pytest, threading
+
+@pytest.mark.parametrize("kind", ["native", "pure"])
+def test_sample(kind, request):
+    {}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("body", "objection"),
+    [
+        ("assert False", None),
+        ("assert kind == 'pure'", "survived on pure"),
+        ("request.addfinalizer(pytest.fail)", "survived on native and pure"),
+        ("kind.missing", "died by accident: AttributeError"),
+        (
+            "t = threading.Thread(target=lambda: x); t.start(); t.join(); assert 0",
+            "died by accident: NameError",
+        ),
+        ("assert assert", "died by accident: SyntaxError"),
+    ],
+)
+def test_only_an_ordinary_failure_on_both_engines_is_a_kill(
+    tmp_path: Path, body: str, objection: str | None
+) -> None:
+    (tmp_path / "test_sample.py").write_text(SAMPLE.format(body))
+    found = run_pytest(tmp_path).objection()
+    assert found is None if objection is None else str(found).startswith(objection), found
