@@ -922,10 +922,7 @@ def test_a_release_whose_reply_is_lost(ours: Make, connect: Connect, valkey: Loc
             lock.release()
         assert lock.local.token is not None  # so the release can be repeated
         proxy.heal()
-        try:
-            lock.locked()
-        except redis.exceptions.ConnectionError:
-            pass  # healing resets the connection, and the next command may be the first to notice
+        eventually(lambda: not lock._engine.unavailable(), what="the reset connection is replaced")
         assert not raw(valkey, "EXISTS", "name")
         with pytest.raises(redis.exceptions.LockNotOwnedError):
             lock.release()

@@ -474,17 +474,16 @@ def test_a_late_release_of_a_renewed_lease_does_not_free_the_lock(place: Place) 
 
 
 def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(place: Place, clock) -> None:
-    patient = {"node_timeout": 8}  # or moving the clock would time out the requests that are in flight
-    line, stay = Waiters(lambda: renewed(place, **patient)), Stay()
-    holder = Holder(renewed(place, **patient))
+    line, stay = Waiters(lambda: renewed(place)), Stay()
+    holder = Holder(renewed(place))
     everywhere(place, holder.token)
-    line.join(0, inside=stay)
-    line.listens()
     renewal = holder.lease.renewal
     assert renewal is not None
+    renewal.pause()  # otherwise it would have been renewed long before
+    clock(6)  # before anybody waits: a waiter would wake up, and its attempt would race with the hand-off
+    line.join(0, inside=stay)
+    line.listens()
     with Monitors(place) as monitors:
-        renewal.pause()  # otherwise it would have been renewed long before
-        clock(6)
         holder.let_go().result()
         lease = stay.inside()
         everywhere(place, lease.token)
