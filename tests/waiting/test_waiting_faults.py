@@ -577,7 +577,7 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
     with Behind(kind, valkeys) as behind:
         place = behind.place
         place.take()
-        assert not place.lock().acquire(blocking=False)  # opens the connections for tries
+        assert not place.lock(node_timeout=2 * SLACK).acquire(blocking=False)  # opens the connections
         for door in behind.doors:
             door.hold_from(word)
         waiting = InBackground(lambda: take_and_release(place.lock()))
