@@ -14,6 +14,7 @@ from redbolt.errors import (
     RedboltError,
     ReleaseUnconfirmed,
     SetupError,
+    TransactionConflict,
     TransactionError,
 )
 from redbolt.lease import Lease, Lost
@@ -24,6 +25,7 @@ from redbolt.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedL
 from redbolt.retry import Retry
 
 if TYPE_CHECKING:
+    from redbolt._transaction.keys import Field, Member
     from redbolt._transaction.transaction import Transaction
     from redbolt.decorator import locked
     from redbolt.jobs import leader, once
@@ -42,6 +44,7 @@ __all__ = [
     "EngineChoice",
     "FairLock",
     "FencedLock",
+    "Field",
     "Grant",
     "Lease",
     "Lock",
@@ -51,6 +54,7 @@ __all__ = [
     "LockTimeout",
     "Locker",
     "Lost",
+    "Member",
     "MultiLock",
     "Node",
     "NodesUnavailable",
@@ -65,6 +69,7 @@ __all__ = [
     "Semaphore",
     "SetupError",
     "Transaction",
+    "TransactionConflict",
     "TransactionError",
     "close",
     "connect",
@@ -79,6 +84,8 @@ __all__ = [
 
 _LATER = {
     "CountDownLatch": "redbolt.latch",
+    "Field": "redbolt._transaction.keys",
+    "Member": "redbolt._transaction.keys",
     "MultiLock": "redbolt.multi",
     "PlainSemaphore": "redbolt.plain_semaphore",
     "ReadWriteLock": "redbolt.read_write",

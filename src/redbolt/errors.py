@@ -17,6 +17,7 @@ __all__ = [
     "RedboltError",
     "ReleaseUnconfirmed",
     "SetupError",
+    "TransactionConflict",
     "TransactionError",
     "is_setup_fault",
     "quoted",
@@ -128,3 +129,11 @@ class TransactionError(LockError):
     """The server refused the data of a transaction, for example because a key has another type. Nothing was
     written, and the lock is released.
     """
+
+
+class TransactionConflict(TransactionError):
+    """A key that the transaction has read and writes has expired meanwhile, or was changed by a client
+    without the lock. Nothing was written, and the lock is released. ``key`` is that key.
+    """
+
+    key: str = ""

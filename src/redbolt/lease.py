@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import atexit
-import os
 import weakref
 from collections.abc import Callable
+from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, as_seconds
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
-from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Renewal, Votes
+from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Renewal
 from redbolt.errors import LockError
 
 if TYPE_CHECKING:
@@ -59,6 +59,19 @@ class Hold(NamedTuple):
         return cls(terms, NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns)
 
 
+class Granted(Protocol):
+    """What a lease takes from the request that has written its token; see `redbolt._engine.Votes`."""
+
+    @property
+    def token(self) -> bytes: ...
+    @property
+    def started_ns(self) -> int: ...
+    @property
+    def valid_until_ns(self) -> int: ...
+    @property
+    def maybe_written(self) -> int: ...
+
+
 class Lease:
     """One acquisition of one lock. Its validity is computed from the local clock, without a request.
 
@@ -69,7 +82,7 @@ class Lease:
         holds: one `Hold` for each of these times, in order; None if the lock is not reentrant.
         blocks: the number of open ``with`` blocks that began with this lease.
         value: the token, for internal use.
-        was_read: whether code outside the library may know the token.
+        was_read: whether `token` was read.
         fence: the fencing number, if the lock was made with ``fence=True``; else None.
         fence_agreed: whether a quorum has this number. Not set without a fence.
         in_transaction: whether a transaction releases it at its end.
@@ -122,7 +135,7 @@ class Lease:
         self,
         key: bytes,
         length_ms: int,
-        votes: Votes,
+        votes: Granted,
         owner: int,
         lock: weakref.ref[LockBase] | None = None,
     ) -> None:
@@ -158,12 +171,8 @@ class Lease:
 
     @property
     def token(self) -> bytes:
-        """The unique value that identifies this acquisition on the servers. It can be used until this lease
-        ends: after it has been read, the next holder in the process gets a different token.
-        """
+        """The unique value that identifies this acquisition on the servers."""
         self.was_read = True
-        if not self.value:  # the unread token was handed off to the next holder
-            self.value = os.urandom(16).hex().encode()
         return self.value
 
     # ---- how long it is valid ----
@@ -356,32 +365,10 @@ class Lease:
         return Lost(self) if lock is None else lock._loss_of(self)
 
     def successor(self, owner: int) -> Lease:
-        """Return a lease for the same acquisition with another owner. The caller must end this lease."""
-        successor = Lease.__new__(Lease)
-        successor.generation = self.generation
-        successor.surely_ns = self.surely_ns
-        successor._valid_until_ns = self._valid_until_ns
-        successor._length_ms = self._length_ms
-        successor._started_ns = self._started_ns
-        successor.first_written = self.first_written
-        successor.key = self.key
-        successor.value = self.value
-        successor.was_read = successor.in_transaction = False
-        successor.fence = None
-        successor.special = True
-        successor.renewal = self.renewal
-        successor.engaged = self.engaged
-        successor.owner = owner
-        successor.count = 1
-        successor.holds = None
-        successor.blocks = 0
-        successor.on_lost = None
-        successor.latch = b""
-        successor.release_unknown = False
-        successor._lock = None
-        successor._lost = 0
-        successor._handed = None
-        successor._abandoned = successor._awaited = False
+        """Return a lease for the same acquisition with another owner. The caller must `pass_on` this one."""
+        successor = copy(self)
+        successor.owner, successor.count, successor.blocks = owner, 1, 0
+        successor.holds = successor.on_lost = successor._lock = None
         return successor
 
     # ---- change of owner ----
@@ -421,12 +408,9 @@ class Lease:
         return True
 
     def pass_on(self) -> None:
-        """End this lease after its renewal and its token were handed off to another holder."""
+        """End this lease, and leave its renewal to its `successor`."""
         self.renewal = None
-        self._valid_until_ns = 0
-        if not self.was_read:
-            self.value = b""
-        self._notify()
+        self.end()
 
     def hand_over(self) -> Lease:
         """Hand the lease over, so that another thread or task can adopt it with `Lock.adopt`.

@@ -7,7 +7,6 @@ without an observer there is none.
 from __future__ import annotations
 
 import logging
-import signal
 import threading
 import weakref
 from bisect import bisect_left
@@ -17,7 +16,6 @@ from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from traceback import walk_tb
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Self, TypeAlias
 
@@ -25,6 +23,7 @@ import redbolt.asyncio.multi as async_multi
 from redbolt import multi
 from redbolt._base import process
 from redbolt._base.clock import now_ns
+from redbolt._base.interrupts import is_interrupt
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.multi import Member, await_calls, make_calls, undo_of
 from redbolt._lock.sync import SyncLock
@@ -38,7 +37,7 @@ if TYPE_CHECKING:
     from redbolt._lock.asyncio import Caller
     from redbolt._lock.base import LockBase
     from redbolt._lock.multi import Calls
-    from redbolt._transaction.lifecycle import LockedTransaction
+    from redbolt._transaction.block import BlockTransaction
     from redbolt.lease import Lease
 
 __all__ = ["BOUNDS", "Counts", "Event", "Histogram", "Stats", "group_of", "label_for", "observe", "stats"]
@@ -147,17 +146,11 @@ def _notify(event: Event) -> None:
             try:
                 observer(event)
             except Exception as error:
-                if _is_from_signal(error):
+                if is_interrupt(error):
                     raise  # it is for the caller
                 _log.exception("an observer of locks has failed")
     finally:
         _notifying.set(False)
-
-
-def _is_from_signal(error: BaseException) -> bool:
-    """Whether a signal handler has raised it, such as that of Celery's soft time limit."""
-    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
-    return any(frame.f_code in handlers for frame, _ in walk_tb(error.__traceback__))
 
 
 _began: weakref.WeakKeyDictionary[Lease, int] = weakref.WeakKeyDictionary()
@@ -192,7 +185,7 @@ class _Acquiring(_Call):
 
     granted = True
 
-    def __init__(self, lock: LockBase, holder: HolderState | LockedTransaction) -> None:
+    def __init__(self, lock: LockBase, holder: HolderState | BlockTransaction) -> None:
         super().__init__(lock)
         self._holder = holder
 
@@ -300,10 +293,10 @@ async def _exit_async(self: AsyncTransaction, *error: Any) -> None:
         raise
 
 
-def _end(transaction: LockedTransaction, before: Lease | None = None) -> None:
+def _end(transaction: SyncTransaction | AsyncTransaction, before: Lease | None = None) -> None:
     """End a transaction that was interrupted, unless it has no other lease than ``before``."""
     if transaction.lease is not before:
-        transaction._give_up()
+        transaction._abort(transaction._lock._engine)
 
 
 def _take_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step, Any, bool]:

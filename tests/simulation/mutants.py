@@ -8,14 +8,15 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
+from redbolt._transaction.group_commit import Session
+from redbolt._transaction.section import Section
+
 from redbolt._base.clock import now_ns
 from redbolt._lock import backend
 from redbolt._profile import options
 from redbolt._pure import engine, loop_connections, maintenance, renewals, request, resp
 from redbolt._redis.commands import RELEASE, Command, Part
 from redbolt._redis.quorum import verdict
-from redbolt._transaction.group_commit import Session
-from redbolt._transaction.section import Section
 
 __all__ = ["MUTANTS", "TRANSACTION_MUTANTS", "mutated", "sent_as"]
 

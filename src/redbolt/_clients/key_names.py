@@ -33,6 +33,7 @@ class KeyForm(NamedTuple):
         encoding, errors: how the client encodes text.
         before, after: the prefix and suffix that the client adds to each name.
         hidden: True if the key does not contain the name at all.
+        decodes: True if the client also decodes replies with its encoding.
     """
 
     encoding: str = "utf-8"
@@ -40,6 +41,7 @@ class KeyForm(NamedTuple):
     before: bytes = b""
     after: bytes = b""
     hidden: bool = False
+    decodes: bool = False
 
     @property
     def is_changed(self) -> bool:
@@ -133,11 +135,8 @@ def key_form(client: Any) -> KeyForm:
             hidden = not found
     if hidden:
         return KeyForm(encoding, errors, hidden=True)
-    return (
-        PLAIN
-        if (encoding, before, after) == ("utf-8", b"", b"")
-        else KeyForm(encoding, errors, before, after)
-    )
+    form = KeyForm(encoding, errors, before, after, decodes=bool(settings.get("decode_responses")))
+    return PLAIN if form == PLAIN else form
 
 
 def _sent_key(client: Any, name: str) -> bytes | None:

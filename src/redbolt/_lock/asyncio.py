@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from functools import cache
+from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
@@ -33,6 +34,8 @@ from redbolt.lease import Lease, Terms
 
 if TYPE_CHECKING:
     from redbolt._transaction.asyncio import AsyncTransaction
+    from redbolt._transaction.keys import Key
+    from redbolt._transaction.transaction import Transaction
 
 __all__ = ["AsyncLock", "Guard", "Lost"]
 
@@ -302,9 +305,10 @@ class AsyncLock(LockBase):
 
     def transaction(
         self,
-        *keys: str | bytes | Iterable[str | bytes],
+        *keys: Key | Iterable[Key],
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
     ) -> AsyncTransaction:
         """Return a transaction: data that the lock guards, for an ``async with`` block.
 
@@ -314,18 +318,19 @@ class AsyncLock(LockBase):
 
         The block acquires the lock, in the same round trip as it reads the data. At its end, what was written
         and the release are one request, which the server carries out only if the lock is still held. If the
-        block raises an exception, nothing is written. Further transactions that wait in this process follow
-        without a round trip of their own; see `redbolt.Transaction`.
+        block raises an exception, nothing is written. See `redbolt.Transaction`.
 
         Args:
-            keys: the string keys to read. They must be on the server of the lock, and in a cluster in its
-                slot.
+            keys: what to read: the keys of strings, a `redbolt.Field`, a `redbolt.Member`. They must be on
+                the server of the lock, and in a cluster in its slot.
             blocking, blocking_timeout: as in the constructor, for this transaction.
+            decode: True: values are read as text in UTF-8. Default: as bytes.
 
         Raises:
             LockTimeout, NodesUnavailable, SetupError: at the beginning of the block, as by a ``with``
                 statement on the lock.
             LockLost: at the end of the block: the lock was lost, and nothing was written.
+            TransactionConflict: a key that the block has read and writes has changed; nothing was written.
             TransactionError: the server refused the data; nothing was written.
             ReleaseUnconfirmed: the server does not answer, and it is not known whether the data was written;
                 or it was written, and fewer replicas than ``replicas`` have confirmed that.
@@ -333,7 +338,31 @@ class AsyncLock(LockBase):
                 was sent.
         """
         self._check_transactions()
-        return _transaction_class()(self, keys, blocking, blocking_timeout)
+        module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
+        made: AsyncTransaction = module.AsyncTransaction(
+            self, module.Call([self._backend], keys, options, decode)
+        )
+        return made
+
+    def update(
+        self,
+        function: Callable[[Transaction], T],
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> Coroutine[Any, Any, T]:
+        """Run a plain function as a transaction, and return its result; to be awaited. The arguments and
+        errors are those of `redbolt.Lock.update`.
+
+            left = await lock.update(sell, "stock:42")
+        """
+        self._check_transactions()
+        module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
+        result: Coroutine[Any, Any, T] = module.update(
+            self, function, module.Call([self._backend], keys, options, decode)
+        )
+        return result
 
     __enter__ = Missing("a lock of redbolt.asyncio is taken by 'async with', not by 'with'")
 
@@ -388,8 +417,6 @@ class AsyncLock(LockBase):
 
 
 @cache
-def _transaction_class() -> type[AsyncTransaction]:
-    """The class is loaded when it is first needed, since most programs do not need it."""
-    from redbolt._transaction.asyncio import AsyncTransaction
-
-    return AsyncTransaction
+def _transactions() -> Any:
+    """The module is loaded when it is first needed, since most programs do not need it."""
+    return import_module("redbolt._transaction.asyncio")

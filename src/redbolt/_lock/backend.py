@@ -39,19 +39,17 @@ from redbolt._profile.layout import Layout, companion
 from redbolt._profile.options import NEVER, AcquireOptions, LockOptions
 from redbolt._redis.commands import DELETE_LATCH
 from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._waiting.queue import Queue, SharedQueue, Waiter, Waiting, queue_for
+from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting, queue_for
 from redbolt._waiting.turn import wait_for_turn
 from redbolt.errors import LockError, LockLost, LockNotOwned, LockTimeout, ReleaseUnconfirmed
 from redbolt.lease import Hold, Lease, Terms
 
 if TYPE_CHECKING:
     from redbolt._lock.base import LockBase
-    from redbolt._transaction.keys import Guarded
 
 __all__ = ["LockBackend"]
 
 _MOST_OVERRUN = 64
-_YOUNG_NS = 10_000  # for each ms of a lease that is not renewed: the next holder gets at least 99 % of it
 _SOON = 0.5  # a holder may wait for its own lease if it ends within this many seconds
 
 
@@ -109,7 +107,6 @@ class LockBackend:
         self.has_company = options.fence or options.replicas is not None
         self.has_shortcut = not options.fence or options.quorum == 1
         self.first_hold = [Hold.of(terms)] if layout.is_reentrant else None
-        self.guarded: Guarded | None = None
 
     def _new_queue(self, alone: bool = False) -> Queue:
         """The queue for the waiters of this lock object, that of its name; or one for a waiter ``alone``."""
@@ -143,6 +140,7 @@ class LockBackend:
         first: Votes | None,
         made: list[Lease],
         started_ns: int = 0,
+        reader: Reader | None = None,
     ) -> Generator[Step, Any, bool]:
         """Acquire the lock: immediately if it is free, else after waiting in the queue. A quorum also agrees
         on the fence.
@@ -155,11 +153,12 @@ class LockBackend:
             first: the votes of an earlier attempt that was not granted; None if there was none.
             made: the lease is appended to this list before it is used, so that an interrupt can undo it.
             started_ns: when the caller began to wait. Default: with the first attempt.
+            reader: what a transaction reads if the lock is handed to it.
 
         Returns:
             True if the lock was acquired, False if another client still holds it.
         """
-        steps = self._acquire(engine, open_tracker, state, owner, options, first, made, started_ns)
+        steps = self._acquire(engine, open_tracker, state, owner, options, first, made, started_ns, reader)
         acquired = yield from steps
         if acquired and self.options.fence and made and not made[-1].fence_agreed:
             yield from self.agree(engine, made[-1])
@@ -179,6 +178,7 @@ class LockBackend:
         first: Votes | None,
         made: list[Lease],
         started_ns: int,
+        reader: Reader | None,
     ) -> Generator[Step, Any, bool]:
         retry, blocking, timeout, token = options
         started_ns = started_ns or (now_ns() if first is None else first.started_ns)
@@ -197,7 +197,7 @@ class LockBackend:
             first = spec.votes(engine)
             try:
                 if (yield Try(first, spec.arguments(token))):
-                    self._got(state, owner, made, first)
+                    self.take(state, owner, made, first)
                     return True
             except BaseException:
                 if first.verdict == GRANTED and not made:
@@ -211,24 +211,27 @@ class LockBackend:
             self._refuse_wait_for_itself(owner)  # skipped if a task waits on behalf of another
         deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
         if self.layout.patience_ms:
-            got = partial(self._got, state, owner, made)
+            got = partial(self.take, state, owner, made)
             steps = wait_in_server_queue(
                 self, engine, open_tracker, owner, options, first, started_ns, deadline_ns, got
             )
             return (yield from steps)
         accepts_handoff = token is None and not self.has_company  # neither fence nor replicas come with it
-        waiter = Waiter(spec, engine, owner, accepts_handoff, self.options.terms.renewed)
         queue = self.queue if self.options.local_queue and not goes_first else self._new_queue(alone=True)
-        steps = wait_for_turn(
-            engine, spec, queue, waiter, first, token, retry, self.options.waiting, started_ns,
-            deadline_ns, partial(self._got, state, owner, made), open_tracker,
-        )  # fmt: skip
-        return (yield from steps)
+        while True:
+            waiter = Waiter(spec, engine, owner, accepts_handoff, reader)
+            acquired = yield from wait_for_turn(
+                engine, spec, queue, waiter, first, token, retry, self.options.waiting, started_ns,
+                deadline_ns, partial(self.take, state, owner, made), open_tracker,
+            )  # fmt: skip
+            if acquired or not waiter.dismissed or (reader is not None and reader.run is not None):
+                return acquired
+            first = None
 
     def _may_try_at_once(self, engine: Sender, options: AcquireOptions) -> bool:
         """Whether to try before waiting. Earlier waiters have priority, unless the caller does not wait."""
         _, blocking, timeout, token = options
-        if self.queue.waiters and blocking and timeout != 0:
+        if (self.queue.waiters or self.queue.is_busy) and blocking and timeout != 0:
             return False
         return token is None or not engine.pending(token)
 
@@ -244,7 +247,7 @@ class LockBackend:
                 lease.fence, lease.fence_agreed = number_of(votes, self.options.quorum)
             self.hold(state, owner, lease)
 
-    def _got(self, state: HolderState, owner: int, made: list[Lease], got: Votes | Lease) -> None:
+    def take(self, state: HolderState, owner: int, made: list[Lease], got: Votes | Lease) -> None:
         """Record that the caller holds the lock, by a granted attempt or a handed-off lease."""
         if state.lease is not None:
             self.note_overrun(state.lease, owner)
@@ -497,7 +500,7 @@ class LockBackend:
                 self.forget(state, lease)
             if hands_off and votes is None:
                 begun_ns = now_ns()
-                done = yield from hand_off(engine, self.spec, queue, lease, self._is_passed_as_it_is(lease))
+                done = yield from hand_off(engine, self.spec, queue, lease)
                 if done is True:
                     return
                 if done:  # the handoff failed; some nodes may have replaced the token before the undo
@@ -608,21 +611,6 @@ class LockBackend:
         """Stop loss notifications for a released lease."""
         if self.options.on_lost is not None:
             losses_of(self.engine).forget(lease)
-
-    def _is_passed_as_it_is(self, lease: Lease) -> bool:
-        """Whether the lease can be handed off with its token: the terms are the same, the token was not read,
-        and the agent renews the lease or it has only just begun. Not if it was extended, and not if the
-        process has another holder since: then the token is gone, and only the servers can say so.
-        """
-        engaged, terms = lease.engaged, self.options.terms
-        if lease.was_read:
-            return False
-        if self.queue.lease is not None or lease.length_ms > terms.lease_ms:
-            return False
-        if terms.renewed:
-            return engaged is not None and engaged[:3] == terms[:3]
-        used_ns = now_ns() - lease.started_ns
-        return engaged is None and lease.length_ms == terms.lease_ms and used_ns < terms.lease_ms * _YOUNG_NS
 
     def _raise_lost(self, lease: Lease, reason: str, error: ReleaseUnconfirmed | None = None) -> NoReturn:
         self.forget_loss(lease)

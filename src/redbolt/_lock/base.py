@@ -182,10 +182,7 @@ class LockBase(ABC):
         there is none.
         """
         backend = self._backend
-        lease = backend.lease_of_caller(backend.holders.current())
-        if lease is not None and lease.in_transaction:
-            lease.was_read = True  # the next transaction of the process gets another object
-        return lease
+        return backend.lease_of_caller(backend.holders.current())
 
     @property
     def fence(self) -> int | None:

@@ -40,7 +40,7 @@ def wait_in_server_queue(
     )
     queue = Queue(lock.engine)
     queue.last_votes = first  # they count if no time is left for another attempt
-    waiter = Waiter(spec, engine, owner, False, lock.options.terms.renewed)
+    waiter = Waiter(spec, engine, owner, accepts_handoff=False)
     acquired = False
     try:
         acquired = yield from wait_for_turn(

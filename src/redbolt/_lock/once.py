@@ -15,6 +15,7 @@ from redbolt._profile.layout import CommandCall, StringLayout, companion
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS
 from redbolt._redis.quorum import GRANTED
+from redbolt._waiting.queue import Reader
 from redbolt.errors import NodesUnavailable
 from redbolt.lease import Lease
 from redbolt.node import Node
@@ -86,6 +87,7 @@ class OnceBackend(LockBackend):
         first: Votes | None,
         made: list[Lease],
         started_ns: int = 0,
+        reader: Reader | None = None,
     ) -> Generator[Step, Any, bool]:
         memory, rest = self.layout.extra
         for pause in _PAUSES if self.options.quorum > 1 else ():

@@ -104,6 +104,10 @@ class QuorumLock(LockBase):
             " which cannot tell alone whether the lock is held; use a Lock on that server"
         )
 
+    def update(self, *arguments: Any, **options: Any) -> NoReturn:
+        """Raise TypeError, as `transaction` does."""
+        self.transaction()
+
     def _resource(self, resource: str | bytes) -> bytes:
         """The key of a resource, in the manager style."""
         key = key_bytes(self._prefix, resource)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cache, partial
+from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds
@@ -26,9 +27,13 @@ from redbolt.lease import Lease, Lost, Terms
 from redbolt.node import Node
 
 if TYPE_CHECKING:
+    from redbolt._transaction.keys import Key
     from redbolt._transaction.sync import SyncTransaction
+    from redbolt._transaction.transaction import Transaction
 
 __all__ = ["SyncLock"]
+
+T = TypeVar("T")
 
 
 class SyncLock(LockBase):
@@ -241,9 +246,6 @@ class SyncLock(LockBase):
         """Ask the servers who holds the lock: which process on which host, where in its code, since when and
         for how much longer. None if it is free.
 
-        Within a process, a lock may pass from one thread to the next; the details are then those of the first
-        one.
-
         Raises:
             NodesUnavailable: too few nodes answered to decide.
             TypeError: several may hold this type of lock, and the servers do not know them.
@@ -263,9 +265,10 @@ class SyncLock(LockBase):
 
     def transaction(
         self,
-        *keys: str | bytes | Iterable[str | bytes],
+        *keys: Key | Iterable[Key],
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
     ) -> SyncTransaction:
         """Return a transaction: data that the lock guards, for a ``with`` block.
 
@@ -275,18 +278,19 @@ class SyncLock(LockBase):
 
         The block acquires the lock, in the same round trip as it reads the data. At its end, what was written
         and the release are one request, which the server carries out only if the lock is still held. If the
-        block raises an exception, nothing is written. Further transactions that wait in this process follow
-        without a round trip of their own; see `redbolt.Transaction`.
+        block raises an exception, nothing is written. See `redbolt.Transaction`.
 
         Args:
-            keys: the string keys to read. They must be on the server of the lock, and in a cluster in its
-                slot.
+            keys: what to read: the keys of strings, a `redbolt.Field`, a `redbolt.Member`. They must be on
+                the server of the lock, and in a cluster in its slot.
             blocking, blocking_timeout: as in the constructor, for this transaction.
+            decode: True: values are read as text in UTF-8. Default: as bytes.
 
         Raises:
             LockTimeout, NodesUnavailable, SetupError: at the beginning of the block, as by a ``with``
                 statement on the lock.
             LockLost: at the end of the block: the lock was lost, and nothing was written.
+            TransactionConflict: a key that the block has read and writes has changed; nothing was written.
             TransactionError: the server refused the data; nothing was written.
             ReleaseUnconfirmed: the server does not answer, and it is not known whether the data was written;
                 or it was written, and fewer replicas than ``replicas`` have confirmed that.
@@ -294,7 +298,48 @@ class SyncLock(LockBase):
                 was sent.
         """
         self._check_transactions()
-        return _transaction_class()(self, keys, blocking, blocking_timeout)
+        module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
+        made: SyncTransaction = module.SyncTransaction(
+            self, module.Call([self._backend], keys, options, decode)
+        )
+        return made
+
+    def update(
+        self,
+        function: Callable[[Transaction], T],
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> T:
+        """Run a function as a transaction, and return its result. This is the form for a hot key.
+
+            def sell(tx):
+                tx["stock:42"] = left = int(tx["stock:42"]) - 1
+                return left
+
+            left = lock.update(sell, "stock:42")
+
+        The holder of the lock runs the functions of all that wait in this process, and commits them together.
+        If a key has changed meanwhile, they run again with fresh values.
+
+        Args:
+            function: gets a `redbolt.Transaction`. It must be short and touch nothing else, since it may run
+                more than once, and in another thread. If it raises an exception, nothing of it is written.
+            keys, blocking, blocking_timeout, decode: as for `transaction`.
+
+        Returns:
+            The result of the function, after the server has confirmed all that it has read and written.
+
+        Raises:
+            Exception: what the function has raised, and the errors of `transaction`.
+            TransactionConflict: a key has changed in each of 64 runs.
+            TypeError: the function is a coroutine function.
+        """
+        self._check_transactions()
+        module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
+        result: T = module.update(self, function, module.Call([self._backend], keys, options, decode))
+        return result
 
     def __enter__(self) -> Self:
         engine, backend = self._engine, self._backend
@@ -354,8 +399,6 @@ class SyncLock(LockBase):
 
 
 @cache
-def _transaction_class() -> type[SyncTransaction]:
-    """The class is loaded when it is first needed, since most programs do not need it."""
-    from redbolt._transaction.sync import SyncTransaction
-
-    return SyncTransaction
+def _transactions() -> Any:
+    """The module is loaded when it is first needed, since most programs do not need it."""
+    return import_module("redbolt._transaction.sync")

@@ -1,10 +1,8 @@
 """A release while other threads or tasks of the process wait: the lock goes to the next waiter, not back to
 the servers.
 
-If the lease is renewed, or has only just begun, and both lock objects use the same settings, it continues
-unchanged: the token stays, the owner changes, and nothing is sent. Any other lease is exchanged for one of
-full length with a token of its own, in a single compare-and-set. If that succeeds, the old token is gone and
-the new one is set, and no other client can acquire the lock in between.
+The servers confirm each holder: one compare-and-set exchanges the token for that of the waiter, with a lease
+of full length. If that succeeds, no other client can acquire the lock in between.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ _SETTLE_NS: Final = 5_000_000
 
 
 def hand_off(
-    engine: Sender, target: LockSpec, queue: Queue, lease: Lease, unchanged: bool
+    engine: Sender, target: LockSpec, queue: Queue, lease: Lease
 ) -> Generator[Step, Any, bool | Votes]:
     """Hand a valid lease to the first waiter of the queue.
 
@@ -36,7 +34,6 @@ def hand_off(
         target: the lock settings of the holder.
         queue: the waiters.
         lease: the lease to hand off; it ends with that.
-        unchanged: whether it may continue unchanged.
 
     Returns:
         True: it is done, and the old token is gone from a quorum. False: no waiter accepts it, and nothing
@@ -49,33 +46,27 @@ def hand_off(
         waiter = queue.reserve(meant)
         if waiter is None:
             return False
-        if (
-            unchanged
-            and waiter.renewed == lease.renewed
-            and _is_fresh(lease)
-            and waiter.target[1:5] == target[1:5]
-        ):
-            successor = lease.successor(waiter.owner)
-            lease.pass_on()
-        else:
-            lease.abandon()
-            yield from wait_for_renewal(lease, now_ns() + _SETTLE_NS)
-            votes = engine.votes()
-            spec = waiter.target
-            assert spec.hand_off is not None  # or there is no hand-off
-            token = None if spec.new_token is None else spec.new_token()
-            arguments = (
-                spec.key, token, spec.lease_ms, max(spec.quorum, target.quorum), spec.drift_ns,
-                target.node_timeout_ns, spec.hand_off, (*spec.extra, lease.value),
-            )  # fmt: skip
-            yield Try(votes, arguments)
-            if votes.verdict != GRANTED:
-                queue.return_to_front(waiter)
-                meant.clear()
-                return votes
-            successor = _successor(votes, waiter, lease)
-            if votes.yes < len(engine.nodes):
-                yield from _restore(engine, queue, spec, target, lease, successor, votes)
+        waiter.note_holder(engine)
+        lease.abandon()
+        yield from wait_for_renewal(lease, now_ns() + _SETTLE_NS)
+        spec, reader = waiter.target, waiter.reader
+        votes = engine.votes() if reader is None else engine.votes(reader.commands, reader.count)
+        assert spec.hand_off is not None  # or there is no hand-off
+        token = None if spec.new_token is None else spec.new_token()
+        arguments = (
+            spec.key, token, spec.lease_ms, max(spec.quorum, target.quorum), spec.drift_ns,
+            target.node_timeout_ns, spec.hand_off, (*spec.extra, lease.value),
+        )  # fmt: skip
+        yield Try(votes, arguments)
+        if votes.verdict != GRANTED:
+            queue.return_to_front(waiter)
+            meant.clear()
+            return votes
+        successor = _successor(votes, waiter, lease)
+        if reader is not None:
+            reader.receive(votes.token, votes)
+        if votes.yes < len(engine.nodes):
+            yield from _restore(engine, queue, spec, target, lease, successor, votes)
         queue.give(waiter, successor)
     except BaseException:
         for waiter in meant:
@@ -84,15 +75,9 @@ def hand_off(
             if successor is None:
                 queue.return_to_front(waiter)
             else:  # the hand-off is done; the interrupt is raised again
-                lease.pass_on()  # the successor may use its renewal
                 queue.give(waiter, successor)
         raise
     return True
-
-
-def _is_fresh(lease: Lease) -> bool:
-    """Whether less than half of the lease is over. An older lease is exchanged for one of full length."""
-    return now_ns() < lease.started_ns + lease.length_ms * 500_000
 
 
 def _successor(votes: Votes, waiter: Waiter, lease: Lease) -> Lease:

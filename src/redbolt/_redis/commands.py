@@ -213,7 +213,7 @@ REENTRANT_RENEW = Command(
 # ---- transactions: data under the lock ----
 
 # Arguments: 1 token, 2 number of keys, 3 the other keys and the arguments of the script.
-COMMIT = Command(22, "commit", Decoder.FLAG, script_of_any("transaction_commit"), native=0)
+COMMIT = Command(22, "commit", Decoder.TEXT, script_of_any("transaction_commit"), native=0)
 # The same arguments.
 RUN_AND_COMMIT = Command(23, "run and commit", Decoder.TEXT, script_of_any("transaction_run"), native=0)
 

@@ -1,7 +1,8 @@
-"""What a transaction sends: the arguments of its commits, the keys of commands, and their replies."""
+"""The commands of a transaction: which are permitted, their keys, and their replies."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Final, TypeAlias
@@ -9,8 +10,8 @@ from typing import Final, TypeAlias
 from redbolt.errors import quoted
 
 __all__ = [
-    "ASSIGN", "DELETE", "MAX_BYTES", "MAX_KEYS", "Reply", "assignments", "check_command", "commit_words",
-    "keys_of", "results_of",
+    "ASSIGN", "DELETE", "GET", "HGET", "MAX_BYTES", "MAX_KEYS", "SISMEMBER", "TYPE", "Data", "Item", "Reply",
+    "Words", "assignments", "changed_keys", "check_command", "keys_of", "results_of", "types_of",
 ]  # fmt: skip
 
 MAX_KEYS: Final = 1_000
@@ -22,6 +23,17 @@ ASSIGN: Final = b"="
 DELETE: Final = b"-"
 """The command of RUN_AND_COMMIT that deletes a key."""
 
+GET: Final = b"GET"
+HGET: Final = b"HGET"
+SISMEMBER: Final = b"SISMEMBER"
+TYPE: Final = b"TYPE"
+
+Words: TypeAlias = tuple[bytes, ...]
+"""A command and its arguments."""
+Item: TypeAlias = Words
+"""A value that a transaction can read, as the command that reads it: GET, HGET, SISMEMBER or TYPE."""
+Data: TypeAlias = dict[Item, bytes | None]
+"""Values on the server."""
 Reply: TypeAlias = "bytes | int | list[Reply] | None"
 """The reply to a command of `Transaction.run`."""
 
@@ -40,7 +52,7 @@ _NUMBERED: Final = frozenset(
 def check_command(words: Sequence[bytes]) -> None:
     """Raise ValueError if a command cannot be part of a transaction."""
     name = words[0].upper() if words else b""
-    if name in _REFUSED or not name:
+    if name in _REFUSED or name in (b"", ASSIGN, DELETE):
         raise ValueError(f"{quoted(name)} cannot be part of a transaction: it is no command on data")
     if name in _NUMBERED:
         raise ValueError(f"{quoted(name)} cannot be part of a transaction: its keys are not at a fixed place")
@@ -53,20 +65,6 @@ def check_command(words: Sequence[bytes]) -> None:
 def assignments(writes: Mapping[bytes, bytes | None]) -> list[tuple[bytes, ...]]:
     """The commands of RUN_AND_COMMIT that write these values."""
     return [(DELETE, key) if value is None else (ASSIGN, key, value) for key, value in writes.items()]
-
-
-def commit_words(
-    receipt: bytes,
-    data: Mapping[bytes, bytes | None],
-    writes: Mapping[bytes, bytes | None],
-    head: Sequence[bytes],
-) -> list[bytes]:
-    """The keys of ``transaction_commit.lua`` behind the first, and its arguments: ``head`` and the values."""
-    new = [key for key, value in writes.items() if value is not None and data.get(key) is None]
-    old = [key for key, value in writes.items() if value is not None and data.get(key) is not None]
-    gone = [key for key, value in writes.items() if value is None]
-    values = [writes[key] or b"" for key in (*new, *old)]
-    return [receipt, *new, *old, *gone, *head, b"%d" % len(values), b"%d" % len(new), *values]
 
 
 _KEYS: Final[Mapping[bytes, tuple[int, int, int]]] = {
@@ -97,6 +95,81 @@ def keys_of(command: Sequence[bytes]) -> list[bytes]:
     if name in _STORES:
         keys += [key for word, key in pairwise(command) if word.upper() in (b"STORE", b"STOREDIST")]
     return keys
+
+
+_EXPIRES: Final = frozenset(b"EXPIRE EXPIREAT PEXPIRE PEXPIREAT".split())
+_LEAVE_VALUES: Final = frozenset(
+    b"BITCOUNT BITFIELD_RO BITPOS DUMP EXISTS EXPIRETIME GET GETBIT GETEX GETRANGE HEXISTS HGET HGETALL HKEYS"
+    b" HLEN HMGET HRANDFIELD HSTRLEN HVALS LCS MEMORY MGET OBJECT PERSIST PEXPIRETIME PFCOUNT PTTL SCARD"
+    b" SDIFF SINTER SISMEMBER SMEMBERS SMISMEMBER SRANDMEMBER STRLEN SUBSTR SUNION TOUCH TTL TYPE".split()
+)
+
+
+def changed_keys(command: Words) -> list[bytes]:
+    """The keys whose values a command may change."""
+    name = command[0].upper()
+    if name in _LEAVE_VALUES or (name in _EXPIRES and _expires_later(name, command)):
+        return []
+    keys = keys_of(command)
+    if name == b"COPY":
+        return keys[1:]
+    return keys[:1] if name in (b"BITOP", b"PFMERGE") or name.endswith(b"STORE") else keys
+
+
+def _expires_later(name: bytes, command: Words) -> bool:
+    """Whether a command of `_EXPIRES` leaves its key in place for now."""
+    now = time.time() * (1000 if name.startswith(b"P") else 1) if name.endswith(b"AT") else 0
+    return len(command) > 2 and command[2].isdigit() and float(command[2]) > now
+
+
+_ANY_TYPE: Final = b"*"
+_DELETES: Final = (DELETE, b"DEL", b"UNLINK")
+_TYPES: Final = {
+    name: letter
+    for letter, names in {
+        b"c": b"= DECR DECRBY GET GETDEL INCR INCRBY INCRBYFLOAT PFADD PSETEX SET SETEX SETNX STRLEN",
+        b"h": b"HDEL HEXISTS HGET HGETALL HINCRBY HINCRBYFLOAT HLEN HMGET HMSET HSET HSETNX",
+        b"l": b"LLEN LPOP LPUSH LPUSHX LRANGE LREM LTRIM RPOP RPUSH RPUSHX",
+        b"s": b"SADD SCARD SISMEMBER SPOP SREM",
+        b"z": b"ZADD ZCARD ZINCRBY ZPOPMAX ZPOPMIN ZRANK ZREM ZREMRANGEBYRANK ZREMRANGEBYSCORE ZSCORE",
+        b"x": b"XADD XLEN",
+        _ANY_TYPE: b"- DEL EXISTS EXPIRE EXPIREAT PERSIST PEXPIRE PEXPIREAT PTTL TTL UNLINK",
+    }.items()
+    for name in names.split()
+}
+"""The commands that ``transaction_rehearse.lua`` can rehearse, and its letter for the type of their key."""
+
+
+def types_of(commands: Sequence[Words]) -> bytes:
+    """For each key in order, the letter for the type that it must have before the commands run. Empty if a
+    rehearsal cannot tell whether they succeed.
+    """
+    types: dict[bytes, bytes] = {}
+    deleted: set[bytes] = set()  # from then on, the scratch key is just like the real one
+    for command in commands:
+        name, key = command[0].upper(), command[1]
+        letter = _TYPES.get(name)
+        if letter is None or (name in _KEYS and len(command) > 2) or _depends_on_content(name, command):
+            return b""
+        known = types.setdefault(key, letter)
+        if name in _DELETES:
+            deleted.add(key)
+        elif letter not in (known, _ANY_TYPE) and key not in deleted:
+            return b""
+    return b"".join(types.values())
+
+
+def _depends_on_content(name: bytes, command: Words) -> bool:
+    """Whether a command of `_TYPES` may fail because of what its collection holds."""
+    if name == b"XADD":  # an id of one's own must be above the last one
+        rest = command[2:]
+        if rest and rest[0].upper() in (b"MAXLEN", b"MINID"):
+            rest = rest[3:] if rest[1:2] in ((b"~",), (b"=",)) else rest[2:]
+        return rest[:1] != (b"*",)
+    # Infinities of both signs have no sum.
+    return name in (b"ZADD", b"ZINCRBY") and any(
+        word.lower().lstrip(b"+-") in (b"inf", b"infinity") for word in command[2:]
+    )
 
 
 def results_of(receipt: bytes, commands: Sequence[tuple[bytes, ...]]) -> list[Reply]:

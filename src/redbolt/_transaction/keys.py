@@ -1,146 +1,121 @@
-"""The data that a lock guards: its keys, as users write them and as they are sent."""
+"""What a transaction reads and writes: strings, fields of hashes and members of sets."""
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final, TypeAlias
 
-from redbolt._base import process
-from redbolt._base.clock import on_offset
-from redbolt._engine import MAX_KEY, Engine, is_of_slot
+from redbolt._base.arguments import MAX_KEY
+from redbolt._engine import Engine, is_of_slot
 from redbolt._redis.packing import pack_command
-from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS
-from redbolt._transaction.section import Group
+from redbolt._transaction.commands import GET, HGET, MAX_BYTES, MAX_KEYS, SISMEMBER, TYPE, Item
 from redbolt.errors import quoted
-from redbolt.lease import Terms
 from redbolt.node import check_key
 
-if TYPE_CHECKING:
-    from redbolt._lock.backend import LockBackend
+__all__ = ["DataKeys", "Field", "Key", "Member", "Value", "described", "encoded", "reading"]
 
-__all__ = ["Guarded", "Key", "Plan", "Value", "encoded", "reading"]
-
-Key: TypeAlias = "str | bytes"
 Value: TypeAlias = "str | bytes | int | float"
 
 
-def reading(keys: Iterable[bytes]) -> bytes:
-    """The commands that read keys."""
-    return b"".join([pack_command((b"GET", key)) for key in keys])
+@dataclass(frozen=True, slots=True)
+class Field:
+    """A field of a hash, for use in place of a key in a transaction: ``tx[Field("article:42", "stock")]``.
 
-
-class Plan(NamedTuple):
-    """The keys that a transaction reads, and the packed commands that read them."""
-
-    keys: tuple[bytes, ...]
-    read: frozenset[bytes]
-    reading: bytes
-
-
-class Guarded:
-    """The keys that the transactions of one lock object use, as they are sent.
-
-    Attributes:
-        group: the process's transactions on the same lock.
-        names: keys in bytes, by what the user writes.
-        plans: by the arguments of ``lock.transaction``.
+    Args:
+        key: the key of the hash.
+        name: the name of the field.
     """
 
-    __slots__ = ("_backend", "group", "names", "plans")
+    key: str | bytes
+    name: Value
 
-    def __init__(self, backend: LockBackend, group: Group) -> None:
-        self._backend = weakref.ref(backend)
-        self.group = group
-        self.names: dict[Key, bytes] = {}
-        self.plans: dict[tuple[Any, ...], Plan] = {}
 
-    @classmethod
-    def of(cls, backend: LockBackend) -> Guarded:
-        """Those of a lock object that has none yet."""
-        options = backend.options
-        group = Group()
-        if options.local_queue:
-            name = (
-                backend.engine,
-                backend.key,
-                backend.layout.acquire.index,
-                options.terms,
-                options.node_timeout_ns,
-                backend.has_company,  # nobody with a fence may follow one without
-            )
-            group = _groups.setdefault(name, group)
-        _all_groups.add(group)
-        backend.guarded = guarded = cls(backend, group)
-        return guarded
+@dataclass(frozen=True, slots=True)
+class Member:
+    """Whether a set has a member, for use in place of a key in a transaction: ``tx[Member("buyers", 17)]``
+    is True or False.
 
-    def name(self, key: object) -> bytes:
-        """A key in bytes."""
-        if isinstance(key, str):
-            encoded = key.encode()
-        elif isinstance(key, bytes):
-            encoded = key
-        else:
-            raise TypeError(f"a key must be str or bytes, not {type(key).__name__}")
-        backend = self._backend()
-        assert backend is not None
-        if not encoded or len(encoded) > MAX_KEY:
-            raise ValueError(f"a key must have from 1 to {MAX_KEY} bytes, not {len(encoded)}")
-        check_key(backend.engine.nodes, key, encoded)
-        if is_of_slot(backend.engine) and not backend.engine.has(encoded):
+    Args:
+        key: the key of the set.
+        name: the member.
+    """
+
+    key: str | bytes
+    name: Value
+
+
+Key: TypeAlias = "str | bytes | Field | Member"
+_SINGLE: Final = (str, bytes, Field, Member)
+
+
+class DataKeys:
+    """Checks the keys of one transaction, and converts them to the form in which they are sent.
+
+    Attributes:
+        lock_key: the key of the first lock, for messages.
+    """
+
+    __slots__ = ("_checked", "_engine", "_locks", "lock_key")
+
+    def __init__(self, engine: Engine, locks: Sequence[bytes]) -> None:
+        self._engine = engine
+        self._locks = locks
+        self._checked: dict[object, Item] = {}
+        self.lock_key = locks[0]
+
+    def item(self, key: object) -> Item:
+        """The item that a key, a `Field` or a `Member` stands for."""
+        if isinstance(key, (str, bytes)):
+            return self._checked.get(key) or self._check(key)
+        if isinstance(key, (Field, Member)):
+            if isinstance(key.key, (str, bytes)):
+                return HGET if isinstance(key, Field) else SISMEMBER, self.item(key.key)[1], encoded(key.name)
+            key = key.key
+        raise TypeError(f"a key must be str or bytes, not {type(key).__name__}")
+
+    def _check(self, key: str | bytes) -> Item:
+        name, engine = key.encode() if isinstance(key, str) else key, self._engine
+        if not name or len(name) > MAX_KEY:
+            raise ValueError(f"a key must have from 1 to {MAX_KEY} bytes, not {len(name)}")
+        check_key(engine.nodes, key, name)
+        if is_of_slot(engine) and not engine.has(name):
             raise ValueError(
-                f"{quoted(encoded)} is in another slot of the cluster than the lock {quoted(backend.key)}:"
+                f"{quoted(name)} is in another slot of the cluster than the lock {quoted(self.lock_key)}:"
                 " give both names the same part in braces, as in {42}:lock and {42}:stock"
             )
-        if encoded == backend.key:
-            raise ValueError(f"{quoted(encoded)} is the key of the lock itself: its data needs another one")
-        if len(self.names) >= _MOST_NAMES:
-            self.names.clear()
-        self.names[key] = encoded
-        return encoded
+        if name in self._locks:
+            raise ValueError(f"{quoted(name)} is the key of the lock itself: its data needs another one")
+        item = self._checked[key] = GET, name
+        return item
 
-    def plan(self, keys: tuple[Any, ...]) -> Plan:
-        """What a transaction with these arguments reads."""
-        given = keys
-        if len(keys) == 1 and not isinstance(keys[0], (str, bytes)):
-            if not isinstance(keys[0], Iterable):
-                raise TypeError(f"a key must be str or bytes, not {type(keys[0]).__name__}")
+    def items(self, keys: Sequence[object]) -> dict[Item, None]:
+        """The items to read, in order and each once. ``keys`` may also be one iterable of keys."""
+        if len(keys) == 1 and not isinstance(keys[0], _SINGLE) and isinstance(keys[0], Iterable):
             keys = tuple(keys[0])
         if len(keys) > MAX_KEYS:
             raise ValueError(f"a transaction has at most {MAX_KEYS} keys, not {len(keys)}")
-        names = tuple(dict.fromkeys([self.name(key) for key in keys]))
-        commands = reading(names)
-        if len(commands) > MAX_BYTES:
-            raise ValueError(f"the keys of a transaction have at most {MAX_BYTES:,} bytes")
-        plan = Plan(names, frozenset(names), commands)
-        if given is keys and len(keys) <= _FEW_KEYS:
-            if len(self.plans) >= _MOST_PLANS:
-                self.plans.clear()
-            self.plans[keys] = plan
-        return plan
+        items: dict[Item, None] = {}
+        for key in keys:
+            item = self.item(key)
+            items[item] = None
+            if item[0] is not GET:  # a field that is absent does not show whether its hash has expired
+                items[TYPE, item[1]] = None
+        return items
 
 
-_MOST_NAMES: Final = 1_024
-_MOST_PLANS: Final = 256
-_FEW_KEYS: Final = 8
-_Name: TypeAlias = tuple[Engine, bytes, int, Terms, int, bool]
-_groups: weakref.WeakValueDictionary[_Name, Group] = weakref.WeakValueDictionary()
-_all_groups: weakref.WeakSet[Group] = weakref.WeakSet()  # with those of locks that have their own
+def reading(items: Iterable[Item]) -> bytes:
+    """The packed commands that read the items."""
+    commands = b"".join(map(pack_command, items))
+    if len(commands) > MAX_BYTES:
+        raise ValueError(f"the keys of a transaction have at most {MAX_BYTES:,} bytes")
+    return commands
 
 
-def _forget_all() -> None:
-    for group in list(_all_groups):
-        group.reset()
-
-
-def _on_offset(offset_ns: int) -> None:
-    for group in list(_all_groups):
-        for member in list(group.waiting):
-            member.wake()
-
-
-process.on_fork(_forget_all)
-on_offset(_on_offset)
+def described(item: Item) -> str:
+    """An item as the user writes it."""
+    names = ", ".join(map(quoted, item[1:]))
+    return f"Field({names})" if item[0] is HGET else f"Member({names})" if item[0] is SISMEMBER else names
 
 
 def encoded(value: object) -> bytes:

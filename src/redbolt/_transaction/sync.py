@@ -1,65 +1,68 @@
-"""The block of a transaction in a thread."""
+"""Transactions in a thread."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from redbolt._engine import Votes
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
-from redbolt._holders.labels import label_of
-from redbolt._redis.commands import COMMIT
-from redbolt._redis.quorum import GRANTED
-from redbolt._transaction.lifecycle import USED, LockedTransaction
-from redbolt.lease import Lease
+from redbolt._transaction.block import BlockTransaction
+from redbolt._transaction.call import Call
+from redbolt._transaction.held_lock import HeldLock
+from redbolt._transaction.keys import Key
+from redbolt._transaction.lifecycle import HeldLocks
+from redbolt._transaction.transaction import Transaction
+from redbolt._transaction.update import Update
 
 if TYPE_CHECKING:
     from redbolt._lock.sync import SyncLock
 
-__all__ = ["SyncTransaction"]
+__all__ = ["Call", "SyncTransaction", "update"]
+
+T = TypeVar("T")
 
 
-class SyncTransaction(LockedTransaction):
-    """A transaction of a thread; see `redbolt.Transaction`."""
+def _of_caller(lock: SyncLock) -> HeldLocks:
+    backend, state = lock._backend, lock._current()
+    return HeldLocks([HeldLock(backend, state, state.owner or backend.holders.number())])
 
-    _lock: SyncLock
+
+class SyncTransaction(BlockTransaction):
+    """The ``with`` block of a transaction in a thread; see `redbolt.Transaction`."""
+
+    def __init__(self, lock: SyncLock, call: Call) -> None:
+        super().__init__(call)
+        self._lock = lock
+
+    def fetch(self, key: Key, *more: Key) -> Any:
+        """Read further keys in one round trip. From then on, ``tx[key]`` has them, too.
+
+        Returns:
+            The value of the key; with ``more``, a list of all values.
+
+        Raises:
+            TransactionError: a key has another type.
+            LockLost, NodesUnavailable: the server does not confirm the lock.
+        """
+        engine = self._lock._engine
+        return run(self._fetch(engine, key, more), engine)
+
+    def was_written(self) -> bool:
+        engine = self._lock._engine
+        return run(self._was_written(engine), engine)
 
     def __enter__(self) -> Self:
-        if self._state is not None:
-            raise RuntimeError(USED)
-        lock, backend = self._lock, self._backend
-        engine, state = lock._engine, lock._current()
-        self._owner = owner = state.owner or backend.holders.number()
-        self._state = state
-        votes: Votes | None = None
-        made: list[Lease] = []
+        self._check_unused()
+        engine = self._lock._engine
+        locks = self._locks = _of_caller(self._lock)
         try:
-            if self._may_try_at_once(state):
-                plan = self._plan
-                votes = backend.spec.votes(engine, plan.reading, len(plan.keys))
-                make = lock._new_token
-                if make is None:
-                    granted = lock._fast_path.acquire(votes, None, state.label or label_of(state))
-                else:
-                    granted = lock._fast_path.acquire(votes, make())
-                if granted:
-                    if not self._granted(state, owner, made, votes):
-                        run(self._check_data(engine, votes), engine)
-                    return self
-                if granted is None:  # nothing was sent
-                    votes = None
-            elif self._joins(engine, state, owner):
-                turn, wake_event = self._group.turn, self._wake_event
-                while turn.get(0) is not self:
-                    wake_event.wait(self._check_ns())
-                if self._takes_over(state, owner):
-                    return self
-            run(self._begin(engine, partial(tracker_for, engine), state, owner, votes, made), engine)
+            run(self._begin(engine, partial(tracker_for, engine), locks), engine)
             return self
         except BaseException:
-            self._withdraw(engine, votes, made)
+            self._abort(engine)
             raise
 
     def __exit__(
@@ -67,29 +70,21 @@ class SyncTransaction(LockedTransaction):
     ) -> None:
         engine = self._lock._engine
         try:
-            if error is None:
-                arguments = self._commit_arguments()
-                if arguments is not None:
-                    backend, votes = self._backend, engine.votes()
-                    engine.round(votes, COMMIT, backend.key, arguments, 1, backend.options.node_timeout_ns)
-                    if votes.verdict == GRANTED:
-                        self._committed()
-                    else:
-                        run(self._confirm(engine, votes), engine)
-                    return
-                session = self._passes_on()
-                if session is not None:
-                    while not self.done:
-                        if session.may_send(self):
-                            run(session.send(self, engine), engine)
-                        else:
-                            wake_event = self.prepare_to_wait(engine)
-                            if not self.done:
-                                wake_event.wait(session.check_ns())
-                    if self.error is not None:
-                        raise self.error
-                    return
             run(self._end(engine, error), engine)
         except BaseException:
-            self._give_up()
+            self._abort(engine)
             raise
+
+
+def update(lock: SyncLock, function: Callable[[Transaction], T], call: Call) -> T:
+    """Run a function under the lock, and return its result; see `redbolt.Lock.update`."""
+    engine = lock._engine
+    pending = Update(function, call, lambda steps: run(steps(engine), engine))
+    locks = pending.locks = _of_caller(lock)
+    try:
+        run(pending.steps(engine, partial(tracker_for, engine), locks), engine)
+    except BaseException:
+        pending.abort(engine)
+        raise
+    result: T = pending.result()
+    return result

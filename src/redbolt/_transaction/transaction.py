@@ -1,145 +1,183 @@
-"""What the block of a transaction can do: read and write the data that a lock guards."""
+"""What the code of a transaction can do: read and write the data that a lock guards."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any, overload
 
-from redbolt._base.arguments import Seconds
+from redbolt._base.arguments import Seconds, milliseconds
+from redbolt._transaction.changes import UNCHANGED, UNKNOWN, Changes, combined
 from redbolt._transaction.commands import (
     ASSIGN,
-    DELETE,
-    MAX_BYTES,
-    MAX_KEYS,
-    assignments,
+    GET,
+    HGET,
+    SISMEMBER,
+    TYPE,
+    Data,
+    Item,
     check_command,
     keys_of,
 )
-from redbolt._transaction.keys import Guarded, Key, Value, encoded
-from redbolt._transaction.section import Group, Section
+from redbolt._transaction.keys import DataKeys, Key, Member, Value, described, encoded
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 
-if TYPE_CHECKING:
-    from redbolt._lock.base import LockBase
-
 __all__ = ["Transaction"]
 
-_PER_WORD: Final = 12  # bytes that are sent with each word of a command
-_SPARE: Final = 40_000  # as many bytes fit into a request besides the data
 
+class Transaction(ABC):
+    """Reads and writes the data that a lock guards, in ``with lock.transaction(...)`` and in the function of
+    ``lock.update(...)``.
 
-class Transaction(Section):
-    """Reads and writes the data that a lock guards, in the ``with`` block of ``lock.transaction(...)``.
-
-    ``tx[key]`` is the value of a string as bytes, or None if there is no such key. It can be read if the key
-    was named at the start. ``tx[key] = value`` and ``del tx[key]`` are carried out at the end of the block,
-    together with the release of the lock: all of them, or none if the lock was lost. If the block raises an
-    exception, nothing is written.
+    ``tx[key]`` is the value of a string as bytes (as text with ``decode=True``), or None if there is no such
+    key. It can be read if the key was named at the start. A `Field` or a `Member` can stand in place of a
+    key. ``tx[key] = value`` and ``del tx[key]`` are carried out at the end, together with the release of the
+    lock: all of them, or none if the lock was lost. After an exception, nothing is written.
 
     Attributes:
-        results: after the block, the replies to the commands of `run`, in order: bytes, an int, None, or a
+        results: after the commit, the replies to the commands of `run`, in order: bytes, an int, None, or a
             list.
+        lease: inside a ``with`` block, the lease of its lock; else None.
     """
 
+    results: Sequence[Any] = ()
     lease: Lease | None = None
-    _group: Group
-    _data: dict[bytes, bytes | None]
-    _size = 0  # bytes to write
+    _data: Data | None = None  # what the server has given; None while the transaction does not run
+    _earlier: Changes | None = None  # of the transactions before this one in its batch
+    _needs_server = False  # whether it has asked for a value that only the commit of those can tell
 
-    def __init__(
-        self,
-        lock: LockBase,
-        keys: tuple[Key | Iterable[Key], ...],
-        blocking: bool | None,
-        timeout: Seconds | None,
-    ) -> None:
-        self.decision = {}
-        self._lock = lock  # the block needs it to the end
-        self._backend = backend = lock._backend
-        guarded = backend.guarded or Guarded.of(backend)
-        self._group = guarded.group
-        self._names = guarded.names
-        try:
-            plan = guarded.plans.get(keys) or guarded.plan(keys)
-        except TypeError:  # a list, which cannot be looked up
-            plan = guarded.plan(keys)
-        self._plan = plan
-        self.read = plan.read
-        self._options = None
-        if blocking is not None or timeout is not None:
-            self._options = lock._acquire_options(None, blocking, timeout, None, {})
+    def __init__(self, keys: DataKeys, named: dict[Item, None], decode: bool) -> None:
+        self._keys = keys
+        self._named = named
+        self._decode = decode
+        self._changes = Changes()
+        self._seen: Data = {}  # the values of the server that it has used
+        self._asked: list[int] = []  # which replies are results
 
     def __repr__(self) -> str:
-        keys = ", ".join([quoted(key) for key in self._plan.keys])
-        return f"<{type(self).__name__} of {keys or 'no keys'} on lock {quoted(self._backend.key)}>"
+        keys = ", ".join([described(item) for item in self._named if item[0] is not TYPE])
+        return f"<{type(self).__name__} of {keys or 'no keys'} on lock {quoted(self._keys.lock_key)}>"
 
-    # ---- data ----
-
-    def _key(self, key: Key) -> bytes:
-        return self._names.get(key) or self._backend.guarded.name(key)  # type: ignore[union-attr]
-
-    def _check_running(self) -> None:
-        if self.lease is None:
-            raise RuntimeError("data can be read and written only inside the 'with' block of the transaction")
-
-    def __getitem__(self, key: Key) -> bytes | None:
-        self._check_running()
-        name = self._key(key)
-        if name in self.writes:
-            return self.writes[name]
-        if name not in self.read:
-            raise KeyError(
-                f"{quoted(name)} was not named at the start: lock.transaction({quoted(name)}, ...)"
+    def _running(self) -> Data:
+        if self._data is None:
+            raise RuntimeError(
+                "data can be read and written only inside the 'with' block or the function of the transaction"
             )
-        return self._data[name]
+        return self._data
+
+    # ---- reading ----
+
+    @overload
+    def __getitem__(self, key: Member) -> bool: ...
+    @overload
+    def __getitem__(self, key: Key) -> Any: ...
+    def __getitem__(self, key: Key) -> Any:
+        data, item = self._running(), self._keys.item(key)
+        value = self._changes.effect_on(item)
+        if value is UNCHANGED or isinstance(value, int):
+            if item not in self._named:
+                raise KeyError(
+                    f"{described(item)} was not named at the start: name it there, or in a 'with' block read"
+                    f" it by tx.fetch({described(item)})"
+                )
+            if self._earlier is not None:
+                value = combined(self._earlier.effect_on(item), value)
+                self._needs_server |= value is UNKNOWN
+            if value is UNCHANGED or isinstance(value, int):
+                stored = self._seen[item] = data[item]
+                if item[0] is not GET and (kind := data[TYPE, item[1]]) != b"none":
+                    self._seen[TYPE, item[1]] = kind
+                value = stored if value is UNCHANGED else combined(stored, value)
+        if value is not None and not isinstance(value, bytes):
+            raise RuntimeError(
+                f"{described(item)} cannot be read after tx.run has changed its key, since the command runs"
+                " only at the end: read it before, or assign it by tx[key] = value"
+            )
+        if item[0] is SISMEMBER:
+            return value == b"1"
+        return value.decode() if self._decode and value is not None else value
+
+    # ---- writing ----
 
     def __setitem__(self, key: Key, value: Value) -> None:
-        self._write(self._key(key), encoded(value))
+        self._running()
+        item = self._keys.item(key)
+        if item[0] is GET:
+            self._changes.assign(item[1], encoded(value))
+        elif item[0] is HGET:
+            self._changes.run((b"HSET", *item[1:], encoded(value)))
+        elif isinstance(value, bool):
+            self._changes.run((b"SADD" if value else b"SREM", *item[1:]))
+        else:
+            raise TypeError(f"a Member is True or False, not {type(value).__name__}")
 
     def __delitem__(self, key: Key) -> None:
-        self._write(self._key(key), None)
+        self._running()
+        item = self._keys.item(key)
+        if item[0] is GET:
+            self._changes.assign(item[1], None)
+        else:
+            self._changes.run((b"HDEL" if item[0] is HGET else b"SREM", *item[1:]))
 
-    def _write(self, key: bytes, value: bytes | None) -> None:
-        self._check_running()
-        if not self.writes:
-            self.writes = {}
-        elif value is not None and self.writes.get(key, b"") is None and not self.commands:
-            self.commands = assignments(self.writes)  # the delete counts, too: it ends the time to live
-        self.writes[key] = value
-        self._size += len(key) + len(value or b"")
-        if self.commands:
-            self.commands.append((DELETE, key) if value is None else (ASSIGN, key, value))
+    def set(self, key: str | bytes, value: Value, ttl: Seconds | None = None) -> None:
+        """Set a string, with a time to live: ``tx.set("reserved:17", 1, ttl=900)``.
+
+        Args:
+            key: the key of the string.
+            value: str, bytes, int or float.
+            ttl: seconds from the commit until the key expires. None (the default): it keeps its time to live.
+
+        Raises:
+            ValueError, TypeError: an argument is invalid.
+        """
+        if ttl is None:
+            self[key] = value
+            return
+        self._running()
+        item = self._keys.item(key)
+        if item[0] is not GET:
+            raise TypeError("ttl= is for strings; a hash or set expires by tx.run('EXPIRE', key, seconds)")
+        self._changes.run((ASSIGN, item[1], encoded(value), b"%d" % milliseconds(ttl, "ttl")))
 
     def run(self, command: str | bytes, *arguments: Value) -> None:
-        """Run any command on data at the end of the block: ``tx.run("HINCRBY", "order:17", "paid", 1)``.
+        """Run any command on data at the end: ``tx.run("HINCRBY", "order:17", "paid", 1)``.
 
-        Commands and assignments are carried out in their order. The replies are in `results` after the block.
+        Commands and assignments are carried out in their order. The replies are in `results` afterwards.
 
         Raises:
             ValueError, TypeError: the command cannot be part of a transaction.
         """
-        self._check_running()
+        self._running()
         words = (*encoded(command).split(), *[encoded(argument) for argument in arguments])
         check_command(words)
         for key in keys_of(words):
-            self._key(key)
-        if not self.commands:
-            self.commands = assignments(self.writes)
-        self.commands.append(words)
-        self._size += sum(map(len, words))
+            self._keys.item(key)
+        self._asked.append(self._changes.replies)
+        self._changes.run(words)
 
-    def _check_size(self) -> None:
-        """Raise ValueError if there is too much to write."""
-        size = self._size
-        if self.commands:
-            words = [word for command in self.commands for word in (*command, *keys_of(command))]
-            size = max(size, sum(map(len, words)) + _PER_WORD * len(words) - _SPARE)
-        elif size > MAX_BYTES:  # a value that was assigned again counts once
-            size = sum([len(key) + len(value or b"") for key, value in self.writes.items()])
-            self._size = size
-        if size > MAX_BYTES or len(self.writes) > MAX_KEYS:
-            raise ValueError(
-                f"a transaction writes at most {MAX_KEYS:,} keys and {MAX_BYTES:,} bytes, not"
-                f" {len(self.writes):,} and {size:,}: nothing was written"
-            )
+    # ---- afterwards ----
+
+    @abstractmethod
+    def was_written(self) -> Any:
+        """Find out whether the data was written, after a cancellation, an interrupt or `ReleaseUnconfirmed`.
+        On a lock for tasks, it is awaited. The server is asked only if its reply is missing.
+
+        Returns:
+            True or False. The answer is final: nothing is written later.
+
+        Raises:
+            ReleaseUnconfirmed: the server does not answer, or the commit is older than 20 seconds.
+        """
+
+    def _take_results(self, replies: Sequence[Any], first: int = 0) -> None:
+        """Keep the replies to `run`. Those of this transaction begin at the index ``first``."""
+        results = [replies[first + index] for index in self._asked]
+        self.results = _as_text(results) if self._decode else results
+
+
+def _as_text(reply: Any) -> Any:
+    if isinstance(reply, list):
+        return [_as_text(part) for part in reply]
+    # The data is written already, so bytes that are not text must not raise an error.
+    return reply.decode(errors="surrogateescape") if isinstance(reply, bytes) else reply

@@ -298,7 +298,7 @@ class Notifications:
         if now >= ttl_end_ns:
             self._ttl_ends_ns.clear()
             return now
-        if self._waiter.handed:
+        if self._waiter.handed or self._waiter.dismissed:
             return _NEVER
         try:
             events: list[Event] = yield Listen(tracker, min(until_ns, ttl_end_ns), attempt)

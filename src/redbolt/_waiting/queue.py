@@ -10,7 +10,8 @@ from __future__ import annotations
 import threading
 import weakref
 from collections import deque
-from typing import Final
+from itertools import islice
+from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns, on_offset
@@ -26,6 +27,7 @@ __all__ = [
     "PATIENCE_NS",
     "RACE_NS",
     "Queue",
+    "Reader",
     "SharedQueue",
     "Waiter",
     "Waiting",
@@ -43,6 +45,31 @@ _RECONNECT_NS: Final = 500_000_000  # reconnecting to a node that was unreachabl
 _NEVER: Final = (1 << 63) - 1
 
 
+class Reader:
+    """What a waiting transaction reads in the request that gives it the lock.
+
+    Attributes:
+        commands, count: the packed commands, and how many they are.
+        run: set if a holder has run the waiter's function, so that the waiter may not need the lock.
+    """
+
+    __slots__ = ("_token", "_votes", "commands", "count", "run")
+
+    def __init__(self, commands: bytes, count: int) -> None:
+        self.commands = commands
+        self.count = count
+        self.run: Any = None
+        self._token = b""
+
+    def receive(self, token: bytes, votes: Votes) -> None:
+        """Keep the votes of the request that has written this token. Its last replies are the data."""
+        self._token, self._votes = token, votes
+
+    def received_with(self, token: bytes) -> Votes | None:
+        """The votes that came with this token, if any."""
+        return self._votes if token == self._token else None
+
+
 class Waiter:
     """A thread or task that waits for the lock.
 
@@ -53,7 +80,8 @@ class Waiter:
         generation: the process generation in which it waits.
         wake_event: where it waits.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
-        renewed: whether its lease will be renewed, so that a renewed lease can be handed off unchanged.
+        reader: what it reads with the lock, if it is a transaction.
+        dismissed: whether it has to leave the queue, although its time is not over.
         handed: the lease that was handed to it, if any.
         accepted: whether it has accepted that lease.
         gone: whether it has left the queue; a lease handed to it after that is undone.
@@ -70,12 +98,13 @@ class Waiter:
         "_tracker",
         "accepted",
         "accepts_handoff",
+        "dismissed",
         "endless_ns",
         "generation",
         "gone",
         "handed",
         "owner",
-        "renewed",
+        "reader",
         "state",
         "target",
         "wake_event",
@@ -87,7 +116,7 @@ class Waiter:
         engine: Sender,
         owner: int,
         accepts_handoff: bool = True,
-        renewed: bool = False,
+        reader: Reader | None = None,
     ) -> None:
         self.target = target
         self._engine = weakref.ref(engine)
@@ -95,7 +124,8 @@ class Waiter:
         self.generation = process.generation
         self.wake_event: WakeEvent = engine.wake_event()
         self.accepts_handoff = accepts_handoff
-        self.renewed = renewed
+        self.reader = reader
+        self.dismissed = False
         self.handed: list[Lease] = []
         self.accepted = False
         self.gone = False
@@ -141,7 +171,7 @@ class Waiter:
         self.generation = process.generation
         self.owner = process.owner()
         self.handed.clear()
-        self.accepted = self.gone = False
+        self.accepted = self.gone = self.dismissed = False
         self._open = [True]
 
     def reopen(self) -> None:
@@ -153,6 +183,18 @@ class Waiter:
     def reserved(self) -> bool:
         """Whether a holder is about to hand it the lock."""
         return not self._open
+
+    def note_holder(self, engine: Sender) -> None:
+        """A holder with this engine has reserved it. If that is in another event loop, which may stop for
+        good, the waiter has to know: it then limits its waiting.
+        """
+        if engine is not self._engine():
+            self.wake()
+
+    def dismiss(self) -> None:
+        """Have it leave the queue without the lock."""
+        self.dismissed = True
+        self.wake()
 
     def wake(self) -> None:
         """Wake it, so that it checks the state of the queue and the lock."""
@@ -182,6 +224,8 @@ class Queue:
         order: the order in which nodes are asked; see `redbolt._engine.common_order`.
         waiters: in order of arrival. The first one asks the servers.
         lease: the valid lease held in this process, as far as is known.
+        is_busy: whether a transaction waits for the reply to its first attempt or its commit. It wakes the
+            first waiter afterwards, so others need not ask the servers meanwhile.
         handoffs: how often the lock was handed off since it was last acquired from the servers.
         releases: how often the lock was released to the servers.
         released_ns: when it was last released to the servers.
@@ -209,6 +253,7 @@ class Queue:
         "grants",
         "handed_off_ns",
         "handoffs",
+        "is_busy",
         "known_first",
         "last_votes",
         "lease",
@@ -239,6 +284,7 @@ class Queue:
         """Reset all state, as in a forked child: the waiters belong to another process."""
         self.waiters: deque[Waiter] = deque()
         self.lease: Lease | None = None
+        self.is_busy = False
         self.handoffs = self.releases = self.tries = self.grants = 0
         self.released_ns = self.handed_off_ns = self.renewing_ns = self.raced_ns = self.type_ns = -(1 << 62)
         self.known_first: Waiter | None = None
@@ -274,8 +320,9 @@ class Queue:
         """
         waiter.gone = True  # first: a holder that is about to hand off sees this, or is seen here
         first = self.is_first(waiter)
-        waiter.claim()
-        self._remove(waiter)
+        # One that a holder has served is not in the queue, and the search for it would pass all others.
+        if waiter.claim() or not (waiter.accepted or waiter.dismissed):
+            self._remove(waiter)
         if waiter.handed and not waiter.accepted:
             self.undo_handed(waiter)
         if self.stall_checker is waiter:
@@ -288,7 +335,7 @@ class Queue:
         """Release what was handed to a waiter that has left."""
         for lease in list(waiter.handed):  # cleared last, so that an interrupted call can be repeated
             lease.end()
-            waiter.target.undo(waiter.engine or self.engine, lease.token, lease.maybe_written)
+            waiter.target.undo(waiter.engine or self.engine, lease.value, lease.maybe_written)
             self.note_release(lease)
         waiter.handed.clear()
 
@@ -334,11 +381,23 @@ class Queue:
                 return None
             self.handed_off_ns = now_ns()
             meant[:] = [waiter]
-            claimed = waiter.claim()
-            self._remove(waiter)
-            if claimed:
+            if self.take_out(waiter):
                 return waiter
             meant.clear()  # the waiter is about to leave
+
+    def front(self, most: int) -> list[Waiter]:
+        """The first waiters."""
+        while True:
+            try:
+                return list(islice(self.waiters, most))
+            except RuntimeError:
+                pass  # another thread has changed the queue
+
+    def take_out(self, waiter: Waiter) -> bool:
+        """Remove a waiter to serve it. False if it is about to leave, or another holder serves it."""
+        claimed = waiter.claim()
+        self._remove(waiter)
+        return claimed
 
     def return_to_front(self, waiter: Waiter) -> None:
         """The lock cannot be handed to this waiter: make it the first again."""

@@ -45,6 +45,7 @@ _PENDING_NS: Final = (
     1_000_000  # between looks whether an earlier write of the caller's own token was answered
 )
 _SPREAD_S: Final = 0.1  # within which waiters make their last try at nodes that were unavailable for too long
+_STALLED_NS: Final = 1_000_000_000  # beyond the time of a hand-off: its holder's event loop has stopped
 _TYPE_NS: Final = 60_000_000_000  # the type of the key is asked for no more often
 
 Granted: TypeAlias = Callable[[Votes | Lease], None]
@@ -82,7 +83,7 @@ def wait_for_turn(
         open_tracker: gives the first waiter a tracker of keys.
 
     Returns:
-        True if the lock was acquired, False if it stayed taken.
+        True if the lock was acquired, False if it stayed taken or the waiter was dismissed.
 
     Raises:
         NodesUnavailable: no quorum of nodes could be reached in the end; or, without a deadline or number of
@@ -107,6 +108,8 @@ def wait_for_turn(
                 granted(waiter.handed[0])
                 waiter.accepted = True
                 return True
+            if waiter.dismissed:
+                return False
             operation = turn.as_first() if queue.is_first(waiter) else turn.behind_others()
             outcome = yield from operation
             if outcome is not None:
@@ -182,7 +185,10 @@ class _Turn:
         if now >= until_ns:
             return self.end()
         if waiter.reserved:
-            yield Wait(waiter.wake_event, until_ns)
+            stalled_ns = now + 2 * self.spec.node_timeout_ns + _STALLED_NS
+            yield Wait(waiter.wake_event, min(until_ns, stalled_ns))
+            if now_ns() >= stalled_ns and waiter.reserved:
+                waiter.dismissed = True
             return None
         outage = queue.outage
         if outage is not None and outage.tried_ns >= waiter.gives_up_ns(outage.since_ns):
@@ -246,7 +252,7 @@ class _Turn:
         queue, schedule = self.queue, self.schedule
         counts = schedule.counts_tries
         trusts_until_ns = 0
-        holder_is_here = queue.is_held_here() or now < queue.handed_off_ns + PATIENCE_NS
+        holder_is_here = queue.is_busy or queue.is_held_here() or now < queue.handed_off_ns + PATIENCE_NS
         if holder_is_here and not (counts and now >= schedule.pause_until_ns):
             trusts_until_ns = max(queue.handed_off_ns, self.first_since_ns) + PATIENCE_NS
             if now >= trusts_until_ns and schedule.retry_at_ns == 0:  # a first try would be in vain

@@ -29,6 +29,7 @@ from redbolt.errors import (
     RedboltError,
     ReleaseUnconfirmed,
     SetupError,
+    TransactionConflict,
     TransactionError,
 )
 from redbolt.lease import Lease
@@ -36,6 +37,7 @@ from redbolt.node import Node
 from redbolt.retry import Retry
 
 if TYPE_CHECKING:
+    from redbolt._transaction.keys import Field, Member
     from redbolt._transaction.transaction import Transaction
     from redbolt.asyncio.jobs import leader
     from redbolt.asyncio.latch import CountDownLatch
@@ -53,6 +55,7 @@ __all__ = [
     "EngineChoice",
     "FairLock",
     "FencedLock",
+    "Field",
     "Grant",
     "Lease",
     "Lock",
@@ -62,6 +65,7 @@ __all__ = [
     "LockTimeout",
     "Locker",
     "Lost",
+    "Member",
     "MultiLock",
     "Node",
     "NodesUnavailable",
@@ -76,6 +80,7 @@ __all__ = [
     "Semaphore",
     "SetupError",
     "Transaction",
+    "TransactionConflict",
     "TransactionError",
     "close",
     "connect",
@@ -90,6 +95,8 @@ __all__ = [
 
 _LATER = {
     "CountDownLatch": "redbolt.asyncio.latch",
+    "Field": "redbolt._transaction.keys",
+    "Member": "redbolt._transaction.keys",
     "MultiLock": "redbolt.asyncio.multi",
     "PlainSemaphore": "redbolt.asyncio.plain_semaphore",
     "ReadWriteLock": "redbolt.asyncio.read_write",

@@ -1,21 +1,12 @@
 -- include transaction.lua
--- Run commands on data, one after the other, and keep or release the lock that guards it. All of them are done or none:
--- if one fails, the keys of those before it are restored.
--- KEYS and ARGV begin as transaction.lua says   then KEYS: the keys of the commands
--- ARGV[5] how many of the keys to save before: those of the commands in front of the last that may fail   then each
--- command: how many words it has, and the words. The command = sets a string, and - deletes a key; their first argument
--- is the number of the key in KEYS.
--- reply: the status DONE, LOST, or the number of the command that has failed and its error
+-- Run commands on data, one after the other, and pass on the locks that guard it. All of them are done or none.
+-- KEYS and ARGV begin as transaction.lua says   then ARGV: how many keys are written before the last command that may
+-- fail; a letter for the type of each key if the commands can be rehearsed, else nothing; and each command: how many
+-- words it has, and the words. The command = sets a string, perhaps with a time to live, and - deletes a key; their first
+-- argument is the number of the key in KEYS.
+-- reply: as transaction.lua says
 -- The receipt also holds the replies of the commands: : an integer, $ a string, + a status, * a list, _ nothing. It has
 -- none if they are longer than what a client reads.
-local pcall, receipt = redis.pcall, call('get', KEYS[2])
-if written_before(receipt) then
-  return {ok = 'DONE'}
-end
-if not held then
-  return {ok = 'LOST'}
-end
-
 local function encoded(reply)
   if type(reply) == 'number' then
     return string.format(':%.0f\n', reply)
@@ -49,80 +40,82 @@ local function exact(reply, name, key, field)
   return encoded(reply)
 end
 
-local number, at, deleted = 0, 6, {}
-while at <= #ARGV do
-  number = number + 1
-  if ARGV[at + 1] == '-' then
-    deleted[ARGV[at + 2]] = true
-  elseif ARGV[at + 1] == '=' and not deleted[ARGV[at + 2]] then
-    local kind = call('type', KEYS[tonumber(ARGV[at + 2])]).ok
-    if kind ~= 'string' and kind ~= 'none' then
-      return {ok = number .. ' WRONGTYPE it holds a ' .. kind}
-    end
-  end
-  at = at + ARGV[at] + 1
-end
-
--- Check by the receipt that this user may run the commands that restore data, release the lock, and keep the replies.
--- Redis checks the memory only until a script has written, so without memory the commands themselves have to be first.
 local function fault(reply)
   return type(reply) == 'table' and reply.err
 end
-local saves = ARGV[5] ~= '0'
-local problem = fault(pcall('set', KEYS[2], receipt or '', 'PX', 20000))
-if not problem then
-  local copy = saves and call('dump', KEYS[2])
-  problem = fault(pcall('del', KEYS[2])) or (saves and fault(pcall('restore', KEYS[2], 20000, copy)))
-  if problem then
-    call('set', KEYS[2], receipt or '', 'PX', 20000)
+
+local function execute(command, key)
+  if command[1] == '-' then
+    return pcall('del', key)
+  elseif command[1] ~= '=' then
+    return pcall(command[1], key, unpack(command, 3))
+  elseif command[4] then
+    return pcall('set', key, command[3], 'PX', command[4])
   end
-elseif not saves and string.find(problem, 'OOM') then
-  problem = nil
+  return pcall('set', key, command[3], kept(key))
 end
-if problem then
+
+local at_risk, types, commands, by_key = tonumber(ARGV[at]), ARGV[at + 1], {}, {}
+at = at + 2
+while at <= #ARGV do
+  local command = {unpack(ARGV, at + 1, at + ARGV[at])}
+  commands[#commands + 1], at = command, at + #command + 1
+  if command[1] == '=' or command[1] == '-' then
+    local key = KEYS[tonumber(command[2])]
+    local kind = (command[1] == '-' or is_string[key]) and 'string' or call('type', key).ok
+    if kind ~= 'string' and kind ~= 'none' then
+      return refuse('FAILED ' .. #commands .. ' WRONGTYPE it holds a ' .. kind)
+    end
+    command[2], is_string[key] = key, true
+  end
+  by_key[command[2]] = by_key[command[2]] or {}
+  table.insert(by_key[command[2]], #commands)
+end
+
+-- Check by the receipt that this user may release the locks and keep the replies. Redis checks the memory only until a
+-- script has written, so without memory the commands themselves have to be first.
+local problem = fault(pcall('set', receipt, earlier, 'PX', 20000)) or fault(pcall('del', receipt))
+if problem and (at_risk > 0 or not string.find(problem, 'OOM')) then
   return redis.error_reply(problem)
 end
 
+-- include transaction_rehearse.lua
+local is_rehearsed = types ~= ''
+for i = 1, #types do
+  local outcome = rehearse(KEYS[locks + 1 + i], TYPES[string.sub(types, i, i)])
+  call('del', receipt)
+  if outcome == false then
+    is_rehearsed = false
+    break
+  elseif outcome ~= true then
+    return refuse(outcome)
+  end
+end
+
+-- Without a rehearsal, a command may fail after others have written. Their keys are then restored from copies.
 local saved = {}
-for i = 3, 2 + ARGV[5] do
-  saved[i] = {call('dump', KEYS[i]), call('pttl', KEYS[i])}
+if at_risk > 0 and not is_rehearsed then
+  call('set', receipt, earlier, 'PX', 20000)
+  call('restore', receipt, 20000, call('dump', receipt), 'REPLACE')
+  for i = locks + 2, locks + 1 + at_risk do
+    saved[KEYS[i]] = {call('dump', KEYS[i]), call('pttl', KEYS[i])}
+  end
 end
 local replies = {}
-at = 6
-while at <= #ARGV do
-  local last, reply = at + ARGV[at], nil
-  if ARGV[at + 1] == '=' then
-    local key = KEYS[tonumber(ARGV[at + 2])]
-    reply = pcall('set', key, ARGV[at + 3], kept(key))
-  elseif ARGV[at + 1] == '-' then
-    reply = pcall('del', KEYS[tonumber(ARGV[at + 2])])
-  else
-    reply = pcall(unpack(ARGV, at + 1, last))
-  end
+for number, command in ipairs(commands) do
+  local reply = execute(command, command[2])
   if fault(reply) then
-    for i, before in pairs(saved) do
-      call('del', KEYS[i])
+    for key, before in pairs(saved) do
+      call('del', key)
       if before[1] then
-        local left = before[2]
-        call('restore', KEYS[i], left < 0 and 0 or math.max(left, 1), before[1])
+        call('restore', key, before[2] < 0 and 0 or math.max(before[2], 1), before[1])
       end
     end
-    pcall('set', KEYS[2], receipt or '', 'PX', 20000)
-    return {ok = #replies + 1 .. ' ' .. reply.err}
+    return refuse('FAILED ' .. number .. ' ' .. reply.err)
   end
-  replies[#replies + 1] = exact(reply, ARGV[at + 1], ARGV[at + 2], ARGV[at + 3])
-  at = last + 1
+  replies[number] = exact(reply, unpack(command, 1, 3))
 end
-local life = ARGV[3] == '0' and math.max(20000, call('pttl', lock)) or 20000
-local written, text = token .. ' ' .. ARGV[2], table.concat(replies)
-if #text <= 1000000 then
-  written = written .. '\n' .. text
-end
-call('set', KEYS[2], written, 'PX', life)
-if ARGV[3] ~= '0' then
-  call('del', lock)
-  if reentrant then
-    redis.pcall('publish', ARGV[4], 0)
-  end
-end
-return {ok = 'DONE'}
+local text = table.concat(replies)
+call('del', unpack(KEYS, 1, locks))
+call('set', receipt, signature .. 'DONE' .. (#text <= 1000000 and '\n' .. text or ''), 'PX', 20000)
+-- include transaction_end.lua

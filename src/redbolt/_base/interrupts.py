@@ -1,0 +1,25 @@
+"""Tells an exception of the user's callback from one that has interrupted the thread."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from inspect import CO_VARARGS
+from traceback import walk_tb
+
+__all__ = ["is_interrupt"]
+
+
+def is_interrupt(error: BaseException) -> bool:
+    """Whether a signal handler has raised the error that was just caught: Ctrl-C, Celery's soft time limit.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    if isinstance(error, KeyboardInterrupt):
+        return True
+    # A handler takes two arguments. Most errors have no such frame, and asking for all handlers is slow.
+    codes = [frame.f_code for frame, _ in walk_tb(error.__traceback__)][1:]
+    codes = [code for code in codes if code.co_argcount >= 2 or code.co_flags & CO_VARARGS]
+    return bool(codes) and any(
+        getattr(signal.getsignal(number), "__code__", None) in codes for number in signal.valid_signals()
+    )

@@ -1,0 +1,34 @@
+-- A part of transaction_run. The usual commands fail only because of their arguments, the user's rights, the type of
+-- their key, or the number that they increment. So they are first run on a scratch key, the receipt, that has only those
+-- numbers. What succeeds there succeeds on the real key, and no collection has to be copied for a rollback.
+local TYPES = {c = 'string', h = 'hash', l = 'list', s = 'set', z = 'zset', x = 'stream'}
+
+-- Returns true if all commands on a key succeed, the outcome of the commit if one fails, and false if it cannot tell.
+local function rehearse(key, wanted)
+  local numbers, kind = by_key[key], wanted and call('type', key).ok or 'none'
+  if kind ~= 'none' and kind ~= wanted then
+-- SET replaces a key of any type.
+    return wanted ~= 'string' and 'FAILED ' .. numbers[1] .. ' WRONGTYPE it holds a ' .. kind
+  end
+  for _, number in ipairs(kind == 'none' and {} or numbers) do
+    local name, field = string.lower(commands[number][1]), commands[number][3]
+    local value
+    if kind == 'string' and (string.find(name, '^[id][ne]cr') or name == 'pfadd') then
+      value = pcall('get', key)
+      value = type(value) == 'string' and pcall('set', receipt, value) or value
+    elseif field and string.find(name, '^hincr') then
+      value = pcall('hget', key, field)
+      value = type(value) == 'string' and pcall('hset', receipt, field, value) or value
+    end
+    if fault(value) then
+      return false
+    end
+  end
+  for _, number in ipairs(numbers) do
+    local reply = execute(commands[number], receipt)
+    if fault(reply) then
+      return 'FAILED ' .. number .. ' ' .. reply.err
+    end
+  end
+  return true
+end

@@ -1,0 +1,54 @@
+"""One call of ``transaction`` or ``update``: its checked arguments."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from functools import cache
+from typing import TYPE_CHECKING
+
+from redbolt._base.arguments import check_bool
+from redbolt._profile.options import AcquireOptions
+from redbolt._transaction.keys import DataKeys, reading
+
+if TYPE_CHECKING:
+    from redbolt._lock.backend import LockBackend
+
+__all__ = ["Call"]
+
+
+class Call:
+    """See the module.
+
+    Attributes:
+        options: how it waits for the lock.
+        keys: checks further keys.
+        items: what it reads at the start.
+        commands: the packed commands that read them.
+        decode: whether it reads text.
+    """
+
+    __slots__ = ("commands", "decode", "items", "keys", "options")
+
+    def __init__(
+        self,
+        locks: Sequence[LockBackend],
+        keys: Sequence[object],
+        options: AcquireOptions,
+        decode: bool | None,
+    ) -> None:
+        self.options = options
+        self.keys = DataKeys(locks[0].engine, [lock.key for lock in locks])
+        self.items = self.keys.items(keys)
+        self.commands = reading(self.items)
+        self.decode = decode is not None and check_bool(decode, "decode")
+        if decode is None and locks[0].options.given["client"].key_form.decodes:
+            _warn_of_bytes()
+
+
+@cache  # once in a process
+def _warn_of_bytes() -> None:
+    logging.getLogger("redbolt").warning(
+        "the client has decode_responses=True, but a transaction reads bytes: pass decode=True to"
+        " transaction() or update() for text, or decode=False to keep bytes"
+    )

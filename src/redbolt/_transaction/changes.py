@@ -1,0 +1,160 @@
+"""What a transaction is going to write, and how that changes the values that it reads."""
+
+from __future__ import annotations
+
+import re
+from enum import Enum
+from typing import Final, TypeAlias
+
+from redbolt._transaction.commands import (
+    ASSIGN,
+    DELETE,
+    GET,
+    HGET,
+    MAX_BYTES,
+    MAX_KEYS,
+    SISMEMBER,
+    Item,
+    Words,
+    assignments,
+    changed_keys,
+    keys_of,
+)
+
+__all__ = ["UNCHANGED", "UNKNOWN", "Changes", "Effect", "combined"]
+
+
+class _Special(Enum):
+    UNCHANGED = "nothing was written"
+    UNKNOWN = "only the server can tell the new value"
+
+
+UNCHANGED: Final = _Special.UNCHANGED
+UNKNOWN: Final = _Special.UNKNOWN
+Effect: TypeAlias = "bytes | int | _Special | None"
+"""What changes do to an item: its new value (None: absent), or a number that is added to it."""
+
+_INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_PER_WORD: Final = 12  # bytes that are sent with each word of a command
+_SPARE: Final = 40_000  # as many bytes fit into a request besides the data
+_WHOLE_KEY: Final = ()  # stands for all items of a key that have no effect of their own
+
+
+class Changes:
+    """The writes of one transaction, or of a batch of them.
+
+    Attributes:
+        writes: the strings that are assigned; None for a key that is deleted.
+        commands: all writes in order, if they are more than ``writes`` can say; else empty.
+        replies: how many of the commands have a reply.
+        size: about how many bytes are written.
+    """
+
+    __slots__ = ("_effects", "commands", "replies", "size", "writes")
+
+    def __init__(self) -> None:
+        self.writes: dict[bytes, bytes | None] = {}
+        self.commands: list[Words] = []
+        self.replies = self.size = 0
+        self._effects: dict[bytes, dict[Item, Effect]] = {}  # of the commands, by key
+
+    def __bool__(self) -> bool:
+        return self.size > 0
+
+    def assign(self, key: bytes, value: bytes | None) -> None:
+        """Set a string, or delete a key."""
+        # A delete before an assignment counts, too: it ends the time to live.
+        if self.commands or (value is not None and self.writes.get(key, b"") is None):
+            self.run((DELETE, key) if value is None else (ASSIGN, key, value))
+        else:
+            self.size += len(key) + len(value or b"")
+        self.writes[key] = value
+
+    def run(self, command: Words) -> None:
+        """Add a command."""
+        if not self.commands:
+            self.commands = assignments(self.writes)
+            for earlier in self.commands:
+                self._note(earlier)
+        self.commands.append(command)
+        self._note(command)
+        self.replies += command[0] not in (ASSIGN, DELETE)
+        self.size += sum(map(len, command))
+
+    def extend(self, later: Changes) -> None:
+        """Add the changes of the next transaction."""
+        if later.commands:
+            for command in later.commands:
+                self.run(command)
+        else:
+            for key, value in later.writes.items():
+                self.assign(key, value)
+
+    def touches(self, key: bytes) -> bool:
+        """Whether the value of a key is written."""
+        return key in self.writes or key in self._effects
+
+    def effect_on(self, item: Item) -> Effect:
+        """What the changes do to an item."""
+        if self.commands:
+            effects = self._effects.get(item[1], {})
+            return effects.get(item, effects.get(_WHOLE_KEY, UNCHANGED))
+        value = self.writes.get(item[1], UNCHANGED)
+        return UNKNOWN if item[0] is not GET and isinstance(value, bytes) else value
+
+    def _note(self, command: Words) -> None:
+        """Record the effect of a command."""
+        name, key, rest = command[0].upper(), command[1], command[2:]
+        new: dict[Item, Effect]
+        if name == ASSIGN or (name == b"SET" and len(rest) == 1):
+            self._effects[key] = {_WHOLE_KEY: UNKNOWN, (GET, key): rest[0]}
+            return
+        if name in (b"INCR", b"DECR", b"INCRBY", b"DECRBY"):
+            new = self._added((GET, key), rest[0] if rest else b"1", 1 if name.startswith(b"I") else -1)
+        elif name == b"HINCRBY" and len(rest) == 2:
+            new = self._added((HGET, key, rest[0]), rest[1], 1)
+        elif name in (b"HSET", b"HMSET"):
+            new = {(HGET, key, field): value for field, value in zip(rest[::2], rest[1::2], strict=False)}
+        elif name in (b"HSETNX", b"HINCRBYFLOAT"):
+            new = {(HGET, key, *rest[:1]): UNKNOWN}
+        elif name == b"HDEL":
+            new = {(HGET, key, field): None for field in rest}
+        elif name in (b"SADD", b"SREM"):
+            new = {(SISMEMBER, key, member): b"1" if name == b"SADD" else None for member in rest}
+        else:
+            for key in changed_keys(command):
+                self._effects[key] = {_WHOLE_KEY: None if name in (DELETE, b"DEL", b"UNLINK") else UNKNOWN}
+            return
+        self._effects.setdefault(key, {}).update(new)
+
+    def _added(self, item: Item, amount: bytes, sign: int) -> dict[Item, Effect]:
+        effect = sign * int(amount) if _INTEGER.fullmatch(amount) else UNKNOWN
+        return {item: combined(self.effect_on(item), effect)}
+
+    def check_size(self) -> None:
+        """Raise ValueError if there is too much to write."""
+        size = self.size
+        if self.commands:
+            words = [word for command in self.commands for word in (*command, *keys_of(command))]
+            markers = len(self.commands) - self.replies
+            size = max(size - markers, sum(map(len, words)) + _PER_WORD * len(words) - _SPARE)
+        elif size > MAX_BYTES:  # a value that was assigned again counts once
+            size = sum([len(key) + len(value or b"") for key, value in self.writes.items()])
+        if size > MAX_BYTES or len(self.writes) > MAX_KEYS:
+            raise ValueError(
+                f"a transaction writes at most {MAX_KEYS:,} keys and {MAX_BYTES:,} bytes, not"
+                f" {len(self.writes):,} and {size:,}: nothing was written"
+            )
+
+
+def combined(earlier: Effect, later: Effect) -> Effect:
+    """The effect of two changes in a row. The earlier one may be the value on the server."""
+    if later is UNCHANGED:
+        return earlier
+    if not isinstance(later, int) or earlier is UNCHANGED:
+        return later
+    if isinstance(earlier, int):
+        return earlier + later
+    if earlier is None or (isinstance(earlier, bytes) and _INTEGER.fullmatch(earlier)):
+        return b"%d" % (int(earlier or 0) + later)
+    return UNKNOWN

@@ -1,0 +1,208 @@
+"""One commit, and its outcome.
+
+The server keeps a receipt, so a commit does nothing twice. Whoever does not know the outcome sends it again:
+its sender after a lost reply, or any caller whose writes it carries after the sender was interrupted.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator, Sequence
+from copy import copy
+from typing import Any, Final
+
+from redbolt._base.clock import now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
+from redbolt._engine.outcomes import causes
+from redbolt._redis.packing import MAX_PACKED, pack_command
+from redbolt._redis.quorum import GRANTED, SHORTFALL, UNDECIDED
+from redbolt._redis.server_errors import is_setup_fault, meaning_of, passes
+from redbolt._transaction.commands import Reply, Words, results_of
+from redbolt._transaction.script import Script
+from redbolt._waiting.queue import Reader
+from redbolt.errors import (
+    LockError,
+    LockLost,
+    ReleaseUnconfirmed,
+    SetupError,
+    TransactionConflict,
+    TransactionError,
+    quoted,
+)
+
+__all__ = ["Commit"]
+
+_RESOLVE_NS: Final = 10_000_000_000  # how long to ask for the outcome
+_RECEIPT_NS: Final = 19_000_000_000  # a receipt lives for a second more
+_PAUSE_NS: Final = 2_000_000
+_LONGEST_PAUSE_NS: Final = 100_000_000
+_FEW_REPLICAS: Final = SHORTFALL.partition("%")[0]
+
+
+class Commit:
+    """See the module.
+
+    Attributes:
+        written: whether the server has written the data; None while that is not known.
+        error: why it has not, why that is not known, or that too few replicas have confirmed it.
+        requests: how often the commit was sent.
+    """
+
+    written: bool | None = None
+    error: LockError | None = None
+    requests = 0
+    _arguments: Words = ()
+    _receipt: bytes | int | str | None = None
+    _replies: list[Reply] | None = None
+
+    def __init__(self, spec: LockSpec) -> None:
+        self._spec = spec
+
+    def prepare(self, script: Script, receipt_key: bytes, arguments: Words) -> None:
+        """Fix what is sent. From now on, the data may be written."""
+        self._script = script
+        self._receipt_key = receipt_key
+        self._sent_ns = now_ns()
+        self._arguments = arguments
+
+    def discard(self) -> None:
+        """Record that nothing is written, unless the commit was prepared or its outcome is known."""
+        if not self._arguments and self.written is None:
+            self.written = False
+
+    def resolve(self, engine: Sender, successor: Reader | None = None) -> Generator[Step, Any, Votes | None]:
+        """Send the commit until its outcome is known, or the server has been silent for too long.
+
+        Args:
+            engine: sends the requests.
+            successor: the next holder, whose data is read with the first request.
+
+        Returns:
+            The votes of the request that has told the outcome, if this call has sent it.
+        """
+        while not self._arguments and self.written is None:  # another thread still runs the batch
+            yield Sleep(now_ns() + _PAUSE_NS)
+        spec, shortfall, pause_ns = self._spec, "", _PAUSE_NS
+        until_ns = now_ns() + max(spec.node_timeout_ns, _RESOLVE_NS)
+        while self.written is None:
+            commands, count = b"", 0
+            if self._script.commands:
+                commands, count = pack_command((b"GET", self._receipt_key)), 1
+            if successor is not None:
+                commands, count, successor = commands + successor.commands, count + successor.count, None
+            waits = spec.confirmation and not shortfall
+            votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
+            self.requests += 1
+            yield Ask(votes, self._script.command, spec.key, self._arguments, 1, spec.node_timeout_ns)
+            text = votes.outcomes()[0][1]
+            if self.written is not None:  # another caller was faster
+                break
+            if votes.verdict != UNDECIDED or (not waits and _is_final(text)):
+                self._conclude(votes, text, shortfall)
+                return votes
+            if waits and (_is_final(text) or text.startswith(_FEW_REPLICAS)):
+                shortfall = text  # perhaps an error of the script: its answer comes without the replicas
+            elif now_ns() >= until_ns:
+                why = "; ".join(causes(engine, votes).values()) or "in time"
+                self.error = self._unknown(f"the server did not answer: {why}")
+                break
+            else:
+                yield Sleep(now_ns() + pause_ns)
+                pause_ns = min(2 * pause_ns, _LONGEST_PAUSE_NS)
+        return None
+
+    def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
+        """Find out whether the data was written.
+
+        Raises:
+            ReleaseUnconfirmed: the server does not tell.
+        """
+        yield from self.resolve(engine)
+        if self.written is None:
+            self.check()
+        return bool(self.written)
+
+    def fits(self, successor: Reader) -> bool:
+        """Whether the request has room to read the data of the next holder."""
+        return len(self._arguments[2]) + len(self._receipt_key) + len(successor.commands) < MAX_PACKED
+
+    def _conclude(self, votes: Votes, text: str, shortfall: str) -> None:
+        """Read the answer of the server. `written` is set last, since other threads watch it."""
+        if text == "DONE":
+            if self._script.commands:
+                self._receipt = votes.replies()[0][0]
+            self.error = self._written_but(shortfall) if shortfall else None
+            self.written = True
+        elif text == "LOST" and now_ns() - self._sent_ns >= _RECEIPT_NS:
+            self.error = self._unknown("the server remembers that for 20 seconds only")
+        else:
+            self.error = self._refusal(votes, text)
+            self.written = False
+
+    def check(self) -> None:
+        """Raise the error, if there is one. Each caller gets an object of its own."""
+        if self.error is not None:
+            raise copy(self.error)
+
+    def replies(self) -> list[Reply]:
+        """The replies to the commands.
+
+        Raises:
+            ReleaseUnconfirmed: they cannot be read.
+        """
+        if self._replies is None:
+            receipt = self._receipt
+            if not isinstance(receipt, bytes) or b"\n" not in receipt:
+                why = "they have more than 1,000,000 bytes" if isinstance(receipt, bytes) else receipt
+                raise self._written_but(
+                    f"the replies to its commands cannot be read: {why or 'the server has deleted them'}"
+                )
+            self._replies = results_of(receipt, self._script.commands)
+        return self._replies
+
+    # ---- errors ----
+
+    def _refusal(self, votes: Votes, text: str) -> LockError:
+        key, script = self._spec.key, self._script
+        if votes.verdict != GRANTED:
+            return self._failure(text, script.keys)
+        if text == "LOST":
+            return LockLost(f"lock {key!r} was lost before its transaction ended: nothing was written", key)
+        outcome, number, *reason = text.split(" ", 2)
+        if outcome == "FAILED":
+            return self._failure(reason[0], script.keys_of_command(int(number)) or script.keys)
+        changed = script.key_with(int(number))
+        error = TransactionConflict(
+            f"{quoted(changed)} has expired or was changed after the transaction on lock {quoted(key)} had"
+            " read it: nothing was written. Run the transaction again",
+            key,
+        )
+        error.key = changed.decode(errors="backslashreplace")
+        return error
+
+    def _failure(self, text: str, keys: Sequence[bytes]) -> LockError:
+        names = ", ".join([quoted(key) for key in keys[:5]]) + (", ..." if len(keys) > 5 else "")
+        kind = SetupError if is_setup_fault(text) else TransactionError
+        key, text = self._spec.key, text.removeprefix("ERR ")
+        return kind(f"nothing of the transaction on lock {quoted(key)} was written: {names}: {text}", key)
+
+    def _written_but(self, problem: str) -> ReleaseUnconfirmed:
+        key = self._spec.key
+        return ReleaseUnconfirmed(f"the transaction on lock {quoted(key)} was written, but {problem}", key)
+
+    def _unknown(self, why: str) -> ReleaseUnconfirmed:
+        key = self._spec.key
+        return ReleaseUnconfirmed(
+            f"whether the transaction on lock {key!r} was written is not known: {why}", key
+        )
+
+
+def _is_final(cause: str) -> bool:
+    """Whether a cause is an error of the server that will not pass soon, so the command was not executed."""
+    # Before Redis 7.0, the error of a command in a script begins with its place there.
+    place = re.match(r"@user_script: ?\d+: ?-?", cause)
+    text = cause[place.end() :] if place else cause.lstrip("-")
+    code = text.partition(" ")[0]
+    is_error = place is not None or code.isupper()
+    return is_error and (code == "OOM" or not passes(meaning_of(text.encode())))

@@ -1,0 +1,203 @@
+"""One lock of a transaction, from its acquire until the commit has passed it on."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import fresh_token
+from redbolt._engine import Votes
+from redbolt._engine.drivers import OpenTracker, Sender, Step, Try
+from redbolt._holders.states import HolderState
+from redbolt._profile.options import AcquireOptions
+from redbolt._redis.commands import COMMANDS
+from redbolt._redis.quorum import validity_end_ns
+from redbolt._transaction.commands import Words
+from redbolt._waiting.queue import Reader, Waiter
+from redbolt.errors import LockError
+from redbolt.lease import Lease
+
+if TYPE_CHECKING:
+    from redbolt._lock.backend import LockBackend
+
+__all__ = ["HeldLock"]
+
+
+class _Grant(NamedTuple):
+    """What a `Lease` takes from the votes of an attempt, for a token that a commit has written."""
+
+    token: bytes
+    started_ns: int
+    valid_until_ns: int
+    maybe_written: int = 1
+
+
+class HeldLock:
+    """See the module. Each step is recorded before it has an effect, so that `abort` can follow at any point.
+
+    Attributes:
+        backend, state, owner: the lock, and the holder state and number of the caller.
+        made: the lease, as soon as there is one.
+    """
+
+    _votes: Votes | None = None  # of the first attempt
+    _next_token = b""  # which the commit gives to the successor
+    _next_lease: Lease | None = None
+    _is_over = False
+
+    def __init__(self, backend: LockBackend, state: HolderState, owner: int) -> None:
+        if state.lease is not None and backend.is_held_by(owner, state.lease):
+            raise LockError(
+                f"lock {backend.key!r} is held by this caller already: a transaction acquires it itself, and"
+                " cannot be inside another block of the lock",
+                backend.key,
+            )
+        self.backend = backend
+        self.state = state
+        self.owner = owner
+        self.made: list[Lease] = []
+        self._successor: list[Waiter] = []
+
+    @property
+    def lease(self) -> Lease:
+        """The lease of the transaction."""
+        return self.made[-1]
+
+    # ---- acquire ----
+
+    def acquire(
+        self,
+        engine: Sender,
+        open_tracker: OpenTracker,
+        options: AcquireOptions,
+        reader: Reader,
+        started_ns: int,
+    ) -> Generator[Step, Any, bool]:
+        """Acquire the lock, and with it the reader's data if that is possible. False if it stays taken, or if
+        its holder has served the reader.
+        """
+        backend, state, queue = self.backend, self.state, self.backend.queue
+        first = None
+        if not queue.waiters and not queue.is_busy:
+            first = self._votes = backend.spec.votes(engine, reader.commands, reader.count)
+            try:
+                queue.is_busy = True
+                if (yield Try(first, backend.arguments(state))):
+                    backend.take(state, self.owner, self.made, first)
+                    reader.receive(first.token, first)
+            finally:
+                queue.is_busy = False
+                if not self.made:
+                    queue.wake_first()
+        if self.made:
+            if backend.options.fence and not self.lease.fence_agreed:
+                yield from backend.agree(engine, self.lease)
+            return True
+        steps = backend.acquire(
+            engine, open_tracker, state, self.owner, options, first, self.made, started_ns, reader
+        )
+        return (yield from steps)
+
+    # ---- commit ----
+
+    def begin_commit(self) -> Words:
+        """Take the lease from its holder, and reserve the next waiter. Returns the lock's words in the
+        script.
+        """
+        backend, lease, queue = self.backend, self.lease, self.backend.queue
+        hands_off = queue.waiters and queue.handoffs < backend.options.max_handoffs and lease.held
+        queue.is_busy = True
+        backend.forget(self.state, lease)
+        lease.abandon()
+        waiter = queue.reserve(self._successor) if hands_off else None
+        if waiter is None:
+            return lease.value, backend.spec.channel, b"", b""
+        self._next_token = (waiter.target.new_token or fresh_token)()
+        return lease.value, backend.spec.channel, self._next_token, b"%d" % waiter.target.lease_ms
+
+    @property
+    def successor(self) -> Waiter | None:
+        """The waiter that the commit hands the lock to."""
+        return self._successor[0] if self._successor else None
+
+    def keep(self) -> None:
+        """The server has refused the commit, and the lock is still held."""
+        queue = self.backend.queue
+        queue.lease = self.lease
+        queue.is_busy = False
+        self._next_token = b""
+        self._return_successor()
+
+    def pass_on(self, engine: Sender, votes: Votes | None, reader: Reader | None) -> None:
+        """The server has written the commit.
+
+        Args:
+            engine: sends an undo.
+            votes: of the request that has written it; None if only the receipt tells of that. It does not
+                confirm the successor, whose token is then undone.
+            reader: the one whose data is among the replies, if any.
+        """
+        waiter = self.successor
+        if waiter is not None and votes is not None:
+            spec = waiter.target
+            until_ns = validity_end_ns(votes.started_ns, spec.lease_ms, spec.drift_ns)
+            if now_ns() < until_ns:
+                if reader is not None and reader is waiter.reader:
+                    reader.receive(self._next_token, votes)
+                grant = _Grant(self._next_token, votes.started_ns, until_ns)
+                self._next_lease = Lease(spec.key, spec.lease_ms, grant, waiter.owner)
+        if waiter is None:
+            self._finish()
+        else:
+            self.abort(engine)
+
+    # ---- the end without a commit ----
+
+    def release(self, engine: Sender) -> Generator[Step, Any, None]:
+        """Release the lock as a plain block does."""
+        lease = self.lease
+        lease.in_transaction, lease.count = False, 1
+        yield from self.backend.release(engine, self.state, lease)
+        self._is_over = True
+
+    def abort(self, engine: Sender) -> None:
+        """Let go of the lock without waiting for a reply. May be called again, and at any point."""
+        backend = self.backend
+        if not self.made:
+            backend.undo(engine, self.state, self._votes, self.made)
+            return
+        lease, spec = self.lease, backend.spec
+        if self._is_over or lease.generation != process.generation:
+            return
+        lease.end()
+        if not self._next_token:
+            spec.undo(engine, lease.value, lease.maybe_written)
+        elif (
+            self._next_lease is None
+        ):  # one script deletes either token, so the commit cannot come in between
+            assert spec.hand_off is not None
+            engine.undo(
+                spec.key, self._next_token, -1, COMMANDS[spec.hand_off.undo], (*spec.extra, lease.value)
+            )
+        backend.forget(self.state, lease)
+        self._finish()
+
+    def _finish(self) -> None:
+        """End the lease, and let the next waiter of the process go on."""
+        lease, queue = self.lease, self.backend.queue
+        lease.end()
+        self.backend.forget_loss(lease)
+        queue.is_busy = False
+        if self._next_lease is not None:
+            queue.give(self._successor[0], self._next_lease)
+        else:
+            self._return_successor()
+            queue.note_release(lease)
+        self._is_over = True
+
+    def _return_successor(self) -> None:
+        for waiter in self._successor:
+            self.backend.queue.return_to_front(waiter)
+        self._successor.clear()

@@ -1,0 +1,104 @@
+"""The keys and arguments of the scripts that commit a transaction; see ``transaction.lua``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from hashlib import sha1
+
+from redbolt._redis.commands import COMMIT, RUN_AND_COMMIT, Command
+from redbolt._redis.packing import MAX_PACKED, pack_arguments
+from redbolt._transaction.changes import Changes
+from redbolt._transaction.commands import ASSIGN, DELETE, MAX_BYTES, Data, Words, keys_of, types_of
+
+__all__ = ["Script"]
+
+
+class Script:
+    """The part of a commit that describes its data.
+
+    Args:
+        changes: what is written.
+        seen: the values that were read. Those of the keys that are written must be unchanged.
+        locks: how many locks guard the data.
+
+    Attributes:
+        command: the script.
+        keys: the keys of the data.
+        commands: what the script runs; empty if it only sets and deletes strings.
+    """
+
+    __slots__ = ("_checks", "_first", "_words", "command", "commands", "keys")
+
+    command: Command
+
+    def __init__(self, changes: Changes, seen: Data, locks: int) -> None:
+        self.commands = changes.commands
+        self._first = first = locks + 2  # the number of the first key of the data in KEYS
+        if changes.commands:
+            self.command = RUN_AND_COMMIT
+            numbers, words = _for_commands(changes.commands, first)
+        else:
+            self.command = COMMIT
+            numbers, words = {}, []
+            for key, value in changes.writes.items():
+                if value is not None:
+                    numbers[key] = first + len(words)
+                    words.append(value)
+            for key in changes.writes:
+                numbers.setdefault(key, first + len(numbers))
+        self.keys = list(numbers)
+        checks: list[bytes] = []
+        fields: list[bytes] = []
+        for item, value in seen.items():
+            if changes.touches(item[1]):
+                digest = b"" if value is None else sha1(value, usedforsecurity=False).hexdigest().encode()
+                checks.append(b"%d:%.1b:%.16b" % (numbers[item[1]], item[0], digest))
+                fields += item[2:]
+        self._checks = b" ".join(checks)
+        self._words = fields + words
+
+    def arguments(self, number: int, keys: Sequence[bytes], holders: Sequence[bytes]) -> Words:
+        """The arguments of `command`.
+
+        Args:
+            number: of this commit under its token.
+            keys: those of the locks behind the first, and the receipt.
+            holders: the four words for each lock.
+
+        Raises:
+            ValueError: the request is too long.
+        """
+        packed = pack_arguments(
+            [*keys, *self.keys, b"%d" % number, b"%d" % len(keys), self._checks, *holders, *self._words]
+        )
+        if len(packed) > MAX_PACKED:
+            raise ValueError(
+                f"a transaction writes at most {MAX_BYTES:,} bytes, with the names of its locks and of the"
+                " fields that it has read: nothing was written"
+            )
+        return holders[0], b"%d" % (1 + len(keys) + len(self.keys)), packed
+
+    def key_with(self, number: int) -> bytes:
+        """The key with this number in KEYS."""
+        return self.keys[number - self._first]
+
+    def keys_of_command(self, number: int) -> list[bytes]:
+        """The keys of the command with this number, from 1."""
+        return keys_of(self.commands[number - 1]) if self.commands else [self.keys[number - 1]]
+
+
+def _for_commands(commands: Sequence[Words], first: int) -> tuple[dict[bytes, int], list[bytes]]:
+    """The numbers of the keys, and the arguments of ``transaction_run.lua``."""
+    numbers: dict[bytes, int] = {}
+    words: list[bytes] = []
+    at_risk = 0  # how many keys are written before the last command that may fail
+    for command in commands:
+        if command[0] in (ASSIGN, DELETE):
+            number = numbers.setdefault(command[1], first + len(numbers))
+            command = (command[0], b"%d" % number, *command[2:])
+        else:
+            at_risk = len(numbers)
+            for key in keys_of(command):
+                numbers.setdefault(key, first + len(numbers))
+        words += (b"%d" % len(command), *command)
+    return numbers, [b"%d" % at_risk, types_of(commands) if at_risk else b"", *words]

@@ -1,0 +1,296 @@
+"""A transaction as a function that may be repeated: ``lock.update``.
+
+Each caller waits in the queue of the lock. The one that gets the lock runs its own function and those of the
+waiters behind it, each on the changes of those before, and commits once. These rules hold:
+
+1. The data is read after all callers of the batch have begun to wait.
+2. A caller gets its result or exception only when the server has confirmed the batch.
+3. If the server refuses the batch, its waiters get their places back, and half of it is repeated with fresh
+   data. So an error of the server reaches a caller only when its function has run alone.
+4. If the holder is interrupted, each waiter finds out the outcome itself, and waits again if nothing was
+   written.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Generator
+from contextvars import copy_context
+from typing import Any, Final
+
+from redbolt._base.clock import now_ns
+from redbolt._base.interrupts import is_interrupt
+from redbolt._engine.drivers import OpenTracker, Sender, Step
+from redbolt._transaction.call import Call
+from redbolt._transaction.changes import Changes
+from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS, Data, Item
+from redbolt._transaction.commit import Commit
+from redbolt._transaction.lifecycle import HeldLocks
+from redbolt._transaction.transaction import Transaction
+from redbolt._waiting.queue import Reader, Waiter
+from redbolt.errors import LockError, SetupError, TransactionConflict, TransactionError
+
+__all__ = ["MAX_BATCH", "MAX_RUNS", "Update"]
+
+MAX_BATCH: Final = 128
+"""Most functions of one commit."""
+MAX_RUNS: Final = 64
+"""How often the holder runs its function before it gives up on a key that keeps changing."""
+_NOT_PLAIN: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_PLAIN_ONLY: Final = (
+    "update() takes a plain function, not a coroutine or generator function: it may run again, and in another"
+    " thread. For code that awaits, use 'async with lock.transaction(...)'"
+)
+
+
+class _Run(Transaction):
+    """One run of a function: what it reads and writes, and its result."""
+
+    _result: Any = None
+    _error: BaseException | None = None
+    _first_reply = 0
+    _is_in_batch = False
+
+    def __init__(self, update: Update, commit: Commit) -> None:
+        call = update.call
+        super().__init__(call.keys, call.items, call.decode)
+        self._update = update
+        self._commit = commit
+
+    def _execute(self, data: Data, earlier: Changes) -> None:
+        """Run the function on the data of the server and the changes of the batch so far."""
+        self._data, self._earlier, self._first_reply = data, earlier, earlier.replies
+        try:
+            result = self._result = self._update.context.run(self._update.function, self)
+            if inspect.iscoroutine(result):
+                result.close()
+                raise TypeError(_PLAIN_ONLY)
+            self._changes.check_size()
+        except BaseException as error:
+            if is_interrupt(error):  # it is meant for this thread, whoever owns the function
+                raise
+            self._error, self._changes, self._asked = error, Changes(), []
+        finally:
+            self._data = self._earlier = None
+
+    def _add_to(self, changes: Changes, seen: Data) -> None:
+        changes.extend(self._changes)
+        seen |= self._seen
+        self._is_in_batch = True
+
+    def was_written(self) -> Any:
+        return self._update.perform(self._update.was_written)
+
+
+class _Place(Reader):
+    """An update in the queue."""
+
+    __slots__ = ("update",)
+
+    run: _Run | None
+
+    def __init__(self, update: Update) -> None:
+        super().__init__(update.call.commands, len(update.call.items))
+        self.update = update
+
+
+class Update:
+    """One call of ``update``. After an error in `steps`, `abort` has to follow.
+
+    Args:
+        function: the user's.
+        call: the other arguments.
+        perform: runs steps as the caller's lock does: in this thread, or as a coroutine.
+    """
+
+    locks: HeldLocks | None = None
+    _place: _Place | None = None
+    _commit: Commit | None = None  # of the batch that it leads
+    _has_written = False
+
+    def __init__(
+        self, function: Callable[[Transaction], Any], call: Call, perform: Callable[..., Any]
+    ) -> None:
+        code = getattr(function, "__code__", None)
+        if code is None and not callable(function):
+            raise TypeError(
+                f"update() takes a function and then its keys, not {type(function).__name__} first"
+            )
+        if inspect.iscoroutinefunction(function) if code is None else code.co_flags & _NOT_PLAIN:
+            raise TypeError(_PLAIN_ONLY)
+        self.function = function
+        self.call = call
+        self.perform = perform
+        self.context = copy_context()
+        self._served: list[Waiter] = []
+
+    # ---- each caller ----
+
+    def steps(
+        self, engine: Sender, open_tracker: OpenTracker, locks: HeldLocks
+    ) -> Generator[Step, Any, None]:
+        """Wait until the function has run and the server has confirmed that."""
+        first, options, started_ns = locks.first, self.call.options, now_ns()
+        place = self._place = _Place(self)
+        while not first.made:
+            try:
+                yield from first.acquire(engine, open_tracker, options, place, started_ns)
+            except LockError:
+                if not (yield from self._was_served(engine, place)):
+                    raise
+                locks.abort(engine)
+                return
+            if (yield from self._was_served(engine, place)):
+                if first.made:  # its own attempt was under way when the holder served it
+                    locks.abort(engine)
+                return
+            if place.run is not None:
+                place = self._place = _Place(self)
+            elif not first.made:
+                yield from first.backend.raise_timeout(engine)
+        locks.begin()
+        try:
+            yield from self._lead(engine, locks, place)
+        except (LockError, ValueError) as error:
+            self._dismiss()
+            yield from locks.release(engine, error)
+            raise
+
+    @staticmethod
+    def _was_served(engine: Sender, place: _Place) -> Generator[Step, Any, bool]:
+        """Whether the function is part of a holder's commit that was written, or may be."""
+        run = place.run
+        if run is None:
+            return False
+        commit = run._commit
+        if commit.written is None and commit.error is None:
+            yield from commit.resolve(engine)
+        return run._is_in_batch and commit.written is not False
+
+    def result(self) -> Any:
+        """Return what the function has returned, or raise what it has raised."""
+        assert self._place is not None
+        run = self._place.run
+        assert run is not None
+        run._commit.check()
+        self._has_written, self._place = bool(run._changes), None  # so that no cycle of references stays
+        if run._error is not None:
+            raise run._error
+        if run._asked:
+            run._take_results(run._commit.replies(), run._first_reply)
+        return run._result
+
+    def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
+        """Find out whether the last run of the function was written."""
+        place = self._place
+        run = None if place is None else place.run
+        if run is None:
+            return self._has_written
+        written = yield from run._commit.was_written(engine)
+        return written and run._is_in_batch and bool(run._changes)
+
+    def abort(self, engine: Sender) -> None:
+        """Let go of the lock and the batch, after an error or an interrupt at any point. Never blocks."""
+        if self.locks is not None:
+            self.locks.abort(engine)
+        self._dismiss()
+
+    # ---- the holder ----
+
+    def _lead(self, engine: Sender, locks: HeldLocks, place: _Place) -> Generator[Step, Any, None]:
+        """Run and commit a batch that begins with the own function."""
+        most = MAX_BATCH - 1 if len(locks.locks) == 1 else 0
+        for runs in range(1, MAX_RUNS + 1):
+            waiters, items = self._waiting_behind(locks, most)
+            commit = self._commit = Commit(locks.first.backend.spec)
+            try:
+                data = yield from locks.read(engine, items, None if waiters or runs > 1 else place)
+                changes, seen = self._run_batch(engine, locks, commit, place, waiters, data)
+                locks.check_holder()
+                if changes:
+                    yield from locks.commit(engine, commit, changes, seen)
+                else:  # all results come from values that the server has given under the lock
+                    commit.written = True
+                break
+            except (LockError, ValueError) as error:
+                is_refusal = isinstance(error, (TransactionError, SetupError)) or not isinstance(
+                    error, LockError
+                )
+                if (
+                    not is_refusal
+                    or runs == MAX_RUNS
+                    or not (waiters or isinstance(error, TransactionConflict))
+                ):
+                    raise
+            self._dismiss()
+            most = len(waiters) // 2
+        self._dismiss()
+        assert place.run is not None
+        yield from locks.release(engine, place.run._error)
+
+    def _waiting_behind(
+        self, locks: HeldLocks, most: int
+    ) -> tuple[list[tuple[Waiter, _Place]], dict[Item, None]]:
+        """The updates at the front of the queue that may join the batch, and all that the batch reads."""
+        backend, items = locks.first.backend, dict(self.call.items)
+        found: list[tuple[Waiter, _Place]] = []
+        for waiter in backend.queue.front(most):
+            place = waiter.reader
+            if not isinstance(place, _Place) or waiter.target.confirmation != backend.spec.confirmation:
+                break
+            if len(items) + place.count > MAX_KEYS:
+                break
+            items |= place.update.call.items
+            found.append((waiter, place))
+        return found, items
+
+    def _run_batch(
+        self,
+        engine: Sender,
+        locks: HeldLocks,
+        commit: Commit,
+        own: _Place,
+        waiters: list[tuple[Waiter, _Place]],
+        data: Data,
+    ) -> tuple[Changes, Data]:
+        """Run the functions in order. Returns what they write, and the values of the server that they use."""
+        queue, lease, changes = locks.first.backend.queue, locks.first.lease, Changes()
+        seen: Data = {}
+        run = own.run = _Run(self, commit)
+        run._execute(data, changes)
+        run._add_to(changes, seen)
+        until_ns = (now_ns() + lease.valid_until_ns) // 2  # slow functions must not use up the lease
+        for waiter, place in waiters:
+            if now_ns() >= until_ns:
+                break
+            self._served.append(waiter)
+            if not queue.take_out(waiter):
+                self._served.pop()
+                continue
+            run = place.run = _Run(place.update, commit)
+            if waiter.gone:  # one that leaves from now on finds the run, and asks for its outcome
+                continue
+            waiter.note_holder(engine)
+            run._execute(data, changes)
+            if run._needs_server or changes.size + run._changes.size > MAX_BYTES:
+                queue.return_to_front(waiter)
+                self._served.pop()
+                break
+            run._add_to(changes, seen)
+        return changes, seen
+
+    def _dismiss(self) -> None:
+        """End the waiting of the batch, or give it its places back if nothing was written. May be called
+        again.
+        """
+        commit, served = self._commit, self._served
+        if commit is None or self.locks is None:
+            return
+        commit.discard()
+        if commit.written is False:
+            while served:
+                self.locks.first.backend.queue.return_to_front(served[-1])
+                served.pop()
+        for waiter in served:
+            waiter.dismiss()
+        served.clear()
