@@ -249,9 +249,3 @@ def _leaves_nothing(_agents_running: None) -> Iterator[None]:
             move(1)  # for a second, a closed engine tries to reach nodes to which it owes an undo
             eventually(settled, 5, "descriptors and threads are back at the baseline")
     gc.freeze()  # pytest keeps a report of each test, and a scan of thousands takes longer than a test
-
-
-@pytest.fixture
-def exchanges_leases(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lease that is not renewed is exchanged at each hand-off, also if it has only just begun."""
-    monkeypatch.setattr("redbolt._lock.backend._YOUNG_NS", 0)

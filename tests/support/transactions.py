@@ -9,6 +9,7 @@ from typing import Any
 
 import redbolt
 import redbolt.asyncio
+from redbolt._transaction.script import Script
 from redbolt.local import LocalNode
 
 from .async_in_thread import LoopThread
@@ -16,7 +17,7 @@ from .clients import SLACK, HasAddress, eventually, raw
 from .event_loops import run
 from .requests import InBackground
 
-__all__ = ["FACES", "LIMIT", "NAME", "WAYS", "Data", "Queued", "free", "in_both"]
+__all__ = ["FACES", "LIMIT", "NAME", "WAYS", "Data", "Queued", "commit_by_hand", "free", "in_both"]
 
 WAYS = ("threads", "tasks")
 FACES = ("Lock", "ReentrantLock")
@@ -129,7 +130,6 @@ class Queued:
         self._threads = Data("threads", data.kind, data.server, data.face, data.url)
         self._threads.limit = data.limit
         self._first = self._threads.lock()
-        self._first.transaction()  # so that the turns can be counted
 
     def first(self, *keys: str) -> Any:
         """A transaction in this thread."""
@@ -138,7 +138,7 @@ class Queued:
     @property
     def waiting(self) -> int:
         """How many wait for their turn."""
-        return len(self._first._backend.guarded.group.waiting)
+        return len(self._first._queue.waiters)
 
     def add(self, block: Any, **options: Any) -> InBackground[None]:
         """Start a transaction, and wait until it stands in line, if the lock is taken."""
@@ -162,3 +162,11 @@ class Queued:
         """End the event loop."""
         if self._desk is not None:
             self._desk.close()
+
+
+def commit_by_hand(server, changes, number=1, seen=None, edit=lambda text: text):
+    """Run the script of a commit for the holder "token", perhaps with an edited text. Returns its reply."""
+    script = Script(changes, seen or {}, 1)
+    _, keys, packed = script.arguments(number, [b"receipt"], [b"token", b"", b"", b""])
+    words = packed[4:].split(b"\r\n")[1::2]
+    return raw(server, "EVAL", edit(script.command.variants[1][1]), keys, NAME, *words)

@@ -9,11 +9,10 @@ import pytest
 
 import redbolt
 from redbolt import LockError, TransactionError
-from redbolt._redis.commands import COMMIT, RUN_AND_COMMIT
-from redbolt._transaction.commands import commit_words
+from redbolt._transaction.changes import Changes
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import raw
-from tests.support.transactions import NAME, Block, Data, in_both
+from tests.support.transactions import NAME, Block, Data, commit_by_hand, in_both
 from tests.support.waiting import calls
 
 
@@ -36,10 +35,10 @@ async def test_it_reads_and_writes_with_the_lock(data: Data) -> None:
 async def test_it_takes_two_round_trips(data: Data) -> None:
     """The receipt of the first commit is the last thing that is set up."""
     lock = data.lock()
-    for number in range(3):
+    for _ in range(3):
         data.ask("CONFIG", "RESETSTAT")
         async with data.block("key", lock=lock) as tx:
-            tx["key"] = number
+            tx["key"] = int(tx["key"] or -1) + 1
     assert calls(data.server, "EVALSHA") == (1 if data.face == "Lock" else 2)
     assert calls(data.server, "EVAL", "DELIFEQ", "TYPE") == 0
     assert data.ask("GET", "key") == b"2"
@@ -184,17 +183,20 @@ async def test_replies_with_large_numbers(data: Data) -> None:
 
 def test_a_server_whose_set_does_not_know_keepttl(valkey: LocalNode) -> None:
     """Redis 5 has neither that nor setresp."""
-    head = [b"token", b"1", b"1", b""]
-    commit = commit_words(b"receipt", {}, {b"a": b"1", b"b": b"2"}, head)
-    run = [b"receipt", b"a", b"b", *head, b"0", b"3", b"=", b"3", b"1", b"3", b"=", b"4", b"2"]
-    for command, words in ((COMMIT, commit), (RUN_AND_COMMIT, run)):
+
+    def old(script):
+        return script.replace(b"'KEEPTTL'", b"'UNKNOWN'").replace(b"redis.setresp", b"nil")
+
+    for with_commands in (False, True):
         raw(valkey, "FLUSHALL")
         raw(valkey, "SET", NAME, "token")
         raw(valkey, "SET", "a", "before", "EX", 100)
-        script = command.variants[1][1]
-        assert isinstance(script, bytes)
-        old = script.replace(b"'KEEPTTL'", b"'UNKNOWN'").replace(b"redis.setresp", b"nil")
-        raw(valkey, "EVAL", old, 4, NAME, *words)
+        changes = Changes()
+        changes.assign(b"a", b"1")
+        changes.assign(b"b", b"2")
+        if with_commands:
+            changes.run((b"INCR", b"c"))
+        commit_by_hand(valkey, changes, edit=old)
         assert raw(valkey, "MGET", "a", "b") == [b"1", b"2"]
         assert 90 < raw(valkey, "TTL", "a") <= 100
         assert raw(valkey, "TTL", "b") == -1

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from redbolt._transaction.group_commit import _is_final
 
 from redbolt import LockError, ReleaseUnconfirmed, SetupError, TransactionError
+from redbolt._transaction.commit import _is_final
 from redbolt.local import LocalNode
 from tests.support.clients import raw
 from tests.support.transactions import NAME, Data, in_both

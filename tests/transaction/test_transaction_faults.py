@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,15 +9,12 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
-from redbolt._engine import Engine, engine_for
-from redbolt._redis.commands import COMMIT
-from redbolt._redis.packing import pack_arguments
-from redbolt._transaction.commands import commit_words
+from redbolt._transaction.changes import Changes
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
-from tests.support.requests import InBackground, ask
-from tests.support.transactions import Data, Queued, free, in_both
+from tests.support.requests import InBackground
+from tests.support.transactions import NAME, Data, Queued, commit_by_hand, free, in_both
 
 SOON = 0.15 * SLACK
 """Time limit per node in seconds, for tests that wait until it has passed."""
@@ -111,7 +107,7 @@ async def test_a_server_that_is_down(data: Data, proxy: FaultProxy) -> None:
 def test_a_server_that_does_not_come_back(
     data: Data, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbolt._transaction.group_commit._RESOLVE_NS", int(2 * SOON * 1e9))
+    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_NS", int(2 * SOON * 1e9))
 
     @in_both
     async def use(data: Data) -> None:
@@ -169,29 +165,21 @@ def test_lost_replies_while_others_wait(data: Data, proxy: FaultProxy, then: Any
     queue.close()
 
 
-def test_a_late_duplicate_changes_nothing(kind: str, valkey: LocalNode) -> None:
-    engine: Engine = engine_for((redbolt.Node.from_url(valkey.url),), kind)
+def test_a_late_duplicate_changes_nothing(valkey: LocalNode) -> None:
+    def commit(number, value):
+        changes = Changes()
+        changes.assign(b"key", value)
+        return commit_by_hand(valkey, changes, number, {(b"GET", b"key"): b"read"})
 
-    def commit(number: int, value: bytes, last: bool = False) -> bool:
-        head = [b"token", b"%d" % number, b"%d" % last, b""]
-        words = pack_arguments(commit_words(b"receipt", {}, {b"key": value, b"old": None}, head))
-        return bool(ask(engine, COMMIT, b"token", b"4", words, key=b"name").yes)
-
-    raw(valkey, "SET", "name", "token", "PX", 50_000)
-    numbers = itertools.count(1)
-    for value in (b"a", b"b", b"c"):
-        assert commit(next(numbers), value)
-        assert raw(valkey, "PTTL", "receipt") > 40_000  # for as long as the lock
-    for number in (1, 2, 3):
-        assert commit(number, b"late")
-        assert raw(valkey, "GET", "key") == b"c"
-    assert commit(4, b"d", last=True)
-    for number in (1, 4):
-        assert commit(number, b"late", last=True)
-    assert raw(valkey, "GET", "key") == b"d"
-    assert not raw(valkey, "EXISTS", "name")
-    raw(valkey, "SET", "name", "another")
-    assert commit(4, b"late", last=True)
+    raw(valkey, "SET", NAME, "token", "PX", 50_000)
+    assert commit(1, b"refused") == b"CHANGED 3"
+    assert raw(valkey, "PTTL", "receipt") > 40_000  # for as long as the lock
+    raw(valkey, "SET", "key", "read")
+    assert commit(1, b"refused") == b"CHANGED 3"  # its caller was told so
+    assert commit(2, b"written") == b"DONE"
+    assert not raw(valkey, "EXISTS", NAME)
+    raw(valkey, "SET", NAME, "another")
+    assert commit(2, b"late") == b"DONE"
     raw(valkey, "DEL", "receipt")
-    assert not commit(1, b"late", last=True)
-    assert raw(valkey, "MGET", "key", "name") == [b"d", b"another"]
+    assert commit(2, b"late") == b"LOST"
+    assert raw(valkey, "MGET", "key", NAME) == [b"written", b"another"]

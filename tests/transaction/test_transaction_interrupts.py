@@ -128,14 +128,14 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
         def ahead() -> None:
             with first.transaction(data_of(name)) as tx:
                 inside.set()
-                group = first._backend.guarded.group
-                eventually(lambda: len(group.waiting) >= 3 or over.is_set(), 20)
+                line = first._queue
+                eventually(lambda: len(line.waiters) >= 3 or over.is_set(), 20)
                 tx[data_of(name)] = int(tx[data_of(name)] or 0) + 1
 
         def behind() -> None:
             inside.wait()
-            group = first._backend.guarded.group
-            eventually(lambda: group.waiting or over.is_set(), 20)
+            line = first._queue
+            eventually(lambda: line.waiters or over.is_set(), 20)
             add(threads.lock(name, **options), data_of(name))
 
         others = [InBackground(ahead)]
@@ -184,31 +184,3 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
             pass
         stops += stopped
     assert stops > 20
-
-
-def test_a_turn_that_comes_after_an_interrupt(threads: Data, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The one before passes the lease on while the interrupted one withdraws. The lock is released."""
-    first, ours = threads.lock(), threads.lock()
-    undoing, passed_on = threading.Event(), threading.Event()
-
-    def interrupt() -> int:
-        raise KeyboardInterrupt
-
-    def undo(*arguments: Any) -> None:
-        undoing.set()
-        assert passed_on.wait(20)
-
-    def use() -> None:
-        tx = ours.transaction("key")
-        monkeypatch.setattr(tx, "_check_ns", interrupt)
-        monkeypatch.setattr(tx._backend, "undo", undo)
-        with pytest.raises(KeyboardInterrupt), tx:
-            raise AssertionError("the block does not begin")
-
-    with first.transaction("key") as tx:
-        tx["key"] = 1
-        waiting = InBackground(use)
-        assert undoing.wait(20)
-    passed_on.set()
-    waiting.result()
-    free(threads.server)

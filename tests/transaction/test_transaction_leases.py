@@ -10,15 +10,13 @@ from typing import Any
 
 import pytest
 
-import redbolt
 from redbolt import LockLost, LockTimeout
 from redbolt.local import LocalNode
 from tests.programs import finish, program
 from tests.support.clients import eventually, raw
 from tests.support.leases import DUE, life
-from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.transactions import FACES, NAME, Data, Queued, free, in_both
+from tests.support.transactions import NAME, Data, Queued, free, in_both
 
 # ---- waiting ----
 
@@ -125,62 +123,6 @@ def test_others_go_on_when_a_lease_has_ended(data: Data, clock: Callable[[float]
     queue.close()
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_the_end_of_a_late_block_is_not_taken_for_a_commit_before(
-    kind: str, face: str, valkey: LocalNode, clock: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The third block overruns its lease while the commits before it wait for the network. So the fourth one
-    sends the commit of the second one together with a release, and acquires the lock anew.
-    """
-    monkeypatch.setattr("redbolt._transaction.group_commit._RESOLVE_NS", 60_000_000_000)
-    late, end, over = threading.Event(), threading.Event(), threading.Event()
-    seen = []
-
-    def second(tx: Any) -> None:
-        eventually(lambda: tx.session._flight, what="the first commit is under way")
-        tx["key"] = "second"
-
-    def third(tx: Any) -> None:
-        late.set()
-        assert end.wait(20)
-        tx["key"] = "third"
-
-    def fourth(tx: Any) -> None:
-        seen.append(tx["key"])
-        end.set()
-        assert over.wait(20)
-
-    for block in (second, third, fourth):
-        block.keys = ("key",)  # type: ignore[attr-defined]
-    with FaultProxy(valkey) as proxy:
-        queue = Queued(Data("threads", kind, valkey, face, proxy.url))
-        with queue.first("key") as tx:
-            tx["key"] = "loads the script"
-
-        def go_on() -> None:
-            assert late.wait(20)
-            clock(31)
-            eventually(lambda: not queue.waiting, what="the fourth one has the turn")
-            unsent = queue._first._backend.guarded.group.turn[0].session._unsent
-            eventually(lambda: len(unsent) == 3, what="the fourth one wants to release the lock")
-            proxy.heal()
-
-        with queue.first("key") as tx:
-            others = [queue.add(block) for block in (second, third, fourth)]
-            tx["key"] = "first"
-            proxy.hold("up")
-            going = InBackground(go_on)
-        going.result()
-        others[0].result()
-        with pytest.raises(LockLost, match="nothing was written"):
-            others[1].result()
-        over.set()
-        others[2].result()
-        assert seen == [raw(valkey, "GET", "key")] == [b"second"]
-        queue.close()
-        redbolt.close()
-
-
 def test_a_renewed_lease(data: Data, clock: Callable[[float], None]) -> None:
     """It is renewed inside the block, also after it was passed on, and its loss is reported."""
     lost: list[str] = []
@@ -197,8 +139,8 @@ def test_a_renewed_lease(data: Data, clock: Callable[[float], None]) -> None:
 
     with locks[0].transaction("key") as tx:
         following = InBackground(follow)
-        group = locks[0]._backend.guarded.group
-        eventually(lambda: group.waiting, what="it stands in line")
+        line = locks[0]._queue
+        eventually(lambda: line.waiters, what="it stands in line")
         length = life(data.server, NAME.encode())
         data.ask("PEXPIRE", NAME, 5000)
         clock(DUE)
@@ -239,10 +181,8 @@ def test_nobody_follows_under_a_lost_lease(data: Data, clock: Callable[[float], 
         following = []
         for number, block in enumerate((second, third), 1):
             following.append(InBackground(block))
-            group = locks[0]._backend.guarded.group
-            eventually(
-                lambda number=number, group=group: len(group.waiting) == number, what="it stands in line"
-            )
+            line = locks[0]._queue
+            eventually(lambda number=number, line=line: len(line.waiters) == number, what="it stands in line")
         tx["key"] = "first"
     assert inside.wait(20)
     data.ask("DEL", NAME)

@@ -15,7 +15,6 @@ from redbolt import LockError, LockTimeout, TransactionError
 from redbolt.local import LocalNode
 from tests.support.clients import raw
 from tests.support.event_loops import run
-from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.transactions import NAME, Data, Queued
 from tests.support.waiting import calls
@@ -157,7 +156,7 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
         lock = threads.lock()
         with lock.transaction("key"):
             task = loop.create_task(use())
-            loop.run_until_complete(until(lambda: lock._backend.guarded.group.waiting))
+            loop.run_until_complete(until(lambda: lock._queue.waiters))
             loop.close()
     else:
         task = loop.create_task(use())
@@ -175,66 +174,61 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
 
 
 @pytest.mark.slow
-def test_an_event_loop_that_was_closed_while_it_sent(kind: str, face: str, valkey: LocalNode) -> None:
-    """Its task has passed the lease on, and waits for ever for the reply. The next one sends in its place."""
+def test_an_event_loop_that_was_closed_while_it_handed_off(kind, face, valkey) -> None:
+    """Its task waits for ever for the reply. The thread that it has reserved goes back into the queue."""
     data, threads = Data("tasks", kind, valkey, face), Data("threads", kind, valkey, face)
     loop = asyncio.new_event_loop()
     loop.set_exception_handler(lambda loop, context: None)
-    lock = threads.lock()
-    lock.transaction()
-    group = lock._backend.guarded.group
+    lock = threads.lock(timeout=2, node_timeout=0.5)
     inside = threading.Event()
-    ended = False
 
     async def use() -> None:
-        nonlocal ended
-        async with data.lock().transaction("key") as tx:
+        async with data.lock(timeout=2).transaction("key") as tx:
             inside.set()
-            while not group.waiting:
+            while not lock._queue.waiters:
                 await asyncio.sleep(0)
             tx["key"] = 1
-            valkey.pause()  # the reply must not come before the event loop is closed
-            ended = True
-
-    async def until_it_ends() -> None:
-        while not ended:
-            await asyncio.sleep(0)
+            loop.stop()
 
     def follow() -> None:
         assert inside.wait(20)
         with lock.transaction("key") as tx:
-            tx["key"] = int(tx["key"]) + 1
+            tx["key"] = 2
 
     following = InBackground(follow)
     task = loop.create_task(use())
-    try:
-        loop.run_until_complete(until_it_ends())
-        loop.close()
-    finally:
-        valkey.resume()
+    loop.run_forever()
+    loop.close()
     assert not task.done()
-    following.result()
+    following.result(30)
     assert data.ask("GET", "key") == b"2"
-    assert data.is_free()
 
 
 # ---- who follows whom ----
 
 
-@pytest.mark.timing
-def test_the_next_ones_follow_under_one_lease(queue: Queued) -> None:
-    """They send no acquire, and their writes share requests."""
-    server = queue.data.server
-    raw(server, "SET", "number", 0)
+def test_one_request_commits_hands_off_and_reads(queue: Queued) -> None:
+    server, tokens = queue.data.server, set()
+
+    def block(tx):
+        tokens.add(tx.lease.token)
+        assert tx.lease.length_ms == 30_000
+        tx["number"] = int(tx["number"]) + 1
+
+    with queue.first("number") as tx:  # loads the script
+        tx["number"] = 0
     with queue.first("number") as tx:
-        others = [queue.add(add("number")) for _ in range(10)]
+        others = [queue.add(block_of(block, "number")) for _ in range(10)]
         raw(server, "CONFIG", "RESETSTAT")
         tx["number"] = 1
     for other in others:
         other.result()
     assert raw(server, "GET", "number") == b"11"
-    assert calls(server, "SET", "EVALSHA", "EVAL") <= 2 * 11 + 6
-    assert calls(server, "HINCRBY", "HSET") == 0
+    assert len(tokens) == 10
+    assert calls(server, "DEL") == 11  # by the commits
+    assert calls(server, "GETRANGE", "HEXISTS") == (
+        0 if queue.data.face == "Lock" else 11
+    )  # nobody reads again
     assert queue.data.is_free()
 
 
@@ -253,66 +247,37 @@ def add(key: str) -> Callable[[Any], None]:
     return block_of(block, key)
 
 
-def test_what_builds_on_a_refused_commit_is_refused(data: Data) -> None:
-    """The commits reach the server only when all blocks have ended."""
-    server = data.server
+def test_nobody_sees_the_data_of_a_refused_commit(queue: Queued) -> None:
+    server = queue.data.server
     raw(server, "RPUSH", "list", "x")
-    with FaultProxy(server) as proxy:
-        data.url = proxy.url
-        queue = Queued(data)
 
-        def wrong(tx: Any) -> None:
-            tx["list"] = "a string"
-            tx["a"] = 1
+    def wrong(tx: Any) -> None:
+        tx["list"] = "a string"
+        tx["a"] = 100
 
-        def last(tx: Any) -> None:
-            tx["b"] = 1
-            proxy.heal()
-
-        with queue.first("a") as tx:
-            spoils = queue.add(block_of(wrong))
-            builds = queue.add(add("a"))
-            apart = queue.add(block_of(last))
-            tx["c"] = 1
-            proxy.hold("up")
-        with pytest.raises(TransactionError, match=r"nothing of the transaction.*'list': WRONGTYPE"):
-            spoils.result()
-        with pytest.raises(TransactionError, match=r"has read 'a', whose new value was refused"):
-            builds.result()
-        apart.result()
-        assert raw(server, "MGET", "a", "b", "c") == [None, b"1", b"1"]
-        assert raw(server, "TYPE", "list") == b"list"
-        queue.add(add("a")).result()
-        assert raw(server, "GET", "a") == b"1"
-        assert data.is_free()
-        queue.close()
+    with queue.first("a") as tx:
+        refused, later = queue.add(block_of(wrong)), queue.add(add("a"))
+        tx["a"] = 1
+    with pytest.raises(TransactionError, match=r"nothing of the transaction.*'list': WRONGTYPE"):
+        refused.result()
+    later.result()
+    assert raw(server, "GET", "a") == b"2"
+    assert raw(server, "TYPE", "list") == b"list"
+    assert queue.data.is_free()
 
 
-def test_a_string_that_another_transaction_deletes_first_is_new(data: Data) -> None:
-    """Both wait for the same request, but the delete has to end the time to live."""
-    server = data.server
-    raw(server, "SET", "key", "before", "EX", 100)
-    with FaultProxy(server) as proxy:
-        data.url = proxy.url
-        queue = Queued(data)
+def test_a_block_sees_what_the_one_before_wrote_by_its_own_client(queue: Queued) -> None:
+    server = queue.data.server
 
-        def delete(tx: Any) -> None:
-            del tx["key"]
+    def own_client(tx: Any) -> None:
+        assert raw(server, "INCRBY", "number", 10) == 11
 
-        def assign(tx: Any) -> None:
-            assert tx["key"] is None
-            tx["key"] = "after"
-            proxy.heal()
-
-        with queue.first("key") as tx:
-            others = [queue.add(block_of(delete)), queue.add(block_of(assign, "key"))]
-            tx["first"] = 1
-            proxy.hold("up")
-        for other in others:
-            other.result()
-        assert raw(server, "GET", "key") == b"after"
-        assert raw(server, "TTL", "key") == -1
-        queue.close()
+    with queue.first("number") as tx:
+        others = [queue.add(block_of(own_client, "number")), queue.add(add("number"))]
+        tx["number"] = 1
+    for other in others:
+        other.result()
+    assert raw(server, "GET", "number") == b"12"
 
 
 def test_an_error_in_a_block_does_not_stop_the_others(queue: Queued) -> None:

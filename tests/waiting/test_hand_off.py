@@ -31,8 +31,6 @@ from tests.support.steps import Argv, handshake
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, count_writes, nothing_left, token_on, writes
 from tests.support.waiting import FACES, NAME, Place
 
-pytestmark = pytest.mark.usefixtures("exchanges_leases")
-
 LONG = 5.0 * SLACK
 ENTER_SHA = REENTRANT_ACQUIRE.variants[0][1]
 

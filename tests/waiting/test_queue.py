@@ -29,8 +29,6 @@ from tests.support.requests import InBackground
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, count_writes, nothing_left, token_on
 from tests.support.waiting import FACES, NAME, Place, calls, settled
 
-pytestmark = pytest.mark.usefixtures("exchanges_leases")
-
 E = 0.15 * SLACK
 
 

@@ -22,7 +22,7 @@ from redis.credentials import CredentialProvider
 from redis.exceptions import RedisError
 
 from redbolt._clients.dialer import Dialer
-from redbolt._clients.key_names import is_for_asyncio, key_form
+from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, key_form
 from redbolt._clients.tls_settings import TlsSettings
 from redbolt._clients.urls import option_names, read_url
 
@@ -225,7 +225,9 @@ def _settings_of_cluster(client: Any) -> dict[str, Any]:
         if getattr(settings.get(name), "__self__", None) is client:
             del settings[name]
     library = "valkey" if type(client).__name__.startswith("Valkey") else "redis"
-    return {**_connection(client, source.connection_class, settings), "discovery": seeds, "library": library}
+    form = KeyForm(decodes=True) if settings.get("decode_responses") else PLAIN
+    found_settings = _connection(client, source.connection_class, settings)
+    return {**found_settings, "discovery": seeds, "library": library, "key_form": form}
 
 
 def _connection_of_client(client: Any) -> dict[str, Any]:

@@ -102,7 +102,8 @@ class HeldLocks:
                 )
             if lease.count > 1:
                 raise LockError(
-                    f"lock {key!r} was acquired inside its transaction, and not released: nothing was written",
+                    f"lock {key!r} was acquired inside its transaction, and not released: nothing was"
+                    " written",
                     key,
                 )
 
