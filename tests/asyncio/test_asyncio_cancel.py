@@ -26,7 +26,6 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import LOOPS, on_loop, soon
 from tests.support.proxy import FaultProxy
 
-
 CANCELS = int(os.environ.get("REDBOLT_CANCELS", "50"))
 """How many calls are cancelled in each cell."""
 ROUNDS = 5

@@ -35,7 +35,6 @@ from tests.support.tasks import (
 from tests.support.waiters import Holder, Stay, Waiters, count_writes, nothing_left
 from tests.support.waiting import LIMITS, NAME, Limited, calls
 
-
 SOON = 1.0 * SLACK
 """Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
 MANY = 2000

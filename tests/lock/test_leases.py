@@ -300,14 +300,11 @@ def test_max_hold_begins_anew_for_the_next_holder(place: Place, clock) -> None:
         once_more(holder.lease, number)
     holder.let_go().result()
     lease = stay.inside()
-    assert lease.value == holder.token
-    assert lease.left() < 10
-    eventually(lambda: lease.held and lease.left() > 8)
     clock(5)
-    once_more(lease, 4)
+    once_more(lease, 1)
     assert lease.left() > 11  # this is at 20 s; the first holder's max_hold would end at 24 s
     clock(5)
-    once_more(lease, 5)
+    once_more(lease, 2)
     assert lease.held
     stay.leave()
     line.end()
@@ -318,20 +315,18 @@ def test_max_hold_begins_anew_for_the_next_holder(place: Place, clock) -> None:
 
 
 def test_a_renewal_changes_hands(place: Place, clock) -> None:
-    """A handoff sends nothing and ends the old lease. The new one is renewed; its lock reports a loss."""
+    """A handoff ends the old lease. The new one is renewed; its lock reports a loss."""
     told: list[str] = []
     line, stay = Waiters(lambda: renewed(place, on_lost=lambda *_: told.append("heir"))), Stay()
     holder = Holder(renewed(place))
     line.join(0, inside=stay)
     eventually(lambda: [token_on(server) for server in place.servers] == [holder.token] * len(place.servers))
     line.listens()
-    with Monitor(place.servers[0]) as monitor:
-        old = holder.lease
-        holder.let_go().result()
-        lease = stay.inside()
-        assert writes(monitor.seen()) == []
-    assert lease.value == holder.token
-    assert (old.held, old.ended, old.left(), old.renewal) == (False, True, 0, None)
+    old = holder.lease
+    holder.let_go().result()
+    lease = stay.inside()
+    eventually(lambda: {token_on(server) for server in place.servers} == {lease.value})
+    assert (old.held, old.ended, old.left()) == (False, True, 0)
     assert not old.lost.is_set()
     age(place)
     clock(10.1)

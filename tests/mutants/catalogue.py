@@ -17,7 +17,7 @@ ORDER = "tests/engine/test_order_and_undo.py"
 QUEUE = "tests/waiting/test_queue.py"
 RULES = "tests/mutants/test_rules.py"
 SUSPECTS = "tests/engine/test_unresponsive_nodes.py"
-TRANSACTIONS = "tests/transaction/test_transaction_turns.py"
+UPDATES = "tests/transaction/test_update.py"
 VALIDITY = "tests/redlock/test_rules_validity.py"
 WATCH = "tests/engine/test_key_tracker_attempts.py"
 
@@ -30,7 +30,6 @@ RENEWAL = "_core/renewal.pxi"
 RENEWAL_REQUESTS = "_core/renewal_requests.pxi"
 LEASE = "src/redbolt/lease.py"
 LINE = "src/redbolt/_waiting/queue.py"
-SESSION = "src/redbolt/_transaction/group_commit.py"
 TURN = "src/redbolt/_waiting/turn.py"
 HANDING_ON = "src/redbolt/_operations/hand_off.py"
 HEARING = "src/redbolt/_waiting/notifications.py"
@@ -90,13 +89,8 @@ MUTANTS = (
         tests=(f"{BLOCKS}::test_a_block_that_outlives_its_lease_does_not_release_the_next_holders_lock",),
     ),
     _both(
-        "a token that somebody has read goes to the next holder",
-        Change(BACKEND, "        if lease.was_read:\n            return False\n", ""),
-        tests=(f"{BLOCKS}::test_a_token_that_was_read_is_not_the_next_holders",),
-    ),
-    _both(
-        "a lease goes to the next waiter although the lock has another holder since",
-        Change(BACKEND, "        if self.queue.lease is not None or lease", "        if lease"),
+        "the next waiter gets the lock although the servers refuse the hand-off",
+        Change(HANDING_ON, "        if votes.verdict != GRANTED:\n", "        if False:\n"),
         tests=(f"{LEASES}::test_a_lease_that_others_have_replaced_is_not_handed_off",),
     ),
     _both(
@@ -109,23 +103,21 @@ MUTANTS = (
         tests=(f"{BLOCKS}::test_a_pool_thread_does_not_hold_the_lock_of_another_request",),
     ),
     _both(
-        "a transaction is written although it builds on one that was refused",
-        Change(
-            SESSION,
-            "elif built_on := section.read & self._spoiled:",
-            "elif built_on := section.read & set():",
-        ),
-        tests=(f"{TRANSACTIONS}::test_what_builds_on_a_refused_commit_is_refused",),
+        "a transaction writes over a change that it has not seen",
+        Change("src/redbolt/_transaction/script.py", "if changes.touches(item[1]):", "if False:"),
+        tests=(f"{UPDATES}::test_a_restock_during_a_batch_counts",),
     ),
     _both(
-        "a transaction returns before its writes are confirmed",
+        "an update does not see the changes of its batch",
+        Change("src/redbolt/_transaction/transaction.py", "if self._earlier is not None:", "if False:"),
+        tests=(f"{UPDATES}::test_waiting_functions_run_in_order_and_commit_once",),
+    ),
+    _both(
+        "an update returns although its commit was refused",
         Change(
-            SESSION,
-            "        self._unsent.append(section)\n        if not self.group.pass_on(section, self):\n",
-            "        self._unsent.append(section)\n        section.done = True\n"
-            "        if not self.group.pass_on(section, self):\n",
+            "src/redbolt/_transaction/commit.py", "            raise copy(self.error)", "            pass"
         ),
-        tests=(f"{TRANSACTIONS}::test_what_builds_on_a_refused_commit_is_refused",),
+        tests=(f"{UPDATES}::test_no_outcome_comes_from_data_that_the_server_refuses",),
     ),
     _both(
         "blind delete: a release deletes whatever is there",

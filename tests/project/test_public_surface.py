@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,14 @@ FIXED = {
     describe.OWN: "it may be a misspelt setting: only locks of a derived class can have more attributes",
 }
 """Attributes of a lock that a program could set at e5c6cf9 but cannot set any more, and the reason."""
+
+NEVER_DOCUMENTED = re.compile(
+    r"redbolt\.Transaction(\(\): parameter|\.(awake|cancelled|commands|done|error|gone|has_overrun|is_stranded"
+    r"|is_task|last|prepare_to_wait|read|session|wake|writes) is gone)"
+)
+"""What `Transaction` had at 77e3ceb from the private classes that queued transactions, and its constructor:
+only an object that a lock has created can be entered.
+"""
 
 
 def recorded(section):
@@ -164,7 +173,7 @@ def test_an_import_brings_the_same_modules(release):
 @pytest.mark.parametrize(("release", "path"), recorded("things"))
 def test_it_can_be_used_as_before(release, path):
     known = {fixed(face, name) for face in LOCKS for name in FIXED}
-    check(lost for lost in lost_of(release, path) if lost not in known)
+    check(lost for lost in lost_of(release, path) if lost not in known and not NEVER_DOCUMENTED.match(lost))
 
 
 def changed(name, why):

@@ -142,7 +142,6 @@ class Queued:
 
     def add(self, block: Any, **options: Any) -> InBackground[None]:
         """Start a transaction, and wait until it stands in line, if the lock is taken."""
-        before, taken = self.waiting, not self.data.is_free()
 
         def in_thread() -> None:
             with self._threads.lock().transaction(*block.keys, **options) as tx:
@@ -152,9 +151,20 @@ class Queued:
             async with self.data.lock().transaction(*block.keys, **options) as tx:
                 block(tx)
 
-        desk = self._desk
+        return self._start(in_thread, in_task, not self.data.is_free())
+
+    def update(self, function, *keys, waits=True, **options):
+        """Start an update, and wait until it stands in line."""
+
+        def call():
+            return self.data.lock(timeout=None).update(function, *keys, **options)
+
+        return self._start(call, call, waits)
+
+    def _start(self, in_thread, in_task, waits):
+        before, desk = self.waiting, self._desk
         made = InBackground(in_thread if desk is None else lambda: desk.do(in_task()))
-        if taken:
+        if waits:
             eventually(lambda: self.waiting > before, what="it stands in line")
         return made
 

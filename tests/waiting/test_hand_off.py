@@ -416,8 +416,8 @@ def renewed(place: Place, timeout: float = 10, **options: Any) -> AnyLock:
     return place.lock(timeout=timeout, renew=True, **options)
 
 
-def test_a_renewed_lease_goes_on_as_it_is(place: Place) -> None:
-    """No write is sent: the token stays, the owner number changes, and the old lease ends."""
+def test_the_servers_confirm_each_holder_of_a_renewed_lease(place: Place) -> None:
+    """Each one gets a token and a lease of its own, and the old lease ends."""
     line = Waiters(lambda: renewed(place, max_handoffs=100))
     holder = Holder(renewed(place, max_handoffs=100))
     everywhere(place, holder.token)
@@ -434,18 +434,15 @@ def test_a_renewed_lease_goes_on_as_it_is(place: Place) -> None:
     line.join_all(range(30), inside=look)
     line.join(30, inside=stay)
     eventually(lambda: line.queue.stall_checker is not None or line.queue.waiters[0].tracker is not None)
-    with Monitors(place) as monitors:
-        holder.let_go().result()
-        last = stay.inside()
-        assert all(not writes(of_one) for of_one in monitors.seen())
+    holder.let_go().result()
+    last = stay.inside()
     assert line.served == list(range(31))
-    assert {*tokens, last.value} == {holder.token}
+    assert len({*tokens, last.value, holder.token}) == 32
     assert len({lease.owner for lease in [holder.lease, *leases, last]}) == 32
     assert all(lease.ended for lease in [holder.lease, *leases])
     assert last.held
-    assert last.started_ns == holder.lease.started_ns
-    assert stay.lock is not None
-    everywhere(place, holder.token)
+    assert last.started_ns > holder.lease.started_ns
+    everywhere(place, last.value)
     stay.leave()
     assert line.end() == [True] * 31
     assert last.ended
@@ -453,7 +450,7 @@ def test_a_renewed_lease_goes_on_as_it_is(place: Place) -> None:
 
 
 def test_a_late_release_of_a_renewed_lease_does_not_free_the_lock(place: Place) -> None:
-    """Both leases have the same token, which the late release must not delete."""
+    """The late release must not delete the token of the next holder."""
     line, stay = Waiters(lambda: renewed(place)), Stay()
     holder = renewed(place)
     holder.acquire()

@@ -1,4 +1,4 @@
-"""A lease that is not renewed, and has only just begun, is handed off as it is: no write is sent."""
+"""A lease that is not renewed is exchanged at each hand-off, however young it is."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from redbolt.local import LocalNodes
 from tests.support.clients import eventually
 from tests.support.monitor import Monitor
-from tests.support.waiters import Holder, Stay, Waiters, nothing_left, token_on, writes
+from tests.support.waiters import Holder, Stay, Waiters, nothing_left, writes
 from tests.support.waiting import FACES, Place
 
 
@@ -32,27 +32,14 @@ def handed_off(place: Place, line: Waiters, clock, after: float) -> tuple[Holder
         return holder, stay, len(writes(monitor.seen()))
 
 
-def test_it_continues_with_its_token_and_at_least_99_percent(place: Place, clock) -> None:
+@pytest.mark.parametrize("age", [0, 1.5])
+def test_it_is_exchanged_for_one_of_full_length(place: Place, clock, age) -> None:
     line = Waiters(lambda: place.lock(timeout=100))
-    holder, stay, written = handed_off(place, line, clock, 0.5)
-    lease = stay.inside()
-    assert not written
-    assert lease.value == holder.token
-    assert token_on(place.servers[0]) == holder.token
-    assert holder.lease.ended
-    assert 97 < lease.left() < 99.5
-    stay.leave()
-    assert line.end() == [True]
-    nothing_left(place.servers)
-
-
-def test_an_older_one_is_exchanged_for_one_of_full_length(place: Place, clock) -> None:
-    line = Waiters(lambda: place.lock(timeout=100))
-    holder, stay, written = handed_off(place, line, clock, 1.5)
+    holder, stay, written = handed_off(place, line, clock, age)
     lease = stay.inside()
     assert written
     assert lease.value != holder.token
-    assert lease.left() > 98
+    assert lease.started_ns > holder.lease.started_ns
     stay.leave()
     assert line.end() == [True]
     nothing_left(place.servers)
