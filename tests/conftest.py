@@ -245,6 +245,8 @@ def _leaves_nothing(_agents_running: None) -> Iterator[None]:
     try:
         eventually(settled, 0.05)
     except AssertionError:
+        redbolt.close()  # again, for connections that a background thread was using the first time
+        gc.collect()
         with _moved_clock() as move:
             move(1)  # for a second, a closed engine tries to reach nodes to which it owes an undo
             eventually(settled, 5, "descriptors and threads are back at the baseline")

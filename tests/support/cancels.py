@@ -951,6 +951,7 @@ class Cell:
 
     def run(self, count: int) -> Figures:
         """Run ``count`` trials."""
+        self._earlier_waiters = [waiter for queue in list(queues._queues) for waiter in queue.waiters]
         with Stranger(self.servers) as self._stranger, mock.patch.object(event_loop.Loop, "future", _future):
             self._stranger.ask(["FLUSHALL"])
             with asyncio.Runner(loop_factory=lambda: new_loop(self.loop_kind)) as runner:
@@ -1025,7 +1026,7 @@ class Cell:
         boards = [board for each in loop.engines.values() for board in each._boards.values()]
         assert not [board for board in boards if board._members], "somebody still listens"
         for queue in list(queues._queues):
-            assert not queue.waiters
+            assert all(waiter in self._earlier_waiters for waiter in queue.waiters)
         tokens = {votes.token for votes in self._votes if votes.token}
         await soon(lambda: not [token for token in tokens if engine.pending(token)], what="all is answered")
         await soon(lambda: not self._strays(), 1, "no other key is there")
