@@ -50,6 +50,7 @@ def locked(
 
     Raises:
         LockTimeout, LockLost, NodesUnavailable: by the call, as by a ``with`` statement on the lock.
+        ValueError: by the call: an argument would put a memory address into the name.
         ValueError, TypeError: when the function is decorated: the name has an unknown parameter, or an
             argument cannot work.
     """

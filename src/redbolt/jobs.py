@@ -13,7 +13,7 @@ from redbolt import lock
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.durations import duration
 from redbolt._jobs.decorated import check_function, guarded, module_for, servers_of
-from redbolt._jobs.leader import LeaderBase
+from redbolt._jobs.leader import GRACE, LeaderBase
 from redbolt._jobs.naming import LockName
 from redbolt._lock.once import OnceBackend, OnceLayout, Period
 from redbolt._profile.layout import Layout
@@ -147,6 +147,8 @@ class Leader(LeaderBase):
         self._leading = threading.Condition()
         self._closed = False
         self._holds = False  # the lock, until it is given back
+        self._watcher: threading.Thread | None = None
+        self._reported = False  # the watcher has reported the end of this lead, and the work has stopped
         self._thread = threading.Thread(target=self._work, name=f"redbolt leader {name!r}", daemon=True)
         self._thread.start()
 
@@ -168,7 +170,7 @@ class Leader(LeaderBase):
         self._changed.set()
         with self._leading:
             self._leading.notify_all()
-        if self._holds and threading.current_thread() is not self._thread:
+        if self._holds and threading.current_thread() not in (self._thread, self._watcher):
             self._thread.join()
 
     def __enter__(self) -> Self:
@@ -206,19 +208,36 @@ class Leader(LeaderBase):
         """Lead until the lock is lost, or until this object is closed."""
         self._changed.clear()
         if not self._closed:
-            self._lease = self.lock.lease
+            self._reported = False
+            returned = threading.Event()
+            self._watcher = threading.Thread(
+                target=self._watch, args=(returned,), name=f"{self._thread.name} watcher", daemon=True
+            )
+            with self._leading:  # the watcher must not find the lease missing
+                self._watcher.start()
+                self._lease = self.lock.lease
             self._notify(True)
-            with self._leading:
-                self._leading.notify_all()
-            while not self._closed and self.leads:
-                self._changed.wait()
-                self._changed.clear()
-            self._lease = None
-            self._notify(False)
+            returned.set()
+            self._watcher.join()
+            if not self._reported:
+                self._notify(False)
         try:
             self.lock.release()
         except LockError as error:
             _log.debug("the lead was not given back: %s", error)
+
+    def _watch(self, returned: threading.Event) -> None:
+        """Wait for the end of the lead, and report it if ``on_change(True)`` has not returned."""
+        returned.wait(GRACE)
+        with self._leading:
+            self._leading.notify_all()
+        while not self._closed and self.leads:
+            self._changed.wait()
+            self._changed.clear()
+        self._lease = None
+        if not returned.is_set():
+            self._notify(False)
+            self._reported = returned.wait(GRACE)
 
     def _notify(self, leads: bool) -> None:
         if self._on_change is None:
@@ -249,6 +268,7 @@ def leader(
         name: what is led.
         on_change: called as ``on_change(True)`` when this process begins to lead, and as ``on_change(False)``
             when it has stopped, before another one can lead if it was closed. In a thread of its own.
+            If ``on_change(True)`` is still running then, ``on_change(False)`` is called in a second thread.
         options: further arguments of the lock, such as ``prefix`` or ``timeout`` with ``renew=True`` for
             another length of the lease.
 

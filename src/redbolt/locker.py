@@ -15,6 +15,7 @@ from redbolt._base.arguments import (
     seconds,
     token_bytes,
 )
+from redbolt._clients.urls import several_servers
 from redbolt._clients.valkey_errors import speak_as_clients
 from redbolt._engine import Votes, chosen
 from redbolt._engine.drivers import Sender, Step, run
@@ -44,8 +45,8 @@ class Keys:
         engine: str | None = None,
         restart_grace: float | None = None,
     ) -> None:
-        if isinstance(client, Iterable) and not isinstance(client, (str, bytes)):
-            nodes = as_nodes(client, self._blocks_threads)
+        if (several := several_servers(client)) is not None:
+            nodes = as_nodes(several, self._blocks_threads)
             limit = REDLOCK_LIMIT
         else:
             nodes = (as_node(client, self._blocks_threads),)

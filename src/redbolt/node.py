@@ -20,6 +20,7 @@ from redbolt._clients.settings import (
     settings_of_client,
     settings_of_url,
 )
+from redbolt._clients.urls import several_servers
 
 if TYPE_CHECKING:
     from redis.client import Redis
@@ -265,12 +266,15 @@ def _node_of_client(client: Any) -> Node:
 
 
 def as_nodes(clients: Iterable[NodeLike], blocking: bool = False) -> tuple[Node, ...]:
-    """Convert each item with `as_node` and return the nodes in the given order.
+    """Convert each item with `as_node` and return the nodes in the given order. A string that lists
+    several URLs counts as a sequence.
 
     Raises:
         TypeError: ``clients`` is not a sequence of nodes, but for example a single URL.
         ValueError: there is no node, or the same server is given twice.
     """
+    if isinstance(clients, str):
+        clients = several_servers(clients) or clients
     if isinstance(clients, (str, bytes, Node)) or gives_settings(clients):
         raise TypeError(
             f"nodes must be a sequence of URLs, clients or Nodes, not one {type(clients).__name__}"

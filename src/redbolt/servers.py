@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from redbolt._clients.urls import several_servers
 from redbolt._profile.options import waiting_of_several, with_timeout, without_lease
 from redbolt.latch import CountDownLatch
 from redbolt.lock import Lock, RedLock
@@ -116,5 +117,5 @@ def connect(servers: NodeLike | Iterable[NodeLike], **options: Any) -> Servers:
         from redbolt import zookeeper
 
         return zookeeper.connect(servers, **options)  # type: ignore[return-value]
-    several = isinstance(servers, Iterable) and not isinstance(servers, str)
-    return Servers(tuple(servers) if several else (servers,), options)  # type: ignore[arg-type]
+    several = several_servers(servers)
+    return Servers((servers,) if several is None else several, options)

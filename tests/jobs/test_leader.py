@@ -217,7 +217,7 @@ def test_a_pause_follows_a_fault(kind: str, valkey: LocalNode, monkeypatch: pyte
         if leads:
             monkeypatch.setattr(redbolt.Lock, "acquire", refused)
             raw(valkey, "DEL", "worker")
-            eventually(lambda: made and made[0]._changed.is_set())
+            eventually(lambda: made and not made[0].leads)
 
     monkeypatch.setattr("redbolt.jobs._PAUSE", 0.2)
     with redbolt.leader(valkey.url, "worker", note, engine=kind, **OPTIONS) as me:
@@ -278,3 +278,42 @@ def test_what_cannot_work(valkey: LocalNode) -> None:
         with pytest.raises(TypeError, match="on_change must be callable"):
             module.leader(valkey.url, "worker", "me")  # type: ignore[arg-type]
     assert asyncio
+
+
+@pytest.mark.slow
+def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(kind: str, valkey: LocalNode) -> None:
+    news: list[object] = []
+    stop = threading.Semaphore(0)
+
+    def work(leads: bool) -> None:
+        news.append(leads)
+        if not leads:
+            stop.release()
+        elif stop.acquire(timeout=5 * SLACK):
+            news.append(f"stopped with {raw(valkey, 'EXISTS', 'worker')} key")
+
+    with redbolt.leader(valkey.url, "worker", work, engine=kind, **OPTIONS) as me:
+        assert me.wait(5 * SLACK)
+        raw(valkey, "DEL", "worker")
+        eventually(lambda: len(news) >= 4)
+    assert news == [True, False, "stopped with 0 key", True, False, "stopped with 1 key"]
+
+
+@pytest.mark.slow
+def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(kind: str, valkey: LocalNode) -> None:
+    news: list[object] = []
+
+    async def main() -> None:
+        async def start(leads: bool) -> None:
+            news.append(leads)
+            if leads:
+                raw(valkey, "SET", "worker", "somebody else")
+                await soon(me._watcher.done)
+                news.append("started")
+
+        async with redbolt.asyncio.leader(valkey.url, "worker", start, engine=kind, **OPTIONS) as me:
+            await soon(lambda: len(news) == 4)
+        await redbolt.asyncio.close()
+
+    run(main)
+    assert news == [True, False, "started", False]

@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
+from redbolt._clients.urls import split_urls
+
 __all__ = ["Address", "HostList", "host_name", "listed", "read_host_list"]
 
 Address = tuple[str, int]
@@ -50,6 +52,8 @@ def read_host_list(url: str, scheme: str, port: int, form: str) -> HostList | No
     found = re.match(rf"(?:(?:redis|valkey)(s)?[-+])?{scheme}(s)?://", url)
     if found is None:
         return None
+    if len(split_urls(url)) > 1:
+        raise ValueError(f"not the URL of a node: list all hosts in one URL, as in {form}")
     address, _, query = url[found.end() :].partition("?")
     authority, _, path = address.partition("/")
     login, at, hosts = authority.rpartition("@")

@@ -7,17 +7,48 @@ such a part is being handled, because a traceback prints both.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from redis.connection import parse_url
 
-__all__ = ["option_names", "read_url"]
+__all__ = ["check_single", "option_names", "read_url", "several_servers", "split_urls"]
 
 _ENCODE = (
     "if its user name or password has any of / ? # @ : [ ] % in it, give it percent-encoded, as"
     " urllib.parse.quote(password, safe='') makes it"
 )
+_SEPARATORS = ",;| \t\r\n"
+_NEXT_URL = re.compile(rf"[{_SEPARATORS}](?=[A-Za-z][A-Za-z+-]*://)")
+_SEVERAL = (
+    "it lists several servers where one is expected; for a quorum, pass a complete URL for each to RedLock"
+    " (on the command line, a --node each), and for a cluster use cluster://host,host"
+)
+
+
+def split_urls(text: str) -> list[str]:
+    """Return the URLs in a text. A separator counts only before a scheme: passwords and lists of hosts
+    contain commas too.
+    """
+    parts = _NEXT_URL.split(text)
+    if len(parts) == 1:
+        return parts
+    return [url for part in parts if (url := part.strip(_SEPARATORS))]
+
+
+def several_servers(given: object) -> tuple[Any, ...] | None:
+    """Return the servers of a collection, or of a string that lists URLs. None for a single server."""
+    if isinstance(given, str):
+        urls = split_urls(given)
+        return tuple(urls) if len(urls) > 1 else None
+    return tuple(given) if isinstance(given, Iterable) and not isinstance(given, bytes) else None
+
+
+def check_single(url: str) -> None:
+    """Raise `ValueError` for a list of URLs."""
+    if len(split_urls(url)) > 1:
+        raise ValueError(f"not the URL of a node: {_SEVERAL}")
 
 
 def read_url(url: str) -> dict[str, Any]:
@@ -26,7 +57,7 @@ def read_url(url: str) -> dict[str, Any]:
     Raises:
         ValueError: the URL is invalid, or has a password with special characters that are not encoded.
     """
-    problem = _problem(url)
+    problem = _problem(url) or _database_problem(url)
     if not problem:
         try:
             settings: dict[str, Any] = parse_url(url)  # type: ignore[no-untyped-call]
@@ -51,6 +82,8 @@ def _problem(url: str) -> str:
         parts = urlsplit(url)
     except ValueError:
         return f"it cannot be read; {_ENCODE}"
+    if scheme != "unix" and re.search(f"[{_SEPARATORS}]", parts.netloc.rpartition("@")[2].strip()):
+        return f"{_SEVERAL}; {_ENCODE}"
     try:
         port = parts.port
     except ValueError:
@@ -67,6 +100,14 @@ def _problem(url: str) -> str:
     else:
         odd = odd or "@" in parts.path or not parts.hostname
     return f"there is an @ behind its address; {_ENCODE}" if odd else ""
+
+
+def _database_problem(url: str) -> str:
+    """Return what is wrong with the path. redis-py silently uses database 0 if it is not a number."""
+    parts = urlsplit(url)
+    if parts.scheme == "unix" or re.fullmatch(r"([-+]?\d+)?", unquote(parts.path).strip("/ \t\r\n")):
+        return ""
+    return "its path must be a database number, as in redis://host:6379/0; to group locks, use prefix="
 
 
 def option_names(url: str, unknown: set[str]) -> str:

@@ -9,7 +9,8 @@ from functools import lru_cache, wraps
 from types import AsyncGeneratorType, GeneratorType, ModuleType
 from typing import Any, ParamSpec, TypeVar
 
-from redbolt._jobs.naming import LockName, name_maker
+from redbolt._clients.urls import several_servers
+from redbolt._jobs.naming import LockName, call_signature, name_maker
 from redbolt.node import NodeLike
 
 __all__ = ["check_function", "guarded", "module_for", "servers_of"]
@@ -20,9 +21,8 @@ T = TypeVar("T")
 
 def servers_of(client: NodeLike | Iterable[NodeLike]) -> tuple[Any, str]:
     """The server or servers, for any number of locks, and the name of the class of plain locks there."""
-    if isinstance(client, Iterable) and not isinstance(client, str):
-        return tuple(client), "RedLock"
-    return client, "Lock"
+    several = several_servers(client)
+    return (client, "Lock") if several is None else (several, "RedLock")
 
 
 def check_function(function: Callable[..., Any], decorator: str) -> None:
@@ -74,7 +74,7 @@ def guarded(
         try:
             named = name_of(args, kwargs)
         except TypeError:
-            inspect.signature(function).bind(*args, **kwargs)
+            call_signature(function).bind(*args, **kwargs)
             raise
         return make_lock(named)
 

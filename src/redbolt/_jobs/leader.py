@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 
 from redbolt._holders.labels import place_label
 from redbolt._jobs.decorated import servers_of
@@ -12,7 +12,12 @@ from redbolt.errors import quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
 
-__all__ = ["LeaderBase"]
+__all__ = ["GRACE", "LeaderBase"]
+
+GRACE: Final = 0.5
+"""Seconds that ``on_change(True)`` gets to return: before ``on_change(False)`` may overlap it, and again
+after that call. If it takes longer then, it may have started work since, so the call is repeated.
+"""
 
 
 class LeaderBase:

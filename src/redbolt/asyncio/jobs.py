@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
-from redbolt._jobs.leader import LeaderBase
+from redbolt._jobs.leader import GRACE, LeaderBase
 from redbolt.asyncio import lock
 from redbolt.errors import LockError, quoted
 from redbolt.node import NodeLike
@@ -37,6 +37,7 @@ class Leader(LeaderBase):
         super().__init__(client, name, on_change, options)
         self._leading = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._watcher: asyncio.Task[bool] | None = None
 
     async def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until this process leads. Returns whether it does.
@@ -61,7 +62,8 @@ class Leader(LeaderBase):
         self._leading.set()
         if task is not None:
             task.cancel()
-            await asyncio.wait([task])
+            if asyncio.current_task() is not self._watcher:  # the task waits for the watcher
+                await asyncio.wait([task])
 
     async def __aenter__(self) -> Self:
         if self._task is None:
@@ -76,26 +78,59 @@ class Leader(LeaderBase):
     # ---- in the task ----
 
     async def _work(self) -> None:
-        while True:
+        await asyncio.sleep(0)  # an eager task starts before `_task` is set
+        while self._task is not None:
             try:
                 await self.lock.acquire()
             except LockError as error:
                 _log.warning("cannot stand for the lead: %s", error)
                 await asyncio.sleep(_PAUSE)
                 continue
-            self._lease = self.lock.lease
-            self._leading.set()
+            try:
+                await self._lead()
+            finally:
+                await self._give_back()
+
+    async def _lead(self) -> None:
+        """Lead until the lock is lost, or until the task is cancelled."""
+        self._lease = self.lock.lease
+        self._leading.set()
+        returned: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._watcher = watcher = asyncio.create_task(self._watch(returned))
+        try:
             try:
                 await self._notify(True)
-                if await self.lock.lost.wait():
-                    _log.warning("the lead %s was lost: %s", quoted(self.lock.name), self.lock.lost.reason)
             finally:
-                self._leading.clear()
-                self._lease = None
-                try:
-                    await self._notify(False)
-                finally:
-                    await self._give_back()
+                returned.set_result(None)
+            if self._task is not None:  # the callback may have swallowed the cancellation
+                await asyncio.wait([watcher])
+        finally:
+            if self._lease is not None:
+                watcher.cancel()
+                self._step_down()
+            if not watcher.done():
+                await asyncio.wait([watcher])
+            if watcher.cancelled() or not watcher.result():
+                await self._notify(False)
+
+    async def _watch(self, returned: asyncio.Future[None]) -> bool:
+        """Wait for the loss of the lead, and report it if ``on_change(True)`` has not returned.
+
+        Returns whether it was reported and the work has stopped.
+        """
+        await asyncio.wait([returned], timeout=GRACE)
+        if await self.lock.lost.wait():
+            _log.warning("the lead %s was lost: %s", quoted(self.lock.name), self.lock.lost.reason)
+        self._step_down()
+        if returned.done():
+            return False
+        await self._notify(False)
+        await asyncio.wait([returned], timeout=GRACE)
+        return returned.done()
+
+    def _step_down(self) -> None:
+        self._leading.clear()
+        self._lease = None
 
     async def _give_back(self) -> None:
         try:
