@@ -27,8 +27,8 @@ FIXED = {
 """Attributes of a lock that a program could set at e5c6cf9 but cannot set any more, and the reason."""
 
 NEVER_DOCUMENTED = re.compile(
-    r"redbolt\.Transaction(\(\): parameter|\.(awake|cancelled|commands|done|error|gone|has_overrun|is_stranded"
-    r"|is_task|last|prepare_to_wait|read|session|wake|writes) is gone)"
+    r"redbolt\.Transaction(\(\): parameter|\.(awake|cancelled|commands|done|error|gone|has_overrun"
+    r"|is_stranded|is_task|last|prepare_to_wait|read|session|wake|writes) is gone)"
 )
 """What `Transaction` had at 77e3ceb from the private classes that queued transactions, and its constructor:
 only an object that a lock has created can be entered.

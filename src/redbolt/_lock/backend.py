@@ -191,12 +191,11 @@ class LockBackend:
             if (yield from acquire_again(self, engine, state, before, options)):
                 return True
         goes_first = spec is not self.spec  # the others wait for this caller to write no longer
-        if self.layout.labels_tokens:
-            spec = spec._replace(new_token=partial(new_token, state.label or label_of(state)))
+        label = state.label or label_of(state) if self.layout.labels_tokens else b""
         if first is None and (goes_first or self._may_try_at_once(engine, options)):
             first = spec.votes(engine)
             try:
-                if (yield Try(first, spec.arguments(token))):
+                if (yield Try(first, spec.arguments(new_token(label) if label and token is None else token))):
                     self.take(state, owner, made, first)
                     return True
             except BaseException:
@@ -219,7 +218,7 @@ class LockBackend:
         accepts_handoff = token is None and not self.has_company  # neither fence nor replicas come with it
         queue = self.queue if self.options.local_queue and not goes_first else self._new_queue(alone=True)
         while True:
-            waiter = Waiter(spec, engine, owner, accepts_handoff, reader)
+            waiter = Waiter(spec, engine, owner, accepts_handoff, reader, label)
             acquired = yield from wait_for_turn(
                 engine, spec, queue, waiter, first, token, retry, self.options.waiting, started_ns,
                 deadline_ns, partial(self.take, state, owner, made), open_tracker,

@@ -52,9 +52,8 @@ def hand_off(
         spec, reader = waiter.target, waiter.reader
         votes = engine.votes() if reader is None else engine.votes(reader.commands, reader.count)
         assert spec.hand_off is not None  # or there is no hand-off
-        token = None if spec.new_token is None else spec.new_token()
         arguments = (
-            spec.key, token, spec.lease_ms, max(spec.quorum, target.quorum), spec.drift_ns,
+            spec.key, waiter.new_token(), spec.lease_ms, max(spec.quorum, target.quorum), spec.drift_ns,
             target.node_timeout_ns, spec.hand_off, (*spec.extra, lease.value),
         )  # fmt: skip
         yield Try(votes, arguments)

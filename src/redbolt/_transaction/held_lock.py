@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
-from redbolt._base.tokens import fresh_token
 from redbolt._engine import Votes
 from redbolt._engine.drivers import OpenTracker, Sender, Step, Try
 from redbolt._holders.states import HolderState
@@ -114,7 +113,7 @@ class HeldLock:
         waiter = queue.reserve(self._successor) if hands_off else None
         if waiter is None:
             return lease.value, backend.spec.channel, b"", b""
-        self._next_token = (waiter.target.new_token or fresh_token)()
+        self._next_token = waiter.new_token()
         return lease.value, backend.spec.channel, self._next_token, b"%d" % waiter.target.lease_ms
 
     @property

@@ -288,9 +288,8 @@ class Update:
             return
         commit.discard()
         if commit.written is False:
-            while served:
-                self.locks.first.backend.queue.return_to_front(served[-1])
-                served.pop()
-        for waiter in served:
-            waiter.dismiss()
+            self.locks.first.backend.queue.return_to_front(*served)
+        else:
+            for waiter in served:
+                waiter.dismiss()
         served.clear()

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns, on_offset
+from redbolt._base.tokens import fresh_token, new_token
 from redbolt._engine import Engine, Votes, common_order
 from redbolt._engine.drivers import LockSpec, Sender, Tracker, WakeEvent
 from redbolt._redis.commands import Command
@@ -81,6 +82,7 @@ class Waiter:
         wake_event: where it waits.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
         reader: what it reads with the lock, if it is a transaction.
+        label: what its tokens tell of it; empty if they have no label.
         dismissed: whether it has to leave the queue, although its time is not over.
         handed: the lease that was handed to it, if any.
         accepted: whether it has accepted that lease.
@@ -103,6 +105,7 @@ class Waiter:
         "generation",
         "gone",
         "handed",
+        "label",
         "owner",
         "reader",
         "state",
@@ -117,6 +120,7 @@ class Waiter:
         owner: int,
         accepts_handoff: bool = True,
         reader: Reader | None = None,
+        label: bytes = b"",
     ) -> None:
         self.target = target
         self._engine = weakref.ref(engine)
@@ -125,6 +129,7 @@ class Waiter:
         self.wake_event: WakeEvent = engine.wake_event()
         self.accepts_handoff = accepts_handoff
         self.reader = reader
+        self.label = label
         self.dismissed = False
         self.handed: list[Lease] = []
         self.accepted = False
@@ -147,6 +152,10 @@ class Waiter:
     @tracker.setter
     def tracker(self, tracker: Tracker | None) -> None:
         self._tracker = None if tracker is None else weakref.ref(tracker)
+
+    def new_token(self) -> bytes:
+        """A token for one attempt or hand-off."""
+        return new_token(self.label) if self.label else (self.target.new_token or fresh_token)()
 
     def gives_up_ns(self, since_ns: int) -> int:
         """When it gives up on servers that have been unavailable since ``since_ns``: after one lease length
@@ -313,6 +322,20 @@ class Queue:
         except IndexError:
             return False
 
+    def check_for_stall(self, waiter: Waiter, now: int) -> int:
+        """One waiter behind the first sees to it that the queue goes on. Returns when it looks again."""
+        if self.stall_checker is None:
+            self.stall_checker = waiter
+        if self.stall_checker is not waiter:
+            return _NEVER
+        stalled_ns = self.handed_off_ns + PATIENCE_NS
+        if now < stalled_ns:
+            return stalled_ns
+        self.stall_checker = None
+        if not (self.known_first is not None and self.is_first(self.known_first)):
+            self.wake_first()
+        return _NEVER
+
     def leave(self, waiter: Waiter) -> None:
         """Remove a waiter, with the lock or without it. May be called again, if it was interrupted.
 
@@ -399,19 +422,19 @@ class Queue:
         self._remove(waiter)
         return claimed
 
-    def return_to_front(self, waiter: Waiter) -> None:
-        """The lock cannot be handed to this waiter: make it the first again."""
+    def return_to_front(self, *waiters: Waiter) -> None:
+        """These waiters cannot be served: make them the first again. May be called again."""
         self.handed_off_ns = -(1 << 62)
-        if waiter.generation != process.generation:
-            return  # a signal handler forked: the waiter is in the parent
-        waiter.reopen()
-        if not self.is_first(waiter):
-            self.waiters.appendleft(waiter)
-        if waiter.gone:
-            self._remove(waiter)
-            self.wake_first()
-        else:
-            waiter.wake()
+        front = set(self.front(len(waiters)))
+        # After a signal handler has forked, they are in the parent.
+        ours = [waiter for waiter in waiters if waiter.generation == process.generation]
+        for waiter in ours:
+            waiter.reopen()
+        self.waiters.extendleft([waiter for waiter in reversed(ours) if waiter not in front])
+        for waiter in ours:
+            if waiter.gone:
+                self._remove(waiter)
+        self.wake_first()
 
     def give(self, waiter: Waiter, lease: Lease) -> None:
         """Hand a reserved waiter its lease. May be called again, if it was interrupted."""

@@ -91,17 +91,20 @@ def wait_for_turn(
         SetupError: waiting cannot help: no quorum is possible, or the servers do not have the way of waiting
             that was asked for.
     """
-    notifications = Notifications(engine, spec, queue, waiter, waiting, open_tracker)
-    turn = _Turn(
-        engine, spec, queue, waiter, notifications, first, token, retry, started_ns, deadline_ns, granted
-    )
-    generation = process.generation
+    if deadline_ns is None and retry.count is None:
+        waiter.endless_ns = started_ns
+    until_ns = NEVER if deadline_ns is None else deadline_ns
+    # Most waiters of a hot lock are served before they are the first. They only sleep, and need no `_Turn`.
+    only_sleeps = first is None and retry.count is None
+    turn: _Turn | None = None
+    generation, releases = process.generation, queue.releases
     try:
         queue.join(waiter)
         while True:
             if generation != process.generation:  # a signal handler has forked: the child waits for itself
                 generation = process.generation
-                notifications.close()
+                if turn is not None:
+                    turn.notifications.close()
                 waiter.stay()
                 queue.join(waiter)
             if waiter.handed:
@@ -110,8 +113,20 @@ def wait_for_turn(
                 return True
             if waiter.dismissed:
                 return False
-            operation = turn.as_first() if queue.is_first(waiter) else turn.behind_others()
-            outcome = yield from operation
+            is_first = queue.is_first(waiter)
+            if turn is None:
+                now = now_ns()
+                if only_sleeps and not is_first and now < until_ns and not (queue.outage or waiter.reserved):
+                    yield Wait(waiter.wake_event, min(until_ns, queue.check_for_stall(waiter, now)))
+                    continue
+                if waiter.label:
+                    spec = spec._replace(new_token=waiter.new_token)
+                notifications = Notifications(engine, spec, queue, waiter, waiting, open_tracker)
+                turn = _Turn(
+                    engine, spec, queue, waiter, notifications, first, token, retry, deadline_ns, granted
+                )
+                turn.releases_seen = releases
+            outcome = yield from (turn.as_first() if is_first else turn.behind_others())
             if outcome is not None:
                 return outcome
     finally:
@@ -121,7 +136,8 @@ def wait_for_turn(
             queue.leave(waiter)
             raise
         finally:
-            notifications.close()
+            if turn is not None:
+                turn.notifications.close()
 
 
 class _Turn:
@@ -146,7 +162,6 @@ class _Turn:
         first: Votes | None,
         token: bytes | None,
         retry: Retry,
-        started_ns: int,
         deadline_ns: int | None,
         granted: Granted,
     ) -> None:
@@ -164,8 +179,6 @@ class _Turn:
         self.releases_seen = queue.releases
         self.asks_all_at_once = False
         self.first_since_ns = 0
-        if deadline_ns is None and retry.count is None:
-            waiter.endless_ns = started_ns
         if first is not None:
             self.schedule.tries = 1
             self.plan_next(first)
@@ -200,23 +213,8 @@ class _Turn:
             if schedule.tries_used_up:
                 return self.end()
             until_ns = min(until_ns, schedule.pause_until_ns)
-        yield Wait(waiter.wake_event, min(until_ns, self._check_for_stall(now)))
+        yield Wait(waiter.wake_event, min(until_ns, queue.check_for_stall(waiter, now)))
         return None
-
-    def _check_for_stall(self, now: int) -> int:
-        """One waiter behind the first sees to it that the queue goes on. Returns when it looks again."""
-        queue = self.queue
-        if queue.stall_checker is None:
-            queue.stall_checker = self.waiter
-        if queue.stall_checker is not self.waiter:
-            return NEVER
-        stalled_ns = queue.handed_off_ns + PATIENCE_NS
-        if now < stalled_ns:
-            return stalled_ns
-        queue.stall_checker = None
-        if not (queue.known_first is not None and queue.is_first(queue.known_first)):
-            queue.wake_first()
-        return NEVER
 
     # ---- as the first ----
 
