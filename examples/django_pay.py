@@ -1,6 +1,6 @@
 """A customer clicks five times on "pay". The view charges once."""
 
-import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import django
 from django.conf import settings
@@ -11,7 +11,7 @@ from django.urls import path
 import redbolt
 from redbolt.local import LocalNodes
 
-CLICKS = 5
+CLICKS, WORKERS = 5, 3
 charged: list[int] = []
 servers: list[str] = []
 
@@ -32,15 +32,8 @@ def main() -> None:
     django.setup()
     with LocalNodes() as nodes:
         servers.append(nodes[0].url)
-        codes: list[int] = []
-        threads = [
-            threading.Thread(target=lambda: codes.append(Client().post("/orders/17/pay").status_code))
-            for _ in range(CLICKS)
-        ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
+        with ThreadPoolExecutor(WORKERS) as workers:
+            codes = list(workers.map(lambda _: Client().post("/orders/17/pay").status_code, range(CLICKS)))
         print(f"{CLICKS} clicks: {sorted(codes)}")
         print(f"charged: {len(charged)} time(s)")
         redbolt.close()
