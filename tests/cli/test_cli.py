@@ -20,6 +20,8 @@ from redbolt._cli.commands import _Url, cli
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
 from tests.support.clients import SLACK, eventually, raw
 
+UUID = "3f2b8c1e-5a47-4d09-9b6e-0c1d2e3f4a5b"
+
 
 @pytest.fixture
 def call(valkey: LocalNode):
@@ -110,10 +112,40 @@ def test_ls_on_a_quorum_without_one_server(call, valkeys: LocalNodes) -> None:
         assert f"127.0.0.1:{node.port}: 'order:17'" in done.output
 
 
+@pytest.mark.parametrize("expires", [False, True])
+@pytest.mark.parametrize(
+    "data",
+    [
+        ("SET", UUID), ("SET", "a" * 40), ("SET", ""), ("RPUSH", UUID), ("SADD", UUID), ("ZADD", 1, UUID),
+        ("HSET", f"{UUID}:7", 2), ("HSET", f"{UUID}:7", "text"), ("HSET", f"{UUID}:7", 2, "mode", b"\xff"),
+    ],
+)  # fmt: skip
+def test_data_is_at_most_a_guess_and_stays(call, valkey: LocalNode, data, expires: bool) -> None:
+    raw(valkey, data[0], "data", *data[1:])
+    if expires:
+        raw(valkey, "EXPIRE", "data", 600)
+    listed = call("ls")
+    assert listed.exit_code == 0
+    assert not listed.output or "a guess" in listed.output
+    assert call("unlock", "data", "--yes").exit_code != 0
+    assert raw(valkey, "EXISTS", "data") == 1
+
+
+@pytest.mark.parametrize("token", ["worker-3/job-81", b"\xff\x00", "x" * 1001], ids=["text", "bytes", "long"])
+def test_a_lock_with_a_custom_token(call, valkey: LocalNode, token) -> None:
+    lock = redbolt.Lock(valkey.url, "job", 60)
+    lock.acquire(token=token)
+    assert lock.holder()
+    assert call("who", "job").exit_code == 0
+    assert "add --force" in call("unlock", "job", "--yes").output
+    assert call("unlock", "job", "--yes", "--force").exit_code == 0
+    assert lock.holder() is None
+
+
 def test_locks_of_redsync(call, valkey: LocalNode) -> None:
     raw(valkey, "SET", "job", "c29tZXRoaW5nIHJhbmRvbQ==", "PX", 60_000)
     assert call("who", "job").exit_code == 0
-    assert call("unlock", "job", "--yes").exit_code == 0
+    assert call("unlock", "job", "--yes", "--force").exit_code == 0
     assert raw(valkey, "EXISTS", "job") == 0
 
 
@@ -156,7 +188,7 @@ def test_names_that_are_not_utf_8(call, valkey: LocalNode) -> None:
     raw(valkey, "SET", name, "a" * 32)
     assert call("who", os.fsdecode(name)).exit_code == 0
     assert call("ls", os.fsdecode(name)).output.startswith("'job\\\\xff'  ")
-    assert call("unlock", os.fsdecode(name), "--yes").exit_code == 0
+    assert call("unlock", os.fsdecode(name), "--yes", "--force").exit_code == 0
     assert raw(valkey, "EXISTS", name) == 0
 
 
@@ -237,7 +269,7 @@ def test_unlock_spares_who_came_during_the_question(
 @pytest.mark.slow
 def test_unlock_asks_beside_the_json(call, valkey: LocalNode) -> None:
     raw(valkey, "SET", "job", "a" * 32)
-    command = [sys.executable, "-m", "redbolt", "unlock", "job", "--json", "--node", valkey.url]
+    command = [sys.executable, "-m", "redbolt", "unlock", "job", "--force", "--json", "--node", valkey.url]
     done = subprocess.run(command, input=b"y\n", capture_output=True)
     assert json.loads(done.stdout)["released"]
 
@@ -317,6 +349,14 @@ def test_a_lock_is_free_only_if_enough_servers_say_so(
         node.kill()
     assert call("who", "job", *nodes).exit_code == code
     assert call("unlock", "job", *nodes).exit_code == code
+
+
+def test_who_needs_a_quorum_as_holder_does(call, valkeys: LocalNodes) -> None:
+    nodes = [part for node in valkeys for part in ("--node", node.url)]
+    lock = redbolt.RedLock([node.url for node in valkeys], "job", node_timeout=5)
+    for node in valkeys:
+        raw(node, "SET", "job", "a" * 32)
+        assert call("who", "job", *nodes).exit_code == (0 if lock.holder() else 1)
 
 
 def test_a_refusal_is_no_missing_answer(call, valkey: LocalNode) -> None:

@@ -12,10 +12,11 @@ from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 import click
+import redis
 
 import redbolt
 from redbolt._base.durations import duration
-from redbolt._cli.held import Held, find, matching
+from redbolt._cli.held import Held, find, matching, whole_token
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt._cli.run import run as run_command
 from redbolt._cli.servers import address, reason
@@ -197,10 +198,11 @@ def _show_held(found: list[Held], as_json: bool) -> None:
 
 
 def _code(found: list[Held]) -> int:
-    if any(one.kind for one in found):
+    held = sum(one.kind is not None for one in found)
+    if held > len(found) // 2:
         return 0
     failed = sum(one.error is not None for one in found)
-    return UNAVAILABLE if failed > len(found) // 2 else FREE  # a quorum of them may have the lock
+    return UNAVAILABLE if held + failed > len(found) // 2 else FREE  # a quorum of them may have the lock
 
 
 @cli.command()
@@ -209,7 +211,6 @@ def _code(found: list[Held]) -> int:
 @_json
 def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     """List the locks whose names match PATTERN, such as 'order:*'."""
-    import redis
 
     def line(row: dict[str, Any]) -> str:
         node = f"{row['node']}: " if len(nodes) > 1 else ""
@@ -256,7 +257,8 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
 @_nodes
 @_json
 @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
-def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool) -> None:
+@click.option("--force", is_flag=True, help="Also delete a key that is only guessed to be a lock.")
+def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, force: bool) -> None:
     """Release the lock NAME, whoever holds it.
 
     Those who wait for it are woken. The holder is not notified, and may go on with its work.
@@ -265,6 +267,11 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool) 
     if not any(one.kind for one in found):
         _show_held(found, as_json)
         sys.exit(_code(found))
+    if not force and any(one.guess for one in found):
+        _show_held(found, as_json)
+        raise click.UsageError(
+            f"{quoted(name)} has no label of redbolt and may be data. If it is a lock, add --force"
+        )
     if not yes:
         for one in found:
             _say(f"{one.node}: {one}", err=True)
@@ -275,8 +282,8 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool) 
             continue
         try:
             done.append({"node": held.node, "released": _release(url, name, held)})
-        except RedboltError as error:
-            done.append({"node": held.node, "released": False, "error": str(error)})
+        except (RedboltError, redis.RedisError, ValueError) as error:
+            done.append({"node": held.node, "released": False, "error": reason(url, error)})
     _show(as_json, done, _released)
     sys.exit(0 if any(one["released"] for one in done) else FREE)
 
@@ -289,7 +296,8 @@ def _released(row: dict[str, Any]) -> str:
 def _release(url: str, name: str | bytes, held: Held) -> bool:
     """Release a lock, if it still has this holder."""
     if held.kind == "lock":
-        return bool(redbolt.RedLock([url], node_timeout=2).unlock(name, held.token or ""))
+        token = whole_token(url, name, held) if held.guess else held.token
+        return token is not None and bool(redbolt.RedLock([url], node_timeout=2).unlock(name, token))
     if find(url, name).token != held.token:  # while the question was open
         return False
     if held.kind == "reentrant":

@@ -15,14 +15,15 @@ from redbolt._cli.servers import address, reason, servers
 from redbolt._profile.layout import companion
 from redbolt.errors import quoted
 
-__all__ = ["Held", "find", "matching", "read", "shown"]
+__all__ = ["Held", "find", "matching", "read", "shown", "whole_token"]
 
 _RANDOM = re.compile(
     rb"[0-9a-f]{32}|[0-9a-f]{40}|[0-9A-Za-z]{22}|[0-9A-Za-z+/]{22}==|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 )
 _OWNER = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}[^:]*:\d+(:write)?")
+_SHOWN = 1000  # bytes of a token
 _BEGINNING: dict[bytes, tuple[Any, ...]] = {
-    b"string": ("GETRANGE", 0, 999),
+    b"string": ("GETRANGE", 0, _SHOWN - 1),
     b"hash": ("HSCAN", 0, "COUNT", 10),
 }
 """The commands that read the beginning of a key, without its name."""
@@ -45,6 +46,7 @@ class Held:
         waiting: how many wait for it; known only of fair locks.
         other: the type of the key, if it is no lock.
         error: why the server could not say.
+        guess: the key blocks a lock of this name, but has no label of redbolt, so it may be data.
     """
 
     name: str
@@ -62,6 +64,7 @@ class Held:
     waiting: int | None = None
     other: str | None = None
     error: str | None = None
+    guess: bool = False
 
     def as_dict(self) -> dict[str, Any]:
         """For JSON."""
@@ -80,6 +83,7 @@ class Held:
         parts += [f"{self.holds} times"] if self.holds and self.holds > 1 else []
         parts += ["without an end" if self.left is None else f"{self.left:.3g} s left"]
         parts += [f"{self.waiting} waiting"] if self.waiting else []
+        parts += ["a guess: it may be data"] if self.guess else []
         return ", ".join(parts)
 
 
@@ -120,8 +124,8 @@ def read(client: Any, node: str, names: list[bytes]) -> list[Held]:
         held = found[at]
         if left_ms == _ABSENT:  # since the first round trip
             held.other = None
-        elif isinstance(value, bytes) and (read_label(value) or _RANDOM.fullmatch(value)):
-            held.kind = "lock"
+        elif isinstance(value, bytes):
+            held.kind, held.guess = "lock", read_label(value) is None
             _set_holder(held, value)
         elif isinstance(value, tuple):
             _read_owner(client, held, names[at], value[1])
@@ -146,12 +150,16 @@ def _ask(client: Any, commands: list[tuple[Any, ...]]) -> list[Any]:
 
 def _read_owner(client: Any, held: Held, name: bytes, fields: dict[bytes, bytes]) -> None:
     owner = next(filter(_OWNER.fullmatch, fields), None)
-    if owner is None:
+    if owner is None or not re.fullmatch(rb"\d{1,19}", fields[owner]):
         return
     queue = companion("redisson_lock_queue", name)
     mode, size, waiting = _ask(client, [("HGET", name, "mode"), ("HLEN", name), ("LLEN", queue)])
+    if not size or mode not in (None, b"read", b"write"):
+        return
     held.kind = "reentrant" if mode is None else mode.decode()
     _set_holder(held, owner)
+    has_other_fields = any(field != b"mode" and not _OWNER.fullmatch(field) for field in fields)
+    held.guess = held.host is None or has_other_fields
     held.holds, held.waiting = int(fields[owner]), waiting or None
     held.others = size - 2 if held.kind == "read" and size > 2 else None  # without the mode and this one
 
@@ -173,4 +181,19 @@ def matching(url: str, pattern: str | bytes) -> Iterator[Held]:
             cursor = None
             while cursor != 0:
                 cursor, names = client.scan(cursor or 0, pattern, 1000)
-                yield from (held for held in read(client, node, names) if held.kind is not None)
+                yield from filter(_looks_like_lock, read(client, node, names))
+
+
+def _looks_like_lock(held: Held) -> bool:
+    """Any string may be a token, but a list of all strings would hide the locks."""
+    if held.kind == "lock" and held.guess:
+        return _RANDOM.fullmatch((held.token or "").encode()) is not None
+    return held.kind is not None
+
+
+def whole_token(url: str, name: str | bytes, held: Held) -> bytes | None:
+    """The exact token, of which `Held` has the beginning as text; None if the key has changed."""
+    key = name.encode() if isinstance(name, str) else name
+    with servers(url) as found:
+        value: bytes | None = next((one.client.get(key) for one in found if one.has(key)), None)
+    return value if value is not None and shown(value[:_SHOWN]) == held.token else None

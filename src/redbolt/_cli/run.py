@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -15,6 +14,7 @@ from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any, Final
 
+from redbolt._cli.process_tree import ProcessTree
 from redbolt._cli.terminal import Terminal
 from redbolt.errors import LockError, LockNotOwned, quoted
 
@@ -27,13 +27,9 @@ UNAVAILABLE: Final = 69
 LOST: Final = 70
 """The exit code if the lock was lost while the command ran: EX_SOFTWARE."""
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126  # as shells have them
-_FORWARDED = (
-    signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2,
-)  # fmt: skip
+_ENDING = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
+_FORWARDED = (*_ENDING, signal.SIGUSR1, signal.SIGUSR2)
 _KILL_AFTER: Final = 2.0  # seconds between TERM and KILL if the lock has another holder already
-
-# Ends its process group, and so the command, if this process is killed: its input ends then.
-_GUARD = "import os, sys; sys.stdin.read(); os.killpg(0, 9)"
 
 
 def report(text: str) -> None:
@@ -144,17 +140,19 @@ def _environment(lock: Any) -> dict[str, str]:
 
 
 class _Command:
-    """A command in a process group of its own, which gets the signals of this process.
+    """A command and its descendants, which get the signals of this process.
 
-    The group is that of a guard, which is there before the command starts. For this group, `redbolt run` does
-    what a shell does for its jobs: it passes the terminal on, and stops and continues them.
+    For them, `redbolt run` does what a shell does for its jobs: it passes the terminal on, and stops and
+    continues them.
     """
 
     def __init__(self, command: Sequence[str], environment: dict[str, str]) -> None:
         self._command, self._environment = command, environment
         self._events: SimpleQueue[int] = SimpleQueue()  # 0 when the command has ended, or a signal to stop
         self._early: list[int] = []  # signals that came before the command had started
-        self._process: subprocess.Popen[bytes] | None = None
+        self._has_started = False
+        self._is_ending = False  # by a signal: the lock is then held until all descendants are gone
+        self._code: int | None = None
         self._terminal = Terminal()
         self._job = os.getpgrp()
 
@@ -164,76 +162,63 @@ class _Command:
         if _caught(signal.SIGTSTP):
             signal.signal(signal.SIGTSTP, self._note)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # without it there are no exit codes
-        # The guard inherits the mask, so that signals for the command do not end it.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        try:
-            self._guard = subprocess.Popen(
-                [sys.executable, "-I", "-S", "-c", _GUARD], stdin=subprocess.PIPE, process_group=0
-            )
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        try:
-            # The command gets all open files, such as those of <(...) in a shell.
-            self._process = subprocess.Popen(
-                self._command, env=self._environment, process_group=self._guard.pid, close_fds=False
-            )
-        except BaseException:
-            self._end_guard()
-            raise
+        self._tree = ProcessTree(self._command, self._environment)
+        self._has_started = True
         for number in (signal.SIGTTOU, signal.SIGTTIN):  # see `Terminal`; and a pager may need the terminal
             signal.signal(number, signal.SIG_IGN)
         if not self._terminal.is_shared:
             self._give_terminal()
         for early in self._early:
-            self._signal(early)
-        self._waiter = threading.Thread(target=self._wait, args=(self._process,), daemon=True)
+            self._tree.send(early)
+        self._waiter = threading.Thread(target=self._wait, daemon=True)
         self._waiter.start()
         return self
 
     def __exit__(self, *error: object) -> None:
         if self._waiter.is_alive():
-            self._signal(signal.SIGKILL)
-            self._waiter.join()
-        self._end_guard()
+            self._kill()
+        self._tree.close()
         if self._take_terminal():
             os.killpg(self._job, signal.SIGCONT)  # a pager that could not read from it meanwhile
             if self._is_interrupted:
                 os.killpg(self._job, signal.SIGINT)  # a script or pipeline, which did not get it
 
-    def _end_guard(self) -> None:
-        self._guard.kill()
-        self._guard.wait()
-        if self._guard.stdin is not None:
-            self._guard.stdin.close()
-
     def _give_terminal(self) -> bool:
         """Let the command use the terminal, if this process may. Returns whether it can use it now."""
         if self._terminal.group == self._job:
-            self._terminal.give(self._guard.pid)
-            self._signal(signal.SIGCONT)  # it may have tried before
-        return self._terminal.group == self._guard.pid
+            self._terminal.give(self._tree.group)
+            self._tree.send(signal.SIGCONT)  # it may have tried before
+        return self._terminal.group == self._tree.group
 
     def _take_terminal(self) -> bool:
         """Take the terminal back. Returns whether the command had it."""
-        had = self._terminal.group == self._guard.pid
+        had = self._terminal.group == self._tree.group
         if had:
             self._terminal.give(self._job)
         return had
 
-    def _wait(self, process: subprocess.Popen[bytes]) -> None:
-        while True:
-            status = os.waitpid(process.pid, os.WUNTRACED)[1]
-            if not os.WIFSTOPPED(status):
+    def _wait(self) -> None:
+        for word, number in self._tree.events():
+            if word == "gone":
                 break
-            self._stopped(os.WSTOPSIG(status))
-        process.returncode = os.waitstatus_to_exitcode(status)
+            if word == "interrupted":
+                self._is_ending = True
+            elif os.WIFSTOPPED(number):
+                self._stopped(os.WSTOPSIG(number))
+            elif self._code is None:
+                self._code = os.waitstatus_to_exitcode(number)
+                if self._code >= 0 and not self._is_ending:
+                    break
+        else:
+            self._tree.kill_unguarded()
+            self._code = -signal.SIGKILL
         self._events.put(0)
 
     def _stopped(self, number: int) -> None:
         """Act on a command that has stopped: it needs the terminal, or somebody has pressed Ctrl-Z."""
         needs_terminal = number in (signal.SIGTTIN, signal.SIGTTOU)
         if needs_terminal and self._give_terminal():
-            self._signal(signal.SIGCONT)
+            self._tree.send(signal.SIGCONT)
         elif number != signal.SIGSTOP:
             time.sleep(0.1)  # without a shell nothing stops, and the command may try again at once
             os.killpg(self._job, number)  # as the terminal does
@@ -245,7 +230,7 @@ class _Command:
 
     def _suspend(self, lock: Any) -> None:
         """Stop the command together with this process, which does not renew the lease meanwhile."""
-        self._signal(signal.SIGSTOP)
+        self._tree.send(signal.SIGSTOP)
         had_terminal = self._take_terminal()
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTSTP)  # until the shell continues it
@@ -255,17 +240,21 @@ class _Command:
         if lock.held:  # otherwise it is ended without another step
             if had_terminal:
                 self._give_terminal()
-            self._signal(signal.SIGCONT)
+            self._tree.send(signal.SIGCONT)
 
     def _forward(self, number: int, frame: FrameType | None) -> None:
-        if self._process is None:
+        self._is_ending |= number in _ENDING
+        if not self._has_started:
             self._early.append(number)
         else:
-            self._signal(number)
+            self._tree.send(number)
 
-    def _signal(self, number: int) -> None:
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._guard.pid, number)
+    def _kill(self) -> None:
+        self._is_ending = True
+        self._tree.kill()
+        self._waiter.join()
+        for _ in self._tree.events():  # until the guard has done it
+            pass
 
     def watch(self, lock: Any, ttl: float) -> int:
         """Wait until the command has ended, and return its exit code. If the lock is lost, end it while the
@@ -290,20 +279,18 @@ class _Command:
             reporting = threading.Thread(target=report, args=(text,), daemon=True)
             reporting.start()
             grace = lock.left() - ttl / 10 if lock.held else min(_KILL_AFTER, ttl / 10)
-            self._signal(signal.SIGTERM)
+            self._forward(signal.SIGTERM, None)
             self._waiter.join(max(0.0, grace))
-            self._signal(signal.SIGKILL)
-            self._waiter.join()
+            self._kill()
             reporting.join(1)
             return LOST
         if self._is_interrupted:
             raise KeyboardInterrupt
-        assert self._process is not None
-        code: int = self._process.returncode
+        code = self._code
+        assert code is not None
         return 128 - code if code < 0 else code
 
     @property
     def _is_interrupted(self) -> bool:
         """Whether Ctrl-C has ended the command."""
-        assert self._process is not None
-        return self._process.returncode == -signal.SIGINT and self._terminal.group > 0
+        return self._code == -signal.SIGINT and self._terminal.group > 0

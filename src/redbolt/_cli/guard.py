@@ -1,0 +1,140 @@
+"""The parent process of the command of ``redbolt run``, which keeps track of all its descendants.
+
+On Linux the guard adopts orphans, so neither a new session nor a double fork leaves its tree. Elsewhere it
+knows only its process group. It kills them all when its input ends, so also if ``redbolt run`` is killed.
+
+The guard runs the source of this module in a bare interpreter: import only from the standard library.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+__all__ = ["Process", "descendants", "read_process", "serve", "signal_outside_group"]
+
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+class Process(NamedTuple):
+    """A process. Its start time tells it from a later one with the same pid."""
+
+    pid: int
+    parent: int
+    group: int
+    started: int
+
+    def exists(self) -> bool:
+        """Whether its pid still belongs to it."""
+        now = read_process(self.pid)
+        return now is not None and now.started == self.started
+
+    def send(self, number: int) -> None:
+        """Send it a signal, unless it has ended or belongs to another user."""
+        if self.exists():
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(self.pid, number)
+
+
+def read_process(pid: int) -> Process | None:
+    """The process with a pid; None if there is none, or no /proc for this PID namespace."""
+    try:
+        if os.readlink("/proc/self") != str(os.getpid()):
+            return None
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()  # after the name, which may be any text
+        return Process(pid, int(fields[1]), int(fields[2]), int(fields[19]))
+    except (OSError, IndexError):
+        return None
+
+
+def descendants(pid: int) -> list[Process]:
+    """The descendants of a process, parents first."""
+    root = read_process(pid)
+    if root is None:
+        return []
+    children: dict[int, list[Process]] = {}
+    for name in os.listdir("/proc"):
+        if name.isdigit() and (process := read_process(int(name))):
+            children.setdefault(process.parent, []).append(process)
+    found = [root]
+    for parent in found:
+        found.extend(child for child in children.pop(parent.pid, ()) if child.started >= parent.started)
+    return found[1:]
+
+
+def signal_outside_group(guard: int, number: int) -> None:
+    """Signal those descendants of a guard that a signal to its process group does not reach."""
+    for process in descendants(guard):
+        if process.group != guard:
+            process.send(number)
+
+
+def serve(channel: int, command: list[bytes], environment: dict[bytes, bytes], mask: list[int]) -> None:
+    """Be the guard, in a process that leads its group and has all signals blocked.
+
+    It writes lines of a word and a number to the channel: ``failed ERRNO`` or ``started PID``, then
+    ``status WAIT_STATUS`` and ``interrupted SIGNAL``, and ``gone 0`` when no descendant is left.
+    """
+
+    def tell(word: str, number: int | None) -> None:
+        with suppress(OSError):
+            os.write(channel, f"{word} {number}\n".encode())
+
+    os.set_inheritable(channel, False)
+    _adopt_orphans()
+    ignored_by_python = signal.SIGPIPE, signal.SIGXFSZ
+    try:
+        pid = os.posix_spawnp(command[0], command, environment, setsigmask=mask, setsigdef=ignored_by_python)
+    except (OSError, ValueError) as error:  # ValueError: an empty name
+        tell("failed", getattr(error, "errno", errno.ENOENT))
+        return
+    tell("started", pid)
+    gone = threading.Event()
+    threading.Thread(target=_kill_at_end_of_input, args=(channel, gone)).start()
+    with suppress(ChildProcessError):
+        for event in _events(pid):
+            tell(*event)
+    tell("gone", 0)
+    gone.set()
+
+
+def _adopt_orphans() -> None:
+    if sys.platform == "linux":
+        with suppress(ImportError, OSError):  # a Python without ctypes
+            import ctypes
+
+            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+
+
+def _events(command: int) -> Iterator[tuple[str, int]]:
+    """Reap children and pass Ctrl-C on. Raises `ChildProcessError` when no child is left."""
+    while True:
+        flags = os.WUNTRACED
+        if sys.platform == "linux":
+            flags |= os.WNOHANG
+            info = signal.sigwaitinfo({signal.SIGINT, signal.SIGQUIT, signal.SIGCHLD})
+            if info.si_signo != signal.SIGCHLD and info.si_pid == 0:  # from the terminal
+                signal_outside_group(os.getpid(), info.si_signo)
+                yield "interrupted", info.si_signo
+        while (child := os.waitpid(-1, flags))[0]:
+            if child[0] == command:
+                yield "status", child[1]
+
+
+def _kill_at_end_of_input(channel: int, gone: threading.Event) -> None:
+    with suppress(OSError):
+        os.read(channel, 1)
+    guard, pause = os.getpid(), 0.005
+    while read_process(guard) and not gone.is_set():  # again, for those that were forked meanwhile
+        for process in descendants(guard):
+            process.send(signal.SIGKILL)
+        gone.wait(pause)
+        pause = min(1.0, pause * 2)
+    os.killpg(guard, signal.SIGKILL)

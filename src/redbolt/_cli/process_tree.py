@@ -1,0 +1,96 @@
+"""A command and its descendants, as ``redbolt run`` controls them through a guard process."""
+
+from __future__ import annotations
+
+import inspect
+import marshal
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from redbolt._cli import guard
+
+__all__ = ["ProcessTree"]
+
+# Code and command are not in the guard's arguments, so that killing processes by name spares it.
+_BOOT = (
+    "import marshal, sys; channel = int(sys.argv[1]);"
+    "source, *rest = marshal.load(open(channel, 'rb', closefd=False)); exec(source); serve(channel, *rest)"
+)
+
+
+class ProcessTree:
+    """Starts a command below a guard, or raises `OSError`.
+
+    Attributes:
+        group: the process group in which the command starts. It is the pid of the guard, which no other
+            process can get before `close`.
+    """
+
+    def __init__(self, command: Sequence[str], environment: dict[str, str]) -> None:
+        self._channel, theirs = socket.socketpair()
+        self._lines = self._channel.makefile()
+        theirs.set_inheritable(True)
+        # The guard inherits the mask, so that signals for the command do not end it.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        try:
+            # The command gets all open files, such as those of <(...) in a shell.
+            self._guard = subprocess.Popen(
+                [sys.executable, "-I", "-S", "-c", _BOOT, str(theirs.fileno())],
+                process_group=0,
+                close_fds=False,
+            )
+        finally:
+            theirs.close()
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        self.group = self._guard.pid
+        variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items() if name}
+        order = inspect.getsource(guard), list(map(os.fsencode, command)), variables, list(map(int, mask))
+        self._channel.sendall(marshal.dumps(order))
+        word, number = next(self.events(), ("killed", 0))
+        if word == "failed":
+            self.close()
+            raise OSError(number, os.strerror(number))
+        process = guard.read_process(number)
+        self._command = process if process and process.parent == self.group else None
+
+    def events(self) -> Iterator[tuple[str, int]]:
+        """What the guard reports until it ends; see `guard.serve`."""
+        for line in self._lines:
+            word, number = line.split()
+            yield word, int(number)
+
+    def send(self, number: int) -> None:
+        """Send a signal to each process."""
+        if self._guard.returncode is not None:
+            return
+        # These first: what a handler in the group starts to clean up must not get the signal.
+        guard.signal_outside_group(self.group, number)
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.group, number)
+            if number == signal.SIGSTOP:
+                os.kill(self.group, signal.SIGCONT)
+
+    def kill(self) -> None:
+        """Have the guard kill all processes."""
+        with suppress(OSError):
+            self._channel.shutdown(socket.SHUT_WR)
+            os.kill(self.group, signal.SIGCONT)
+
+    def kill_unguarded(self) -> None:
+        """Kill what can still be found after the guard itself was killed."""
+        if self._command and self._command.exists():
+            for process in (self._command, *guard.descendants(self._command.pid)):
+                process.send(signal.SIGKILL)
+        self.send(signal.SIGKILL)
+
+    def close(self) -> None:
+        """End the guard, and leave alone what still runs."""
+        self._guard.kill()
+        self._guard.wait()
+        self._lines.close()
+        self._channel.close()
