@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from unittest import mock
 
 from redbolt._pure import engine, loop_connections
-from redbolt._redis.commands import ACQUIRE, COMMIT, RUN_AND_COMMIT
+from redbolt._redis.commands import ACQUIRE
 from tests.simulation.mutants import MUTANTS, sent_as
 
 __all__ = ["MISTAKES"]
@@ -34,28 +34,7 @@ def _own_key() -> Iterator[AbstractContextManager[object]]:
         yield mock.patch.object(module, "fresh_token", token)
 
 
-def _commits(old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
-    """Send both scripts of transactions with this change."""
-    for command in (COMMIT, RUN_AND_COMMIT):
-        name, body, *words = command.variants[-1]
-        assert isinstance(body, bytes)
-        assert old in body, old
-        yield from sent_as(command, name, body.replace(old, new), *words)
-
-
-def _unchecked_commit() -> Iterator[AbstractContextManager[object]]:
-    """A commit is executed although its token does not hold the lock."""
-    yield from _commits(b"held = redis.pcall('get', lock) == token", b"held = call('exists', lock) == 1")
-
-
-def _repeated_commit() -> Iterator[AbstractContextManager[object]]:
-    """A commit that is sent again is executed again, or seems to be lost."""
-    yield from _commits(b"receipt = call('get', KEYS[2])", b"receipt = nil")
-
-
 MISTAKES = {
     **MUTANTS,
     "own-key": _own_key,
-    "unchecked-commit": _unchecked_commit,
-    "repeated-commit": _repeated_commit,
 }

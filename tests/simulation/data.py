@@ -1,133 +1,178 @@
-"""The scripts of transactions as a simulated server runs them: ``transaction_commit.lua`` and
-``transaction_run.lua`` for a lock that is a string.
-"""
+"""The commands on keys that a simulated server knows, for clients and for scripts."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final
+import pickle
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 if TYPE_CHECKING:
     from .sockets import Socket
     from .world import Server
 
-__all__ = ["SCRIPTS", "reply"]
+__all__ = ["NEVER_MS", "Commands", "Failure", "Reply", "packed"]
 
-_RECEIPT_MS: Final = 20_000
-_WRONG_TYPE: Final = b"WRONGTYPE Operation against a key holding the wrong kind of value"
-
-
-class _Failed(Exception):
-    """A command of a transaction has failed."""
+NEVER_MS: Final = 1 << 62
+"""The end of a key that does not expire."""
+_TYPES: Final = {type(None): "none", bytes: "string", dict: "hash", set: "set", list: "list"}
 
 
-def reply(value: Any, is_new_protocol: bool) -> bytes:
-    """The reply to GET."""
-    if value is None:
+class Failure(Exception):
+    """An error reply."""
+
+
+Reply: TypeAlias = "bytes | int | str | Failure | list[Reply] | None"
+"""A str is a status."""
+
+
+def packed(reply: Reply, is_new_protocol: bool) -> bytes:
+    """A reply as it is sent."""
+    if reply is None:
         return b"_\r\n" if is_new_protocol else b"$-1\r\n"
-    if not isinstance(value, bytes):
-        return b"-%b\r\n" % _WRONG_TYPE
-    return b"$%d\r\n%b\r\n" % (len(value), value)
+    if isinstance(reply, bytes):
+        return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if isinstance(reply, int):
+        return b":%d\r\n" % reply
+    if isinstance(reply, list):
+        return b"*%d\r\n" % len(reply) + b"".join(packed(part, is_new_protocol) for part in reply)
+    return f"{'+' if isinstance(reply, str) else '-'}{reply}\r\n".encode()
 
 
-def _is_done(server: Server, receipt: bytes, token: bytes, number: bytes) -> bool:
-    """Whether the receipt tells that this commit, or a later one under the token, was executed."""
-    text = server.get(receipt)
-    if text is None or not server.keeps_receipts:
-        return False
-    head, _, rest = text.partition(b" ")
-    return bool(head == token) and int(rest.partition(b"\n")[0]) >= int(number)
+def _sum(value: bytes, amount: bytes) -> int:
+    try:
+        return int(value or 0) + int(amount)
+    except ValueError:
+        raise Failure("ERR value is not an integer or out of range") from None
 
 
-def _receipt_end_ms(server: Server, lock: bytes) -> int:
-    """When the receipt of a commit ends that keeps the lock."""
-    held_until_ms = server.keys[lock][1] if server.get(lock) is not None else 0
-    return max(server.clock_ms() + _RECEIPT_MS, held_until_ms)
+class Commands:
+    """Executes what a client has sent at ``sent_ns``. Each command is a method ``do_<name>``."""
 
+    def __init__(self, server: Server, peer: Socket | None = None, sent_ns: int = 0) -> None:
+        self.server, self.peer, self.sent_ns = server, peer, sent_ns
 
-def _commit(server: Server, peer: Socket, keys: Sequence[bytes], argv: Sequence[bytes]) -> bytes:
-    lock, receipt = keys[:2]
-    token, number, release = argv[:3]
-    held = server.get(lock) == token or not server.checks_token
-    if (not held or number != b"1" or release == b"0") and _is_done(server, receipt, token, number):
-        return b":1\r\n"
-    if not held:
-        return b":0\r\n"
-    values, new = argv[6:], int(argv[5])
-    if any(not isinstance(server.get(key) or b"", bytes) for key in keys[2 : 2 + new]):
-        return b":0\r\n"
-    for key, value in zip(keys[2:], values, strict=False):
-        server.store(peer, key, value)
-    for key in keys[2 + len(values) :]:
-        server.store(peer, key, None)
-    end_ms = _receipt_end_ms(server, lock) if release == b"0" else server.clock_ms() + _RECEIPT_MS
-    server.store(peer, receipt, b"%b %b" % (token, number), end_ms)
-    if release != b"0":
-        server.store(peer, lock, None)
-    return b":1\r\n"
+    def knows(self, name: bytes) -> bool:
+        return hasattr(self, f"do_{name.decode().lower()}")
 
-
-def _run(server: Server, peer: Socket, keys: Sequence[bytes], argv: Sequence[bytes]) -> bytes:
-    lock, receipt = keys[:2]
-    token, number, release = argv[:3]
-    if _is_done(server, receipt, token, number):
-        return b"+DONE\r\n"
-    if server.get(lock) != token and server.checks_token:
-        return b"+LOST\r\n"
-    commands = list(_commands(keys, argv[5:]))
-    for at, command in enumerate(commands, 1):
-        if command[0] == b"=" and not isinstance(server.get(command[1]) or b"", bytes):
-            return b"+%d WRONGTYPE it holds a list\r\n" % at
-    saved = {key: server.keys.get(key) for key in keys[2 : 2 + int(argv[4])]}
-    replies: list[bytes] = []
-    for command in commands:
+    def __call__(self, name: bytes, *words: bytes) -> Any:
         try:
-            replies.append(_execute(server, peer, *command))
-        except _Failed as error:
-            for key, before in saved.items():
-                server.store(peer, key, *(before or (None,)))
-            return b"+%d %b\r\n" % (len(replies) + 1, error.args[0])
-    text = b"%b %b\n%b" % (token, number, b"".join(replies))
-    end_ms = _receipt_end_ms(server, lock) if release == b"0" else server.clock_ms() + _RECEIPT_MS
-    server.store(peer, receipt, text, end_ms)
-    if release != b"0":
-        server.store(peer, lock, None)
-    return b"+DONE\r\n"
+            return getattr(self, f"do_{name.decode().lower()}")(*words)
+        except Failure as failure:
+            return failure
 
+    def _read(self, key: bytes) -> Any:
+        if self.peer is not None and self.peer.tracks:
+            self.server.track(self.peer, key)
+        return self.server.get(key)
 
-def _commands(keys: Sequence[bytes], words: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """The commands; those that set or delete a key have its number instead."""
-    at = 0
-    while at < len(words):
-        last = at + int(words[at])
-        name, key, *rest = words[at + 1 : last + 1]
-        yield name, keys[int(key) - 1] if name in (b"=", b"-") else key, *rest
-        at = last + 1
+    def _value(self, key: bytes, kind: type) -> Any:
+        """The value of a key of this type; an empty one if there is no such key."""
+        value = self.server.get(key)
+        if value is not None and not isinstance(value, kind):
+            raise Failure("WRONGTYPE Operation against a key holding the wrong kind of value")
+        return value or kind()
 
+    def _change(self, key: bytes, value: Any) -> None:
+        """Write a value, and keep the time to live."""
+        end_ms = NEVER_MS if self.server.get(key) is None else self.server.keys[key][1]
+        self.server.store(self.peer, key, value, end_ms)
 
-def _execute(server: Server, peer: Socket, name: bytes, key: bytes, value: bytes = b"") -> bytes:
-    """Run one command. Returns its reply as the receipt has it."""
-    old = server.get(key)
-    if name == b"-":
-        server.store(peer, key, None)
-        return b":%d\n" % (old is not None)
-    if name == b"=":
-        server.store(peer, key, value)
-        return b"+2\nOK"
-    if old is not None and not isinstance(old, bytes):
-        raise _Failed(_WRONG_TYPE)
-    if name == b"APPEND":
-        server.store(peer, key, (old or b"") + value)
-        return b":%d\n" % len((old or b"") + value)
-    assert name == b"INCR", name
-    if old is not None and not old.isdigit():
-        raise _Failed(b"ERR value is not an integer or out of range")
-    server.store(peer, key, b"%d" % (int(old or 0) + 1))
-    return b":%d\n" % (int(old or 0) + 1)
+    def _replace(self, key: bytes, value: Any, life_ms: int) -> None:
+        self.server.store(self.peer, key, value, self.server.clock_ms() + life_ms if life_ms else NEVER_MS)
 
+    # ---- any key ----
 
-SCRIPTS: Final[dict[str, Callable[[Server, Socket, Sequence[bytes], Sequence[bytes]], bytes]]] = {
-    "commit": _commit,
-    "run and commit": _run,
-}
-"""By the name of the command that sends the script. Each takes the keys and the other arguments."""
+    def do_exists(self, key: bytes) -> Reply:
+        return int(self._read(key) is not None)
+
+    def do_type(self, key: bytes) -> Reply:
+        return _TYPES[type(self._read(key))]
+
+    def do_pttl(self, key: bytes) -> Reply:
+        if self._read(key) is None:
+            return -2
+        end_ms = self.server.keys[key][1]
+        return -1 if end_ms == NEVER_MS else end_ms - self.server.clock_ms()
+
+    def do_pexpire(self, key: bytes, life_ms: bytes) -> Reply:
+        value = self.server.get(key)
+        if isinstance(value, bytes):
+            self.server.on_write(value, self.sent_ns)
+        self._replace(key, value, int(life_ms))
+        return int(value is not None)
+
+    def do_del(self, *keys: bytes) -> Reply:
+        found = [key for key in keys if self.server.get(key) is not None]
+        for key in found:
+            self.server.store(self.peer, key, None)
+        return len(found)
+
+    def do_dump(self, key: bytes) -> Reply:
+        value = self.server.get(key)
+        return None if value is None else pickle.dumps(value)
+
+    def do_restore(self, key: bytes, life_ms: bytes, dump: bytes, *options: bytes) -> Reply:
+        self._replace(key, pickle.loads(dump), int(life_ms))
+        return "OK"
+
+    # ---- strings ----
+
+    def do_get(self, key: bytes) -> Reply:
+        return None if self.server.get(key) is None else self._value(key, bytes)
+
+    def do_getrange(self, key: bytes, first: bytes, last: bytes) -> Reply:
+        return (self._read(key) or b"")[int(first) : int(last) + 1]
+
+    def do_set(self, key: bytes, value: bytes, *options: bytes) -> Reply:
+        server, old = self.server, self.server.get(key)
+        if b"NX" in options and old is not None:
+            return "OK" if server.grants_own and old == value else None
+        if b"IFEQ" in options and not server.native:
+            raise Failure("ERR syntax error")
+        if b"IFEQ" in options and old != options[options.index(b"IFEQ") + 1]:
+            return None
+        server.on_write(value, self.sent_ns)
+        if b"KEEPTTL" in options:
+            self._change(key, value)
+        else:
+            self._replace(key, value, int(options[options.index(b"PX") + 1]) if b"PX" in options else 0)
+        return "OK"
+
+    def do_delifeq(self, key: bytes, value: bytes) -> Reply:
+        if not self.server.native:
+            raise Failure("ERR unknown command")
+        return self.do_del(key) if self.server.get(key) == value else 0
+
+    def do_append(self, key: bytes, more: bytes) -> Reply:
+        value = self._value(key, bytes) + more
+        self._change(key, value)
+        return len(value)
+
+    def do_incrby(self, key: bytes, amount: bytes = b"1") -> Reply:
+        number = _sum(self._value(key, bytes), amount)
+        self._change(key, b"%d" % number)
+        return number
+
+    do_incr = do_incrby
+
+    # ---- hashes and sets ----
+
+    def do_hget(self, key: bytes, field: bytes) -> Reply:
+        return self._value(key, dict).get(field)
+
+    def do_hset(self, key: bytes, field: bytes, value: bytes) -> Reply:
+        old = self._value(key, dict)
+        self._change(key, old | {field: value})
+        return int(field not in old)
+
+    def do_hincrby(self, key: bytes, field: bytes, amount: bytes) -> Reply:
+        number = _sum(self._value(key, dict).get(field, b""), amount)
+        self.do_hset(key, field, b"%d" % number)
+        return number
+
+    def do_sismember(self, key: bytes, member: bytes) -> Reply:
+        return int(member in self._value(key, set))
+
+    def do_sadd(self, key: bytes, member: bytes) -> Reply:
+        old = self._value(key, set)
+        self._change(key, old | {member})
+        return int(member not in old)

@@ -32,6 +32,7 @@ from redbolt._pure import (
     opening,
     pool,
 )
+from redbolt._transaction import held_lock, lifecycle
 
 from .sockets import sockets
 from .world import Violation, World
@@ -203,7 +204,7 @@ def _own_pace(server: object) -> memoryview:
 @contextlib.contextmanager
 def inside(world: World, seed: int) -> Iterator[Loop]:
     """Run the library in this world during the block."""
-    tokens = (b"%032x" % number for number in itertools.count(1))
+    tokens = ((b"%032x" % number)[::-1] for number in itertools.count(1))  # a prefix is unique, too
     begin = pool.Pool._begin
 
     def ordered(self: pool.Pool) -> None:
@@ -239,7 +240,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.enter_context(mock.patch.object(loop_connections, "get_ident", mine.thread))
         stack.enter_context(mock.patch.object(event_loop, "_running_loop", mine.loop))
         stack.enter_context(mock.patch.object(retry, "_random", random.Random(seed)))
-        for module in (engine, loop_connections):
+        for module in (engine, loop_connections, held_lock, lifecycle):
             stack.enter_context(mock.patch.object(module, "fresh_token", tokens.__next__))
         stack.enter_context(mock.patch.object(backend, "new_token", side_effect=lambda label: next(tokens)))
         stack.enter_context(mock.patch.object(descriptors, "identity", lambda fd: (0, fd)))
@@ -247,6 +248,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             for module in (loop_connection, maintenance, connection_set, connection, engine, opening, pool):
                 if hasattr(module, name):
                     stack.enter_context(mock.patch.object(module, name, stand_in))
+        stack.enter_context(mock.patch.object(lifecycle, "_receipt_names", []))
         world.wake_agent = mine.wake
         try:
             yield loop

@@ -8,15 +8,14 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from redbolt._transaction.group_commit import Session
-from redbolt._transaction.section import Section
-
 from redbolt._base.clock import now_ns
-from redbolt._lock import backend
 from redbolt._profile import options
 from redbolt._pure import engine, loop_connections, maintenance, renewals, request, resp
-from redbolt._redis.commands import RELEASE, Command, Part
+from redbolt._redis.commands import COMMIT, RELEASE, RUN_AND_COMMIT, Command, Part
 from redbolt._redis.quorum import verdict
+from redbolt._transaction.changes import Changes
+from redbolt._transaction.commit import Commit
+from redbolt._transaction.update import Update, _Run
 
 __all__ = ["MUTANTS", "TRANSACTION_MUTANTS", "mutated", "sent_as"]
 
@@ -56,10 +55,8 @@ def _drift() -> _Patches:
 
 
 def _own_key() -> _Patches:
-    """A key that already holds the token of the same attempt counts as a grant. See `Server.grants_own`. Each
-    hand-off exchanges the token, so that there are more attempts.
-    """
-    yield mock.patch.object(backend, "_YOUNG_NS", 0)
+    """A key that already holds the token of the same attempt counts as a grant. See `Server.grants_own`."""
+    yield from ()
 
 
 def _blind_delete() -> _Patches:
@@ -67,50 +64,89 @@ def _blind_delete() -> _Patches:
     yield from sent_as(RELEASE, b"DEL", 0, 1)
 
 
+def _commits(old: bytes, new: bytes) -> _Patches:
+    """Send the scripts of transactions with this change."""
+    commands = [command for command in (COMMIT, RUN_AND_COMMIT) if old in command.variants[-1][1]]
+    assert commands, old
+    for command in commands:
+        name, body, *words = command.variants[-1]
+        yield from sent_as(command, name, body.replace(old, new), *words)
+
+
 def _unchecked_commit() -> _Patches:
-    """A commit is executed although its token does not hold the lock. See `Server.checks_token`."""
-    yield from ()
+    """A commit is executed although its token does not hold the lock."""
+    yield from _commits(b"if not held then", b"if false then")
 
 
 def _repeated_commit() -> _Patches:
-    """A commit that is sent again is executed again. See `Server.keeps_receipts`."""
-    yield from ()
+    """A commit that is sent again does not find its receipt."""
+    yield from _commits(b"earlier = pcall('get', receipt)", b"earlier = nil")
 
 
-class _Forgotten(set[bytes]):
-    """A set to which nothing can be added."""
+def _ignored_change() -> _Patches:
+    """A commit overwrites what was changed without the lock."""
+    yield from _commits(b"return refuse('CHANGED ' .. number)", b"")
 
-    def update(self, *others: object) -> None:
-        pass
+
+def _ignored_expiry() -> _Patches:
+    """A commit brings back a key that has expired."""
+    yield from _commits(b"or digest ~=", b"or value and digest ~=")
+
+
+def _no_rollback() -> _Patches:
+    """What was written before a command failed stays."""
+    yield from _commits(b"pairs(saved)", b"pairs({})")
+
+
+def _blind_batch() -> _Patches:
+    """A function does not see the changes of those before it in its batch."""
+    execute = _Run._execute
+
+    def alone(self: _Run, data: Any, earlier: Changes) -> None:
+        execute(self, data, Changes())
+        self._first_reply = earlier.replies
+
+    yield mock.patch.object(_Run, "_execute", alone)
 
 
 def _refused_basis() -> _Patches:
-    """A transaction is written although it builds on one that was refused."""
-    make = Session.__init__
+    """The exception of a function reaches its caller although the batch that it has read from was refused."""
+    execute, result = _Run._execute, Update.result
 
-    def made(self: Session, *arguments: Any) -> None:
-        make(self, *arguments)
-        self._spoiled = _Forgotten()
+    def remember(self: _Run, *arguments: Any) -> None:
+        execute(self, *arguments)
+        if self._error is not None:
+            vars(self._update).setdefault("first_error", self._error)
 
-    yield mock.patch.object(Session, "__init__", made)
+    def first_result(self: Update) -> Any:
+        try:
+            return result(self)
+        except Exception as error:
+            raise vars(self).get("first_error", error) from None
+
+    yield mock.patch.object(_Run, "_execute", remember)
+    yield mock.patch.object(Update, "result", first_result)
 
 
-def _early_return() -> _Patches:
-    """A transaction returns when the next one has begun, before its commit was confirmed."""
-    pass_on = Session.pass_on
+def _guessed_outcome() -> _Patches:
+    """``was_written`` takes a commit without a reply for one that was not written."""
 
-    def returns(self: Session, section: Section) -> None:
-        pass_on(self, section)
-        section.done = True
+    def guess(self: Commit, engine: object) -> Any:
+        yield from ()
+        return bool(self.written)
 
-    yield mock.patch.object(Session, "pass_on", returns)
+    yield mock.patch.object(Commit, "was_written", guess)
 
 
 TRANSACTION_MUTANTS: dict[str, Callable[[], _Patches]] = {
     "unchecked-commit": _unchecked_commit,
     "repeated-commit": _repeated_commit,
+    "ignored-change": _ignored_change,
+    "ignored-expiry": _ignored_expiry,
+    "no-rollback": _no_rollback,
+    "blind-batch": _blind_batch,
     "refused-basis": _refused_basis,
-    "early-return": _early_return,
+    "guessed-outcome": _guessed_outcome,
 }
 """Those that only transactions can find."""
 MUTANTS: dict[str, Callable[[], _Patches]] = {

@@ -1,16 +1,19 @@
 """One run: transactions of several clients on one server that fails, and conditions that must always hold.
 
-Each transaction adds one to a number, and its own name to a record. At each event:
+Each sale takes one from a stock, adds one to a number, and adds its own name to a record. It is a ``with``
+block, an ``update``, or a plain block that uses the application's own client. A supplier adds to the stock
+without the lock, and makes offers that expire. At each event:
 
--   The record only grows, by names that are not in it yet, and the number is the length of the record. So
-    each transaction builds on the one before, and none is written twice.
--   A transaction that has returned is in the record, behind exactly what it had read. A caller that has
-    written nothing has read what is there.
--   One that was refused is not there, and never comes: its block has raised an exception, the lock was lost,
-    or the server has refused its data.
--   One whose caller was cancelled, or was told that the outcome is not known, is there once or not at all.
+-   The record only grows, by names that are not in it yet, and the number is the length of the record. The
+    stock is what was supplied and not sold. An offer that has expired does not come back.
+-   A sale that has returned is in the record, behind exactly what it had read. Each other result or
+    exception comes from committed data that is no older than the call.
+-   One that was refused is not there, and never comes: its code has raised an exception, the lock was lost,
+    or the server has refused its data. No sale is refused because of the data of another one.
+-   ``was_written`` agrees with the record, also after a cancellation.
+-   While a block holds the lock, the application's own client reads the same record as the block.
 
-The tasks of one client are one process: their transactions follow one another under one lease. Replies are
+The tasks of one client are one process: they hand the lock off, and their updates form batches. Replies are
 lost, commands come late, connections end, and the server is restarted with its data. Blocks last longer than
 the lease, and sometimes all clients stand still.
 """
@@ -18,42 +21,98 @@ the lease, and sometimes all clients stand still.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from typing import Any
+import contextlib
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import redbolt.asyncio
-from redbolt import LockError, ReleaseUnconfirmed
+from redbolt import Field, LockError, Member, ReleaseUnconfirmed, TransactionError
 from redbolt._transaction.transaction import Transaction
 from redbolt.asyncio import Lock
 from redbolt.node import Node
 
+from .data import NEVER_MS, Commands
 from .scene import LIMIT, Outcome, Scene
-from .world import MS, NEVER_MS, Server, Violation
+from .world import MS, Server, Violation
 
 __all__ = ["play_transactions"]
 
 NAME, NUMBER, RECORD, LIST = b"name", b"number", b"record", b"list"
+STOCK, OFFER, ARTICLE, BUYERS = b"stock", b"offer", b"article", b"buyers"
+ORDERS = Field(ARTICLE, b"orders")  # as many as there are buyers
 RATES = (0.9901, 1.0, 1.0099)  # of the server's clock
 PATIENCE = 60.0  # seconds: far more than a transaction needs when nothing fails
-WAYS = Counter({"assign": 8, "run": 4, "read": 2, "write to a list": 1, "fail to run": 1, "raise": 1})
-"""What a block does, and how often."""
-REFUSED = ("write to a list", "fail to run", "raise")
+FAILING = ("write to a list", "fail to run", "fail to rehearse")
+WAYS = {"assign": 10, "fields": 5, "run": 4, "read": 2, "raise": 3, **dict.fromkeys(FAILING, 1)}
+"""What a transaction does, and how often."""
+
+
+class View(NamedTuple):
+    """The record, and how much was supplied, at one moment."""
+
+    record: bytes
+    supplied: int
 
 
 class _Raised(Exception):
-    """What a block raises."""
+    """What a sale raises, with the `View` that it has read."""
+
+
+@dataclass
+class Sale:
+    """The code of one transaction; ``tx`` is that of its last run."""
+
+    name: bytes
+    way: str
+    tx: Any = None
+
+    @property
+    def keys(self) -> list[Any]:
+        fields = [ORDERS, Member(BUYERS, self.name)] if self.way == "fields" else []
+        return [NUMBER, RECORD, STOCK, OFFER, *fields]
+
+    def __call__(self, tx: Transaction) -> View:
+        self.tx, name, way = tx, self.name, self.way
+        number, record, stock = int(tx[NUMBER] or 0), tx[RECORD] or b"", int(tx[STOCK] or 0)
+        view = View(record, stock + number)
+        if number != record.count(b" "):
+            raise Violation(f"{name!r} has read the number {number}, and the record {record[-60:]!r}")
+        if way == "read":
+            return view
+        if way == "run":
+            tx.run("INCR", NUMBER)
+            tx.run("APPEND", RECORD, b" " + name)
+            tx.run("INCRBY", STOCK, -1)
+        else:
+            tx[NUMBER], tx[RECORD], tx[STOCK] = number + 1, record + b" " + name, stock - 1
+        if tx[OFFER] is not None:
+            tx[OFFER] = name
+        if way == "fields":
+            if tx[Member(BUYERS, name)]:
+                raise Violation(f"{name!r} runs again after it was written")
+            tx[Member(BUYERS, name)], tx[ORDERS] = True, int(tx[ORDERS] or 0) + 1
+        elif way == "write to a list":
+            tx[LIST] = name
+        elif way == "fail to run":
+            tx.run("APPEND", LIST, name)
+        elif way == "fail to rehearse":
+            tx.run("INCR", RECORD)
+        if way == "raise" or stock < 1:
+            raise _Raised(view)
+        return view
 
 
 class Ledger(Scene):
     """The state of one run."""
 
-    def __init__(self, seed: int, events: int, mutant: str | None) -> None:
+    def __init__(self, seed: int, events: int) -> None:
         super().__init__(seed, events)
         rng = self.rng
         self.lease_ms = rng.choice((200, 500, 2000, 30_000))
         self.server = server = Server(self.world, 20_000, rng.choice(RATES), rng.random() < 0.7)
-        server.checks_token = mutant != "unchecked-commit"
-        server.keeps_receipts = mutant != "repeated-commit"
+        self.client = Commands(server)  # the application's own
+        self.forms = rng.choices((self.in_block, self.in_update, self.in_plain_block), (3, 5, 1), k=4)
+        self.supplied = 0
         server.keys[LIST] = [b"one"], NEVER_MS
         self.calm(server)
         self.lurks = False  # whether all clients stand still after the next commit
@@ -81,27 +140,44 @@ class Ledger(Scene):
         number = int(self.server.get(NUMBER) or 0)
         if number != len(self.written):
             raise Violation(f"{len(self.written)} transactions were written, and the number is {number}")
+        self.count_goods()
         if self.lurks:  # the reply is lost, and the client stands still before it can ask again
             self.lurks = False
             self.server.reset_connections()
             self.leap()
+        elif not self.over and self.rng.random() < 0.05:
+            self.seen["lost reply"] += 1
+            self.server.reset_connections()
+            self.lurks = self.rng.random() < 0.1
 
-    def confirm(self, name: bytes, read: bytes, wrote: bool) -> None:
-        """A transaction has returned."""
+    def count_goods(self) -> None:
+        """Check the keys beside the record."""
+        stock, sold = int(self.server.get(STOCK) or 0), len(self.written)
+        if stock < 0 or stock != self.supplied - sold:
+            raise Violation(f"{sold} of {self.supplied} were sold, and the stock is {stock}")
+        buyers, orders = self.server.get(BUYERS) or set(), self.client(b"HGET", ARTICLE, ORDERS.name)
+        if len(buyers) != int(orders or 0) or not buyers <= self.written:
+            raise Violation(f"there are {orders!r} orders of the buyers {buyers}")
+        if self.client(b"PTTL", OFFER) == -1:
+            raise Violation("an offer has come back, and does not expire")
+
+    def check_view(self, name: bytes, before: View, view: View, wrote: bool) -> None:
+        """A caller that began at ``before`` has got a result or an exception that builds on ``view``."""
         self.seen["grants"] += 1
         self.digest.update(b"%d %b\n" % (self.world.now, name))
-        if wrote and name not in self.written:
-            raise Violation(f"{name!r} has returned, and was not written")
-        expected = read + b" " + name if wrote else read
+        expected = view.record + b" " + name if wrote else view.record
         if not (self.record + b" ").startswith(expected + b" "):
-            raise Violation(f"{name!r} has read {read[-60:]!r}, which is not what was there")
+            raise Violation(f"{name!r} builds on {expected[-60:]!r}, which is not what is there")
+        if len(view.record) < len(before.record) or view.supplied < before.supplied:
+            raise Violation(f"{name!r} has read data that is older than its call")
+        self.check_outcome(name, wrote, "its result")
 
-    def refuse(self, name: bytes, error: Exception) -> None:
-        """A transaction was refused."""
-        self.seen[type(error).__name__] += 1
-        self.refused.add(name)
-        if name in self.written:
-            raise Violation(f"{name!r} was written, and is told: {error}")
+    def check_outcome(self, name: bytes, written: bool, source: object) -> None:
+        """A caller is told whether its sale was written."""
+        if written != (name in self.written):
+            raise Violation(f"{name!r} is wrongly told by {source!r} that written is {written}")
+        if not written:
+            self.refused.add(name)
 
     # ---- clients ----
 
@@ -116,57 +192,89 @@ class Ledger(Scene):
         lock = self.lock(client, renew=rng.random() < 0.3)
         while not self.over:
             count += 1
-            work = asyncio.ensure_future(self.change(lock, b"%d.%d.%d" % (client, task, count)))
+            sale = Sale(b"%d.%d.%d" % (client, task, count), *rng.choices(list(WAYS), list(WAYS.values())))
+            work = asyncio.ensure_future(self.sell(lock, sale))
             if rng.random() < 0.1:
-                world.at(world.now + int(rng.random() ** 3 * self.lease_ms * MS), work.cancel)
+                world.at(world.now + int(rng.random() * 3 * MS), self.supply)
+            if rng.random() < 0.2:
+                within_ms = rng.choice((3, self.lease_ms))
+                world.at(world.now + int(rng.random() ** 2 * within_ms * MS), work.cancel)
             try:
                 await work
             except asyncio.CancelledError:
                 self.seen["cancelled"] += 1
+            if rng.random() < 0.8:  # asking sends the commit again, which nothing may depend on
+                await self.ask(sale)
             if rng.random() < 0.3:
                 await asyncio.sleep(rng.uniform(0, 0.01))
 
-    async def change(self, lock: Lock, name: bytes) -> None:
-        """One transaction, and what its outcome says."""
-        (way,) = self.rng.choices(list(WAYS), list(WAYS.values()))
-        options = {"blocking_timeout": self.lease_ms / 1000} if self.rng.random() < 0.1 else {}
-        tx = lock.transaction(NUMBER, RECORD, **options)
+    async def ask(self, sale: Sale) -> None:
+        """Compare ``was_written`` with the record."""
         try:
-            async with tx:
-                read = await self.block(tx, name, way)
+            if sale.tx is not None:
+                self.check_outcome(sale.name, await sale.tx.was_written(), "was_written")
+        except ReleaseUnconfirmed:
+            self.seen["never known"] += 1
+
+    async def sell(self, lock: Lock, sale: Sale) -> None:
+        """One sale, and what its outcome says."""
+        rng, name, before = self.rng, sale.name, View(self.record, self.supplied)
+        options = (
+            {"blocking_timeout": rng.choice((0.001, self.lease_ms / 1000))} if rng.random() < 0.1 else {}
+        )
+        try:
+            view = await rng.choice(self.forms)(lock, sale, **options)
         except ReleaseUnconfirmed:
             self.seen["unconfirmed"] += 1
-        except (LockError, _Raised) as error:
-            self.refuse(name, error)
+        except _Raised as error:
+            self.check_view(name, before, error.args[0], False)
+        except LockError as error:
+            self.seen[type(error).__name__] += 1
+            self.check_outcome(name, False, error)
+            if type(error) is TransactionError and sale.way not in FAILING:
+                raise Violation(f"{name!r} has got the error of another sale: {error}") from error
         else:
-            if way in REFUSED:
+            if view is None:
+                return
+            if sale.way in FAILING:
                 raise Violation(f"{name!r} has returned, and had to be refused")
-            self.confirm(name, read, way != "read")
-            if way == "run" and tx.results != [read.count(b" ") + 1, len(read) + len(name) + 1]:
-                raise Violation(f"{name!r} has the results {tx.results}")
+            self.check_view(name, before, view, sale.way != "read")
+            results = [view.record.count(b" ") + 1, len(view.record) + len(name) + 1]
+            if sale.way == "run" and sale.tx.results[:2] != results:
+                raise Violation(f"{name!r} has the results {sale.tx.results}")
 
-    async def block(self, tx: Transaction, name: bytes, way: str) -> bytes:
-        """The block of a transaction. Returns the record that it has read."""
-        number, read = int(tx[NUMBER] or 0), tx[RECORD] or b""
-        if number != read.count(b" "):
-            raise Violation(f"{name!r} has read the number {number}, and the record {read[-60:]!r}")
-        if not self.over:
+    async def in_update(self, lock: Lock, sale: Sale, **options: Any) -> View:
+        return await lock.update(sale, sale.keys, **options)
+
+    async def in_block(self, lock: Lock, sale: Sale, **options: Any) -> View:
+        later = sale.keys[4:] if self.rng.random() < 0.5 else []
+        sale.tx = lock.transaction([key for key in sale.keys if key not in later], **options)
+        async with sale.tx as tx:
             await self.hold()
-        if (tx[RECORD] or b"") != read:
-            raise Violation(f"what {name!r} has read changes under its eyes")
-        if way == "run":
-            tx.run("INCR", NUMBER)
-            tx.run("APPEND", RECORD, b" " + name)
-        elif way != "read":
-            tx[NUMBER] = number + 1
-            tx[RECORD] = read + b" " + name
-        if way == "write to a list":
-            tx[LIST] = name
-        elif way == "fail to run":
-            tx.run("INCR", RECORD)
-        elif way == "raise":
-            raise _Raised
-        return read
+            if later:
+                await tx.fetch(*later)
+            if tx.lease.held and tx[RECORD] != self.client(b"GET", RECORD):
+                raise Violation(f"{sale.name!r} holds the lock, and its own client reads another record")
+            return sale(tx)
+
+    async def in_plain_block(self, lock: Lock, sale: Sale, **options: Any) -> None:
+        """Sell by the application's own client. No error of the lock says anything about that."""
+        with contextlib.suppress(LockError):
+            async with lock:
+                record = self.record
+                await self.hold()
+                if lock.held and self.supplied > len(self.written):
+                    self.client(b"SET", RECORD, record + b" " + sale.name)
+                    self.client(b"INCR", NUMBER)
+                    self.client(b"INCRBY", STOCK, b"-1")
+                    self.look()
+
+    def supply(self) -> None:
+        """Add to the stock and make an offer, without the lock."""
+        amount = self.rng.randint(1, 15)
+        self.supplied += amount
+        self.client(b"INCRBY", STOCK, b"%d" % amount)
+        self.client(b"SET", OFFER, b"new", b"NX", b"PX", b"%d" % self.rng.randint(1, 10))
 
     async def hold(self) -> None:
         """Most blocks await nothing, some take a while, and a few last longer than the lease."""
@@ -198,13 +306,13 @@ class Ledger(Scene):
         tasks = [
             asyncio.ensure_future(self.use(client, task))
             for client in range(clients)
-            for task in range(rng.randint(1, 5))
+            for task in range(rng.randint(1, 7))
         ]
         faults = [asyncio.ensure_future(self.trouble()), asyncio.ensure_future(self.stand_still())]
         done: set[asyncio.Future[None]] = set()
         while world.count < self.events and not done:
             done, _ = await asyncio.wait(
-                [*tasks, *faults], timeout=self.lease_ms / 2000, return_when=asyncio.FIRST_COMPLETED
+                [*tasks, *faults], timeout=0.1, return_when=asyncio.FIRST_COMPLETED
             )
         for one in done:  # a task that ends has found a violation
             one.result()
@@ -222,10 +330,9 @@ class Ledger(Scene):
     async def finish(self, clients: int) -> None:
         """No faults remain: each client can do a transaction, and no lock or connection is left."""
         for client in range(clients):
-            name = b"%d.last" % client
-            async with self.lock(client).transaction(NUMBER, RECORD) as tx:
-                read = await self.block(tx, name, "assign")
-            self.confirm(name, read, True)
+            self.supply()
+            sale, before = Sale(b"%d.last" % client, "assign"), View(self.record, self.supplied)
+            self.check_view(sale.name, before, await self.in_update(self.lock(client), sale), True)
         await asyncio.sleep(2 * LIMIT)
         if (left := self.server.get(NAME)) is not None:
             raise Violation(f"all transactions have ended, and the lock is held by {left!r}")
@@ -238,4 +345,4 @@ class Ledger(Scene):
 
 def play_transactions(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
     """Play one seed; see `tests.simulation.play.play`."""
-    return Ledger(seed, events, mutant).result(seed, mutant)
+    return Ledger(seed, events).result(seed, mutant)

@@ -8,25 +8,16 @@ from heapq import heappop, heappush
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from redbolt._redis.commands import COMMANDS
-
-from . import data
+from . import lua
+from .data import NEVER_MS, Commands, Failure, Reply, packed
 
 if TYPE_CHECKING:
     from .sockets import Socket
 
-__all__ = ["MS", "NEVER_MS", "Server", "Violation", "World"]
+__all__ = ["MS", "Server", "Violation", "World"]
 
 MS: Final = 1_000_000
-NEVER_MS: Final = 1 << 62
-"""The end of a key that does not expire."""
 _LATEST_PUSH_NS: Final = 100 * MS  # the longest delay of the notification that a key has expired
-_SCRIPTS: Final[dict[object, str]] = {  # by body and by SHA
-    form[1]: command.name
-    for command in COMMANDS
-    for form in command.variants
-    if form[0] in (b"EVAL", b"EVALSHA")
-}
 
 
 class Violation(AssertionError):
@@ -86,13 +77,11 @@ class World:
 class Server:
     """A server that has only keys. Its clock may run at another rate; its process may be paused or dead.
 
-    Almost all keys are strings. The value of a list is not bytes.
+    A value is bytes, a dict, a set or a list. Scripts run as they are sent.
 
     Attributes:
         native: whether it supports the compare-and-set and compare-and-delete commands.
         grants_own: a deliberate mistake: SET NX succeeds if the key already holds the same token.
-        checks_token, keeps_receipts: without them, another deliberate mistake: a commit is executed although
-            its token does not hold the lock, or each time that it is sent.
         up_ns, down_ns: return the delay of each message to the server, and from it.
         cut: the network holds all messages back until `mend` is called.
         forgot_ns: when it last lost its data.
@@ -105,14 +94,13 @@ class Server:
         self.up = True
         self.paused = self.cut = False
         self.grants_own = False
-        self.checks_token = self.keeps_receipts = True
         self.born_ns = -1_000_000 * MS
         self.forgot_ns = -1
         self.commands = 0
         self.up_ns: Callable[[], int] = lambda: 0
         self.down_ns: Callable[[], int] = lambda: 0
         self.on_write: Callable[[bytes, int], object] = lambda token, sent_ns: None
-        self._scripts: set[object] = set()
+        self._scripts: dict[bytes, bytes] = {}
         self._backlog: deque[tuple[Socket, bytes, int]] = deque()  # received, and not yet executed
         self._held: deque[Callable[[], object]] = deque()  # messages that the network holds back
         self._readers: dict[bytes, dict[Socket, None]] = {}
@@ -192,9 +180,11 @@ class Server:
         """When the key expires, by the clock of the world."""
         return int((self.keys[key][1] + 1) * MS / self.rate) + 1
 
-    def _set(self, peer: Socket, key: bytes, token: bytes, life_ms: bytes) -> None:
-        self.keys[key] = token, self.clock_ms() + int(life_ms)
-        self._tell(key, peer)
+    def track(self, peer: Socket, key: bytes) -> None:
+        """Notify a client of the next change of a key."""
+        self._readers.setdefault(key, {})[peer] = None
+        if self.get(key) is not None and self.keys[key][1] != NEVER_MS:
+            self._tell_of_its_end(key)
 
     def _tell_of_its_end(self, key: bytes) -> None:
         """Schedule the notification that a key has expired, for the clients that have read the key."""
@@ -207,13 +197,8 @@ class Server:
 
         self.world.at(self.ends_ns(key) + int(self.world.rng.random() * _LATEST_PUSH_NS), expire)
 
-    def _remove(self, peer: Socket, key: bytes) -> bytes:
-        del self.keys[key]
-        self._tell(key, peer)
-        return b":1\r\n"
-
-    def store(self, peer: Socket, key: bytes, value: bytes | None, end_ms: int = NEVER_MS) -> None:
-        """Set or delete a key, as a script does."""
+    def store(self, peer: Socket | None, key: bytes, value: Any, end_ms: int = NEVER_MS) -> None:
+        """Set or delete a key."""
         if value is not None:
             self.keys[key] = value, end_ms
         elif self.keys.pop(key, None) is None:
@@ -240,24 +225,13 @@ class Server:
         peer.send_down(answer)
 
     def _run(self, peer: Socket, argv: list[bytes], sent_ns: int) -> bytes:
-        name = argv[0]
-        if name == b"SET":
-            return self._run_set(peer, argv, sent_ns)
-        if name == b"GET":
-            return data.reply(self.get(argv[1]), peer.tracks)
-        if name in (b"PTTL", b"EXISTS", b"GETRANGE", b"TYPE"):
-            return self._read(peer, name, argv)
-        if name == b"DELIFEQ" and self.native:
-            return self._remove(peer, argv[1]) if self.get(argv[1]) == argv[2] else b":0\r\n"
-        if name == b"DEL":
-            found = self.get(argv[1])
-            if found is not None:
-                raise Violation(f"somebody deletes {found!r}, whosever it is")
-            return b":0\r\n"
-        if name == b"EVALSHA" and argv[1] not in self._scripts:
-            return b"-NOSCRIPT No matching script.\r\n"
+        name, commands = argv[0], Commands(self, peer, sent_ns)
+        if name == b"DEL" and (found := self.get(argv[1])) is not None:
+            raise Violation(f"somebody deletes {found!r}, whosever it is")
         if name in (b"EVAL", b"EVALSHA"):
-            return self._run_script(peer, argv, sent_ns)
+            return packed(self._run_script(commands, *argv), peer.tracks)
+        if commands.knows(name):
+            return packed(commands(*argv), peer.tracks)
         if name == b"HELLO":
             return b"%1\r\n$5\r\nproto\r\n:3\r\n"
         if name == b"CLIENT":
@@ -265,62 +239,11 @@ class Server:
             return b"+OK\r\n"
         return b"+PONG\r\n" if name == b"PING" else b"-ERR unknown command\r\n"
 
-    def _read(self, peer: Socket, name: bytes, argv: list[bytes]) -> bytes:
-        key = argv[1]
-        token = self.get(key)
-        if peer.tracks:
-            self._readers.setdefault(key, {})[peer] = None
-            if token is not None:
-                self._tell_of_its_end(key)
-        if name == b"PTTL":
-            return b":-2\r\n" if token is None else b":%d\r\n" % max(0, self.keys[key][1] - self.clock_ms())
-        if name == b"EXISTS":
-            return b":0\r\n" if token is None else b":1\r\n"
-        if name == b"TYPE":
-            return b"+none\r\n" if token is None else b"+string\r\n"
-        text = (token or b"")[: int(argv[3]) + 1]
-        return b"$%d\r\n%b\r\n" % (len(text), text)
-
-    def _run_set(self, peer: Socket, argv: list[bytes], sent_ns: int) -> bytes:
-        key, token, how = argv[1], argv[2], argv[3]
-        held = self.get(key)
-        if how == b"NX":
-            if held is not None:
-                return (
-                    b"+OK\r\n"
-                    if self.grants_own and held == token
-                    else b"_\r\n"
-                    if peer.tracks
-                    else b"$-1\r\n"
-                )
-            self.on_write(token, sent_ns)
-            self._set(peer, key, token, argv[5])
-            return b"+OK\r\n"
-        if not self.native:
-            return b"-ERR syntax error\r\n"
-        if held != argv[4] or held is None:
-            return b"_\r\n" if peer.tracks else b"$-1\r\n"
-        self.on_write(token, sent_ns)
-        self._set(peer, key, token, argv[6])
-        return b"+OK\r\n"
-
-    def _run_script(self, peer: Socket, argv: list[bytes], sent_ns: int) -> bytes:
-        body = argv[1]
+    def _run_script(self, commands: Commands, name: bytes, body: bytes, keys: bytes, *words: bytes) -> Reply:
         if b"uptime_in_seconds" in body:
-            return b":%d\r\n" % ((self.world.now - self.born_ns) // (1000 * MS))
-        command = _SCRIPTS[body]
-        if argv[0] == b"EVAL":
-            self._scripts.update(known for known, name in _SCRIPTS.items() if name == command)
-        if command in data.SCRIPTS:
-            keys = int(argv[2])
-            return data.SCRIPTS[command](self, peer, argv[3 : 3 + keys], argv[3 + keys :])
-        key, words = argv[3], argv[4:]
-        held = self.get(key)
-        if command in ("release", "undo hand off"):
-            return self._remove(peer, key) if held is not None and held in words else b":0\r\n"
-        wanted = words[1] if command == "hand off" else words[0]
-        if held is None or held != wanted:
-            return b":0\r\n"
-        self.on_write(words[0], sent_ns)
-        self._set(peer, key, words[0], words[-1])
-        return b":1\r\n"
+            return (self.world.now - self.born_ns) // (1000 * MS)
+        if name == b"EVAL":
+            self._scripts[lua.digest(body)] = body
+        elif not (body := self._scripts.get(body, b"")):
+            return Failure("NOSCRIPT No matching script.")
+        return lua.evaluate(body, words[: int(keys)], words[int(keys) :], commands, self.native)
