@@ -24,8 +24,9 @@ from redbolt import multi
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.interrupts import is_interrupt
+from redbolt._holders.calls import await_calls, make_calls
 from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.multi import Member, await_calls, make_calls, undo_of
+from redbolt._lock.multi import Member, undo_of
 from redbolt._lock.sync import SyncLock
 from redbolt._transaction.asyncio import AsyncTransaction
 from redbolt._transaction.sync import SyncTransaction
@@ -33,10 +34,10 @@ from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, S
 
 if TYPE_CHECKING:
     from redbolt._engine.drivers import Sender, Step
+    from redbolt._holders.calls import Calls
     from redbolt._holders.states import HolderState
     from redbolt._lock.asyncio import Caller
     from redbolt._lock.base import LockBase
-    from redbolt._lock.multi import Calls
     from redbolt._transaction.block import BlockTransaction
     from redbolt.lease import Lease
 

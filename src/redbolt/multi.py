@@ -3,30 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from types import TracebackType
 from typing import Self
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._holders.released_at_end import ReleasedAtEnd
+from redbolt._holders.blocks import Block, anchor_of_block, enter_context, leave_context
+from redbolt._holders.calls import make_calls
+from redbolt._holders.multi import Group, Operations, acquire_all, release_all
+from redbolt._holders.released_at_end import report_release_error
 from redbolt._lock.multi import (
-    Group,
     Member,
     MultiBase,
-    acquire_all,
-    make_calls,
-    release_all,
+    begin_blocks,
+    end_blocks,
+    holds_blocks,
+    refresh,
     release_at_once,
     take_at_once,
     undo_of,
 )
 from redbolt._lock.sync import SyncLock
-from redbolt.errors import LockTimeout
+from redbolt.errors import LockError, LockTimeout
 
 __all__ = ["MultiLock"]
 
 
-class MultiLock(ReleasedAtEnd, MultiBase[SyncLock]):
+class MultiLock(MultiBase[SyncLock]):
     """Several locks that a thread holds together or not at all.
 
         stock, coupon = redbolt.Lock(url, "stock:42", 10), redbolt.Lock(url, "coupon:7", 10)
@@ -53,6 +57,7 @@ class MultiLock(ReleasedAtEnd, MultiBase[SyncLock]):
     _of = SyncLock
 
     def _members(self, group: Iterable[int]) -> list[Member]:
+        process.check_process()
         found = []
         for lock in [self.locks[index] for index in group]:
             state = lock._current()
@@ -77,18 +82,22 @@ class MultiLock(ReleasedAtEnd, MultiBase[SyncLock]):
             engine = locks[group[0]]._engine
             return run(take_at_once(engine, self._members(group)), engine)
 
+        def refreshed(index: int, age_ns: int) -> bool:
+            engine = locks[index]._engine
+            return run(refresh(engine, every[index], age_ns), engine)
+
         every = self._members(range(len(locks)))
         undos = [undo_of(lock._engine, member) for lock, member in zip(locks, every, strict=True)]
+        operations = Operations(
+            lambda index, blocking, left: locks[index].acquire(None, blocking, left),
+            lambda index: locks[index].release(),
+            lambda index: every[index].is_kept(),
+            refreshed,
+            at_once,
+        )
+        limits = self._limits(blocking, blocking_timeout)
         try:
-            acquired: bool = make_calls(
-                acquire_all(
-                    self.groups,
-                    at_once,
-                    lambda index, blocking, left: locks[index].acquire(None, blocking, left),
-                    lambda index: locks[index].release(),
-                    self._limits(blocking, blocking_timeout),
-                )
-            )
+            acquired: bool = make_calls(acquire_all(self.groups, operations, limits))
             return acquired
         except BaseException:  # an interrupt may come between the calls
             for undo in undos:
@@ -129,6 +138,39 @@ class MultiLock(ReleasedAtEnd, MultiBase[SyncLock]):
         return any(lock.locked() for lock in self.locks)
 
     def __enter__(self) -> Self:
-        if not self.acquire():
-            raise LockTimeout(self._timeout_text(), self.locks[0]._backend.key)
-        return self
+        members = self._members(range(len(self.locks)))
+        undos = [undo_of(member.backend.engine, member) for member in members]
+        begun: list[Block] = []
+        try:
+            if not self.acquire():
+                raise LockTimeout(self._timeout_text(), self.locks[0]._backend.key)
+            begin_blocks(anchor_of_block(), members, begun)
+            for block in begun:
+                enter_context(block)
+            return self
+        except BaseException:  # an interrupt may come after the acquire
+            for member, block in zip(members, begun, strict=False):
+                member.backend.blocks.forget(block)
+            for undo in undos:
+                undo()
+            raise
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        members = self._members(range(len(self.locks)))
+        blocks = end_blocks(anchor_of_block(), members)
+        for block in filter(None, reversed(blocks)):
+            leave_context(block)
+
+        def end(index: int) -> None:
+            lock, block = self.locks[index], blocks[index]
+            return lock.release() if block is None else lock._end(block)
+
+        try:
+            if holds_blocks(members, blocks):
+                self.release()
+            else:
+                make_calls(release_all(self.groups, None, end))
+        except LockError as problem:
+            report_release_error(problem, error)

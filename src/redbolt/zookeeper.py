@@ -19,9 +19,9 @@ from typing import Any, ClassVar, Self
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
+from redbolt._holders.calls import make_calls
 from redbolt._holders.labels import Holder
 from redbolt._holders.released_at_end import ReleasedAtEnd
-from redbolt._lock.multi import make_calls
 from redbolt._profile.options import waiting_of_several, with_timeout
 from redbolt._zookeeper import recipe
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase, ZooKeeperBase, read_url

@@ -13,7 +13,8 @@ import redbolt.asyncio
 from redbolt import LockLost, LockNotOwned
 from redbolt.local import LocalNodes
 from tests.support.actors import Actors
-from tests.support.clients import SLACK, eventually
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.twemproxy import sharding_proxy
 
 
 def multi(actors: Actors, *locks: Any, **options: Any) -> Any:
@@ -185,3 +186,39 @@ def test_what_cannot_work(kind: str, valkeys: LocalNodes) -> None:
     for module in (redbolt, redbolt.asyncio):
         with pytest.raises(AttributeError):
             module.MultiLock(module.Lock(url, "a", engine=kind)).bloking = False  # misspelt
+
+
+@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
+@pytest.mark.parametrize("fate", ["aged", "expired", "removed", "taken"])
+def test_leases_are_fresh_after_a_wait(actors: Actors, clock: Any, face: str, fate: str) -> None:
+    lock = multi(actors, *(actors.lock(face, name=name) for name in "ab"))
+    first, second = (actors.lock(face, 100, name) for name in "ab")
+    other, actor = actors.new(), actors.new()
+    other.do(second.acquire)
+    waiting = actor.start(lock.acquire)
+    eventually(lambda: second._queue.waiters)
+    clock(6 if fate in ("aged", "removed") else 11)
+    actors.ask("PEXPIRE", "a", 4000 if fate == "aged" else 0)
+    if fate == "taken":
+        assert other.do(lambda: first.acquire(blocking=False))
+    other.do(second.release)
+    if fate == "taken":
+        eventually(lambda: first._queue.waiters)
+        assert not actors.ask("EXISTS", "b")  # it never waits out of order
+        other.do(first.release)
+    assert waiting.result(5 * SLACK)
+    assert actor.do(lock.left) > 5
+    assert min(actors.ask("PTTL", name) for name in "ab") > 5000
+    actor.do(lock.release)
+
+
+@pytest.mark.slow
+def test_behind_a_sharding_proxy(actors: Actors, valkeys: LocalNodes, tmp_path: Any) -> None:
+    module, actor = redbolt if actors.way == "threads" else redbolt.asyncio, actors.new()
+    names = [f"item:{number}" for number in range(6)]
+    with sharding_proxy(valkeys, tmp_path) as url:
+        lock = module.MultiLock(module.Lock(url, name, 10, engine=actors.kind) for name in names)
+        assert actor.do(lock.acquire)
+        assert all(actor.do(each.owned) for each in lock.locks)
+        counts = [raw(node, "EXISTS", *names) for node in valkeys]
+        assert max(counts) < sum(counts) == len(names)

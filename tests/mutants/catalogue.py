@@ -82,9 +82,9 @@ MUTANTS = (
     _both(
         "the end of a block gives back whatever its caller holds now",
         Change(
-            BACKEND,
-            "        lease, current = block.lease, block.state.lease\n",
-            "        lease = current = block.state.lease or block.lease\n",
+            "src/redbolt/_holders/blocks.py",
+            "    lease, current = block.lease, block.state.lease\n",
+            "    lease = current = block.state.lease or block.lease\n",
         ),
         tests=(f"{BLOCKS}::test_a_block_that_outlives_its_lease_does_not_release_the_next_holders_lock",),
     ),
@@ -96,7 +96,7 @@ MUTANTS = (
     _both(
         "a thread is inside of every block that it has begun",
         Change(
-            "src/redbolt/_holders/states.py",
+            "src/redbolt/_holders/blocks.py",
             "        block = block.outer\n    return False\n",
             "    return True\n",
         ),

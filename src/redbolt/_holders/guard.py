@@ -115,13 +115,14 @@ class Guard(BlockGuard[Lease]):
     def __init__(self, lock: AsyncLock) -> None:
         super().__init__()
         self._lock = lock
+        self._anchor = object()  # not the guard itself, which would keep its task alive
 
     def _holds(self) -> bool:
         lease = self._lock.lease
         return lease is not None and lease.is_claimed()
 
     async def _acquire(self) -> None:
-        await self._lock._enter(id(self), self._lock._caller())
+        await self._lock._enter(self._anchor, self._lock._caller())
 
     def _held(self) -> tuple[Lease, Loss]:
         lease = self._lock.lease
@@ -129,12 +130,12 @@ class Guard(BlockGuard[Lease]):
         return lease, self._lock._loss_of(lease)
 
     async def _exit(self, error: BaseException | None) -> None:
-        await self._lock._exit(id(self), self._lock._caller(), error)
+        await self._lock._exit(self._anchor, self._lock._caller(), error)
 
     async def _release_lost(self) -> None:
         lock = self._lock
         state, owner, engine = lock._awaiting()
-        block = lock._backend.blocks.end(id(self), owner, state)
+        block = lock._backend.blocks.end(self._anchor, owner, state)
         try:
             if block is not None:
                 await lock._end(engine, block)

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from redbolt.errors import LockError
 
-__all__ = ["AsyncReleasedAtEnd", "ReleasedAtEnd"]
+__all__ = ["AsyncReleasedAtEnd", "ReleasedAtEnd", "report_release_error"]
 
 
 class _Releases(Protocol):
@@ -32,7 +32,7 @@ class ReleasedAtEnd:
         try:
             self.release()
         except LockError as problem:
-            _report(problem, error)
+            report_release_error(problem, error)
 
 
 class AsyncReleasedAtEnd:
@@ -49,10 +49,11 @@ class AsyncReleasedAtEnd:
         try:
             await self.release()
         except LockError as problem:
-            _report(problem, error)
+            report_release_error(problem, error)
 
 
-def _report(problem: LockError, error: BaseException | None) -> None:
+def report_release_error(problem: LockError, error: BaseException | None) -> None:
+    """Raise the problem of a release, or add it as a note to ``error``, the exception of the block."""
     if error is None:
         raise problem
     error.add_note(f"and the lock was not released cleanly: {problem}")

@@ -1,29 +1,28 @@
-"""What a caller holds through a lock, and the open ``with`` blocks.
-
-A block owns the lease that it began with. Its end releases that lease and no other, in whatever thread or
-task the block ends. A block can move to another thread or task when it is in a generator, such as a
-dependency of a web framework or a test fixture. So a block is identified by the frame that contains it.
-"""
+"""What a thread or task holds through a lock."""
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Iterator
-from contextvars import ContextVar
-from typing import Protocol, TypeAlias
+from typing import Protocol, TypeAlias, TypeVar
 
 from redbolt._base import process
 from redbolt._engine import Engine, engines
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.commands import Command
 from redbolt._waiting.queue import lease_in_queue
-from redbolt.lease import Lease, RenewalGuard, Terms
+from redbolt.lease import Lease, RenewalGuard
 
 __all__ = [
-    "Block", "Blocks", "HolderState", "Holders", "enter_context", "frame_of_block", "is_inside",
-    "lease_of_side", "leases_of", "leave_context", "note_lone", "note_side",
-]  # fmt: skip
+    "HolderState",
+    "Holders",
+    "StatesByName",
+    "lease_of_side",
+    "leases_of",
+    "name_of",
+    "note_lone",
+    "note_side",
+]
 
 
 class HolderState:
@@ -82,122 +81,42 @@ class Holders(Protocol):
         """Have the renewal of a lease end with its holder."""
 
 
-class Block:
-    """An open ``with`` block.
+# ---- states by lock name ----
 
-    Attributes:
-        frame: the frame that contains it.
-        owner: the number of the thread or task that began it.
-        state: the holder state that had the lease when the block began.
-        lease: the lease that it owns.
-        terms: the terms on which the lease was acquired.
-        outer: the enclosing block in the same context.
+S = TypeVar("S", bound=HolderState)
+Name: TypeAlias = tuple[int, bytes]
+_FEW = 8
+_engine_numbers: weakref.WeakKeyDictionary[Engine, int] = weakref.WeakKeyDictionary()
+
+
+def name_of(engine: Engine, key: bytes) -> Name:
+    """A lock's key in `StatesByName`. It does not keep the engine alive."""
+    return _engine_numbers.setdefault(engine, process.number()), key
+
+
+class StatesByName(dict[Name, S]):
+    """The holder states of one thread or task. States without a lease are kept for the next acquire of
+    the same name, until there are many.
     """
 
-    __slots__ = ("frame", "lease", "outer", "owner", "state", "terms")
-
-    def __init__(self, frame: int, owner: int, state: HolderState, lease: Lease, terms: Terms) -> None:
-        self.frame = frame
-        self.owner = owner
-        self.state = state
-        self.lease = lease
-        self.terms = terms
-        self.outer: Block | None = None
-
-
-_ENDS = frozenset(("__enter__", "__exit__", "__aenter__", "__aexit__", "speak", "_awaited"))
-
-
-def frame_of_block() -> int:
-    """The frame with the ``with`` statement that called the caller, possibly through a derived class."""
-    frame = sys._getframe(2)
-    while frame.f_code.co_name in _ENDS and frame.f_back is not None:
-        frame = frame.f_back
-    return id(frame)
-
-
-_innermost: ContextVar[Block | None] = ContextVar("redbolt_block", default=None)
-
-
-class Blocks:
-    """The open blocks of one lock object.
-
-    Attributes:
-        overrun: by owner, leases that ended before they were released, while another holder has the lock.
-    """
-
-    __slots__ = ("_open", "overrun")
+    __slots__ = ("_room",)
 
     def __init__(self) -> None:
-        self._open: list[Block] = []
-        self.overrun: dict[int, Lease] = {}
+        self._room = _FEW
 
-    def __bool__(self) -> bool:
-        return bool(self._open)
+    def add(self, name: Name, state: S) -> S:
+        """Store the state of a name that has none."""
+        if len(self) >= self._room:
+            self._remove_unused()
+        self[name] = state
+        return state
 
-    def begin(self, block: Block) -> None:
-        """Add a block."""
-        block.lease.blocks += 1
-        block.lease.special = True
-        block.state.blocks += 1
-        self._open.append(block)
-
-    def end(self, frame: int, owner: int, state: HolderState) -> Block | None:
-        """Find the block that ends and remove it. None if there is none.
-
-        A block that was entered by a direct call, without a ``with`` statement, cannot be found by its frame.
-        It is the last block of the caller, or the last of all blocks if the caller holds nothing itself.
-        """
-        blocks = self._open
-        found = self.end_of(frame)
-        if found is None:
-            found = next((block for block in reversed(blocks) if block.owner == owner), None)
-        if found is None and blocks and state.lease is None:
-            found = blocks[-1]
-        if found is not None:
-            self.forget(found)
-        return found
-
-    def end_of(self, frame: int) -> Block | None:
-        """Find the block in this frame and remove it."""
-        found = next((block for block in reversed(self._open) if block.frame == frame), None)
-        if found is not None:
-            self.forget(found)
-        return found
-
-    def forget(self, block: Block) -> None:
-        """Remove a block that has ended. May be called again."""
-        if block in self._open:
-            self._open.remove(block)
-            block.lease.blocks = max(0, block.lease.blocks - 1)
-            block.state.blocks -= 1
-
-
-def enter_context(block: Block) -> None:
-    """Code that runs in this context from now on runs inside the block."""
-    outer = _innermost.get()
-    while outer is not None and outer.lease.ended:
-        outer = outer.outer  # it has ended in another context
-    block.outer = outer
-    _innermost.set(block)
-
-
-def leave_context(block: Block) -> None:
-    """Undo `enter_context`, if this is still the context in which the block began."""
-    if _innermost.get() is block:
-        _innermost.set(block.outer)
-
-
-def is_inside(lease: Lease) -> bool:
-    """Whether the caller runs inside a block with that lease. Thread pools run many requests in one thread,
-    each in its own context: a generator of another request may have an open block there.
-    """
-    block = _innermost.get()
-    while block is not None:
-        if block.lease is lease:
-            return True
-        block = block.outer
-    return False
+    def _remove_unused(self) -> None:
+        for name in [name for name, state in self.items() if state.lease is None and not state.blocks]:
+            state = weakref.ref(self.pop(name))()
+            if state is not None:  # an acquire in progress will store its lease in it
+                self[name] = state
+        self._room = max(_FEW, 2 * len(self))
 
 
 # ---- leases by lock name ----

@@ -19,7 +19,7 @@ from redbolt._base.clock import now_ns, wake_sleepers
 from redbolt._engine import Engine
 from redbolt._engine.event_loop import Loop, LoopEngine, current, loop_engine
 from redbolt._holders.loss_notifier import OnLost, losses_of
-from redbolt._holders.states import HolderState
+from redbolt._holders.states import HolderState, StatesByName, name_of
 from redbolt.errors import quoted
 from redbolt.lease import NEVER, Lease, Loss
 
@@ -66,18 +66,25 @@ class Cell(HolderState):
         task = self.task()
         if task is not None and not self._ends:
             self._ends = True
-            task.add_done_callback(partial(_end, weakref.ref(self)))
+            cells = _renewing.get(task)
+            if cells is None:
+                cells = _renewing[task] = weakref.WeakSet()
+                task.add_done_callback(_end)  # only one, however many locks the task uses
+            cells.add(self)
+
+
+_renewing: weakref.WeakKeyDictionary[Task[Any], weakref.WeakSet[Cell]] = weakref.WeakKeyDictionary()
 
 
 def _no_task() -> None:
     return None
 
 
-def _end(cell: weakref.ref[Cell], task: Task[Any]) -> None:
-    found = cell()
-    lease = None if found is None or found.renewal_guard is None else found.renewal_guard.lease
-    if lease is not None and not lease.blocks:  # a block in a generator may continue in another task
-        lease.abandon()
+def _end(task: Task[Any]) -> None:
+    for cell in _renewing.pop(task, ()):
+        lease = None if cell.renewal_guard is None else cell.renewal_guard.lease
+        if lease is not None and not lease.blocks:  # a block in a generator may continue in another task
+            lease.abandon()
 
 
 NOBODY: Final = Cell()
@@ -111,7 +118,7 @@ class Cells:
         return self._cells.get(task, NOBODY)
 
 
-_shared: weakref.WeakKeyDictionary[Task[Any], dict[tuple[Engine, bytes], Cell]] = weakref.WeakKeyDictionary()
+_shared: weakref.WeakKeyDictionary[Task[Any], StatesByName[Cell]] = weakref.WeakKeyDictionary()
 
 
 class SharedCells:
@@ -120,21 +127,19 @@ class SharedCells:
     __slots__ = ("_name",)
 
     def __init__(self, engine: Engine, key: bytes) -> None:
-        self._name = engine, key
+        self._name = name_of(engine, key)
 
     def of(self, task: Task[Any]) -> Cell:
         """The holder state of a task; created if there is none."""
         cells = _shared.get(task)
         if cells is None:
-            cells = _shared[task] = {}
-        cell = cells.get(self._name)
-        if cell is None:
-            cell = cells[self._name] = Cell(task)
-        return cell
+            cells = _shared[task] = StatesByName()
+        return cells.get(self._name) or cells.add(self._name, Cell(task))
 
     def find(self, task: Task[Any]) -> Cell:
         """The holder state of a task, for reading only; `NOBODY` if there is none."""
-        return _shared.get(task, {}).get(self._name, NOBODY)
+        cells = _shared.get(task)
+        return NOBODY if cells is None else cells.get(self._name, NOBODY)
 
 
 class _CellsOf(Protocol):

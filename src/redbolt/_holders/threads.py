@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import threading
-import weakref
 from asyncio import _get_running_loop
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from redbolt._base import process
 from redbolt._base.process import ThreadLocal
 from redbolt._engine import Engine
+from redbolt._holders.blocks import is_inside
 from redbolt._holders.loss_notifier import OnLost
-from redbolt._holders.states import HolderState, is_inside
+from redbolt._holders.states import HolderState, StatesByName, name_of
 from redbolt.lease import Lease
 
 __all__ = ["ThreadHolders", "holders_of_name", "holders_of_object"]
@@ -67,49 +67,18 @@ def holders_of_object(thread_local: bool) -> ThreadHolders:
 
 # ---- through all objects of a name ----
 
-_Name: TypeAlias = tuple[int, bytes]
-
-
-class _ByName(dict[_Name, HolderState]):
-    """The holder states of one thread, by engine and key. States without a lease are kept for the next
-    acquire of the same name, until there are many.
-    """
-
-    __slots__ = ("_room",)
-
-    def __init__(self) -> None:
-        self._room = _FEW
-
-    def add(self, name: _Name) -> HolderState:
-        """A state for a name that has none."""
-        if len(self) >= self._room:
-            self._remove_unused()
-        state = self[name] = HolderState()
-        return state
-
-    def _remove_unused(self) -> None:
-        for name in [name for name, state in self.items() if state.lease is None and not state.blocks]:
-            state = weakref.ref(self.pop(name))()
-            if state is not None:  # an interrupted acquire will store its lease in it
-                self[name] = state
-        self._room = max(_FEW, 2 * len(self))
-
-
-_FEW = 8
-_of_thread = ThreadLocal(_ByName)
-_engine_numbers: weakref.WeakKeyDictionary[Engine, int] = weakref.WeakKeyDictionary()
+_of_thread = ThreadLocal(StatesByName[HolderState])
 
 
 class _StatesOfName:
     __slots__ = ("_name",)
 
     def __init__(self, engine: Engine, key: bytes) -> None:
-        # The engine's number, since a state must not keep the engine alive after its locks.
-        self._name = _engine_numbers.setdefault(engine, process.number()), key
+        self._name = name_of(engine, key)
 
     def get(self) -> HolderState:
         states = _of_thread.get()
-        return states.get(self._name) or states.add(self._name)
+        return states.get(self._name) or states.add(self._name, HolderState())
 
 
 def holders_of_name(engine: Engine, key: bytes) -> ThreadHolders:

@@ -7,7 +7,7 @@ A method acts for the task that calls it, even if another task awaits the result
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator, Iterable
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
@@ -17,13 +17,15 @@ from redbolt._base.arguments import Seconds
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Step, drive
 from redbolt._engine.event_loop import LoopEngine, loop_engine
+from redbolt._holders.blocks import Block, anchor_of_block, release_block
+from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import Guard
 from redbolt._holders.labels import Holder, find_holder
-from redbolt._holders.states import Block, Holders, HolderState, frame_of_block
+from redbolt._holders.states import Holders, HolderState
 from redbolt._holders.tasks import Cell, Lost, holders_of_name, holders_of_object
 from redbolt._lock.attributes import Missing
 from redbolt._lock.backend import LockBackend
-from redbolt._lock.base import LockBase, lost_in_block
+from redbolt._lock.base import LockBase
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
 from redbolt._profile.layout import Layout
@@ -367,34 +369,34 @@ class AsyncLock(LockBase):
     __enter__ = Missing("a lock of redbolt.asyncio is taken by 'async with', not by 'with'")
 
     async def __aenter__(self) -> Self:
-        return await self._enter(frame_of_block(), self._caller())
+        return await self._enter(anchor_of_block(), self._caller())
 
-    async def _enter(self, frame: int, caller: Caller | None) -> Self:
-        """Begin a block, which is identified by its frame."""
+    async def _enter(self, anchor: object, caller: Caller | None) -> Self:
+        """Begin a block, which is identified by its anchor."""
         state, owner, engine = caller = caller or self._awaiting()
         backend = self._backend
         if not await self._acquire(caller):
             await drive(backend.raise_timeout(engine), engine)
         lease = state.lease
         assert lease is not None
-        backend.blocks.begin(Block(frame, owner, state, lease, backend.options.terms))
+        backend.blocks.begin(Block(anchor, owner, state, lease, backend.options.terms))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._exit(frame_of_block(), self._caller(), error)
+        await self._exit(anchor_of_block(), self._caller(), error)
 
-    async def _exit(self, frame: int, caller: Caller | None, error: BaseException | None) -> None:
-        """End the block of this frame."""
+    async def _exit(self, anchor: object, caller: Caller | None, error: BaseException | None) -> None:
+        """End the block of this anchor."""
         blocks = self._backend.blocks
         if caller is None:  # the task is being destroyed: nothing can be awaited
-            block = blocks.end_of(frame)
+            block = blocks.end_of(anchor)
             if block is not None:
                 block.lease.abandon()
             return
         state, owner, engine = caller
-        block = blocks.end(frame, owner, state)
+        block = blocks.end(anchor, owner, state)
         try:
             if block is None:
                 await self._released(caller)
@@ -405,15 +407,7 @@ class AsyncLock(LockBase):
 
     async def _end(self, engine: LoopEngine, block: Block) -> None:
         """Release the lease of a block, and the one that its task acquired in the block after a loss."""
-        lease, later = self._backend.leases_of_block(block)
-        lost = lost_in_block(lease)
-        try:
-            await self._give_back(engine, block.state, lease, block.terms)
-        finally:
-            if later is not None:
-                await self._give_back(engine, block.state, later)
-        if lost:
-            raise self._lost_meanwhile(lost)
+        await await_calls(release_block(block, partial(self._give_back, engine), self._lost_meanwhile))
 
 
 @cache

@@ -17,11 +17,10 @@ from redbolt._base.tokens import new_token
 from redbolt._engine import Engine, FastPath, Votes, fast_path
 from redbolt._engine.drivers import Arguments, Ask, LockSpec, OpenTracker, Sender, Step, Try
 from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
+from redbolt._holders.blocks import Blocks
 from redbolt._holders.labels import find_holder, label_of
 from redbolt._holders.loss_notifier import losses_of
 from redbolt._holders.states import (
-    Block,
-    Blocks,
     Holders,
     HolderState,
     leases_of,
@@ -615,26 +614,6 @@ class LockBackend:
         self.forget_loss(lease)
         lease.end()
         raise LockLost(f"lock {self.key!r} was lost before it was released: {reason}", self.key) from error
-
-    # ---- end of a ``with`` block ----
-
-    def leases_of_block(self, block: Block) -> tuple[Lease | None, Lease | None]:
-        """Return the leases that the end of a ``with`` block releases. The first is the lease that the
-        block began with, or if that was released or handed over inside the block, the lease that the caller
-        acquired there instead. The second is a lease that the caller acquired there after a loss.
-        """
-        lease, current = block.lease, block.state.lease
-        later = None
-        if (
-            current is not lease
-            and current is not None
-            and current.owner == block.owner
-            and not current.blocks
-        ):
-            later = current
-        if lease.owner != block.owner or (lease.ended and not lease.found_lost):
-            return later, None
-        return lease, None if lease.holds else later
 
     # ---- queries ----
 

@@ -33,7 +33,7 @@ from redbolt.lease import Lease, Loss
 from redbolt.node import Node, NodeLike, as_node, check_key, with_grace
 from redbolt.retry import Retry
 
-__all__ = ["LockBase", "lost_in_block"]
+__all__ = ["LockBase"]
 
 _log = logging.getLogger("redbolt")
 _NAMELESS = (
@@ -281,8 +281,3 @@ class LockBase(ABC):
             raise problem
         else:
             _log.warning("lock %s was not released cleanly: %s", quoted(self._backend.key), problem)
-
-
-def lost_in_block(lease: Lease | None) -> str:
-    """Why a lease was lost while its ``with`` block ran; empty if it was not lost."""
-    return "" if lease is None or lease.release_unknown else lease.lost_reason

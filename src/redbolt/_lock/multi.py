@@ -7,42 +7,44 @@ two callers never wait for each other.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Generator, Iterable, Sequence
-from functools import partial
 from itertools import groupby
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from redbolt._base.arguments import Seconds
-from redbolt._base.clock import now_ns
-from redbolt._engine import is_of_slot
+from redbolt._engine import Engine, is_of_slot
 from redbolt._engine.drivers import Ask, LockSpec, Sender, Step, Try
+from redbolt._holders.blocks import Block
 from redbolt._holders.states import HolderState
 from redbolt._holders.together import Together
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase
+from redbolt._lock.extend import reacquire
 from redbolt._profile.layout import StringLayout
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
+from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
-from redbolt.errors import LockError, LockLost, quoted
+from redbolt.errors import LockLost, quoted
 from redbolt.lease import Lease
 
 __all__ = [
-    "Calls",
     "Member",
     "MultiBase",
-    "acquire_all",
-    "await_calls",
-    "make_calls",
-    "release_all",
+    "begin_blocks",
+    "end_blocks",
+    "holds_blocks",
+    "refresh",
     "release_at_once",
     "take_at_once",
     "undo_of",
 ]
 
 L = TypeVar("L", bound=LockBase)
-Group: TypeAlias = tuple[int, ...]
-Calls: TypeAlias = Generator[Callable[[], Any], Any, Any]
-"""An algorithm that yields calls: threads make them, and tasks await what they return."""
+
+_FRESH_NS = 100_000_000  # a grant is fresh for this long, but for at most 1 % of its lease
+_TOKEN_END = b"255"  # beyond the end of any token; a long value of another program is not read whole
+_sharded: weakref.WeakSet[Engine] = weakref.WeakSet()  # their server is a proxy that spreads keys
 
 
 class Member(NamedTuple):
@@ -51,6 +53,17 @@ class Member(NamedTuple):
     backend: LockBackend
     state: HolderState
     owner: int
+
+    def valid_lease(self) -> Lease | None:
+        """The caller's lease, if it is held according to the local clock."""
+        lease = self.state.lease
+        return lease if lease is not None and self.backend.is_held_by(self.owner, lease) else None
+
+    def is_kept(self) -> bool:
+        """Whether the caller has not lost what it has just acquired. A mocked acquire leaves no lease."""
+        if self.state.lease is None:
+            return self.backend.options.thread_local  # otherwise another holder may have come and gone
+        return self.valid_lease() is not None
 
 
 class MultiBase(Together[L]):
@@ -69,7 +82,7 @@ class MultiBase(Together[L]):
         blocking_timeout: Seconds | None = None,
     ) -> None:
         super().__init__(*locks, blocking=blocking, blocking_timeout=blocking_timeout)
-        by_engine = groupby(range(len(self.locks)), key=lambda index: id(self.locks[index]._engine))
+        by_engine = groupby(range(len(self.locks)), key=lambda index: self.locks[index]._engine)
         self.groups = [tuple(indexes) for _, indexes in by_engine]
 
     @staticmethod
@@ -82,95 +95,6 @@ class MultiBase(Together[L]):
     def _timeout_text(self) -> str:
         names = ", ".join(quoted(lock._backend.key) for lock in self.locks)
         return f"the locks {names} were not acquired together in the time given"
-
-
-def acquire_all(
-    groups: Sequence[Group],
-    at_once: Callable[[Group], Any] | None,
-    acquire: Callable[[int, bool, float | None], Any],
-    release: Callable[[int], Any],
-    limits: tuple[bool, float | None],
-) -> Calls:
-    """Acquire all locks, or none.
-
-    Args:
-        groups: the indexes of the locks, those of one server together.
-        at_once: acquires those of one server if all of them are free; None if that is impossible.
-        acquire: acquires the lock with an index, with its own ``blocking`` and ``blocking_timeout``.
-        release: releases it.
-        limits: whether to wait, and how many seconds at most for all of them.
-
-    Returns:
-        Whether the caller holds them.
-    """
-    taken: list[int] = []
-    try:
-        acquired = yield from _acquire_each(groups, at_once, acquire, taken, limits)
-    except GeneratorExit:  # its task is being destroyed: nothing can be awaited
-        raise
-    except BaseException:
-        yield from _undo(taken, release)
-        raise
-    if not acquired:
-        yield from _undo(taken, release)
-    return acquired
-
-
-def _acquire_each(
-    groups: Sequence[Group],
-    at_once: Callable[[Group], Any] | None,
-    acquire: Callable[[int, bool, float | None], Any],
-    taken: list[int],
-    limits: tuple[bool, float | None],
-) -> Calls:
-    """Acquire one lock after the other, until one stays taken. Their indexes are added to ``taken``."""
-    blocking, timeout = limits
-    deadline_ns = None if timeout is None else now_ns() + int(timeout * 1e9)
-    for group in groups:
-        if len(group) > 1 and at_once is not None and (yield partial(at_once, group)):
-            taken += group
-            continue
-        for index in group:
-            left = None if deadline_ns is None else max(0.0, (deadline_ns - now_ns()) / 1e9)
-            if not (yield partial(acquire, index, blocking, left)):
-                return False
-            taken.append(index)
-    return True
-
-
-def _undo(taken: list[int], release: Callable[[int], Any]) -> Calls:
-    """Release locks again. What cannot be released ends with its lease."""
-    try:
-        yield from release_all([(index,) for index in taken], None, release)
-    except LockError:
-        pass
-
-
-def release_all(
-    groups: Sequence[Group], at_once: Callable[[Group], Any] | None, release: Callable[[int], Any]
-) -> Calls:
-    """Release all locks, also if one of them was lost, or if the caller is interrupted. At the end, the
-    interrupt is raised, or else the first error.
-    """
-    problems: list[BaseException] = []
-    for group in reversed(groups):
-        if len(group) > 1 and at_once is not None and (yield from _noting(problems, partial(at_once, group))):
-            continue
-        for index in reversed(group):
-            yield from _noting(problems, partial(release, index))
-    if problems:
-        raise next((error for error in problems if not isinstance(error, LockError)), problems[0])
-
-
-def _noting(problems: list[BaseException], call: Callable[[], Any]) -> Calls:
-    """Make a call. If it fails, add the error to ``problems`` and return True."""
-    try:
-        return (yield call)
-    except GeneratorExit:  # the task is being destroyed: nothing can be awaited
-        raise
-    except BaseException as error:
-        problems.append(error)
-        return True
 
 
 def undo_of(engine: Sender, member: Member) -> Callable[[], None]:
@@ -189,34 +113,42 @@ def undo_of(engine: Sender, member: Member) -> Callable[[], None]:
     return undo
 
 
-def make_calls(calls: Calls) -> Any:
-    """Make the calls of an algorithm in this thread, and return its result."""
-    try:
-        call = next(calls)
-        while True:
-            try:
-                result = call()
-            except BaseException as error:
-                call = calls.throw(error)
-            else:
-                call = calls.send(result)
-    except StopIteration as end:
-        return end.value
+def begin_blocks(anchor: object, members: Sequence[Member], begun: list[Block]) -> None:
+    """Begin a block for each lock that the caller has just acquired. Each is first added to ``begun``, so
+    that an interrupt can undo it.
+    """
+    for backend, state, owner in members:
+        if state.lease is None:  # a test has replaced `acquire`
+            return
+        begun.append(Block(anchor, owner, state, state.lease, backend.options.terms))
+        backend.blocks.begin(begun[-1])
 
 
-async def await_calls(calls: Calls) -> Any:
-    """Await the calls of an algorithm, and return its result."""
+def end_blocks(anchor: object, members: Sequence[Member]) -> list[Block | None]:
+    """Remove the block of each lock; see `Blocks.end`."""
+    return [backend.blocks.end(anchor, owner, state) for backend, state, owner in members]
+
+
+def holds_blocks(members: Sequence[Member], blocks: Sequence[Block | None]) -> bool:
+    """Whether the caller holds the leases of these blocks, so that an ordinary release ends them."""
+    pairs = zip(members, blocks, strict=True)
+    return all(block is None or block.lease is member.valid_lease() for member, block in pairs)
+
+
+def refresh(engine: Sender, member: Member, age_ns: int) -> Generator[Step, Any, bool]:
+    """Have the servers confirm a lock that was granted ``age_ns`` ago, and restart its lease, unless the
+    grant is fresh. Return whether the caller still holds it.
+    """
+    backend, state, _ = member
+    lease, lease_ms = member.valid_lease(), backend.spec.lease_ms
+    if lease is None or age_ns < min(_FRESH_NS, lease_ms * 10_000):
+        return member.is_kept()
+    if lease.renewed or lease.left() * 1000 > lease_ms:  # an outer hold may have a longer lease
+        return (yield from backend.is_owner(engine, state))
     try:
-        call = next(calls)
-        while True:
-            try:
-                result = await call()
-            except BaseException as error:
-                call = calls.throw(error)
-            else:
-                call = calls.send(result)
-    except StopIteration as end:
-        return end.value
+        return (yield from reacquire(backend, engine, state))
+    except LockLost:
+        return False
 
 
 def _others(members: Sequence[Member]) -> tuple[bytes, ...]:
@@ -228,7 +160,11 @@ def _others(members: Sequence[Member]) -> tuple[bytes, ...]:
 def take_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step, Any, bool]:
     """Acquire plain locks with one engine by one command, if all of them are free and nobody waits for them.
 
-    False: that is impossible, or one is not free; nothing was written then.
+    False: that is impossible, or one is not free; nothing is held then.
+
+    A sharding proxy looks like one server, but runs a script where its first key belongs. So the other keys
+    are read back in the same round trip, each by a command of its own, and the grant counts only if all have
+    the token.
     """
     first = members[0].backend
     for backend, state, _ in members:
@@ -242,13 +178,22 @@ def take_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step, A
             or state.lease is not None
         ):
             return False
-    if len(engine.nodes) > 1 or not 1 < len(members) <= MOST_AT_ONCE:
+    if len(engine.nodes) > 1 or not 1 < len(members) <= MOST_AT_ONCE or first.engine in _sharded:
         return False
     spec: LockSpec = first.spec._replace(command=MULTI_ACQUIRE, extra=_others(members))
-    votes = spec.votes(engine)
+    unsure = () if is_of_slot(first.engine) else members[1:]
+    reads = [pack_command((b"GETRANGE", member.backend.key, b"0", _TOKEN_END)) for member in unsure]
+    votes = spec.votes(engine, b"".join(reads), len(reads))
     made: list[list[Lease]] = [[] for _ in members]
     try:
         if not (yield Try(votes, spec.arguments(None))):
+            return False
+        if reads and votes.replies()[0][: len(reads)] != [votes.token] * len(reads):
+            _sharded.add(first.engine)
+            undone, arguments = engine.votes(), (votes.token, *spec.extra)
+            yield Ask(
+                undone, MULTI_RELEASE, spec.key, arguments, 1, spec.node_timeout_ns, votes.maybe_written
+            )
             return False
         for (backend, state, owner), lease in zip(members, made, strict=True):
             backend.granted(state, owner, lease, votes)

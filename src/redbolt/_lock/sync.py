@@ -13,11 +13,13 @@ from redbolt._base.arguments import Seconds
 from redbolt._engine import Engine, FastPath, Votes
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
+from redbolt._holders.blocks import Block, anchor_of_block, enter_context, leave_context, release_block
+from redbolt._holders.calls import make_calls
 from redbolt._holders.labels import Holder, find_holder, label_of
-from redbolt._holders.states import Block, Holders, HolderState, enter_context, frame_of_block, leave_context
+from redbolt._holders.states import Holders, HolderState
 from redbolt._holders.threads import holders_of_name, holders_of_object
 from redbolt._lock.attributes import Missing
-from redbolt._lock.base import LockBase, lost_in_block
+from redbolt._lock.base import LockBase
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
 from redbolt._profile.layout import Layout
@@ -353,7 +355,7 @@ class SyncLock(LockBase):
             state = self._current()
             lease = state.lease
             assert lease is not None
-            block = Block(frame_of_block(), owner, state, lease, backend.options.terms)
+            block = Block(anchor_of_block(), owner, state, lease, backend.options.terms)
             backend.blocks.begin(block)
             enter_context(block)
             return self
@@ -373,7 +375,7 @@ class SyncLock(LockBase):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         backend = self._backend
-        block = backend.blocks.end(frame_of_block(), backend.holders.number(), self._current())
+        block = backend.blocks.end(anchor_of_block(), backend.holders.number(), self._current())
         try:
             if block is None:
                 self.release()
@@ -387,15 +389,7 @@ class SyncLock(LockBase):
 
     def _end(self, block: Block) -> None:
         """Release the lease of a block, and one that its caller acquired inside the block after a loss."""
-        lease, later = self._backend.leases_of_block(block)
-        lost = lost_in_block(lease)
-        try:
-            self._give_back(block.state, lease, block.terms)
-        finally:
-            if later is not None:
-                self._give_back(block.state, later)
-        if lost:
-            raise self._lost_meanwhile(lost)
+        make_calls(release_block(block, self._give_back, self._lost_meanwhile))
 
 
 @cache

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 from redbolt._base.arguments import Seconds
+from redbolt._holders.calls import Calls
+from redbolt._holders.multi import Operations, acquire_all, release_all
 from redbolt._holders.together import Together
-from redbolt._lock.multi import Calls, acquire_all, release_all
 from redbolt._zookeeper.base import ZooKeeperBase
 from redbolt.errors import LockTimeout, quoted
 
@@ -26,13 +27,12 @@ class MultiBase(Together[L]):
 
     def _acquiring(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
         locks: tuple[Any, ...] = self.locks
-        return acquire_all(
-            [tuple(range(len(locks)))],
-            None,
+        operations = Operations(
             lambda index, blocking, left: locks[index].acquire(blocking, left),
             lambda index: locks[index].release(),
-            self._limits(blocking, blocking_timeout),
+            lambda index: locks[index].held,
         )
+        return acquire_all([tuple(range(len(locks)))], operations, self._limits(blocking, blocking_timeout))
 
     def _releasing(self) -> Calls:
         locks: tuple[Any, ...] = self.locks

@@ -2,30 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
+from types import TracebackType
 from typing import Any, Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import drive
 from redbolt._engine.event_loop import LoopEngine
-from redbolt._holders.released_at_end import AsyncReleasedAtEnd
+from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.calls import await_calls
+from redbolt._holders.multi import Group, Operations, acquire_all, release_all
+from redbolt._holders.released_at_end import report_release_error
+from redbolt._holders.tasks import running_task
 from redbolt._lock.asyncio import AsyncLock, Caller
 from redbolt._lock.multi import (
-    Group,
     Member,
     MultiBase,
-    acquire_all,
-    await_calls,
-    release_all,
+    begin_blocks,
+    end_blocks,
+    holds_blocks,
+    refresh,
     release_at_once,
     take_at_once,
 )
-from redbolt.errors import LockTimeout
+from redbolt.errors import LockError, LockTimeout
 
 __all__ = ["MultiLock"]
 
 
-class MultiLock(AsyncReleasedAtEnd, MultiBase[AsyncLock]):
+class MultiLock(MultiBase[AsyncLock]):
     """Several locks that a task holds together or not at all; see `redbolt.MultiLock`.
 
         async with redbolt.asyncio.MultiLock(stock, coupon):
@@ -47,7 +52,7 @@ class MultiLock(AsyncReleasedAtEnd, MultiBase[AsyncLock]):
         """The calling task, for each lock. On Python 3.11, `asyncio.wait_for` awaits in another task."""
         return [lock._awaiting() for lock in self.locks]
 
-    def _members(self, callers: list[Caller], group: Group) -> tuple[LoopEngine, list[Member]]:
+    def _members(self, callers: list[Caller], group: Sequence[int]) -> tuple[LoopEngine, list[Member]]:
         found = [Member(self.locks[index]._backend, *callers[index][:2]) for index in group]
         return callers[group[0]][2], found
 
@@ -71,15 +76,19 @@ class MultiLock(AsyncReleasedAtEnd, MultiBase[AsyncLock]):
             engine, members = self._members(callers, group)
             return drive(take_at_once(engine, members), engine)
 
-        return await_calls(
-            acquire_all(
-                self.groups,
-                at_once,
-                lambda index, blocking, left: locks[index]._acquire(callers[index], None, blocking, left),
-                lambda index: locks[index]._released(callers[index]),
-                limits,
-            )
+        def refreshed(index: int, age_ns: int) -> Coroutine[Any, Any, bool]:
+            engine = callers[index][2]
+            return drive(refresh(engine, every[index], age_ns), engine)
+
+        _, every = self._members(callers, range(len(locks)))
+        operations = Operations(
+            lambda index, blocking, left: locks[index]._acquire(callers[index], None, blocking, left),
+            lambda index: locks[index]._released(callers[index]),
+            lambda index: every[index].is_kept(),
+            refreshed,
+            at_once,
         )
+        return await_calls(acquire_all(self.groups, operations, limits))
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Release all locks; to be awaited.
@@ -117,6 +126,33 @@ class MultiLock(AsyncReleasedAtEnd, MultiBase[AsyncLock]):
         return any([await lock.locked() for lock in self.locks])
 
     async def __aenter__(self) -> Self:
+        anchor = anchor_of_block()
         if not await self.acquire():
             raise LockTimeout(self._timeout_text(), self.locks[0]._backend.key)
+        _, members = self._members(self._callers(), range(len(self.locks)))
+        begin_blocks(anchor, members, [])
         return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        anchor = anchor_of_block()
+        if running_task() is None:  # the task is being destroyed: each lock only stops its renewal
+            for lock in self.locks:
+                await lock._exit(anchor, None, error)
+            return
+        callers = self._callers()
+        _, members = self._members(callers, range(len(self.locks)))
+        blocks = end_blocks(anchor, members)
+
+        def end(index: int) -> Coroutine[Any, Any, None]:
+            lock, block, caller = self.locks[index], blocks[index], callers[index]
+            return lock._released(caller) if block is None else lock._end(caller[2], block)
+
+        try:
+            if holds_blocks(members, blocks):
+                await self.release()
+            else:
+                await await_calls(release_all(self.groups, None, end))
+        except LockError as problem:
+            report_release_error(problem, error)

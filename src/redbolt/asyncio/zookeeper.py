@@ -13,11 +13,11 @@ from functools import partial
 from typing import Any, ClassVar, Final, Self, TypeVar
 
 from redbolt._base.arguments import Seconds
+from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import BlockGuard
 from redbolt._holders.labels import Holder
 from redbolt._holders.released_at_end import AsyncReleasedAtEnd
 from redbolt._holders.tasks import number_of
-from redbolt._lock.multi import await_calls
 from redbolt._zookeeper import recipe
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase, ZooKeeperBase
 from redbolt._zookeeper.multi import MultiBase

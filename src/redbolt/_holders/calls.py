@@ -1,0 +1,41 @@
+"""Runs one algorithm over the methods of locks for threads and for tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Any, TypeAlias
+
+__all__ = ["Calls", "await_calls", "make_calls"]
+
+Calls: TypeAlias = Generator[Callable[[], Any], Any, Any]
+"""An algorithm that yields calls: threads make them, and tasks await what they return."""
+
+
+def make_calls(calls: Calls) -> Any:
+    """Make the calls of an algorithm in this thread, and return its result."""
+    try:
+        call = next(calls)
+        while True:
+            try:
+                result = call()
+            except BaseException as error:
+                call = calls.throw(error)
+            else:
+                call = calls.send(result)
+    except StopIteration as end:
+        return end.value
+
+
+async def await_calls(calls: Calls) -> Any:
+    """Await the calls of an algorithm, and return its result."""
+    try:
+        call = next(calls)
+        while True:
+            try:
+                result = await call()
+            except BaseException as error:
+                call = calls.throw(error)
+            else:
+                call = calls.send(result)
+    except StopIteration as end:
+        return end.value

@@ -1,0 +1,133 @@
+"""Acquires and releases several locks, all or none, on any backend."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
+
+from redbolt._base.clock import now_ns
+from redbolt._holders.calls import Calls
+from redbolt.errors import LockError
+
+__all__ = ["Group", "Operations", "acquire_all", "release_all"]
+
+Group: TypeAlias = tuple[int, ...]
+
+
+class Operations(NamedTuple):
+    """What `acquire_all` does with the lock that has an index. Tasks await all results but that of ``held``.
+
+    Attributes:
+        acquire: acquires it, with a ``blocking`` and a ``blocking_timeout``.
+        release: releases it.
+        held: whether the caller holds it, according to the local clock.
+        refresh: restarts a lease that was granted so many nanoseconds ago, and returns whether it is still
+            held; None if the locks have no leases.
+        at_once: acquires a group if all of its locks are free; None if that is impossible.
+    """
+
+    acquire: Callable[[int, bool, float | None], Any]
+    release: Callable[[int], Any]
+    held: Callable[[int], bool]
+    refresh: Callable[[int, int], Any] | None = None
+    at_once: Callable[[Group], Any] | None = None
+
+
+def acquire_all(groups: Sequence[Group], locks: Operations, limits: tuple[bool, float | None]) -> Calls:
+    """Acquire all locks, or none. If one goes to another holder during the wait for the next, start again.
+
+    Args:
+        groups: the indexes of the locks, those of one server together.
+        locks: their operations.
+        limits: whether to wait, and how many seconds at most for all of them.
+
+    Returns:
+        Whether the caller holds them.
+    """
+    blocking, timeout = limits
+    deadline_ns = None if timeout is None else now_ns() + int(timeout * 1e9)
+    while True:
+        taken: dict[int, int] = {}  # by index, the time of the grant
+        try:
+            acquired = yield from _acquire_each(groups, locks, taken, blocking, deadline_ns)
+            if acquired and (yield from _refresh_each(locks, taken)):
+                return True
+        except GeneratorExit:  # its task is being destroyed: nothing can be awaited
+            raise
+        except BaseException:
+            yield from _undo(taken, locks.release)
+            raise
+        yield from _undo(taken, locks.release)
+        if not acquired or not blocking or (deadline_ns is not None and now_ns() >= deadline_ns):
+            return False
+
+
+def _acquire_each(
+    groups: Sequence[Group], locks: Operations, taken: dict[int, int], blocking: bool, deadline_ns: int | None
+) -> Calls:
+    """Acquire one lock after the other, until one stays taken. They are added to ``taken``."""
+    for group in groups:
+        if len(group) > 1 and locks.at_once is not None and (yield partial(locks.at_once, group)):
+            taken.update(dict.fromkeys(group, now_ns()))
+            continue
+        for index in group:
+            left = None if deadline_ns is None else max(0.0, (deadline_ns - now_ns()) / 1e9)
+            if not (yield partial(locks.acquire, index, blocking, left)):
+                return False
+            taken[index] = now_ns()
+    return True
+
+
+def _refresh_each(locks: Operations, taken: dict[int, int]) -> Calls:
+    """Refresh the locks that were granted before the last one. Return whether all are held.
+
+    A lost one is acquired again only if it is free, because waiting out of order could deadlock.
+    """
+    last_ns = max(taken.values())
+    for index, granted_ns in list(taken.items()):
+        held = locks.held(index)
+        if held and granted_ns < last_ns and locks.refresh is not None:
+            held = yield partial(locks.refresh, index, last_ns - granted_ns)
+        if not held:
+            del taken[index]
+            yield from _undo([index], locks.release)
+            if not (yield partial(locks.acquire, index, False, None)):
+                return False
+            taken[index] = now_ns()
+    return all(map(locks.held, taken))
+
+
+def _undo(taken: Iterable[int], release: Callable[[int], Any]) -> Calls:
+    """Release locks again. What cannot be released ends with its lease."""
+    try:
+        yield from release_all([(index,) for index in taken], None, release)
+    except LockError:
+        pass
+
+
+def release_all(
+    groups: Sequence[Group], at_once: Callable[[Group], Any] | None, release: Callable[[int], Any]
+) -> Calls:
+    """Release all locks, also if one of them was lost, or if the caller is interrupted. At the end, the
+    interrupt is raised, or else the first error.
+    """
+    problems: list[BaseException] = []
+    for group in reversed(groups):
+        if len(group) > 1 and at_once is not None and (yield from _noting(problems, partial(at_once, group))):
+            continue
+        for index in reversed(group):
+            yield from _noting(problems, partial(release, index))
+    if problems:
+        raise next((error for error in problems if not isinstance(error, LockError)), problems[0])
+
+
+def _noting(problems: list[BaseException], call: Callable[[], Any]) -> Calls:
+    """Make a call. If it fails, add the error to ``problems`` and return True."""
+    try:
+        return (yield call)
+    except GeneratorExit:  # the task is being destroyed: nothing can be awaited
+        raise
+    except BaseException as error:
+        problems.append(error)
+        return True
