@@ -102,6 +102,7 @@ def test_sentinels_that_have_not_heard_of_a_failover(monkeypatch: pytest.MonkeyP
         return answer
 
     monkeypatch.setattr(redis.Redis, "sentinel_masters", sentinel_masters)
+    monkeypatch.setattr(redis.Redis, "execute_command", lambda *command: [said[asked[-1]][1], 6379])
     hosts = [node.discovery.find()[0] for _ in range(3)]
     assert (hosts, asked) == (["old", "old", "new"], [1, 1, 1, 3])
     said[3] = 1, "old"  # the sentinels have forgotten it
@@ -197,7 +198,7 @@ def test_switches_are_reported_after_a_close_and_a_fork(kind: str, group: LocalS
     lock = Lock(group.url, "name", engine=kind)
 
     def listeners() -> int:
-        return sum(raw(node, "CLIENT", "LIST").count(b" sub=1 ") for node in group.sentinels)
+        return sum(raw(node, "CLIENT", "LIST").count(b" sub=2 ") for node in group.sentinels)
 
     def use(processes: int) -> None:
         with lock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -10,8 +11,9 @@ from urllib.parse import urlencode
 
 import redis
 from redis.backoff import NoBackoff
-from redis.exceptions import RedisError
+from redis.exceptions import NoPermissionError, RedisError
 from redis.retry import Retry
+from redis.utils import str_if_bytes
 
 from redbolt._clients.host_lists import Address, host_name, listed, read_host_list
 from redbolt._clients.urls import option_names, read_url
@@ -19,6 +21,7 @@ from redbolt._redis.server_errors import is_setup_fault, text_of
 
 __all__ = ["SentinelPrimary", "on_find", "primary_of_pool", "read_sentinel_url"]
 
+_log = logging.getLogger("redbolt")
 _PORT: Final = 26379
 _MOST_TEXT: Final = 200
 _LIMIT: Final = 0.5  # seconds for one sentinel to answer, if the program names none
@@ -31,6 +34,8 @@ _epochs: dict[SentinelPrimary, int] = {}
 """The number of the last known failover. A sentinel with a lower one has not heard of it yet."""
 _switches: dict[SentinelPrimary, int] = {}
 """How often sentinels have reported another primary."""
+_refusals: dict[SentinelPrimary, Exception] = {}
+"""The first refusal of an optional right. Only that one is logged."""
 _hooks: dict[SentinelPrimary, Callable[[], object]] = {}
 
 
@@ -78,6 +83,15 @@ class SentinelPrimary:
         _answered[self] = sentinel
         _switches[self] = _switches.get(self, 0) + 1
 
+    def lacks_right(self, refusal: Exception) -> None:
+        """Log, once, that the sentinels refuse what tells of a failover early."""
+        if _refusals.setdefault(self, refusal) is refusal:
+            _log.warning(
+                "%s: a failover may be noticed only at its end, and until then two clients can get one lock."
+                " Allow the user of the sentinels +sentinel|get-master-addr-by-name and &+promoted-slave",
+                self.label,
+            )
+
     def find(self) -> Address:
         """Ask the sentinels, one after the other, for the address of the primary."""
         while True:
@@ -101,24 +115,43 @@ class SentinelPrimary:
             try:
                 with redis.Redis(host=host, port=port, **options) as client:
                     known: Any = client.sentinel_masters()
+                    state = known.get(self.name)
+                    found = None if state is None else self._address(client, state)
             except (RedisError, UnicodeError) as error:  # a UnicodeError: it is no name of a host
                 cause = self._cause(error)
                 if not refusal or (is_setup_fault(cause) and not is_setup_fault(refusal)):
                     refusal = cause
                 continue
-            state = known.get(self.name)
             if state is None:
                 names = ", ".join(map(repr, sorted(known))) or "none"
                 problem = problem or f"the sentinels know no primary with the name {self.name!r}, but {names}"
-            elif not state["is_master"] or state["is_sdown"] or state["is_odown"]:
+            elif found is None:
                 problem = problem or f"the sentinels report no primary of {self.name!r} that is up"
             else:
-                answers.append((state["config-epoch"], (host, port), (str(state["ip"]), int(state["port"]))))
+                answers.append((state["config-epoch"], (host, port), found))
                 if state["config-epoch"] >= _epochs.get(self, 0):
                     break
         if not answers:
             raise LookupError(problem or f"no sentinel answers: {refusal}")
         return max(answers)
+
+    def _address(self, client: Any, state: Mapping[str, Any]) -> Address | None:
+        """The primary according to one sentinel; None if it is down.
+
+        ``state`` is from SENTINEL MASTERS. On the sentinel that leads a failover, it describes the old
+        primary until all replicas follow the new one.
+        """
+        described = str(state["ip"]), int(state["port"])
+        try:
+            named = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.name)
+        except NoPermissionError as refusal:
+            self.lacks_right(refusal.with_traceback(None))
+            named = described
+        if not named:
+            return None
+        found = str_if_bytes(named[0]), int(named[1])
+        is_down = not state["is_master"] or state["is_sdown"] or state["is_odown"]
+        return None if is_down and found == described else found
 
     def _cause(self, error: Exception) -> str:
         """Why a sentinel has not answered, without passwords."""

@@ -10,14 +10,16 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import redis
-from redis.exceptions import RedisError
+from redis.exceptions import NoPermissionError, RedisError
 
 from redbolt._base import process
 from redbolt._clients.sentinel import SentinelPrimary
 
 __all__ = ["end_watches", "watch"]
 
-_CHANNEL: Final = "+switch-master"
+_SWITCHED: Final = "+switch-master"
+_PROMOTED: Final = "+promoted-slave"
+"""The sentinel that leads a failover reports this at once, and the switch only when all replicas follow."""
 _SILENCE: Final = 5.0  # seconds after which a sentinel has to answer a PING
 _PAUSE: Final = 0.5  # seconds between two rounds of attempts to reach a sentinel
 
@@ -43,29 +45,38 @@ class _Watch:
                     self._listen(address)
                 except (RedisError, OSError, ValueError):
                     pass  # the next one may answer
-                finally:
-                    if self._listening is not None:
-                        self._listening.close()
-                    self._listening = None
                 if self._over.is_set():
                     return
             self._over.wait(_PAUSE)
 
     def _listen(self, address: tuple[str, int]) -> None:
-        (host, port), mine = address, f"{self._primary.name} "
+        try:
+            self._subscribe(address, _PROMOTED, _SWITCHED)
+        except NoPermissionError as refusal:
+            self._primary.lacks_right(refusal.with_traceback(None))
+            self._subscribe(address, _SWITCHED)
+
+    def _subscribe(self, address: tuple[str, int], *channels: str) -> None:
+        host, port = address
         options = {"socket_timeout": _SILENCE, **self._primary.settings(), "decode_responses": True}
-        with redis.Redis(host=host, port=port, **options) as client:
-            self._listening = pubsub = client.pubsub()
-            pubsub.subscribe(_CHANNEL)
+        with redis.Redis(host=host, port=port, **options) as client, client.pubsub() as pubsub:
+            self._listening = pubsub
+            pubsub.subscribe(*channels)
             silences = 0
             while not self._over.is_set() and silences < 2:
                 message = pubsub.get_message(timeout=_SILENCE)
                 silences = silences + 1 if message is None else 0
                 if message is None:
                     pubsub.ping()
-                elif message["type"] == "subscribe" or str(message["data"]).startswith(mine):
+                elif self._may_be_switch(message):
                     self._primary.switched(address)
-                    self._on_switch()  # also at the beginning: a switch may have been missed
+                    self._on_switch()
+
+    def _may_be_switch(self, message: dict[str, Any]) -> bool:
+        if message["type"] == "subscribe":  # one may have been missed before
+            return bool(message["channel"] == _SWITCHED)
+        about = str(message["data"]).rpartition(" @ ")[2]  # an event of a replica ends with its primary
+        return about.startswith(f"{self._primary.name} ")
 
     def end(self) -> None:
         """End the thread, which may be reading."""

@@ -1,0 +1,64 @@
+"""Clients follow a planned failover from the promotion on, or from its end if they lack the rights."""
+
+import pytest
+import redis
+
+import redbolt
+import redbolt.asyncio
+from redbolt.local import LocalSentinels
+from tests.support.actors import Actor
+from tests.support.clients import eventually, raw
+from tests.support.owners import TaskOwner, ThreadOwner
+
+pytestmark = pytest.mark.slow
+
+
+def is_granted_by(server, actor, lock):
+    try:
+        if not actor.do(lambda: lock.acquire(blocking=False)):
+            return False
+        found = raw(server, "EXISTS", lock.name)
+        actor.do(lock.release)
+    except redbolt.LockError:  # the switch came in between
+        return False
+    return bool(found)
+
+
+def follow_a_failover(group, url, kind):
+    """Check that locks of a thread and of a task move from the first server to the second."""
+    old, new, *_ = group.servers
+    with ThreadOwner() as thread, TaskOwner() as task:
+        users = [
+            (Actor(owner), getattr(module, face)(url, f"{module.__name__}.{face}", 1, engine=kind))
+            for owner, module in ((thread, redbolt), (task, redbolt.asyncio))
+            for face in ("Lock", "ReentrantLock", "FairLock")
+        ]
+        try:
+            eventually(lambda: all(is_granted_by(old, *user) for user in users))
+            eventually(lambda: b" flags=P " in raw(group.sentinels[0], "CLIENT", "LIST"))
+            group.fail_over()
+            eventually(lambda: group.primary is new, 10)
+            eventually(lambda: all(is_granted_by(new, *user) for user in users), 5)
+        finally:
+            Actor(task).do(redbolt.asyncio.close)
+            redbolt.close()
+
+
+def test_a_slow_replica_keeps_nobody_on_the_old_primary(kind, caplog):
+    with LocalSentinels(1, 2, down_after=30) as group:
+        [sentinel], slow = group.sentinels, group.servers[2]
+        raw(slow, "CONFIG", "SET", "masterauth", "wrong")  # it cannot follow the new primary
+        raw(slow, "CONFIG", "SET", "replica-priority", 0)
+        with redis.Redis(sentinel.host, sentinel.port) as client:
+            eventually(lambda: any(not one["slave-priority"] for one in client.sentinel_slaves("main")), 15)
+            follow_a_failover(group, group.url, kind)
+            assert client.sentinel_masters()["main"]["port"] == group.servers[0].port
+    assert "promoted-slave" not in caplog.text
+
+
+def test_the_least_rights_still_follow_a_failover_and_warn_once(kind, caplog):
+    with LocalSentinels(1, 1, down_after=30) as group:
+        rights = ["-@all", "+sentinel|masters", "+subscribe", "+ping", "resetchannels", "&+switch-master"]
+        raw(group.sentinels[0], "ACL", "SETUSER", "ann", "on", ">secret", *rights)
+        follow_a_failover(group, f"{group.url}?sentinel_username=ann&sentinel_password=secret", kind)
+    assert caplog.text.count("+sentinel|get-master-addr-by-name and &+promoted-slave") == 1
