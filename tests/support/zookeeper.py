@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+from itertools import permutations
 from pathlib import Path
 from typing import Self
 
@@ -15,6 +16,7 @@ import pytest
 
 from .clients import SLACK, eventually
 from .ports import free_port
+from .proxy import FaultProxy
 
 __all__ = ["ZooKeepers", "missing", "require", "start_server"]
 
@@ -46,6 +48,9 @@ def start_server(home: Path, settings: list[str]) -> subprocess.Popen[bytes]:
         "-Xmx128m",
         "-XX:+UseSerialGC",
         "-XX:TieredStopAtLevel=1",
+        "-XX:-UsePerfData",
+        "-Dzookeeper.forceSync=no",
+        "-Dzookeeper.preAllocSize=1024",
         "-Dzookeeper.admin.enableServer=false",
     ]
     main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
@@ -58,27 +63,63 @@ def start_server(home: Path, settings: list[str]) -> subprocess.Popen[bytes]:
 class ZooKeepers:
     """Servers that belong together; a context manager.
 
+    Args:
+        count: how many.
+        cuttable: whether they reach one another through proxies, for `cut_off`.
+
     Attributes:
         url: all of them, for `redbolt.zookeeper`.
     """
 
-    def __init__(self, count: int = 1) -> None:
+    def __init__(self, count: int = 1, *, cuttable: bool = False) -> None:
         self._folder = tempfile.TemporaryDirectory()
         self._ports = [(free_port(), free_port(), free_port()) for _ in range(count)]
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * count
-        self.url = "zk://" + ",".join(f"127.0.0.1:{client}" for client, _, _ in self._ports)
+        self._links = {
+            (source, target, port): FaultProxy(("127.0.0.1", port))
+            for source, target in permutations(range(count), 2)
+            for port in self._ports[target][1:]
+            if cuttable
+        }
+        self.url = self.url_of(*range(count))
 
     def __enter__(self) -> Self:
-        for at in range(len(self._ports)):
-            self.start(at)
-        self.wait()
+        try:
+            for at in range(len(self._ports)):
+                self.start(at)
+            self.wait()
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
     def __exit__(self, *error: object) -> None:
         for at, process in enumerate(self._processes):
             if process is not None:
                 self.kill(at)
+        for link in self._links.values():
+            link.close()
         self._folder.cleanup()
+
+    def url_of(self, *servers: int) -> str:
+        """The URL of some of them."""
+        return "zk://" + ",".join(f"127.0.0.1:{self._ports[at][0]}" for at in servers)
+
+    def cut_off(self, at: int) -> None:
+        """Let nothing pass between this server and the others. Its clients still reach it."""
+        assert self._links, "needs cuttable=True"
+        for (source, target, _), link in self._links.items():
+            if at in (source, target):
+                link.hold()
+
+    def heal(self) -> None:
+        """End all cuts."""
+        for link in self._links.values():
+            link.heal()
+
+    def _route(self, source: int, target: int, port: int) -> int:
+        link = self._links.get((source, target, port))
+        return port if link is None else link.port
 
     def start(self, at: int = 0) -> None:
         """Start a server, with the data that it had."""
@@ -90,7 +131,9 @@ class ZooKeepers:
             "4lw.commands.whitelist=ruok,srvr",
         ]  # fmt: skip
         if len(self._ports) > 1:
-            lines += [f"server.{one}=127.0.0.1:{a}:{b}" for one, (_, a, b) in enumerate(self._ports)]
+            for one, (_, *ports) in enumerate(self._ports):
+                quorum, election = (self._route(at, one, port) for port in ports)
+                lines.append(f"server.{one}=127.0.0.1:{quorum}:{election}")
             (home / "myid").write_text(str(at))
         self._processes[at] = start_server(home, lines)
 
@@ -101,16 +144,21 @@ class ZooKeepers:
     def wait(self) -> None:
         """Wait until a majority serves clients."""
         quorum = len(self._ports) // 2 + 1
-        up = lambda: sum(self._serves(port) for port, _, _ in self._ports) >= quorum  # noqa: E731
+        up = lambda: sum(map(bool, self.modes())) >= quorum  # noqa: E731
         eventually(up, 30, "ZooKeeper serves clients")
 
-    def _serves(self, port: int) -> bool:
+    def modes(self) -> list[str]:
+        """For each server "leader", "follower" or "standalone"; empty if it serves no clients."""
+        return [self._mode(port) for port, _, _ in self._ports]
+
+    def _mode(self, port: int) -> str:
         try:
             with socket.create_connection(("127.0.0.1", port), 2 * SLACK) as link:
                 link.sendall(b"srvr")
-                return b"Mode:" in link.recv(4096)
+                with link.makefile() as reply:
+                    return reply.read().partition("Mode: ")[2].partition("\n")[0]
         except OSError:
-            return False
+            return ""
 
     def kill(self, at: int = 0) -> None:
         """Kill a server."""

@@ -269,10 +269,9 @@ class ZooKeeperBase:
     def _has_node(self, mine: Contender) -> bool:
         if not mine.held:
             return False
-        return (
-            self._answer(lambda until_ns: self._session.ask("exists", mine.path, until_ns=until_ns))
-            is not None
-        )
+        if self._answer(lambda until_ns: self._session.ask("exists", mine.path, until_ns=until_ns)) is None:
+            mine.note_gone()
+        return mine.held
 
 
 class PermitsBase(ZooKeeperBase):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import uuid
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from kazoo.exceptions import NoNodeError
@@ -20,6 +20,7 @@ from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed
 
 __all__ = ["Contender", "Place", "Rule", "acquire", "contenders", "folder_of", "release"]
 
+_GONE: Final = "its node is gone from the servers"
 _PAUSE: Final = 0.05  # seconds, while the servers do not answer
 _LEAST_NS: Final = 1_000_000_000  # for which the servers may answer, also if nobody waits for the lock
 _CHECK_NS: Final = 5_000_000_000  # how often a waiter looks although nothing was reported
@@ -80,13 +81,18 @@ class Contender:
         if now_ns() < self.valid_until_ns():
             return True
         if not self.ended and not self.lost:
-            self.lost = "the servers have not answered for as long as its session lasts"
+            self.lost = "the servers have not answered for so long that its session may have ended"
         return False
 
     @property
     def reason(self) -> str:
         """Why the lock was lost; empty if it was not."""
         return "" if self.held else self.lost
+
+    def note_gone(self) -> None:
+        """Its node was deleted. That is a loss, unless the lock was released."""
+        if not self.ended and not self.lost:
+            self.lost = _GONE
 
     def abandon(self) -> None:
         """Give the lock up without waiting for the servers. They remove the node as soon as they answer."""
@@ -151,10 +157,10 @@ def acquire(
                     mine = _enter(session, folder, f"{mark}-{rule.kind}-", data, limit_ns)
                     in_doubt = False
                     places = contenders(session, folder, limit_ns)
-                replied_ns = now_ns()
                 before = [one for one in places if one < mine and one.kind in rule.behind]
                 if len(before) < rule.permits and mine in places:
                     return _acquired(session, folder, mark, mine, limit_ns)
+                replied_ns = now_ns()
                 if deadline_ns is not None and now_ns() >= deadline_ns:
                     session.remove(folder, mine.name, limit_ns)
                     return None
@@ -189,13 +195,14 @@ def _enter(session: Session, folder: str, prefix: str, data: bytes, until_ns: in
 
 
 def _acquired(session: Session, folder: str, mark: str, mine: Place, until_ns: int) -> Contender:
-    session_id = session.id
-    path = f"{folder}/{mine.name}"
-    stat: Any = session.ask("exists", path, until_ns=until_ns)
-    if stat is None or stat.ephemeralOwner != session_id:
+    contender = Contender(session, folder, mark, f"{folder}/{mine.name}", session.id, fence=0)
+    session.refresh(until_ns)
+    stat = session.watch(contender.path, contender.note_gone, until_ns)
+    if stat is None or stat.ephemeralOwner != contender.session_id or not contender.held:
         raise Unavailable("the session has just ended")
+    contender.fence = stat.czxid
     session.used(folder)
-    return Contender(session, folder, mark, path, session_id, stat.czxid)
+    return contender
 
 
 def _wait(
@@ -245,5 +252,5 @@ def release(contender: Contender) -> None:
             raise ReleaseUnconfirmed(f"cannot release {folder!r}: {error}", folder) from error
         found = False
     if reason or not found:
-        contender.lost = reason or "its node is gone from the servers"
+        contender.lost = reason or _GONE
         raise LockLost(f"lock {folder!r} was lost before it was released: {contender.lost}", folder)

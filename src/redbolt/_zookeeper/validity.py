@@ -1,0 +1,48 @@
+"""How long a session surely lasts, judged by the replies on one connection.
+
+The leader ends a session that it has not heard of for the length of its timeout. A reply alone does not show
+that it has heard: a server that is cut off answers reads from its memory, and a follower reports its active
+sessions only when the leader pings it, twice per tick. So a request counts once a quorum has committed a
+write that was sent at least one such interval after its reply.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+__all__ = ["Validity"]
+
+_DRIFT: Final = 0.01  # of the timeout: how far clocks may run apart
+_MARGIN_NS: Final = 2_000_000
+_PINGS: Final = 4  # at least, per timeout: servers grant no less than two ticks by default
+_SAMPLES: Final = 50  # requests that are remembered per timeout
+
+
+class Validity:
+    """The signs of life on one connection. Not thread-safe.
+
+    Args:
+        connected_ns: when connecting began. The leader itself opens or revalidates the session.
+        granted_ns: the timeout that the servers have granted.
+        asked_ns: the timeout that was asked for. No write gives more validity than that.
+    """
+
+    def __init__(self, connected_ns: int, granted_ns: int, asked_ns: int) -> None:
+        self._heard_ns, self._granted_ns, self._asked_ns = connected_ns, granted_ns, asked_ns
+        self._requests: deque[tuple[int, int]] = deque(maxlen=_SAMPLES)  # when sent, and when answered
+
+    def answered(self, sent_ns: int, replied_ns: int) -> None:
+        """Note a request that the server has answered."""
+        if not self._requests or sent_ns - self._requests[-1][0] >= self._granted_ns // _SAMPLES:
+            self._requests.append((sent_ns, replied_ns))
+
+    def committed(self, sent_ns: int) -> int:
+        """Note a write that a quorum has committed. Return until when the session surely lasts."""
+        while self._requests and self._requests[0][1] + self._granted_ns // _PINGS <= sent_ns:
+            self._heard_ns = self._requests.popleft()[0]
+        return min(self._heard_ns + _less_drift(self._granted_ns), sent_ns + _less_drift(self._asked_ns))
+
+
+def _less_drift(timeout_ns: int) -> int:
+    return int(timeout_ns * (1 - _DRIFT)) - _MARGIN_NS
