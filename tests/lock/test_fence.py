@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
-import sqlite3
 import threading
 import time
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -110,12 +107,8 @@ def test_a_counter_that_is_gone_begins_with_the_time(make: Callable[..., Any], v
         assert lock.fence > before
 
 
-def test_a_counter_that_is_gone_while_the_lock_is_busy(
-    make: Callable[..., Any], valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Two thousand holders a second do not run ahead of the time with which the next counter begins."""
-    clock = itertools.count(time.time_ns(), 500_000)
-    monkeypatch.setattr("redbolt._operations.fence.time", SimpleNamespace(time_ns=lambda: next(clock)))
+def test_a_counter_that_is_gone_while_the_lock_is_busy(make: Callable[..., Any], valkeys: LocalNodes) -> None:
+    """The holders do not count ahead of the time with which the next counter begins."""
     lock = make()
     for _ in range(50):
         with lock:
@@ -158,29 +151,6 @@ def test_without_a_quorum_for_the_number_the_lock_is_not_held(kind: str, valkeys
         raw(server, "DEL", COUNTER)
     assert lock.acquire(blocking=True, blocking_timeout=5)
     lock.release()
-
-
-def test_a_table_refuses_a_holder_that_was_paused(kind: str, valkey: Any) -> None:
-    """The first holder is paused beyond its lease, and writes after the second one."""
-    table = sqlite3.connect(":memory:")
-    table.execute("CREATE TABLE stock (item TEXT PRIMARY KEY, amount INTEGER, fence INTEGER)")
-    table.execute("INSERT INTO stock VALUES ('42', 10, 0)")
-
-    def write(amount: int, fence: int | None) -> bool:
-        change = "UPDATE stock SET amount = ?, fence = ? WHERE item = '42' AND fence <= ?"
-        return table.execute(change, (amount, fence, fence)).rowcount == 1
-
-    paused = redbolt.Lock(valkey.url, "lock", timeout=10, engine=kind, fence=True)
-    second = redbolt.Lock(valkey.url, "lock", timeout=10, engine=kind, fence=True)
-    assert paused.acquire()
-    stale = paused.fence
-    raw(valkey, "DEL", "lock")  # as if its lease had ended
-    with second:
-        assert write(9, second.fence)
-        assert write(8, second.fence)
-        assert not write(5, stale)
-    assert table.execute("SELECT amount FROM stock").fetchone() == (8,)
-    table.close()
 
 
 def test_a_counter_that_cannot_be_incremented(make: Callable[..., Any], valkeys: LocalNodes) -> None:

@@ -32,7 +32,7 @@ __all__ = [
     "run",
 ]  # fmt: skip
 
-FENCE_COMMANDS: Final = 3
+FENCE_COMMANDS: Final = 4
 """How many commands `LockSpec.counting` packs."""
 
 T = TypeVar("T")

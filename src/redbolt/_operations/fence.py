@@ -5,20 +5,25 @@ leaves a gap, which does no harm. On a quorum of servers the highest of their nu
 back to a quorum before the lock counts as acquired, so that the next holder, whose quorum has a server in
 common with this one, gets a higher number.
 
-A counter begins with the time, in microseconds since 1970. So the numbers go on rising if a counter has
-expired, or if a server has lost its memory, since no lock is acquired a million times a second. Lua, whose
-numbers are exact up to 2^53, can compare them until the year 2255.
+Each attempt first raises the counter to the server's time, in microseconds since 1970. So the numbers go on
+rising if a counter is gone or out of date, as after a restart from a snapshot or a failover: attempts take
+too long to count ahead of the clock. Lua, whose numbers are exact up to 2^53, can compare them until 2255.
+
+Only that step is a script. Where a server refuses it, the plain commands behind it still count, and a new
+counter begins with the client's time.
 """
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Generator
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from redbolt._engine import Votes
 from redbolt._engine.drivers import FENCE_COMMANDS, Ask, LockSpec, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
+from redbolt._redis.command import script
 from redbolt._redis.commands import RAISE_FENCE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, YES
@@ -28,17 +33,23 @@ __all__ = ["agree", "counting", "number_of"]
 
 _LEAST: Final = 10**15  # a counter begins with 16 digits, also where the clock is not set
 _LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # of a counter since its last use
+# EVAL, since a command that is sent along with an attempt cannot be repeated after NOSCRIPT.
+_ADVANCE: Final = cast("bytes", script("advance_fence")[-1][1])
+
+_log = logging.getLogger("redbolt")
+_warned = False
 
 
 def counting(key: bytes, forever: bool) -> Callable[[], bytes]:
     """Return a function that packs the `FENCE_COMMANDS` which increment a fence counter. The reply to the
-    second one is its new value.
+    first one is 1 if the server's time was used, and that to the third one is the new value.
 
     Args:
         key: the counter.
         forever: whether it has no end, as Redisson's.
     """
     head, _, tail = pack_command((b"SET", key, b"%d" % _LEAST, b"NX")).rpartition(b"%d" % _LEAST)
+    head = pack_command((b"EVAL", _ADVANCE, b"1", key)) + head
     tail += pack_command((b"INCR", key))
     tail += pack_command((b"PERSIST", key) if forever else (b"PEXPIRE", key, _LIFE_MS))
 
@@ -52,10 +63,22 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
     """The fencing number of a granted attempt, and whether a quorum has it. 0 if no server has counted."""
     numbers = []
     for (vote, _), replies in zip(votes.outcomes(), votes.replies(), strict=True):
-        if vote == YES and len(replies) >= FENCE_COMMANDS and isinstance(replies[1], int):
-            numbers.append(replies[1])
+        if vote == YES and len(replies) >= FENCE_COMMANDS and isinstance(replies[2], int):
+            numbers.append(replies[2])
+            if replies[0] != 1:
+                _warn_once()
     highest = max(numbers, default=0)
     return highest, numbers.count(highest) >= quorum
+
+
+def _warn_once() -> None:
+    global _warned
+    if not _warned:
+        _warned = True
+        _log.warning(
+            "a server refuses TIME in a script, so fences can go back after a failover or a restart from a"
+            " snapshot. Allow the user TIME and EVAL"
+        )
 
 
 def agree(engine: Sender, spec: LockSpec, number: int) -> Generator[Step, Any, None]:

@@ -1,0 +1,86 @@
+"""Fences follow the server's clock, so they also rise when a counter is out of date."""
+
+import asyncio
+import time
+from types import SimpleNamespace
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from tests.family.test_permissions import COMMANDS, knows
+from tests.support import old_release
+from tests.support.clients import raw
+
+
+@pytest.fixture(params=["Lock", "RedLock", "FencedLock"])
+def face(request):
+    return request.param
+
+
+@pytest.fixture
+def counter(face):
+    return "redisson_lock_token:{lock}" if face == "FencedLock" else "redbolt_fence:{lock}"
+
+
+@pytest.fixture(params=[redbolt, redbolt.asyncio], ids=["threads", "tasks"])
+def next_fence(request, face, kind, valkeys):
+    async def in_task(lock):
+        async with lock:
+            return lock.fence
+
+    def take(login=""):
+        urls = [node.url.replace("//", f"//{login}") for node in valkeys]
+        options = {} if face == "FencedLock" else {"fence": True}
+        servers = urls if face == "RedLock" else urls[0]
+        lock = getattr(request.param, face)(servers, "lock", engine=kind, **options)
+        if request.param is redbolt.asyncio:
+            return asyncio.run(in_task(lock))
+        with lock:
+            return lock.fence
+
+    return take
+
+
+def test_a_counter_that_is_out_of_date(next_fence, counter, valkeys):
+    saved, _, highest = (next_fence() for _ in range(3))
+    for node in valkeys:
+        raw(node, "SET", counter, saved)
+    assert next_fence() > highest
+
+
+def test_a_counter_that_is_ahead_of_the_clock(next_fence, counter, valkeys):
+    for node in valkeys:
+        raw(node, "SET", counter, 5 * 10**15)
+    assert 5 * 10**15 < next_fence() < next_fence()
+
+
+def test_the_clock_of_the_client_does_not_count(next_fence, monkeypatch):
+    monkeypatch.setattr("redbolt._operations.fence.time", SimpleNamespace(time_ns=lambda: 5 * 10**18))
+    assert time.time_ns() // 1000 < next_fence() <= time.time_ns() // 1000
+
+
+def test_a_user_without_time_counts_and_is_warned_once(next_fence, face, valkeys, caplog, monkeypatch):
+    monkeypatch.setattr("redbolt._operations.fence._warned", False)
+    begun = time.time_ns() // 1000
+    try:
+        for node in valkeys:
+            rights = [f"+{name}" for name in COMMANDS[face] if knows(node, name)]
+            raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">pw", "~*", "&*", *rights, "+incr", "-time")
+        seen = [begun, *(next_fence(login) for login in ("clerk:pw@", "") * 3)]
+    finally:
+        for node in valkeys:
+            raw(node, "ACL", "DELUSER", "clerk")
+    assert seen == sorted(set(seen))
+    assert caplog.text.count("Allow the user TIME") == 1
+
+
+@pytest.mark.slow
+def test_they_rise_in_turns_with_the_earlier_release(next_fence, face, valkeys):
+    servers = [node.url for node in valkeys] if face == "RedLock" else valkeys[0].url
+    option = "" if face == "FencedLock" else "fence=True"
+    program = f"import redbolt\nwith redbolt.{face}({servers!r}, 'lock', {option}) as lock: print(lock.fence)"
+    seen = []
+    for _ in range(2):
+        seen += [int(old_release.run("-c", program)), next_fence()]
+    assert seen == sorted(set(seen))
