@@ -7,9 +7,11 @@ renewal. Meanwhile servers are stopped, killed, disconnected and slowed down, re
 flushed, and connections are killed. The processes themselves are stopped, or keep the GIL for a long time. A
 claim lasts from the return of ``acquire`` until the lock was last seen to be held. Claims of one lock must
 never overlap. A sixth server, which has no faults, is a second check: each holder writes its name there, and
-must find it unchanged.
+must find it unchanged. One of the locks has fences, which must rise.
 
 Four more processes add to a number in transactions, on a server of their own: its replies are lost, it is
 stopped and killed, and so are they. At the end, what their callers were told is compared with the data. This
 server keeps its data when it is killed: no client can prevent the loss of data by a server that forgets.
+
+Afterwards, for a third of the time, locks with default settings meet a server that does: see `removals`.
 """

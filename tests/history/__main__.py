@@ -19,10 +19,11 @@ from functools import partial
 from redbolt import RedLock
 from redbolt.local import LocalNodes
 from tests.history.books import Books
-from tests.history.claims import overlaps
+from tests.history.claims import falling_fences, overlaps
 from tests.history.found import Found
 from tests.history.groups import GROUPS, play_group
-from tests.history.mistakes import MISTAKES
+from tests.history.mistakes import MISTAKES, REMOVAL_MISTAKES
+from tests.history.removals import play_removals
 from tests.history.trouble import Trouble
 from tests.history.worker import NAMES
 from tests.history.workers import outcome_of, start_worker
@@ -47,18 +48,20 @@ MOST_HISTORIES = 4
 
 
 def play(seconds: float, mistake: str | None = None) -> list[Found]:
-    """Record and check one history: of locks, and of transactions beside them. Only one of the two can detect
-    a mistake.
+    """Record and check one history: of locks with transactions beside them, then of locks whose keys are
+    removed. Only one of the three can detect a mistake.
     """
     with ExitStack() as stack:
         books = None
         found = []
         if mistake is None or mistake in TRANSACTION_MUTANTS:
             books = stack.enter_context(Books(seconds, mistake))
-        if mistake not in TRANSACTION_MUTANTS:
+        if mistake not in (*TRANSACTION_MUTANTS, *REMOVAL_MISTAKES):
             found.append(play_locks(seconds, mistake))
         if books is not None:
             found.append(books.end())
+    if mistake is None or mistake in REMOVAL_MISTAKES:
+        found.append(play_removals(seconds / 3, mistake))
     for one in found:
         one.tell()
     return found
@@ -110,7 +113,7 @@ def play_locks(seconds: float, mistake: str | None) -> Found:
                 "limit": 0.15 if distance == FAR_AWAY else 0.05, "kind": kind,
                 "way": "threads" if mistake == "own-key" else way, "slow": kind == "pure" and number % 2 == 1,
                 "stubborn": STUBBORN if mistake is None else STUBBORN_FOR_MISTAKES,
-                "mistake": mistake if mistake in MISTAKES else None,
+                "mistake": mistake if mistake in MISTAKES else None, "fenced": NAMES[-1],
             }  # fmt: skip
             workers.append(start_worker(stack, settings))
         trouble = Trouble(list(nodes), list(zip(near, far, strict=True)), workers)
@@ -120,8 +123,11 @@ def play_locks(seconds: float, mistake: str | None) -> Found:
         claimed = outcome_of(workers, seen, wrong)
         for name in NAMES:  # everything works again, and no key is left
             eventually(lambda name=name: RedLock([node.url for node in nodes], name, 1).acquire(), 10)  # type: ignore[misc]
+        for node in nodes:
+            raw(node, "DEL", f"redbolt_fence:{{{NAMES[-1]}}}")
         eventually(lambda: not any(raw(node, "DBSIZE") for node in nodes), 10)
     wrong += [f"{one} and {other} overlap" for one, other in overlaps(claimed)]
+    wrong += [f"the fence does not rise from {one} to {other}" for one, other in falling_fences(claimed)]
     return Found("locks", wrong, seen, {**LEAST, **dict.fromkeys(trouble.faults, LEAST_OF_EACH_FAULT)})
 
 

@@ -1,4 +1,4 @@
-"""The log of the holders, the claims that follow from it, and whether claims overlap."""
+"""The log of the holders, the claims that follow from it, and the rules that they must keep."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterable
 from typing import NamedTuple
 
-__all__ = ["Claim", "Event", "claims", "overlaps"]
+__all__ = ["Claim", "Event", "Removal", "Visit", "claims", "falling_fences", "overlaps", "unexplained"]
 
 
 class Event(NamedTuple):
@@ -21,6 +21,7 @@ class Event(NamedTuple):
     holder: str
     until: int = 0
     """The end of validity; only for "acquired" and "renewed"."""
+    fence: int | None = None
 
 
 class Claim(NamedTuple):
@@ -32,14 +33,15 @@ class Claim(NamedTuple):
     start: int
     end: int
     holder: str
+    fence: int | None = None
 
 
 def claims(events: Iterable[Event]) -> list[Claim]:
     """All claims in the log of one process. Each holder name is used for one claim only."""
     found: dict[str, Claim] = {}
-    for at, what, name, holder, until in events:
+    for at, what, name, holder, until, fence in events:
         if what == "acquired":
-            found[holder] = Claim(name, at, until, holder)
+            found[holder] = Claim(name, at, until, holder, fence)
         elif what == "renewed":
             found[holder] = found[holder]._replace(end=until)
         else:
@@ -62,4 +64,50 @@ def overlaps(claims: Iterable[Claim]) -> list[tuple[Claim, Claim]]:
                 found.append((longest, claim))
             if longest is None or claim.end > longest.end:
                 longest = claim
+    return found
+
+
+def falling_fences(claims: Iterable[Claim]) -> list[tuple[Claim, Claim]]:
+    """All pairs of successive claims to one lock whose fences do not rise."""
+    fenced = sorted((one, one.fence) for one in claims if one.fence is not None and one.end > one.start)
+    return [
+        (one, other)
+        for (one, before), (other, after) in itertools.pairwise(fenced)
+        if one.name == other.name and after <= before
+    ]
+
+
+class Visit(NamedTuple):
+    """A block that has asked for a lock, worked from ``start`` to ``end``, and then checked whether the
+    server confirms it as the holder.
+    """
+
+    name: str
+    asked: int
+    start: int
+    end: int
+    checked: int
+    confirmed: bool
+    fence: int | None = None
+    in_multi_lock: bool = False
+
+
+class Removal(NamedTuple):
+    """The server has lost a key at some moment from ``start`` to ``end``."""
+
+    name: str
+    start: int
+    end: int
+
+
+def unexplained(visits: Iterable[Visit], removals: Iterable[Removal]) -> list[Visit]:
+    """The unconfirmed visits that are left when each removal accounts for one visit of its time."""
+    unused, found = sorted(removals, key=lambda one: one.end), []
+    for visit in sorted((one for one in visits if not one.confirmed), key=lambda one: one.checked):
+        for removal in unused:
+            if removal.name == visit.name and visit.asked <= removal.end and removal.start <= visit.checked:
+                unused.remove(removal)
+                break
+        else:
+            found.append(visit)
     return found

@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from unittest import mock
 
+from redbolt._operations import fence
 from redbolt._pure import engine, loop_connections
-from redbolt._redis.commands import ACQUIRE
+from redbolt._redis.commands import ACQUIRE, HAND_OFF, MULTI_ACQUIRE, Command
 from tests.simulation.mutants import MUTANTS, sent_as
 
-__all__ = ["MISTAKES"]
+__all__ = ["MISTAKES", "REMOVAL_MISTAKES"]
 
 _TAKE_MINE = b"""
 if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.status_reply('OK') end
@@ -34,7 +35,38 @@ def _own_key() -> Iterator[AbstractContextManager[object]]:
         yield mock.patch.object(module, "fresh_token", token)
 
 
+def _changed(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
+    """Send the script of a command with this change."""
+    name, body, *words = command.variants[-1]
+    assert isinstance(body, bytes)
+    assert old in body, old
+    yield from sent_as(command, name, body.replace(old, new), *words)
+
+
+def _unconfirmed_hand_off() -> Iterator[AbstractContextManager[object]]:
+    """The next waiter enters although the key is gone or somebody else's."""
+    yield from _changed(HAND_OFF, b"return 0", b"return 1")
+
+
+def _unchecked_member() -> Iterator[AbstractContextManager[object]]:
+    """A MultiLock takes all its keys if the first one is free."""
+    yield from _changed(MULTI_ACQUIRE, b"unpack(KEYS)", b"KEYS[1]")
+
+
+def _fence_without_clock() -> Iterator[AbstractContextManager[object]]:
+    """A fence counter goes on from its value in the snapshot."""
+    yield mock.patch.object(fence, "_ADVANCE", b"return 1")
+
+
+REMOVAL_MISTAKES = {
+    "unconfirmed-hand-off": _unconfirmed_hand_off,
+    "unchecked-member": _unchecked_member,
+    "fence-without-clock": _fence_without_clock,
+}
+"""Those that `tests.history.removals` detects."""
+
 MISTAKES = {
     **MUTANTS,
+    **REMOVAL_MISTAKES,
     "own-key": _own_key,
 }

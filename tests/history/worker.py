@@ -43,6 +43,7 @@ class Worker:
         self.grace: float | None = settings["grace"]
         self.kind: str = settings["kind"]
         self.options: dict[str, Any] = settings.get("options", {})
+        self.fenced: str | None = settings.get("fenced")
         self.desk = LoopThread() if settings["way"] == "tasks" else None
         self.until = now_ns() + int(settings["seconds"] * 1e9)
         self.witness = redis.Redis.from_url(settings["witness"], socket_timeout=60)
@@ -60,7 +61,7 @@ class Worker:
     def lock(self, name: str, length: float, renew: bool) -> Any:
         options: dict[str, Any] = {
             "renew": renew, "engine": self.kind, "node_timeout": self.limit,
-            "restart_grace": self.grace, "sleep": 0.05, **self.options,
+            "restart_grace": self.grace, "sleep": 0.05, "fence": name == self.fenced, **self.options,
         }  # fmt: skip
         if self.desk is None:
             return redbolt.RedLock(self.urls, name, length, **options)
@@ -89,7 +90,7 @@ class Worker:
             return
         start = held = now_ns()
         valid_ns, lease = self.valid_until(lock), lock.lease
-        self.events.append(Event(start, "acquired", name, me, valid_ns))
+        self.events.append(Event(start, "acquired", name, me, valid_ns, lease.fence))
         self.seen["acquired"] += 1
         self.seen["contended"] += time.monotonic() - asked > WAITED
         longest = 1.5 if rng.random() < self.stubborn else 0.04  # until the end of the lease, or longer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.history.claims import Claim, Event, claims, overlaps
+from tests.history.claims import Claim, Event, Removal, Visit, claims, falling_fences, overlaps, unexplained
 from tests.history.ledger import Entry, Told, disagreements
 
 
@@ -81,3 +81,15 @@ def test_a_number_without_its_entry() -> None:
     assert disagreements([Told("a", "begun")], 2, {1: Entry("a", "")}) == [
         "the last number is 2, and there are 1 entries"
     ]
+
+
+def test_fences_rise_for_each_name():
+    first, second = Claim("a", 1, 2, "x", 7), Claim("a", 3, 4, "y", 8)
+    repeated = Claim("a", 5, 6, "z", 8)
+    assert falling_fences([second, repeated, first, Claim("b", 7, 8, "w", 1)]) == [(second, repeated)]
+
+
+def test_a_removal_explains_one_loss_of_its_name_and_time():
+    first, second = Visit("a", 10, 11, 14, 15, False), Visit("a", 10, 16, 17, 18, False)
+    removals = [Removal("a", 1, 2), Removal("a", 12, 13), Removal("b", 12, 13), Removal("a", 19, 20)]
+    assert unexplained([second, first], removals) == [second]
