@@ -19,7 +19,7 @@ from typing import Self
 import redis
 
 from redbolt.local import LocalNodes
-from tests.history.clerk import LAST, LIST, NUMBER, entry_key
+from tests.history.clerk import LAST, LIST, NUMBER, OFFER, STOCK, SUPPLIED, entry_key
 from tests.history.found import Found
 from tests.history.ledger import Entry, Told, disagreements
 from tests.history.trouble import Trouble
@@ -29,7 +29,14 @@ from tests.support.proxy import FaultProxy
 __all__ = ["Books"]
 
 WAYS = [(kind, way) for kind in ("native", "pure") for way in ("threads", "tasks")]
-LEAST = {"written": 500, "refused": 20, "unconfirmed or killed": 1, "worker killed": 1}
+LEAST = {
+    "written": 500,
+    "refused": 20,
+    "raised": 20,
+    "read": 5,
+    "unconfirmed or killed": 1,
+    "worker killed": 1,
+}
 
 
 class Books:
@@ -96,8 +103,8 @@ class Books:
                 raise RuntimeError(f"a clerk ended with {clerk.returncode}:\n{errors[-3000:]}")
         told = {}
         for line in self._log.read_text().splitlines():
-            name, what, wrote = line.split()
-            told[name] = Told(name, what, int(wrote))
+            name, what, wrote, read = line.split(" ")
+            told[name] = Told(name, what, int(wrote), read)
         with redis.Redis.from_url(self._node.url, decode_responses=True) as client:
             number, last = int(client.get(NUMBER) or 0), client.get(LAST)
             keys = list(client.scan_iter(entry_key("*"), 1000))
@@ -106,6 +113,11 @@ class Books:
                 name, _, before = text.partition(" ")
                 entries[int(key.rpartition(":")[2])] = Entry(name, before)
             wrong = list(disagreements(told.values(), number, entries))
+            stock, supplied = (int(value or 0) for value in client.mget(STOCK, SUPPLIED))
+            if stock < 0 or stock != supplied - number:
+                wrong.append(f"{number} of {supplied} were sold, and the stock is {stock}")
+            if client.pttl(OFFER) == -1:
+                wrong.append("an offer has come back, and does not expire")
             if client.type(LIST) != "list":
                 wrong.append("a transaction has replaced a list")
             if number in entries and entries[number].name != last:

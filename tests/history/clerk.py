@@ -1,13 +1,15 @@
-"""One process that writes numbers in transactions, from several threads or tasks.
+"""One process that sells from a stock in transactions, from several threads or tasks.
 
-Each transaction adds one to a number, and writes its own name and that of the one before into an entry for
-the new number. What its caller is told goes to a file at once, so that it is known even if the process is
-killed.
+Each sale takes one from the stock, adds one to a number, and writes its own name and that of the one before
+into an entry for the new number. What its caller is told goes to a file at once, so that it is known even if
+the process is killed. The process also has a client of its own: it reads under the lock, adds to the stock
+without the lock, and makes offers that expire.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
 import os
@@ -15,7 +17,12 @@ import random
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from typing import Any
+
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 import redbolt
 import redbolt.asyncio
@@ -23,23 +30,70 @@ from redbolt import LockError, ReleaseUnconfirmed
 from tests.history.mistakes import MISTAKES
 from tests.simulation.mutants import mutated
 
-__all__ = ["LAST", "LIST", "NUMBER", "entry_key"]
+__all__ = ["LAST", "LIST", "NUMBER", "OFFER", "STOCK", "SUPPLIED", "entry_key"]
 
 NUMBER, LAST, LIST = "number", "last", "list"
+STOCK, SUPPLIED, OFFER = "stock", "supplied", "offer"
+KEYS = NUMBER, LAST, STOCK, OFFER
 CALLERS = 4
 LEASE = 0.5
 PAUSE = 0.002  # seconds between the transactions of a caller, on average
-WAYS = {"assign": 20, "run": 6, "write to a list": 1, "raise": 1}
-"""What a block does, and how often. The last two are refused."""
+FORMS = {"update": 12, "block": 6, "plain block": 1}
+WAYS = {"assign": 20, "run": 6, "write to a list": 1, "fail to run": 1, "raise": 3}
+"""What a sale does, and how often. The last three are refused."""
 
 
 class _Raised(Exception):
-    """What a block raises."""
+    """What a sale raises, with the number and the name that it has read."""
 
 
 def entry_key(number: int | str) -> str:
     """The key of the entry for a number."""
     return f"entry:{number}"
+
+
+class Sale:
+    """The code of one transaction.
+
+    Attributes:
+        seconds: how long its block takes: sometimes longer than the lease.
+        patience: after how many seconds a task cancels it; None: never.
+        tx, number: the transaction of its last run, and the number that this has written.
+        is_open: whether its caller has not been told the outcome.
+    """
+
+    tx: Any = None
+    number = 0
+    is_open = False
+
+    def __init__(self, rng: random.Random, name: str) -> None:
+        self.name = name
+        (self.form,) = rng.choices(list(FORMS), list(FORMS.values()))
+        (self.way,) = rng.choices(list(WAYS), list(WAYS.values()))
+        chance = rng.random()
+        self.seconds = rng.uniform(0.5, 1.5) * LEASE if chance < 0.02 else 0.001 if chance < 0.2 else 0
+        self.patience = rng.uniform(0, 0.01) if rng.random() < 0.2 else None
+
+    def __call__(self, tx: Any) -> int:
+        self.tx, name = tx, self.name
+        number, last, stock = int(tx[NUMBER] or 0) + 1, (tx[LAST] or b"").decode(), int(tx[STOCK] or 0)
+        if self.way == "run":
+            tx.run("INCR", NUMBER)
+            tx.run("DECR", STOCK)
+            tx.run("SET", LAST, name)
+        else:
+            tx[NUMBER], tx[STOCK], tx[LAST] = number, stock - 1, name
+        tx[entry_key(number)] = f"{name} {last}"
+        if tx[OFFER] is not None:
+            tx[OFFER] = name
+        if self.way == "write to a list":
+            tx[LIST] = name
+        elif self.way == "fail to run":
+            tx.run("APPEND", LIST, name)
+        if self.way == "raise" or stock < 1:
+            raise _Raised(number - 1, last)
+        self.number = number
+        return number
 
 
 class Clerk:
@@ -52,78 +106,106 @@ class Clerk:
         kind = redbolt.asyncio.Lock if settings["way"] == "tasks" else redbolt.Lock
         options = {"engine": settings["kind"], "renew": settings["renew"], "node_timeout": 0.1}
         self.lock: Any = kind(settings["url"], "ledger", LEASE, **options)
+        self.client = redis.Redis.from_url(settings["url"], socket_timeout=0.1, retry=Retry(NoBackoff(), 0))
 
-    def tell(self, name: str, what: str, number: int = 0) -> None:
-        os.write(self.log, f"{name} {what} {number}\n".encode())
+    def tell(self, name: str, what: str, number: int = 0, last: str = "") -> None:
+        os.write(self.log, f"{name} {what} {number} {last}\n".encode())
 
-    def outcome(self, name: str, error: Exception) -> None:
-        """Tell what an error says of a transaction."""
-        self.tell(name, "unconfirmed" if isinstance(error, ReleaseUnconfirmed) else "refused")
+    def sales(self, caller: int) -> Iterator[Sale]:
+        rng, turn = random.Random(f"{self.name} {caller}"), 0
+        while not os.path.exists(self.end):
+            turn += 1
+            yield Sale(rng, f"{self.name}.{caller}.{turn}")
 
-    def write(self, tx: Any, name: str, way: str) -> int:
-        """The block of a transaction. Returns the number that it writes."""
-        number = int(tx[NUMBER] or 0) + 1
-        text = f"{name} {(tx[LAST] or b'').decode()}"
-        if way == "run":
-            tx.run("INCR", NUMBER)
-            tx.run("SET", LAST, name)
-            tx.run("SET", entry_key(number), text)
-            return number
-        tx[NUMBER] = number
-        tx[LAST] = name
-        tx[entry_key(number)] = text
-        if way == "write to a list":
-            tx[LIST] = name
-        elif way == "raise":
-            raise _Raised
-        return number
+    @contextlib.contextmanager
+    def telling(self, sale: Sale) -> Iterator[None]:
+        """Tell the outcome of the sale in this block."""
+        self.tell(sale.name, "begun")
+        try:
+            yield
+        except _Raised as error:
+            self.tell(sale.name, "raised", *error.args)
+        except (ReleaseUnconfirmed, TimeoutError):
+            sale.is_open = sale.tx is not None
+            self.tell(sale.name, "unconfirmed" if sale.is_open else "refused")
+        except LockError:
+            self.tell(sale.name, "refused")
+        else:
+            self.tell(sale.name, "written" if sale.number else "read", sale.number)
 
-    def plan(self, rng: random.Random, name: str) -> tuple[str, float]:
-        """What the next transaction does, and how long its block takes: sometimes longer than the lease."""
-        self.tell(name, "begun")
-        chance = rng.random()
-        seconds = rng.uniform(0.5, 1.5) * LEASE if chance < 0.01 else 0.001 if chance < 0.2 else 0
-        return rng.choices(list(WAYS), list(WAYS.values()))[0], seconds
+    # ---- the application's own client ----
+
+    def last_name(self) -> bytes | None:
+        """The name of the last sale; None if there is none, or the server does not answer."""
+        with contextlib.suppress(redis.RedisError):
+            return self.client.get(LAST)
+        return None
+
+    def check_alone(self, sale: Sale, lease: Any, last: bytes | None) -> None:
+        """While the lease is valid, no sale may follow the one that was ``last`` when it began."""
+        if last is not None and self.last_name() not in (last, None) and lease.held:
+            self.tell(f"{sale.name}.check", "overtaken")
+
+    def supply(self) -> None:
+        """Add to the stock and make offers, without the lock."""
+        while not os.path.exists(self.end):
+            with contextlib.suppress(redis.RedisError), self.client.pipeline() as atomic:
+                atomic.incrby(STOCK, 10).incrby(SUPPLIED, 10).set(OFFER, "new", px=10, nx=True).execute()
+            time.sleep(random.uniform(0, 0.2))
+
+    # ---- callers ----
 
     def work(self, caller: int) -> None:
-        rng, turn = random.Random(f"{self.name} {caller}"), 0
-        while not os.path.exists(self.end):
-            turn += 1
-            name = f"{self.name}.{caller}.{turn}"
-            way, seconds = self.plan(rng, name)
-            try:
-                with self.lock.transaction(NUMBER, LAST) as tx:
-                    if seconds:
-                        time.sleep(seconds)
-                    number = self.write(tx, name, way)
-            except (LockError, _Raised) as error:
-                self.outcome(name, error)
-            else:
-                self.tell(name, "written", number)
-            time.sleep(rng.uniform(0, 2 * PAUSE))
+        lock = self.lock
+        for sale in self.sales(caller):
+            with self.telling(sale):
+                if sale.form == "update":
+                    sale.number = lock.update(sale, KEYS)
+                else:
+                    with (
+                        lock.transaction(KEYS) if sale.form == "block" else lock as held,
+                        self.block(sale, held),
+                    ):
+                        time.sleep(sale.seconds)
+            if sale.is_open:
+                with contextlib.suppress(ReleaseUnconfirmed):
+                    self.tell(sale.name, "written" if sale.tx.was_written() else "refused", sale.number)
+            time.sleep(random.uniform(0, 2 * PAUSE))
 
     async def work_in_task(self, caller: int) -> None:
-        rng, turn = random.Random(f"{self.name} {caller}"), 0
-        while not os.path.exists(self.end):
-            turn += 1
-            name = f"{self.name}.{caller}.{turn}"
-            way, seconds = self.plan(rng, name)
-            try:
-                async with self.lock.transaction(NUMBER, LAST) as tx:
-                    if seconds:
-                        await asyncio.sleep(seconds)
-                    number = self.write(tx, name, way)
-            except (LockError, _Raised) as error:
-                self.outcome(name, error)
-            else:
-                self.tell(name, "written", number)
-            await asyncio.sleep(rng.uniform(0, 2 * PAUSE))
+        for sale in self.sales(caller):
+            with self.telling(sale):
+                await asyncio.wait_for(self.sell_in_task(sale), sale.patience)
+            if sale.is_open:
+                with contextlib.suppress(ReleaseUnconfirmed):
+                    self.tell(sale.name, "written" if await sale.tx.was_written() else "refused", sale.number)
+            await asyncio.sleep(random.uniform(0, 2 * PAUSE))
+
+    async def sell_in_task(self, sale: Sale) -> None:
+        if sale.form == "update":
+            sale.number = await self.lock.update(sale, KEYS)
+            return
+        async with self.lock.transaction(KEYS) if sale.form == "block" else self.lock as held:
+            with self.block(sale, held):
+                if sale.seconds:
+                    await asyncio.sleep(sale.seconds)
+
+    @contextlib.contextmanager
+    def block(self, sale: Sale, held: Any) -> Iterator[None]:
+        """What a block does around its pause. A plain block only reads: nothing would stop a late write."""
+        is_plain = sale.form == "plain block"
+        lease, last = (self.lock.lease, self.last_name()) if is_plain else (held.lease, held[LAST])
+        yield
+        self.check_alone(sale, lease, last)
+        if not is_plain:
+            sale(held)
 
     async def run_tasks(self) -> None:
         await asyncio.gather(*[self.work_in_task(caller) for caller in range(CALLERS)])
         await redbolt.asyncio.close()
 
     def run(self) -> None:
+        threading.Thread(target=self.supply).start()
         if isinstance(self.lock, redbolt.asyncio.Lock):
             asyncio.run(self.run_tasks())
         else:

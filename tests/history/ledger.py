@@ -14,13 +14,16 @@ class Told(NamedTuple):
     Attributes:
         name: of the transaction; it is used once.
         what: "written" or "refused"; "unconfirmed" if the caller was told that the outcome is not known;
-            "begun" if the caller was killed before it was told anything.
-        number: the number that it has written, if it was.
+            "begun" if the caller was killed before it was told anything; "raised" if its code has raised an
+            exception; "read" for a plain block; "overtaken" if somebody else wrote while it held the lock.
+        number: the number that it has written, if it was; or the one that it had read when it raised.
+        last: the name that it had read when it raised.
     """
 
     name: str
     what: str
     number: int = 0
+    last: str = ""
 
 
 class Entry(NamedTuple):
@@ -44,9 +47,13 @@ def disagreements(told: Iterable[Told], number: int, entries: Mapping[int, Entry
             wrong.append(f"{entry.name} has written {places[entry.name]} and {at}")
         places[entry.name] = at
     outcomes = {one.name: one for one in told}
-    for name, what, wrote in outcomes.values():
+    for name, what, wrote, last in outcomes.values():
         if what == "written" and places.get(name) != wrote:
             wrong.append(f"{name} was told that it has written {wrote}, and {places.get(name)} is there")
-        elif what == "refused" and name in places:
+        elif what in ("refused", "raised") and name in places:
             wrong.append(f"{name} was told that nothing was written, and {places[name]} is there")
+        elif what == "raised" and places.get(last, 0) != wrote:
+            wrong.append(f"{name} has raised after {last!r} wrote {wrote}, which was never committed")
+        elif what == "overtaken":
+            wrong.append(f"another sale was written while {name} held the lock")
     return wrong + [f"nobody has begun {name}" for name in places if name not in outcomes]

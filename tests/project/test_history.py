@@ -66,6 +66,8 @@ def test_transactions_that_agree_with_the_server() -> None:
         ({"a": "refused"}, {1: ("a", "")}, "a was told that nothing was written, and 1 is there"),
         ({"a": "begun"}, {1: ("a", ""), 2: ("a", "a")}, "a has written 1 and 2"),
         ({"a": "written", "b": "begun"}, {1: ("a", ""), 2: ("b", "")}, "b has written 2 after '', and 'a'"),
+        ({"a": "raised"}, {}, "a has raised after '' wrote 1, which was never committed"),
+        ({"a": "overtaken"}, {}, "another sale was written while a held the lock"),
         ({}, {1: ("a", "")}, "nobody has begun a"),
     ],
 )
