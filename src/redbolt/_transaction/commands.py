@@ -99,7 +99,7 @@ def keys_of(command: Sequence[bytes]) -> list[bytes]:
 
 _EXPIRES: Final = frozenset(b"EXPIRE EXPIREAT PEXPIRE PEXPIREAT".split())
 _LEAVE_VALUES: Final = frozenset(
-    b"BITCOUNT BITFIELD_RO BITPOS DUMP EXISTS EXPIRETIME GET GETBIT GETEX GETRANGE HEXISTS HGET HGETALL HKEYS"
+    b"BITCOUNT BITFIELD_RO BITPOS DUMP EXISTS EXPIRETIME GET GETBIT GETRANGE HEXISTS HGET HGETALL HKEYS"
     b" HLEN HMGET HRANDFIELD HSTRLEN HVALS LCS MEMORY MGET OBJECT PERSIST PEXPIRETIME PFCOUNT PTTL SCARD"
     b" SDIFF SINTER SISMEMBER SMEMBERS SMISMEMBER SRANDMEMBER STRLEN SUBSTR SUNION TOUCH TTL TYPE".split()
 )
@@ -110,6 +110,8 @@ def changed_keys(command: Words) -> list[bytes]:
     name = command[0].upper()
     if name in _LEAVE_VALUES or (name in _EXPIRES and _expires_later(name, command)):
         return []
+    if name == b"GETEX" and (len(command) < 4 or _expires_later(command[2].upper(), command[1:])):
+        return []
     keys = keys_of(command)
     if name == b"COPY":
         return keys[1:]
@@ -117,7 +119,7 @@ def changed_keys(command: Words) -> list[bytes]:
 
 
 def _expires_later(name: bytes, command: Words) -> bool:
-    """Whether a command of `_EXPIRES` leaves its key in place for now."""
+    """Whether a command of `_EXPIRES`, or such an option of GETEX, leaves its key in place for now."""
     now = time.time() * (1000 if name.startswith(b"P") else 1) if name.endswith(b"AT") else 0
     return len(command) > 2 and command[2].isdigit() and float(command[2]) > now
 
@@ -160,7 +162,9 @@ def types_of(commands: Sequence[Words]) -> bytes:
 
 
 def _depends_on_content(name: bytes, command: Words) -> bool:
-    """Whether a command of `_TYPES` may fail because of what its collection holds."""
+    """Whether a command of `_TYPES`, or a later one, may fail because of what the scratch key lacks."""
+    if name in _EXPIRES:  # with NX, XX, GT or LT, the time to live decides whether the key is deleted
+        return len(command) > 3 and not _expires_later(name, command)
     if name == b"XADD":  # an id of one's own must be above the last one
         rest = command[2:]
         if rest and rest[0].upper() in (b"MAXLEN", b"MINID"):
