@@ -42,6 +42,8 @@ def one(seed: int, events: int, mutant: str | None) -> Result:
         except Violation as violation:
             result.violations.append(f"{scene.__name__}: {violation}")
         except Exception as error:  # of the library, in a client
+            if mutant is not None:  # a mutant that no longer fits the code must not count as found
+                raise
             result.violations.append(f"{scene.__name__}: {error!r}")
         else:
             result.seen.update(outcome.seen)

@@ -9,6 +9,7 @@ import itertools
 import logging
 import random
 import selectors
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -19,7 +20,6 @@ from redbolt import retry
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from redbolt._engine import choice, event_loop
-from redbolt._lock import backend
 from redbolt._pure import (
     agent,
     connection,
@@ -32,7 +32,7 @@ from redbolt._pure import (
     opening,
     pool,
 )
-from redbolt._transaction import held_lock, lifecycle
+from redbolt._transaction import lifecycle
 
 from .sockets import sockets
 from .world import Violation, World
@@ -240,9 +240,13 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.enter_context(mock.patch.object(loop_connections, "get_ident", mine.thread))
         stack.enter_context(mock.patch.object(event_loop, "_running_loop", mine.loop))
         stack.enter_context(mock.patch.object(retry, "_random", random.Random(seed)))
-        for module in (engine, loop_connections, held_lock, lifecycle):
-            stack.enter_context(mock.patch.object(module, "fresh_token", tokens.__next__))
-        stack.enter_context(mock.patch.object(backend, "new_token", side_effect=lambda label: next(tokens)))
+        for module in [module for name, module in sys.modules.items() if name.startswith("redbolt._")]:
+            if "fresh_token" in vars(module):
+                stack.enter_context(mock.patch.object(module, "fresh_token", tokens.__next__))
+            if "new_token" in vars(module):
+                stack.enter_context(
+                    mock.patch.object(module, "new_token", side_effect=lambda label: next(tokens))
+                )
         stack.enter_context(mock.patch.object(descriptors, "identity", lambda fd: (0, fd)))
         for name, stand_in in sockets(world):
             for module in (loop_connection, maintenance, connection_set, connection, engine, opening, pool):

@@ -115,7 +115,7 @@ def _refused_basis() -> _Patches:
 
     def remember(self: _Run, *arguments: Any) -> None:
         execute(self, *arguments)
-        if self._error is not None:
+        if self._error is not None and not self._needs_server:
             vars(self._update).setdefault("first_error", self._error)
 
     def first_result(self: Update) -> Any:

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import redbolt.asyncio
-from redbolt import Field, LockError, Member, ReleaseUnconfirmed, TransactionError
+from redbolt import Field, LockError, LockTimeout, Member, ReleaseUnconfirmed, TransactionError
 from redbolt._transaction.transaction import Transaction
 from redbolt.asyncio import Lock
 from redbolt.node import Node
@@ -231,6 +231,8 @@ class Ledger(Scene):
         except LockError as error:
             self.seen[type(error).__name__] += 1
             self.check_outcome(name, False, error)
+            if isinstance(error, LockTimeout) and not options:
+                raise Violation(f"{name!r} waits without a limit, and is told: {error}") from error
             if type(error) is TransactionError and sale.way not in FAILING:
                 raise Violation(f"{name!r} has got the error of another sale: {error}") from error
         else:
@@ -311,9 +313,7 @@ class Ledger(Scene):
         faults = [asyncio.ensure_future(self.trouble()), asyncio.ensure_future(self.stand_still())]
         done: set[asyncio.Future[None]] = set()
         while world.count < self.events and not done:
-            done, _ = await asyncio.wait(
-                [*tasks, *faults], timeout=0.1, return_when=asyncio.FIRST_COMPLETED
-            )
+            done, _ = await asyncio.wait([*tasks, *faults], timeout=0.1, return_when=asyncio.FIRST_COMPLETED)
         for one in done:  # a task that ends has found a violation
             one.result()
         self.over = True
