@@ -7,6 +7,7 @@ its sender after a lost reply, or any caller whose writes it carries after the s
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Generator, Sequence
 from copy import copy
 from typing import Any, Final
@@ -58,6 +59,7 @@ class Commit:
 
     def __init__(self, spec: LockSpec) -> None:
         self._spec = spec
+        self._thread = threading.get_ident()
 
     def prepare(self, script: Script, receipt_key: bytes, arguments: Words) -> None:
         """Fix what is sent. From now on, the data may be written."""
@@ -117,7 +119,10 @@ class Commit:
 
         Raises:
             ReleaseUnconfirmed: the server does not tell.
+            RuntimeError: the caller is a function of the batch, and would wait for itself.
         """
+        if not self._arguments and self.written is None and self._thread == threading.get_ident():
+            raise RuntimeError("call was_written() after update() has ended, not inside its function")
         yield from self.resolve(engine)
         if self.written is None:
             self.check()

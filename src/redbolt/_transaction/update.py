@@ -267,7 +267,9 @@ class Update:
             if not queue.take_out(waiter):
                 self._served.pop()
                 continue
-            run = place.run = _Run(place.update, commit)
+            run = _Run(place.update, commit)
+            if not waiter.gone:  # else the place may have a newer run, if this thread has stalled
+                place.run = run
             if waiter.gone:  # one that leaves from now on finds the run, and asks for its outcome
                 continue
             waiter.note_holder(engine)

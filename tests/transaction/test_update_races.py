@@ -1,0 +1,46 @@
+"""``lock.update`` when its holder stalls, or would wait for itself."""
+
+import threading
+
+import pytest
+
+from redbolt import LockLost
+from redbolt._waiting.queue import Queue
+from tests.support.transactions import NAME
+
+
+@pytest.fixture
+def way():
+    return "threads"
+
+
+def test_a_stalled_holder_does_not_change_the_outcome_of_a_waiter_that_has_left(queue, monkeypatch):
+    take_out, runs_alone = Queue.take_out, threading.Event()
+
+    def stall(self, waiter):
+        taken = take_out(self, waiter)
+        if waiter.reader.update.function is second:
+            queue.data.ask("DEL", NAME)
+            waiter.dismiss()  # as it does itself after some seconds
+            assert runs_alone.wait(30)
+        return taken
+
+    def second(tx):
+        runs_alone.set()
+        with pytest.raises(LockLost):
+            holder.result(30)
+        tx["winner"] = "second"
+        return "sold"
+
+    monkeypatch.setattr(Queue, "take_out", stall)
+    with queue.first():
+        holder = queue.update(lambda tx: tx.set("winner", "first"))
+        waiting = queue.update(second)
+    assert waiting.result(30) == "sold"
+    assert queue.data.ask("GET", "winner") == b"second"
+
+
+def test_a_function_cannot_wait_for_its_own_commit(data):
+    with pytest.raises(RuntimeError, match="after update"):
+        data.lock().update(lambda tx: tx.was_written())
+    assert data.is_free()
