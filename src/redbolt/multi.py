@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from types import TracebackType
-from typing import Self
+from typing import Any, Self, TypeVar
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds
@@ -25,9 +26,14 @@ from redbolt._lock.multi import (
     undo_of,
 )
 from redbolt._lock.sync import SyncLock
+from redbolt._transaction.keys import Key
+from redbolt._transaction.sync import SyncTransaction, update
+from redbolt._transaction.transaction import Transaction
 from redbolt.errors import LockError, LockTimeout
 
 __all__ = ["MultiLock"]
+
+T = TypeVar("T")
 
 
 class MultiLock(MultiBase[SyncLock]):
@@ -137,13 +143,47 @@ class MultiLock(MultiBase[SyncLock]):
         """Ask the servers whether one of the locks is held, so that an attempt to acquire all would fail."""
         return any(lock.locked() for lock in self.locks)
 
+    def transaction(
+        self,
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> SyncTransaction:
+        """Return a transaction under all of the locks; see `redbolt.Lock.transaction`.
+
+        Raises:
+            ValueError, TypeError: the locks are not on one server or in one slot, or one has no transactions.
+        """
+        acquire = partial(self._acquire_or_raise, *self._limits(blocking, blocking_timeout))
+        return SyncTransaction(self._call(keys, decode, acquire))
+
+    def update(
+        self,
+        function: Callable[[Transaction], T],
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> T:
+        """Run a function as a transaction under all of the locks. See `redbolt.Lock.update`.
+
+        Raises:
+            ValueError, TypeError: as by `transaction`.
+        """
+        acquire = partial(self._acquire_or_raise, *self._limits(blocking, blocking_timeout))
+        return update(function, self._call(keys, decode, acquire))
+
+    def _acquire_or_raise(self, *limits: Any) -> None:
+        if not self.acquire(*limits):
+            raise LockTimeout(self._timeout_text(), self.locks[0]._backend.key)
+
     def __enter__(self) -> Self:
         members = self._members(range(len(self.locks)))
         undos = [undo_of(member.backend.engine, member) for member in members]
         begun: list[Block] = []
         try:
-            if not self.acquire():
-                raise LockTimeout(self._timeout_text(), self.locks[0]._backend.key)
+            self._acquire_or_raise()
             begin_blocks(anchor_of_block(), members, begun)
             for block in begun:
                 enter_context(block)

@@ -341,9 +341,7 @@ class AsyncLock(LockBase):
         """
         self._check_transactions()
         module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
-        made: AsyncTransaction = module.AsyncTransaction(
-            self, module.Call([self._backend], keys, options, decode)
-        )
+        made: AsyncTransaction = module.AsyncTransaction(module.Call((self,), keys, options, decode))
         return made
 
     def update(
@@ -361,9 +359,7 @@ class AsyncLock(LockBase):
         """
         self._check_transactions()
         module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
-        result: Coroutine[Any, Any, T] = module.update(
-            self, function, module.Call([self._backend], keys, options, decode)
-        )
+        result: Coroutine[Any, Any, T] = module.update(function, module.Call((self,), keys, options, decode))
         return result
 
     __enter__ = Missing("a lock of redbolt.asyncio is taken by 'async with', not by 'with'")

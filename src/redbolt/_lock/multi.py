@@ -25,6 +25,7 @@ from redbolt._profile.layout import StringLayout
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
+from redbolt._transaction.call import Call
 from redbolt.errors import LockLost, quoted
 from redbolt.lease import Lease
 
@@ -91,6 +92,25 @@ class MultiBase(Together[L]):
         servers = sorted(str((node.identity, node.db)) for node in lock.nodes)
         slot = lock._engine.slot if is_of_slot(lock._engine) else 0
         return "".join(servers), slot, lock._backend.key, lock._backend.layout.acquire.index
+
+    def _call(self, keys: Sequence[object], decode: bool | None, acquire_all: Callable[[], Any]) -> Call[L]:
+        """The checked arguments of a transaction.
+
+        Raises:
+            TypeError, ValueError: one script cannot commit for all of the locks.
+        """
+        first = self.locks[0]
+        for lock in self.locks:
+            lock._check_transactions()
+        for lock in self.locks:
+            if lock._engine is not first._engine and self._place(lock)[:2] != self._place(first)[:2]:
+                raise ValueError(
+                    "a transaction is one script, so its locks must be on one server, and in a cluster in one"
+                    f" slot (give their names the same part in braces): {first!r} and {lock!r} are not"
+                )
+            if lock._backend.spec.confirmation != first._backend.spec.confirmation:
+                raise ValueError("the locks of a transaction must have the same settings for replicas")
+        return Call(self.locks, keys, first._acquire_options(None, None, None, None, {}), decode, acquire_all)
 
     def _timeout_text(self) -> str:
         names = ", ".join(quoted(lock._backend.key) for lock in self.locks)

@@ -99,14 +99,13 @@ class QuorumLock(LockBase):
 
     def transaction(self, *keys: Any, **options: Any) -> NoReturn:
         """Raise TypeError: only a lock on one server has transactions."""
+        self._check_transactions()
+
+    def _check_transactions(self) -> NoReturn:
         raise TypeError(
             f"a {type(self).__name__} has no transactions: the data is on one of its independent servers,"
             " which cannot tell alone whether the lock is held; use a Lock on that server"
         )
-
-    def update(self, *arguments: Any, **options: Any) -> NoReturn:
-        """Raise TypeError, as `transaction` does."""
-        self.transaction()
 
     def _resource(self, resource: str | bytes) -> bytes:
         """The key of a resource, in the manager style."""

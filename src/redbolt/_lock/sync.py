@@ -301,9 +301,7 @@ class SyncLock(LockBase):
         """
         self._check_transactions()
         module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
-        made: SyncTransaction = module.SyncTransaction(
-            self, module.Call([self._backend], keys, options, decode)
-        )
+        made: SyncTransaction = module.SyncTransaction(module.Call((self,), keys, options, decode))
         return made
 
     def update(
@@ -340,7 +338,7 @@ class SyncLock(LockBase):
         """
         self._check_transactions()
         module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
-        result: T = module.update(self, function, module.Call([self._backend], keys, options, decode))
+        result: T = module.update(function, module.Call((self,), keys, options, decode))
         return result
 
     def __enter__(self) -> Self:

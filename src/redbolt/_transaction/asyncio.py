@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from redbolt._engine import Engine
 from redbolt._engine.drivers import Sender, Step, drive
-from redbolt._engine.event_loop import loop_engine
+from redbolt._engine.event_loop import LoopEngine, loop_engine
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call
 from redbolt._transaction.held_lock import HeldLock
@@ -32,12 +32,20 @@ async def _perform(engine: Engine, steps: Callable[[Sender], Generator[Step, Any
     return await drive(steps(of_loop), of_loop)
 
 
+def _of_caller(call: Call[AsyncLock]) -> tuple[HeldLocks, LoopEngine]:
+    locks = []
+    for lock in call.locks:
+        state, owner, engine = lock._awaiting()
+        locks.append(HeldLock(lock._backend, state, owner))
+    return HeldLocks(locks), engine
+
+
 class AsyncTransaction(BlockTransaction):
     """The ``async with`` block of a transaction in a task; see `redbolt.Transaction`."""
 
-    def __init__(self, lock: AsyncLock, call: Call) -> None:
+    def __init__(self, call: Call[AsyncLock]) -> None:
         super().__init__(call)
-        self._lock = lock
+        self._lock = call.locks[0]
 
     async def fetch(self, key: Key, *more: Key) -> Any:
         """Read further keys in one round trip. From then on, ``tx[key]`` has them, too.
@@ -56,9 +64,12 @@ class AsyncTransaction(BlockTransaction):
 
     async def __aenter__(self) -> Self:
         self._check_unused()
-        state, owner, engine = self._lock._awaiting()
-        locks = self._locks = HeldLocks([HeldLock(self._lock._backend, state, owner)])
+        locks, engine = _of_caller(self._call)
+        self._locks = locks
         try:
+            if self._call.acquire_all is not None:
+                await self._call.acquire_all()
+                locks.take_over()
             await drive(self._begin(engine, engine.tracker, locks), engine)
             return self
         except BaseException:
@@ -81,16 +92,19 @@ class AsyncTransaction(BlockTransaction):
             raise
 
 
-def update(lock: AsyncLock, function: Callable[[Transaction], T], call: Call) -> Coroutine[Any, Any, T]:
+def update(function: Callable[[Transaction], T], call: Call[AsyncLock]) -> Coroutine[Any, Any, T]:
     """Run a function under the lock, and return its result; see `redbolt.asyncio.Lock.update`."""
-    return _update(lock, Update(function, call, partial(_perform, lock._engine)))
+    return _update(Update(function, call, partial(_perform, call.locks[0]._engine)))
 
 
-async def _update(lock: AsyncLock, pending: Update) -> Any:
+async def _update(pending: Update) -> Any:
     # The task that awaits it is the holder, so that one task can gather several updates.
-    state, owner, engine = lock._awaiting()
-    locks = pending.locks = HeldLocks([HeldLock(lock._backend, state, owner)])
+    locks, engine = _of_caller(pending.call)
+    pending.locks = locks
     try:
+        if pending.call.acquire_all is not None:
+            await pending.call.acquire_all()
+            locks.take_over()
         await drive(pending.steps(engine, engine.tracker, locks), engine)
     except BaseException:
         pending.abort(engine)

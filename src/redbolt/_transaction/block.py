@@ -23,7 +23,7 @@ class BlockTransaction(Transaction):
     _locks: HeldLocks | None = None
     _commit: Commit | None = None
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: Call[Any]) -> None:
         super().__init__(call.keys, call.items, call.decode)
         self._call = call
 

@@ -56,6 +56,7 @@ class HeldLock:
         self.backend = backend
         self.state = state
         self.owner = owner
+        self._lease_before = state.lease
         self.made: list[Lease] = []
         self._successor: list[Waiter] = []
 
@@ -98,6 +99,17 @@ class HeldLock:
             engine, open_tracker, state, self.owner, options, first, self.made, started_ns, reader
         )
         return (yield from steps)
+
+    def take_over(self) -> None:
+        """Take the lease that a `MultiLock` has acquired for the caller, if there is one."""
+        lease = self.state.lease
+        if (
+            not self.made
+            and lease is not None
+            and lease is not self._lease_before
+            and lease.owner == self.owner
+        ):
+            self.made.append(lease)
 
     # ---- commit ----
 
@@ -164,6 +176,7 @@ class HeldLock:
     def abort(self, engine: Sender) -> None:
         """Let go of the lock without waiting for a reply. May be called again, and at any point."""
         backend = self.backend
+        self.take_over()
         if not self.made:
             backend.undo(engine, self.state, self._votes, self.made)
             return

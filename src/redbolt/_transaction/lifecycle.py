@@ -46,6 +46,11 @@ class HeldLocks:
         self.locks = locks
         self.first = locks[0]
 
+    def take_over(self) -> None:
+        """Take the leases that a `MultiLock` has acquired."""
+        for lock in self.locks:
+            lock.take_over()
+
     def begin(self) -> None:
         """Record that the caller has acquired all of them for the transaction."""
         self._is_held = True

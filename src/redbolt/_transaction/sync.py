@@ -25,17 +25,18 @@ __all__ = ["Call", "SyncTransaction", "update"]
 T = TypeVar("T")
 
 
-def _of_caller(lock: SyncLock) -> HeldLocks:
-    backend, state = lock._backend, lock._current()
-    return HeldLocks([HeldLock(backend, state, state.owner or backend.holders.number())])
+def _of_caller(call: Call[SyncLock]) -> HeldLocks:
+    return HeldLocks(
+        [HeldLock(lock._backend, lock._current(), lock._backend.holders.number()) for lock in call.locks]
+    )
 
 
 class SyncTransaction(BlockTransaction):
     """The ``with`` block of a transaction in a thread; see `redbolt.Transaction`."""
 
-    def __init__(self, lock: SyncLock, call: Call) -> None:
+    def __init__(self, call: Call[SyncLock]) -> None:
         super().__init__(call)
-        self._lock = lock
+        self._lock = call.locks[0]
 
     def fetch(self, key: Key, *more: Key) -> Any:
         """Read further keys in one round trip. From then on, ``tx[key]`` has them, too.
@@ -57,8 +58,11 @@ class SyncTransaction(BlockTransaction):
     def __enter__(self) -> Self:
         self._check_unused()
         engine = self._lock._engine
-        locks = self._locks = _of_caller(self._lock)
+        locks = self._locks = _of_caller(self._call)
         try:
+            if self._call.acquire_all is not None:
+                self._call.acquire_all()
+                locks.take_over()
             run(self._begin(engine, partial(tracker_for, engine), locks), engine)
             return self
         except BaseException:
@@ -76,12 +80,15 @@ class SyncTransaction(BlockTransaction):
             raise
 
 
-def update(lock: SyncLock, function: Callable[[Transaction], T], call: Call) -> T:
+def update(function: Callable[[Transaction], T], call: Call[SyncLock]) -> T:
     """Run a function under the lock, and return its result; see `redbolt.Lock.update`."""
-    engine = lock._engine
+    engine = call.locks[0]._engine
     pending = Update(function, call, lambda steps: run(steps(engine), engine))
-    locks = pending.locks = _of_caller(lock)
+    locks = pending.locks = _of_caller(call)
     try:
+        if call.acquire_all is not None:
+            call.acquire_all()
+            locks.take_over()
         run(pending.steps(engine, partial(tracker_for, engine), locks), engine)
     except BaseException:
         pending.abort(engine)

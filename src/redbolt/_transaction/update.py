@@ -109,7 +109,7 @@ class Update:
     _has_written = False
 
     def __init__(
-        self, function: Callable[[Transaction], Any], call: Call, perform: Callable[..., Any]
+        self, function: Callable[[Transaction], Any], call: Call[Any], perform: Callable[..., Any]
     ) -> None:
         code = getattr(function, "__code__", None)
         if code is None and not callable(function):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import drive
@@ -25,9 +26,14 @@ from redbolt._lock.multi import (
     release_at_once,
     take_at_once,
 )
+from redbolt._transaction.asyncio import AsyncTransaction, update
+from redbolt._transaction.keys import Key
+from redbolt._transaction.transaction import Transaction
 from redbolt.errors import LockError, LockTimeout
 
 __all__ = ["MultiLock"]
+
+T = TypeVar("T")
 
 
 class MultiLock(MultiBase[AsyncLock]):
@@ -125,10 +131,44 @@ class MultiLock(MultiBase[AsyncLock]):
         """Ask the servers whether one of the locks is held, so that an attempt to acquire all would fail."""
         return any([await lock.locked() for lock in self.locks])
 
+    def transaction(
+        self,
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> AsyncTransaction:
+        """Return a transaction under all of the locks; see `redbolt.Lock.transaction`.
+
+        Raises:
+            ValueError, TypeError: the locks are not on one server or in one slot, or one has no transactions.
+        """
+        acquire = partial(self._acquire_or_raise, *self._limits(blocking, blocking_timeout))
+        return AsyncTransaction(self._call(keys, decode, acquire))
+
+    def update(
+        self,
+        function: Callable[[Transaction], T],
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> Coroutine[Any, Any, T]:
+        """Run a function as a transaction under all of the locks; to be awaited. See `redbolt.Lock.update`.
+
+        Raises:
+            ValueError, TypeError: as by `transaction`.
+        """
+        acquire = partial(self._acquire_or_raise, *self._limits(blocking, blocking_timeout))
+        return update(function, self._call(keys, decode, acquire))
+
+    async def _acquire_or_raise(self, *limits: Any) -> None:
+        if not await self.acquire(*limits):
+            raise LockTimeout(self._timeout_text(), self.locks[0]._backend.key)
+
     async def __aenter__(self) -> Self:
         anchor = anchor_of_block()
-        if not await self.acquire():
-            raise LockTimeout(self._timeout_text(), self.locks[0]._backend.key)
+        await self._acquire_or_raise()
         _, members = self._members(self._callers(), range(len(self.locks)))
         begin_blocks(anchor, members, [])
         return self
