@@ -1,0 +1,173 @@
+"""Threads or tasks that enter a lock and stay until the test lets them go, so that a rule is written once."""
+
+import asyncio
+import threading
+import uuid
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import ExitStack, contextmanager
+from functools import cached_property
+
+import redbolt
+from tests.conformance.lock_types import BY_NAME
+from tests.conformance.ways import WAYS
+from tests.support.async_in_thread import LoopThread
+from tests.support.clients import SLACK
+
+LIMIT = 10 * SLACK
+
+
+class Visit:
+    """One stay inside a lock, through the scene's kept object or through a new one.
+
+    Attributes:
+        entered: done when the block has begun.
+        may_leave: the block ends when this is done, and raises its exception if it has one.
+        ended: its result is the exception that reached the caller, or None.
+        held: the lock's ``held`` at the beginning and at the end of the block, where it has one.
+    """
+
+    def __init__(self, scene, way, kept, name=None):
+        self.scene, self.way, self.kept, self.name = scene, way, kept, name or scene.name
+        self.entered, self.may_leave, self.ended = Future(), Future(), Future()
+        self.held = []
+
+    def __repr__(self):
+        return f"<{self.way.threads.__name__}, {'kept' if self.kept else 'new'} object>"
+
+    def manager(self):
+        lock = self.scene.kept_lock if self.kept else self.scene.lock(self.name)
+        return lock if self.scene.type.block is None else self.scene.type.block(lock)
+
+    def decorated(self):
+        return self.scene.kept_function if self.kept else self.scene.function()
+
+    @contextmanager
+    def _inside(self, lock):
+        has_held = hasattr(type(lock), "held")
+        self.held += [lock.held] if has_held else []
+        self.entered.set_result(None)
+        yield
+        self.held += [lock.held] if has_held else []
+
+    def body(self, lock):
+        with self._inside(lock):
+            self.may_leave.result()
+
+    async def async_body(self, lock):
+        with self._inside(lock):
+            await asyncio.wrap_future(self.may_leave)
+
+    @contextmanager
+    def recorded(self):
+        try:
+            yield
+        except Exception as error:
+            self.ended.set_result(error)
+        else:
+            self.ended.set_result(None)
+
+    def leave(self, error=None):
+        """End the block, with ``error`` if there is one. Returns the exception that reached the caller."""
+        if error is None:
+            self.may_leave.set_result(None)
+        else:
+            self.may_leave.set_exception(error)
+        return self.ended.result(LIMIT)
+
+
+def inside(visits, seconds=LIMIT):
+    """Wait until one of the visits has entered, and return all that have."""
+    wait([event for visit in visits for event in (visit.entered, visit.ended)], seconds, FIRST_COMPLETED)
+    for visit in visits:
+        if visit.ended.done() and not visit.entered.done():
+            raise visit.ended.result()
+    return [visit for visit in visits if visit.entered.done()]
+
+
+class Scene:
+    """One type of lock on some servers, for "threads" or for "tasks" of one event loop.
+
+    Attributes:
+        entries: each way that fits, with the kept object and with a new one: the arguments of `start`.
+    """
+
+    def __init__(self, lock_type, servers, offers, callers):
+        self.type, self.servers, self.name = lock_type, servers, f"order:{uuid.uuid4().hex}"
+        self.rival = BY_NAME[lock_type.rival or lock_type.name]
+        self.ways = [way for way in WAYS if way.needs in offers and way.fits(lock_type)]
+        self.entries = [(way, kept) for way in self.ways for kept in (True, False)]
+        self._api = getattr(servers, callers)
+        self._loop = LoopThread() if callers == "tasks" else None
+        self._visits, self._threads = [], []
+        self.kept_lock = self.lock(self.name)
+
+    def lock(self, name):
+        return self.type.new(self._api, self.servers, name)
+
+    def function(self):
+        def work(name, body):
+            body(None)
+
+        async def async_work(name, body):
+            await body(None)
+
+        options = {"lock_class": getattr(self._api, self.type.name), **self.type.arguments}
+        locked = redbolt.locked(self.type.address(self.servers), "{name}", **options)
+        return locked(async_work if self._loop else work)
+
+    @cached_property
+    def kept_function(self):
+        return self.function()
+
+    def run(self, visits):
+        """Make the visits one after the other, in this thread or in one task."""
+
+        async def in_task():
+            for visit in visits:
+                with visit.recorded():
+                    await visit.way.tasks(visit, visit.async_body)
+
+        if self._loop:
+            self._loop.do(in_task())
+            return
+        for visit in visits:
+            with visit.recorded():
+                visit.way.threads(visit, visit.body)
+
+    def start(self, way, kept):
+        """Begin a visit in a new thread or task."""
+        visit = Visit(self, way, kept)
+        self._visits.append(visit)
+        self._threads.append(threading.Thread(target=self.run, args=([visit],), daemon=True))
+        self._threads[-1].start()
+        return visit
+
+    def enter(self, way, kept):
+        visit = self.start(way, kept)
+        assert inside([visit]), visit
+        return visit
+
+    @contextmanager
+    def rivals(self):
+        """Take all that is free without waiting, as somebody else. Yields the number of holders."""
+        with ExitStack() as stack:
+            locks = [
+                self.rival.new(self.servers.threads, self.servers, self.name)
+                for _ in range(self.rival.holders)
+            ]
+            yield len([stack.callback(lock.release) for lock in locks if lock.acquire(blocking=False)])
+
+    def is_free(self):
+        with self.rivals() as count:
+            return count == self.rival.holders
+
+    def close(self):
+        for visit in self._visits:
+            if not visit.may_leave.done():
+                visit.may_leave.set_result(None)
+        stuck = wait([visit.ended for visit in self._visits], LIMIT).not_done
+        assert not stuck
+        for thread in self._threads:
+            thread.join()
+        if self._loop:
+            self._loop.close()

@@ -1,0 +1,134 @@
+"""Each sentence of the guarantees names its tests in guarantees.toml. Those with no other home are here."""
+
+import re
+import time
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import redbolt
+from tests.support.clients import SLACK, eventually, raw
+
+TESTS = Path(__file__).parents[1]
+CHECKED_BY = tomllib.loads(Path(__file__).with_name("guarantees.toml").read_text())
+
+
+def page():
+    """docs/guarantees.md without inline markup."""
+    return re.sub(r"\]\(.*?\)|[`*\[]", "", (TESTS.parent / "docs/guarantees.md").read_text())
+
+
+def guaranteed_sentences():
+    section = page().split("## What is guaranteed")[1].split("\n## ")[0]
+    prose = re.sub(r"^(#.*|\|[-| ]*$|\|.*?\||- )|\|$", "\n\n", section, flags=re.MULTILINE)
+    return [" ".join(part.split()) for part in re.split(r"\.\s|\n\n", prose) if part.strip()]
+
+
+def test_each_guarantee_names_its_tests():
+    sentences = guaranteed_sentences()
+    assert sentences
+    assert [sentence for sentence in sentences if not sentence.startswith(tuple(CHECKED_BY))] == []
+
+
+def test_the_named_statements_and_tests_exist():
+    text = " ".join(page().split())
+    assert [words for words, tests in CHECKED_BY.items() if words not in text or not tests] == []
+    known = {
+        f"{path.name}::{name}"
+        for path in TESTS.rglob("test_*.py")
+        for name in re.findall(r"def (test_\w+)", path.read_text())
+    }
+    assert set().union(*CHECKED_BY.values()) - known == set()
+
+
+def permanent_keys(node):
+    return [key for key in raw(node, "KEYS", "*") if raw(node, "PTTL", key) == -1]
+
+
+def pass_through(lock):
+    with lock:
+        pass
+
+
+def test_the_default_lease_has_30_seconds(kind, valkey):
+    with redbolt.Lock(valkey.url, "name", engine=kind):
+        assert 20_000 < raw(valkey, "PTTL", "name") <= 30_000
+
+
+def test_the_replica_timeout_is_added_to_the_node_timeout(kind, valkey):
+    lock = redbolt.Lock(valkey.url, "name", engine=kind, node_timeout=0.1, replicas=1, replica_timeout=0.1)
+    valkey.pause()
+    started = time.monotonic()
+    with pytest.raises(redbolt.NodesUnavailable):
+        lock.acquire(blocking=False)
+    assert time.monotonic() - started > 0.19
+    valkey.resume()
+
+
+@pytest.mark.timing
+def test_a_multi_lock_waits_for_the_server_of_each_member(kind, valkeys):
+    nodes, limit = list(valkeys)[:2], 0.3 * SLACK
+    lock = redbolt.MultiLock(
+        *[redbolt.Lock(node.url, "name", engine=kind, node_timeout=limit) for node in nodes]
+    )
+    assert lock.acquire()
+    for node in nodes:
+        node.pause()
+    started = time.monotonic()
+    with pytest.raises(redbolt.ReleaseUnconfirmed):
+        lock.release()
+    assert 1.5 * limit < time.monotonic() - started < 3 * limit
+    for node in nodes:
+        node.resume()
+
+
+def test_a_reader_is_refused_while_a_writer_waits(kind, valkey):
+    lock = redbolt.ReadWriteLock(valkey.url, "name", engine=kind)
+
+    def is_refused():
+        if acquired := lock.read.acquire(blocking=False):
+            lock.read.release()
+        return not acquired
+
+    with ThreadPoolExecutor(2) as pool, lock.read:
+        assert not pool.submit(is_refused).result()
+        writer = pool.submit(pass_through, lock.write)
+        eventually(lambda: pool.submit(is_refused).result())
+    writer.result()
+
+
+def test_a_counter_stays(kind, valkey):
+    pass_through(redbolt.FencedLock(valkey.url, "fenced", engine=kind))
+    pass_through(redbolt.Semaphore(valkey.url, "leased", 2, engine=kind))
+    redbolt.PlainSemaphore(valkey.url, "plain", engine=kind).set_permits(2)
+    assert len(permanent_keys(valkey)) == 3
+
+
+def test_the_queue_of_a_fair_lock_is_deleted_when_empty(kind, valkey):
+    lock = redbolt.FairLock(valkey.url, "name", engine=kind)
+    with ThreadPoolExecutor(1) as pool, lock:
+        waiter = pool.submit(pass_through, lock)
+        eventually(lambda: permanent_keys(valkey))
+    waiter.result()
+    assert not permanent_keys(valkey)
+
+
+def test_a_latch_is_deleted_at_zero(kind, valkey):
+    latch = redbolt.CountDownLatch(valkey.url, "name", engine=kind)
+    latch.set_count(1)
+    assert permanent_keys(valkey)
+    latch.count_down()
+    assert not permanent_keys(valkey)
+
+
+def test_a_holder_does_not_know_at_once_that_its_key_is_gone(kind, valkey, clock):
+    lock = redbolt.Lock(valkey.url, "name", engine=kind)
+    assert lock.acquire()
+    raw(valkey, "FLUSHALL")
+    assert lock.held
+    clock(11)  # the first renewal is due
+    eventually(lambda: not lock.held)
+    with pytest.raises(redbolt.LockLost):
+        lock.release()
