@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import re
+import resource
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
@@ -37,11 +39,14 @@ from bench.harness.report import (
 )
 from bench.harness.runner import Plan
 from bench.peers import PEERS
+from bench.usage import blocks, sales
+from bench.usage.table import Table
 from redbolt.local import LocalNodes
 
 FULL = Plan(passes=30, seconds=0.25)
-QUICK = Plan(passes=12, seconds=0.17)
+QUICK = Plan(passes=12, seconds=0.09)
 EMBEDDED = 5
+OPEN_FILES = 4096
 
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
@@ -53,6 +58,20 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "`python -m bench renew --help`: what it costs that leases are renewed",
     )
     add = parser.add_argument
+    add(
+        "tables",
+        nargs="?",
+        choices=("usage", "sales"),
+        help="run only these tables, in half a minute. usage: a new lock and name each time, as applications "
+        "write it; sales: transactions of 100 contenders beside a Lua script. Their passes and slices are "
+        "multiples of --passes and --seconds",
+    )
+    add(
+        "--rows",
+        type=pattern,
+        metavar="REGEX",
+        help='with usage or sales: only the rows of redbolt whose "table: row" matches, and their peers',
+    )
     add("--quick", action="store_true", help="about a minute in all; without it about four")
     add(
         "--peers",
@@ -105,6 +124,11 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--targets", action="store_true", help="also show the project's own targets, and the slowest cycles")
     add("--plot", metavar="FILE.svg", type=Path, help="draw how the durations of the cycles are distributed")
     args = parser.parse_args(argv)
+    if args.rows and not args.tables:
+        parser.error("--rows is for `python -m bench usage` and `python -m bench sales`")
+    others = args.peers, args.plot, args.types, args.zookeeper, args.ways, args.asyncio is not None
+    if args.tables and any(others):
+        parser.error(f"{args.tables} takes none of --peers, --plot, --types, --zookeeper, --ways, --asyncio")
     if args.unix and args.nodes:
         parser.error("--unix is for the throwaway servers; give --nodes unix:// URLs")
     if args.types + args.zookeeper + args.ways + (args.asyncio is not None) > 1:
@@ -114,6 +138,21 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     if args.plot and (why := unfit(args.plot)):
         parser.error(f"--plot {args.plot}: {why}")
     return args
+
+
+def pattern(text: str) -> re.Pattern[str]:
+    """Compile the argument of ``--rows``. A row's name also matches as it is, with its parentheses."""
+    try:
+        return re.compile(f"{text}|{re.escape(text)}", re.IGNORECASE)
+    except re.error as error:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a regular expression: {error}") from None
+
+
+def allow_open_files() -> None:
+    """Raise the soft limit of open files: the rows with 256 threads need more than the usual 1,024."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < OPEN_FILES:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard if 0 <= hard < OPEN_FILES else OPEN_FILES, hard))
 
 
 def unfit(plot: Path) -> str:
@@ -134,7 +173,7 @@ def check(urls: Sequence[str]) -> None:
 
 
 def plan(args: argparse.Namespace) -> Plan:
-    base = QUICK if args.quick else FULL
+    base = QUICK if args.quick or args.tables else FULL
     return Plan(args.passes or base.passes, args.seconds or base.seconds, args.cycles or base.limit)
 
 
@@ -166,6 +205,10 @@ def choose(
         if len(setup.urls) > 1:
             yield closed(LockTypesOnNodes(setup))
         return
+    tables = [sales.Sales(setup)] if args.tables == "sales" else blocks.tables(setup)
+    yield from (table for table in map(closed, tables) if table.rows)
+    if args.tables:
+        return
     yield closed(OneNode(setup))
     if len(setup.urls) > 1:
         yield closed(ManyNodes(setup))
@@ -178,6 +221,7 @@ def choose(
 def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
     """Run all scenarios and print the report."""
     check(args.nodes or ())
+    allow_open_files()
     plotter = environments.python("matplotlib") if args.plot else None
     with ExitStack() as stack:
         nodes = None if args.nodes else stack.enter_context(LocalNodes(EMBEDDED))
@@ -189,7 +233,10 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         setup = Setup(urls, engines, plan(args), forced=args.engine != "both")
         if args.peers or args.types or args.zookeeper or args.asyncio is not None:
             setup.peers, setup.required = PEERS, not args.quick
+        setup.rows = args.rows or setup.rows
         scenarios = list(choose(args, setup, nodes, stack))
+        if args.tables and not scenarios:
+            raise environments.Unavailable("no row of redbolt matches; run without --rows to see the names")
 
         where = f"{len(urls)} by {'--nodes' if args.nodes else 'unix socket' if args.unix else 'TCP'}"
         peers = dict.fromkeys(version for scenario in scenarios for version in scenario.versions if version)
@@ -212,6 +259,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         progress.end()
 
         notes = [] if args.asyncio is None else [aio.NOTE]
+        notes += dict.fromkeys(each.note for each in scenarios if isinstance(each, Table))
         publish(top, results, args.json, *notes, targets=args.targets)
         if stopped:
             return 130

@@ -214,8 +214,8 @@ class Stock(_Asyncio):
         first = ours[0]
         yield Entry(f"redbolt {lock}, one thread alone", "redbolt", (first,), alone=True)
         for each in native:
-            yield Entry(f"redbolt {lock}, native, threads, compare-and-set", "redbolt", (each,))
-            title = f"redbolt {lock}, native, threads, passed on locally"
+            yield Entry(f"redbolt {lock}, native, threads, fixed lease", "redbolt", (each,))
+            title = f"redbolt {lock}, native, threads, renewed lease"
             yield Entry(title, "redbolt", (each, ("renewed", True)))
         for loop in self.loops:
             on = ("loop", loop)
@@ -223,9 +223,9 @@ class Stock(_Asyncio):
             yield of(f"redbolt {lock}, one task alone, {loop}", "redbolt", (first, on), alone=True)
             for each in ours:
                 title = f"redbolt {lock}, {each[1]}, {loop}"
-                yield of(f"{title}, compare-and-set", "redbolt", (each, on))
+                yield of(f"{title}, fixed lease", "redbolt", (each, on))
                 if each in native:
-                    yield of(f"{title}, passed on locally", "redbolt", (each, on, ("renewed", True)))
+                    yield of(f"{title}, renewed lease", "redbolt", (each, on, ("renewed", True)))
             if lock == "Lock":
                 yield of(f"redis.asyncio Lock, {loop}", "redis.asyncio", (on,))
         yield tasks("no lock, asyncio", "none", (("loop", "asyncio"),), locked=False, beside="asyncio")

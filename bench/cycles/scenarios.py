@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -56,6 +57,8 @@ class Setup:
     required: bool = False
     """Whether a missing peer ends the run; if not, its row says that it is missing."""
     nodes: LocalNodes | None = None
+    rows: re.Pattern[str] = re.compile("")
+    """Selects rows in the tables of `bench.usage`."""
     _numbers: Iterator[int] = field(default_factory=count)
 
     def key(self) -> str:

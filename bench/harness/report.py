@@ -33,6 +33,8 @@ RANGE = "{median:.2f} ({low:.2f}-{high:.2f})"
 COLUMNS = (
     ("cycles/s", "rate", "{:,.0f}"),
     ("deductions/s", "deductions", "{:,.0f}"),
+    ("sales/s", "sales", "{:,.0f}"),
+    ("x Lua script", "speed_script", RANGE),
     ("x alone", "alone", RANGE),
     ("starved", "starved", "{:,}"),
     ("at half-way", "uneven_half", "{:.2f}"),
@@ -50,6 +52,9 @@ COLUMNS = (
     ("x baseline", "baseline", RANGE),
     ("x as fast as redis-py", "speed_redis_py", "{median:.2f}"),
     ("x as fast as redlock-py", "speed_redlock_py", "{median:.2f}"),
+    ("x as fast as kept", "speed_kept", RANGE),
+    ("bytes", "bytes", "{:,.0f}"),
+    ("x memory of redis-py", "memory_redis_py", "{:.2f}"),
     ("x Lock", "of_lock", RANGE),
     ("x as fast as Redisson", "speed_redisson", "{median:.2f}"),
     ("ratio", "ratio", RANGE),

@@ -9,7 +9,7 @@ import statistics
 import sys
 from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from time import perf_counter_ns, sleep
 from typing import Any, Protocol
@@ -95,6 +95,8 @@ class Plan:
     passes: int
     seconds: float
     limit: int = sys.maxsize
+    collect: bool = False
+    """Whether garbage collection stays on."""
 
 
 def cycles(lock: Holder, seconds: float, limit: int) -> Slice:
@@ -154,7 +156,7 @@ def interleave(rows: Sequence[Row], plan: Plan, step: Callable[[], None]) -> dic
     slices: dict[str, list[Slice]] = {row.name: [] for row in rows}
     for number in range(-1, plan.passes):
         for row in order(rows, number):
-            with quiet():
+            with nullcontext() if plan.collect else quiet():
                 done = attempt(row, plan.seconds, plan.limit)
             if number >= 0:
                 slices[row.name].append(done)

@@ -10,7 +10,6 @@ from array import array
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import replace
-from statistics import median
 from time import perf_counter_ns
 from typing import Any
 
@@ -18,7 +17,6 @@ import redis
 
 import redbolt
 from bench.harness.runner import LEASE, Plan, Slice, complete, figures, interleave, ratios, summary
-from bench.stock.targets import alone_targets
 
 __all__ = ["ENGINES", "LEGEND", "TITLE", "measure"]
 
@@ -103,4 +101,4 @@ def _measure(url: str, engine: str, plan: Plan) -> Row:
         return {"notes": [f"**broke: {cause}**"], "failed": True}
     times = summary(ratios(slices["transaction"], slices["cycle"]))
     row: Row = {f"{name}_us": figures(each)["p50_us"] for name, each in slices.items()}
-    return row | {"times_cycle": times, "targets": alone_targets(engine, median(times["per_pass"]))}
+    return row | {"times_cycle": times}

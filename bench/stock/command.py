@@ -8,7 +8,7 @@ oversold.
 
 In most rows a contender holds the lock while it reads and writes the stock by redis-py. In the rows named
 "transactions" it uses redbolt's transactions, and all threads or tasks of a process share one lock object.
-These rows are so fast that they sell ten times as much.
+``python -m bench sales`` compares both forms of transactions with a Lua script.
 
 Just before and after each run, C code acquires and releases a free lock as fast as it can. "x C baseline" is
 the rate of a row divided by the rate of these cycles. On one node a second table shows what one contender
@@ -81,8 +81,7 @@ Over the passes: deductions/s, x alone, x C baseline, median, max/median, "at ha
 of the work was done) and time max/median (of the times at which the contenders had sold their shares) are
 medians; starved, max, p99 wait, processes min/max (sales per contender) and the longest gap between two sales
 are of the worst pass; gave up and oversold are sums. "inf": most contenders had nothing.
-tries/grant: of the waiters by the network. Transactions sell ten times as much. C baseline: cycles of a free
-lock per second."""
+tries/grant: of the waiters by the network. C baseline: cycles of a free lock per second."""
 JUDGED = "Targets: judged by the medians; starved by the worst pass."
 
 
@@ -127,7 +126,6 @@ def transactions(engine: str) -> Iterator[Entry]:
             "redbolt",
             (("engine", engine), ("transactions", contenders), ("loop", "asyncio")),
             command=(sys.executable, "-m", "bench.stock.transaction_worker", contenders),
-            times=10,
         )
 
 
@@ -137,10 +135,10 @@ def entries(nodes: int, stop: bool = False) -> list[Entry]:
     native, pure = ("engine", "native"), ("engine", "pure")
     rows = [
         Entry(f"redbolt {lock}, one thread alone", "redbolt", alone=True),
-        Entry(f"redbolt {lock}, native, compare-and-set", "redbolt", (native,)),
-        Entry(f"redbolt {lock}, native, passed on locally", "redbolt", (native, ("renewed", True))),
+        Entry(f"redbolt {lock}, native, fixed lease", "redbolt", (native,)),
+        Entry(f"redbolt {lock}, native, renewed lease", "redbolt", (native, ("renewed", True))),
         Entry(f"redbolt {lock}, native, no local queue", "redbolt", (native, ("local_queue", False))),
-        Entry(f"redbolt {lock}, pure, compare-and-set", "redbolt", (pure,)),
+        Entry(f"redbolt {lock}, pure, fixed lease", "redbolt", (pure,)),
     ]
     if nodes == 1:
         rows += [*transactions("native"), *transactions("pure")]

@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -57,7 +57,6 @@ class Entry:
         env: environment variables for the program.
         unfit: why the row cannot run; empty if it can.
         beside: the rows with the same value are compared with the ``alone`` row among them.
-        times: how many times the work of the other rows it does, so that a fast row lasts long enough.
     """
 
     title: str
@@ -69,7 +68,6 @@ class Entry:
     env: tuple[tuple[str, str], ...] = ()
     unfit: str = ""
     beside: str = ""
-    times: int = 1
 
 
 @dataclass(frozen=True)
@@ -312,7 +310,6 @@ def run(entry: Entry, place: Place, key: str) -> Account:
     """
     if entry.unfit:
         raise Missing(entry.unfit)
-    place = replace(place, work=place.work * entry.times)
     contenders, processes = (1, 1) if entry.alone else (place.contenders, place.processes)
     # Without a lock the stock also increases again, so the end of the run must not depend on it.
     share = -(-place.work // contenders)

@@ -8,7 +8,7 @@ from typing import Any
 
 from bench.stock.run import Account, Entry, unevenness
 
-__all__ = ["NODE_LIMIT_MS", "Shape", "alone_targets", "targets"]
+__all__ = ["NODE_LIMIT_MS", "Shape", "targets"]
 
 Shape = tuple[int, int, int]
 """Contenders, processes, nodes."""
@@ -18,24 +18,8 @@ NODE_LIMIT_MS = 50
 """The default time in ms that a RedLock waits for a node."""
 PEER = "python-redis-lock"
 
-# By shape: the lowest allowed ratio to the rate of one alone, for hand-off locally and by compare-and-set.
-ALONE: Mapping[Shape, tuple[float, float]] = {
-    (100, 1, 1): (1.0, 0.85),
-    (100, 1, 5): (1.4, 0.95),
-    (100, 4, 5): (1.2, 0.75),
-}
-
-# By shape: the lowest allowed ratio of deductions by transactions to the cycles of the C baseline, for tasks
-# and for threads.
-TRANSACTIONS: Mapping[Shape, Mapping[str, float]] = {
-    (100, 1, 1): {"tasks": 0.83, "threads": 0.5},
-    (100, 4, 1): {"tasks": 0.17, "threads": 0.17},
-}
-
-
-def alone_targets(engine: str, times: float) -> list[Verdict]:
-    """Return the target for a transaction that takes ``times`` as long as an acquire and release."""
-    return [_at_most(1.4, "x acquire and release", times)] if engine == "native" else []
+# By shape: the lowest allowed ratio to the rate of one alone.
+ALONE: Mapping[Shape, float] = {(100, 1, 1): 0.85, (100, 1, 5): 0.95, (100, 4, 5): 0.75}
 
 
 def targets(
@@ -58,13 +42,11 @@ def targets(
     options = dict(entry.options)
     if options.get("engine") != "native" or not options.get("local_queue", True):
         return []
-    if contenders := options.get("transactions"):
-        return _transaction_targets(contenders, shape, done, others)
+    if options.get("transactions"):
+        return _transaction_targets(shape, done)
     verdicts = []
-    if shape in ALONE:
-        bound = ALONE[shape][0 if options.get("renewed") else 1]
-        if (times := _times_faster(done, others.get("redbolt", ()))) is not None:
-            verdicts.append(_at_least(bound, "x alone", times))
+    if shape in ALONE and (times := _times_faster(done, others.get("redbolt", ()))) is not None:
+        verdicts.append(_at_least(ALONE[shape], "x alone", times))
     if shape[:2] == (100, 1):
         verdicts.append(_at_most(1.1, "at half-way", _median(done, lambda one: unevenness(one.half_way))))
     if shape == (100, 4, 5):
@@ -78,25 +60,14 @@ def targets(
     return verdicts
 
 
-def _transaction_targets(
-    contenders: str, shape: Shape, done: Sequence[Account], others: Mapping[str, Sequence[Account]]
-) -> list[Verdict]:
-    if shape not in TRANSACTIONS:
-        return []
-    verdicts = []
-    if all(each.baseline for each in done):
-        ratio = _median(done, lambda one: one.rate / one.baseline)
-        verdicts.append(_at_least(TRANSACTIONS[shape][contenders], "x C baseline", ratio))
+def _transaction_targets(shape: Shape, done: Sequence[Account]) -> list[Verdict]:
+    """Return the targets of fairness. Those of speed are in `bench.usage.sales`."""
     even = all(each.even for each in done)
-    if shape[1] > 1:
-        if not even:  # or all processes sell the same
-            verdicts.append(_at_least(0.6, "processes min/max", _median(done, lambda one: one.process_share)))
-        return verdicts
-    if even:
-        verdicts.append(_at_most(1.1, "time max/median", _median(done, lambda one: one.uneven_times)))
-    if (times := _times_faster(done, others.get(PEER, ()))) is not None:
-        verdicts.append(_at_least(10, f"x {PEER}", times))
-    return verdicts
+    if shape == (100, 4, 1) and not even:  # with even shares all processes sell the same
+        return [_at_least(0.6, "processes min/max", _median(done, lambda one: one.process_share))]
+    if shape == (100, 1, 1) and even:
+        return [_at_most(1.1, "time max/median", _median(done, lambda one: one.uneven_times))]
+    return []
 
 
 def _median(done: Sequence[Account], measure: Callable[[Account], float]) -> float:

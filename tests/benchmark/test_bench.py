@@ -663,6 +663,7 @@ def test_a_run_draws_one_node_and_several(monkeypatch: pytest.MonkeyPatch, tmp_p
     drawn: list[Any] = []
     monkeypatch.setattr(environments, "python", Path)
     monkeypatch.setattr(command, "draw", lambda *words: drawn.append(words))
+    monkeypatch.setattr("bench.usage.blocks.THREADS", ())
     monkeypatch.setattr(scenarios.Imports, "run", lambda self, step: {"title": "import", "rows": []})
     file = tmp_path / "plot.svg"
     tiny = ["--passes", "2", "--cycles", "3", "--pin", "free", "--plot", str(file)]
@@ -733,7 +734,7 @@ def bench(*options: str) -> subprocess.CompletedProcess[str]:
 @needs_cc
 def test_one_tiny_run_has_every_figure(tmp_path: Path) -> None:
     pytest.importorskip("redlock")
-    run = bench("--passes", "1", "--seconds", "0.01", "--json", str(tmp_path / "figures.json"))
+    run = bench("--passes", "1", "--cycles", "1", "--json", str(tmp_path / "figures.json"))
     assert run.returncode == 0, run.stderr
     result = json.loads((tmp_path / "figures.json").read_text())
     assert set(result["head"]) == {"date", "machine", "python", "redbolt", "peers", "servers", "command"}
@@ -748,8 +749,10 @@ def test_one_tiny_run_has_every_figure(tmp_path: Path) -> None:
         "import": {"p50_ms", "best_ms"},
     }
     titles = [scenario["title"].partition(" (")[0] for scenario in result["scenarios"]]
-    assert titles == [*fields]
-    for title, scenario in zip(titles, result["scenarios"], strict=True):
+    usage = ["a new lock each time", "making a lock", "a new RedLock each time, 5 nodes"]
+    usage += [f"{threads} threads, a new lock each time" for threads in (8, 64, 256)]
+    assert titles == [*usage, *fields]
+    for title, scenario in zip(fields, result["scenarios"][len(usage) :], strict=True):
         assert f"| {scenario['title']} " in run.stdout
         names = [row["row"] for row in scenario["rows"]]
         if title == "import":

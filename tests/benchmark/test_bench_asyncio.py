@@ -501,7 +501,7 @@ def test_a_tiny_run_has_every_figure(
     assert rows[titles[1], "redbolt RedLock, pure, asyncio"]["baseline"]["median"] > 1
     assert rows[titles[2], "redbolt Lock, pure, asyncio"]["ratio"]["median"] > 0
     for title, lock in zip(titles[3:], ("Lock", "RedLock"), strict=True):
-        sold = rows[title, f"redbolt {lock}, pure, asyncio, compare-and-set"]
+        sold = rows[title, f"redbolt {lock}, pure, asyncio, fixed lease"]
         assert (sold["oversold"], sold["deductions"] > 0, sold["alone"]["median"] > 0) == (0, True, True)
         assert rows[title, "no lock, asyncio"]["oversold"] > 0
 

@@ -288,7 +288,7 @@ def test_a_repeated_note_is_reported_once() -> None:
 # ---- the targets ----
 
 NATIVE = Entry("", "redbolt", (("engine", "native"),))
-LOCAL = replace(NATIVE, options=(("engine", "native"), ("renewed", True)))
+RENEWED = replace(NATIVE, options=(("engine", "native"), ("renewed", True)))
 
 
 def ran(rate: float, **more: Any) -> Account:
@@ -306,12 +306,9 @@ def verdicts(
     return {one["target"]: (pytest.approx(one["measured"], rel=0.01), one["met"]) for one in found}
 
 
-@pytest.mark.parametrize(
-    ("shape", "local", "swapped"),
-    [((100, 1, 1), 1.0, 0.85), ((100, 1, 5), 1.4, 0.95), ((100, 4, 5), 1.2, 0.75)],
-)
-def test_targets_beside_one_alone(shape: tuple[int, int, int], local: float, swapped: float) -> None:
-    for entry, bound in ((LOCAL, local), (NATIVE, swapped)):
+@pytest.mark.parametrize(("shape", "bound"), [((100, 1, 1), 0.85), ((100, 1, 5), 0.95), ((100, 4, 5), 0.75)])
+def test_targets_beside_one_alone(shape: tuple[int, int, int], bound: float) -> None:
+    for entry in (RENEWED, NATIVE):
         for share, met in ((1.02, True), (0.98, False)):
             found = verdicts(entry, shape, ran(2000 * bound * share), redbolt=ran(2000))
             assert found[f"x alone >= {bound:g}"] == (bound * share, met)
@@ -691,7 +688,7 @@ TINY = ["--contenders", "6", "--processes", "2", "--work", "120", "--passes", "1
 def test_a_tiny_run_has_every_figure(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(TINY) == 0
     out, err = capsys.readouterr()
-    assert "bench: redbolt Lock, native, compare-and-set" in err
+    assert "bench: redbolt Lock, native, fixed lease" in err
     assert "6 contenders in 2 processes, 1 node, 120 deductions" in out
     rows = table(out)
     assert [*rows] == [*(entry.title for entry in stock.entries(1)), stock.BASELINE]
@@ -705,7 +702,7 @@ def test_a_tiny_run_has_every_figure(capsys: pytest.CaptureFixture[str]) -> None
             assert int(row["oversold"]) > 0
             continue
         assert row["oversold"] == "0"
-        assert 0 < int(row["max"].replace(",", "")) <= (1200 if "transactions" in title else 120)
+        assert 0 < int(row["max"].replace(",", "")) <= 120
         assert 0 <= int(row["starved"]) < 6
         assert all(row[head] for head in row if head not in ("notes", "processes min/max", "tries/grant"))
     assert rows["redbolt Lock, one thread alone"]["max"] == "120"
@@ -717,7 +714,7 @@ def test_a_tiny_run_on_five_nodes_in_even_shares(capsys: pytest.CaptureFixture[s
     assert main([*TINY, "--nodes", "5", "--even"]) == 0
     rows = table(capsys.readouterr().out)
     assert [*rows] == [*(entry.title for entry in stock.entries(5)), stock.BASELINE]
-    native, pure = (f"redbolt RedLock, {engine}, compare-and-set" for engine in ("native", "pure"))
+    native, pure = (f"redbolt RedLock, {engine}, fixed lease" for engine in ("native", "pure"))
     for title in (native, pure, "redlock-py"):
         assert (rows[title]["starved"], rows[title]["max"], rows[title]["oversold"]) == ("0", "20", "0")
 

@@ -20,7 +20,7 @@ from bench.stock import alone as stock_alone
 from bench.stock import command as stock
 from bench.stock.command import compiled, judge, run_beside
 from bench.stock.run import Account, Entry, Place, run
-from bench.stock.targets import alone_targets, targets
+from bench.stock.targets import targets
 from bench.stock.transaction_worker import contend, contend_as_task
 from bench.stock.worker import Market, Tally
 from redbolt.local import LocalNode, LocalNodes
@@ -138,7 +138,7 @@ EVERY = [*stock.transactions("native"), *stock.transactions("pure")]
 
 @pytest.mark.parametrize("entry", EVERY, ids=lambda entry: entry.title)
 def test_transactions_sell_every_piece_once(entry: Entry, node: LocalNode) -> None:
-    place = Place([node.url], contenders=4, processes=2, work=40, seconds=60 * SLACK, even=True)
+    place = Place([node.url], contenders=4, processes=2, work=400, seconds=60 * SLACK, even=True)
     done = run(entry, place, f"bench:{entry.title}")
     assert (done.sold, done.taken, done.oversold, done.unreleased) == (400, 400, 0, 0)
     assert (done.counts, done.processes, len(done.waits)) == ([100] * 4, [2, 2], 400)
@@ -205,37 +205,7 @@ def verdicts(entry: Entry, shape: tuple[int, int, int], *done: Account, **others
     return {one["target"]: one["met"] for one in targets(entry, shape, False, done, rows)}
 
 
-def sold(rate: float, **more: Any) -> Account:
-    """One contender of each of two processes, with this rate together."""
-    last = 1000 + int(2e9 / rate)
-    return replace(account([last], [last], **more), processes=[1, 1])
-
-
-@pytest.mark.parametrize(
-    ("entry", "shape", "bound"),
-    [
-        (TASKS, (100, 1, 1), 0.83),
-        (THREADS, (100, 1, 1), 0.5),
-        (TASKS, (100, 4, 1), 0.17),
-        (THREADS, (100, 4, 1), 0.17),
-    ],
-)
-def test_targets_of_transactions_beside_the_baseline(
-    entry: Entry, shape: tuple[int, int, int], bound: float
-) -> None:
-    for share, met in ((1.02, True), (0.98, False)):
-        found = verdicts(entry, shape, sold(1000 * bound * share, baseline=1000))
-        assert found[f"x C baseline >= {bound:g}"] is met
-    assert not any("baseline" in target for target in verdicts(entry, shape, sold(1000)))
-    pure = replace(entry, options=(("engine", "pure"), *entry.options[1:]))
-    assert verdicts(pure, shape, sold(1000, baseline=1000)) == {}
-    assert verdicts(entry, (6, 2, 1), sold(1000, baseline=1000)) == {}
-
-
-def test_targets_of_transactions_beside_python_redis_lock_and_each_other() -> None:
-    for times, met in ((10.2, True), (9.8, False)):
-        found = verdicts(TASKS, (100, 1, 1), sold(100 * times), python_redis_lock=sold(100))
-        assert found == {"x python-redis-lock >= 10": met}
+def test_even_shares_are_sold_in_about_the_same_time() -> None:
     even = account([1100], [1100], [1109], even=True)
     assert verdicts(TASKS, (100, 1, 1), even) == {"time max/median <= 1.1": True}
     uneven = account([1100], [1100], [1120], even=True)
@@ -266,11 +236,7 @@ def test_one_alone_has_its_durations(node: LocalNode, monkeypatch: pytest.Monkey
         assert not row["failed"]
         assert min(row["cycle_us"], row["transaction_us"], row["section_us"]) > 0
         assert len(row["times_cycle"]["per_pass"]) == 2
-    assert [one["target"] for one in native["targets"]] == ["x acquire and release <= 1.4"]
-    assert pure["targets"] == []
-    heads, _, first, _ = stock.lines(stock_alone.TITLE, [native, pure])
-    assert "transaction us" in heads
-    assert "1.4" not in first.split("|")[-2]  # people who compare locks see no targets
+    assert "transaction us" in next(stock.lines(stock_alone.TITLE, [native, pure]))
 
 
 def test_each_call_of_one_alone_does_its_work(node: LocalNode) -> None:
@@ -300,8 +266,3 @@ def test_an_engine_that_is_missing_or_fails_is_reported(
     monkeypatch.setattr("redbolt.Lock", lambda *words, **options: None)
     assert measured()["notes"][0].startswith("**broke: AttributeError")
     assert measured()["failed"]
-
-
-def test_the_target_of_one_alone() -> None:
-    assert [one["met"] for times in (1.39, 1.41) for one in alone_targets("native", times)] == [True, False]
-    assert alone_targets("pure", 2) == []

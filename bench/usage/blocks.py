@@ -1,0 +1,287 @@
+"""``python -m bench usage``: locks as applications write them, with a new object and name each time."""
+
+from __future__ import annotations
+
+import gc
+import tracemalloc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from time import perf_counter
+from typing import Any
+
+import redbolt
+import redbolt.asyncio
+from bench.baselines.baseline import Baseline
+from bench.cycles.scenarios import Result, Setup, at_most
+from bench.harness.runner import Row, Slice
+from bench.peers import Threads
+from bench.usage.callers import NUMBERS, Call, Caller, TaskCallers, ThreadCallers
+from bench.usage.table import Form, Table
+from redbolt.compat import redis_py as compat
+
+__all__ = ["Blocks", "Making", "OnNodes", "OnOwnKeys", "tables"]
+
+LEASE = 30
+"""For redis-py's lock and its replacements, which otherwise never expire."""
+THREADS = (8, 64, 256)
+ARTICLES = 1000
+REDIS_PY = "redis-py: with client.lock(name)"
+NOTE = f"""\
+Rows that show code make a new lock with a new name each time, with default options and garbage collection on.
+redis-py's lock and its replacements get timeout={LEASE}. Sales go round {ARTICLES:,} articles. Each row is
+compared with the redis-py row above it."""
+
+Make = Callable[[str], Any]
+
+
+def block(prefix: str, make: Make) -> Call:
+    """Return a call that makes a lock with a new name, enters it and leaves it."""
+
+    def call(number: int) -> None:
+        with make(f"{prefix}:{number}"):
+            pass
+
+    return call
+
+
+def cycle(lock: Any) -> Call:
+    """Return a call that acquires and releases a kept lock."""
+
+    def call(number: int) -> None:
+        lock.acquire()
+        lock.release()
+
+    return call
+
+
+def ours(name: str, make: Callable[[str], Row], target: float = 0.0, peer: str = REDIS_PY) -> Form:
+    """Return a form that uses the default engine."""
+    return Form(name, make, peer, target, redbolt.engine().name)
+
+
+class Blocks(Table):
+    """Every way to a free lock on one node."""
+
+    note = NOTE
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup, "a new lock each time")
+
+    def forms(self) -> Iterator[Form]:
+        url, client, entering = self.url, self.client(), self._entering
+        by_client = partial(redbolt.Lock, client)
+        yield Form(Baseline.name, lambda name: Baseline([url], self.setup.key()))
+        yield Form(REDIS_PY, entering(lambda name: client.lock(name, timeout=LEASE)))
+        yield ours("with Lock(client, name)", entering(by_client), 4)
+        yield ours("with Lock(url, name)", entering(partial(redbolt.Lock, url)), 4)
+        yield ours("with servers.lock(name), by connect()", entering(redbolt.connect(url).lock), 4)
+        decorated = redbolt.locked(client, self.prefix + ":{number}")(lambda number: None)
+        yield ours("@locked(client, name)", partial(Caller, call=decorated), 3.5)
+        plugged = partial(client.lock, timeout=LEASE, lock_class=redbolt.Lock)
+        yield ours("with client.lock(name, lock_class=Lock)", entering(plugged))
+        yield ours(
+            "with compat Lock(client, name)", entering(partial(compat.Lock, client, timeout=LEASE)), 3.5
+        )
+        yield ours("with Lock(client, name), Prometheus on", partial(self._observed, by_client), 2.5)
+        pure = entering(partial(by_client, engine="pure"))
+        yield Form("with Lock(client, name), pure engine", pure, REDIS_PY, 1.5, "pure")
+        kept = cycle(by_client(self.setup.key(), timeout=LEASE))
+        yield ours("kept Lock, fixed lease, acquire and release", partial(Caller, call=kept))
+        yield from self._other_types(client)
+        yield from self._sales(client)
+        yield from self._awaited()
+
+    def _entering(self, make: Make) -> Callable[[str], Caller]:
+        return partial(Caller, call=block(self.prefix, make))
+
+    def _observed(self, make: Make, name: str) -> Row:
+        from prometheus_client import CollectorRegistry
+
+        from redbolt.prometheus import export
+
+        @contextmanager
+        def metrics() -> Iterator[None]:
+            end = export(CollectorRegistry())
+            try:
+                yield
+            finally:
+                end()
+
+        row = self._entering(make)(name)
+        row.around = metrics
+        return row
+
+    def _other_types(self, client: Any) -> Iterator[Form]:
+        lock = partial(redbolt.Lock, client)
+        yield ours(
+            "with ReentrantLock(client, name)", self._entering(partial(redbolt.ReentrantLock, client)), 2.3
+        )
+        types: dict[str, Make] = {
+            "FairLock(client, name)": partial(redbolt.FairLock, client),
+            "FencedLock(client, name)": partial(redbolt.FencedLock, client),
+            "ReadWriteLock(client, name).read": lambda name: redbolt.ReadWriteLock(client, name).read,
+            "ReadWriteLock(client, name).write": lambda name: redbolt.ReadWriteLock(client, name).write,
+            "Semaphore(client, name, 10)": lambda name: redbolt.Semaphore(client, name, 10),
+            "MultiLock(a, b, c)": lambda name: redbolt.MultiLock([lock(name + part) for part in "abc"]),
+        }
+        for text, make in types.items():
+            yield ours(f"with {text}", self._entering(make))
+
+    def _sales(self, client: Any) -> Iterator[Form]:
+        prefix = self.prefix
+
+        def by_redis_py(number: int) -> None:
+            stock = f"{prefix}:stock:{number % ARTICLES}"
+            with client.lock(f"{stock}:lock", timeout=LEASE):
+                client.set(stock, int(client.get(stock) or 0) - 1)
+
+        def by_transaction(number: int) -> None:
+            stock = f"{prefix}:stock:{number % ARTICLES}"
+            with redbolt.Lock(client, f"{stock}:lock").transaction(stock) as tx:
+                tx[stock] = int(tx[stock] or 0) - 1
+
+        def by_update(number: int) -> None:
+            stock = f"{prefix}:stock:{number % ARTICLES}"
+            redbolt.Lock(client, f"{stock}:lock").update(
+                lambda tx: tx.set(stock, int(tx[stock] or 0) - 1), stock
+            )
+
+        peer = "redis-py: sale under its lock"
+        yield Form(peer, partial(Caller, call=by_redis_py))
+        yield ours("sale in a transaction", partial(Caller, call=by_transaction), 3.5, peer)
+        yield ours("sale by update", partial(Caller, call=by_update), peer=peer)
+
+    def _awaited(self) -> Iterator[Form]:
+        client, prefix, lock = self.async_client(), self.prefix, redbolt.asyncio.Lock
+
+        def entering(make: Make) -> Callable[[str], Row]:
+            async def call(number: int) -> None:
+                async with make(f"{prefix}:{number}"):
+                    pass
+
+            return lambda name: TaskCallers(name, call, 1, self.loop)
+
+        peer = "redis-py: async with client.lock(name)"
+        yield Form(peer, entering(partial(client.lock, timeout=LEASE)))
+        yield ours("async with Lock(client, name)", entering(partial(lock, client)), 3.5, peer)
+        yield ours("async with Lock(url, name)", entering(partial(lock, self.url)), 3.5, peer)
+
+    def run(self, step: Callable[[], None]) -> Result:
+        try:
+            return super().run(step)
+        finally:  # stocks, fences and numbers of permits do not expire
+            client = self.client()
+            keys = client.scan_iter(f"*{self.prefix}:*", count=1000)
+            while batch := [*islice(keys, 1000)]:
+                client.delete(*batch)
+
+
+def bytes_each(make: Call, objects: int = 2000) -> float:
+    """Return the memory that each of many live objects takes from Python's allocators."""
+    gc.collect()
+    tracemalloc.start()
+    try:
+        kept = [make(number) for number in islice(NUMBERS, objects)]
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0] / len(kept)
+    finally:
+        tracemalloc.stop()
+
+
+class Making(Table):
+    """The time and the memory of a lock object that is never acquired."""
+
+    note = NOTE
+    scale = 1.0, 0.1
+    peer = "redis-py: client.lock(name)"
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup, "making a lock")
+
+    def forms(self) -> Iterator[Form]:
+        url, client = self.url, self.client()
+        self._calls: dict[str, Call] = {
+            self.peer: lambda number: client.lock(f"order:{number}", timeout=LEASE),
+            "Lock(client, name)": lambda number: redbolt.Lock(client, f"order:{number}"),
+            "Lock(url, name)": lambda number: redbolt.Lock(url, f"order:{number}"),
+        }
+        for name, call in self._calls.items():
+            make = partial(Caller, call=call)
+            yield Form(name, make) if name == self.peer else ours(name, make, 1, self.peer)
+
+    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        row = super().judge(name, slices) | {"bytes": bytes_each(self._calls[name])}
+        if name != self.peer:
+            row["memory_redis_py"] = row["bytes"] / bytes_each(self._calls[self.peer])
+            row["targets"].append(at_most(1, "the memory", row["memory_redis_py"]))
+        return row
+
+
+class OnNodes(Table):
+    """A new RedLock each time, beside a kept one."""
+
+    note = NOTE
+    fastest = "apart"
+    speed_key = "speed_kept"
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup, f"a new RedLock each time, {len(setup.urls)} nodes")
+
+    def forms(self) -> Iterator[Form]:
+        urls, key = self.setup.urls, self.setup.key
+        kept = "kept RedLock, fixed lease, acquire and release"
+        yield Form(Baseline.name, lambda name: Baseline(urls, key()))
+        yield ours(
+            kept, lambda name: Caller(name, cycle(redbolt.RedLock(urls, key(), timeout=LEASE))), peer=""
+        )
+        ways: dict[str, Any] = {"clients": [self.client(url=url) for url in urls], "urls": urls}
+        for way, nodes in ways.items():
+            call = block(self.prefix, partial(redbolt.RedLock, nodes))
+            yield ours(f"with RedLock({way}, name)", partial(Caller, call=call), 1, kept)
+
+
+class _Baselines(Threads):
+    """Hundreds of threads do not begin together, so the sum of their own rates would be too high."""
+
+    def run(self, seconds: float, limit: int) -> Slice:
+        begin = perf_counter()
+        done = super().run(seconds, limit)
+        return replace(done, rate=len(done.took_ns) / (perf_counter() - begin))
+
+
+class OnOwnKeys(Table):
+    """Threads that share a client, and never want the same lock."""
+
+    note = NOTE
+    fastest = "free"
+    concurrent = True
+    scale = 0.25, 1.5
+
+    def __init__(self, setup: Setup, threads: int) -> None:
+        self._threads = threads
+        super().__init__(setup, f"{threads} threads, a new lock each time")
+
+    def forms(self) -> Iterator[Form]:
+        threads, key = self._threads, self.setup.key
+
+        def row(name: str, make: Make) -> Row:
+            return ThreadCallers(name, block(self.prefix, make), threads)
+
+        yield Form(
+            Baseline.name, lambda name: _Baselines([Baseline([self.url], key()) for _ in range(threads)])
+        )
+        yield Form(REDIS_PY, lambda name: row(name, partial(self.client(threads).lock, timeout=LEASE)))
+        yield ours("with Lock(client, name)", lambda name: row(name, partial(redbolt.Lock, self.client())), 6)
+
+
+def tables(setup: Setup) -> Iterator[Table]:
+    """Yield the tables that these nodes allow."""
+    yield Blocks(setup)
+    yield Making(setup)
+    if len(setup.urls) > 1:
+        yield OnNodes(setup)
+    for threads in THREADS:
+        yield OnOwnKeys(setup, threads)

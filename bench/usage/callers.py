@@ -1,0 +1,135 @@
+"""Rows that repeat a call: in this thread, in many threads, or in tasks. Each call gets a new number."""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
+from itertools import chain, count
+from queue import SimpleQueue
+from time import perf_counter_ns
+from typing import Any
+
+from bench.harness.runner import Slice
+
+__all__ = ["NUMBERS", "Call", "Caller", "TaskCallers", "ThreadCallers"]
+
+Call = Callable[[int], Any]
+NUMBERS = count(10_000_000)
+"""Shared by all rows, so that no lock name is used twice."""
+TURNS = 3
+"""A slice goes on until the average caller has begun this many calls, so that starvation shows."""
+
+
+class _Period:
+    """The clock of one slice, shared by its callers."""
+
+    def __init__(self, seconds: float, limit: int, callers: int) -> None:
+        self._limit = limit
+        self._least = next(NUMBERS) + TURNS * callers
+        self.begin_ns = perf_counter_ns()
+        self._end_ns = self.begin_ns + int(seconds * 1e9)
+
+    def _numbers(self) -> Iterator[int]:
+        for _, number in zip(range(self._limit), NUMBERS, strict=False):
+            if number > self._least and perf_counter_ns() >= self._end_ns:
+                return
+            yield number
+
+    def repeat(self, call: Call) -> list[int]:
+        took_ns = []
+        for number in self._numbers():
+            start = perf_counter_ns()
+            call(number)
+            took_ns.append(perf_counter_ns() - start)
+        return took_ns
+
+    async def repeat_async(self, call: Callable[[int], Awaitable[object]]) -> list[int]:
+        took_ns = []
+        for number in self._numbers():
+            start = perf_counter_ns()
+            await call(number)
+            took_ns.append(perf_counter_ns() - start)
+        return took_ns
+
+
+class Caller:
+    """Repeats a call in this thread.
+
+    Attributes:
+        around: makes the context in which each slice runs. It is not timed.
+        starved: for each slice, the number of callers that had no second turn. The first proves nothing,
+            since every call ends when the others stop.
+    """
+
+    def __init__(self, name: str, call: Call, callers: int = 1) -> None:
+        self.name, self.call, self.callers = name, call, callers
+        self.around: Callable[[], AbstractContextManager[object]] = nullcontext
+        self.starved: list[int] = []
+
+    def run(self, seconds: float, limit: int) -> Slice:
+        """Repeat the call for ``seconds``, at most ``limit`` times in each caller."""
+        with self.around():
+            period, each = self._repeat(lambda: _Period(seconds, limit, self.callers))
+            elapsed_ns = perf_counter_ns() - period.begin_ns
+        self.starved.append(sum(len(calls) < min(2, limit) for calls in each))
+        took_ns = array("q", chain.from_iterable(each))
+        return Slice(took_ns, len(took_ns) / elapsed_ns * 1e9)
+
+    def _repeat(self, begin: Callable[[], _Period]) -> tuple[_Period, list[list[int]]]:
+        period = begin()
+        return period, [period.repeat(self.call)]
+
+    def close(self) -> None:
+        """The connections belong to the table."""
+
+
+class ThreadCallers(Caller):
+    """Repeats a call in threads that live as long as the row."""
+
+    def __init__(self, name: str, call: Call, callers: int) -> None:
+        super().__init__(name, call, callers)
+        self._pool = ThreadPoolExecutor(callers)
+
+    def _repeat(self, begin: Callable[[], _Period]) -> tuple[_Period, list[list[int]]]:
+        # A Barrier lets threads go one by one, and those that run would delay the rest.
+        gates: list[SimpleQueue[_Period]] = [SimpleQueue() for _ in range(self.callers)]
+        ready: SimpleQueue[None] = SimpleQueue()
+
+        def work(gate: SimpleQueue[_Period]) -> list[int]:
+            ready.put(None)
+            return gate.get().repeat(self.call)
+
+        try:
+            futures = [self._pool.submit(work, gate) for gate in gates]
+            for _ in gates:
+                ready.get()
+        finally:
+            period = begin()
+            for gate in gates:
+                gate.put(period)
+        for future in futures:
+            future.exception()  # all callers end before an error is raised
+        return period, [future.result() for future in futures]
+
+    def close(self) -> None:
+        self._pool.shutdown()
+
+
+class TaskCallers(Caller):
+    """Repeats an awaited call in tasks."""
+
+    def __init__(self, name: str, call: Call, callers: int, loop: asyncio.Runner) -> None:
+        super().__init__(name, call, callers)
+        self._loop = loop
+
+    def _repeat(self, begin: Callable[[], _Period]) -> tuple[_Period, list[list[int]]]:
+        async def work() -> list[list[int]]:
+            tasks = [asyncio.create_task(period.repeat_async(self.call)) for _ in range(self.callers)]
+            await asyncio.wait(tasks)  # all callers end before an error is raised
+            return await asyncio.gather(*tasks)
+
+        period = begin()
+        return period, self._loop.run(work())

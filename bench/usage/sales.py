@@ -1,0 +1,136 @@
+"""``python -m bench sales``: a flash sale by transactions, beside one Lua script sent by redis-py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import product
+from typing import Any
+
+import redbolt
+import redbolt.asyncio
+from bench.cycles.scenarios import Result, Setup
+from bench.harness.runner import Slice
+from bench.usage.callers import Call, Caller, TaskCallers, ThreadCallers
+from bench.usage.table import Form, Table
+
+__all__ = ["Sales"]
+
+CONTENDERS = 100
+STOCK = 10**9
+TARGETS = {"update": 3.0, "with": 0.8}
+SCRIPT = """
+local left = tonumber(redis.call('get', KEYS[1]))
+if left < 1 then return redis.error_reply('sold out') end
+redis.call('set', KEYS[1], left - 1)
+return left - 1
+"""
+NOTE = """\
+Threads are compared with the script sent by redis.Redis, tasks with the one sent by redis.asyncio.Redis.
+Starved: contenders without a second sale, in the worst pass. After each slice the stock must be exact, and
+each sale must have seen another remainder; otherwise the row fails."""
+
+
+def deduct(stock: str, tx: Any) -> int:
+    """Sell one piece, and return how many are left."""
+    left = int(tx[stock])
+    if left < 1:
+        raise LookupError("sold out")
+    tx[stock] = left - 1
+    return left - 1
+
+
+class Sales(Table):
+    """All contenders of one process sell the same article."""
+
+    note = NOTE
+    fastest = "free"
+    concurrent = True
+    speed_key = "speed_script"
+    scale = 0.6, 2.0
+
+    def __init__(self, setup: Setup, contenders: int = CONTENDERS) -> None:
+        self._contenders = contenders
+        self._callers: dict[str, Caller] = {}
+        self._remainders: list[int] = []
+        self._stock = f"{setup.key()}:stock"
+        self._options = {"engine": setup.engines[0]} if setup.forced else {}
+        super().__init__(setup, f"{contenders} contenders for one article")
+        self._auditor = self.client()
+
+    def forms(self) -> Iterator[Form]:
+        engine = self._options.get("engine") or redbolt.engine().name
+        for kind in ("threads", "tasks"):
+            script = f"{kind}, Lua script"
+            yield Form(script, partial(self._row, kind, "script", True))
+            for how, kept in product(TARGETS, (True, False)):
+                name = f"{kind}, {how}, {'kept' if kept else 'new'} lock"
+                target = TARGETS[how] if engine == "native" else 0.0
+                yield Form(name, partial(self._row, kind, how, kept), script, target, engine)
+
+    def _row(self, kind: str, how: str, kept: bool, name: str) -> Caller:
+        tasks = kind == "tasks"
+        client: Any = (
+            self.async_client() if tasks else self.client(self._contenders if how == "script" else 1)
+        )
+        lock_class: Any = redbolt.asyncio.Lock if tasks else redbolt.Lock
+        new = partial(lock_class, client, self.setup.key(), **self._options)
+        shared = new() if kept else None
+        lock = (lambda: shared) if kept else new
+        sell = partial(deduct, self._stock)
+        if how == "with":
+            call = self._block(lock, sell, tasks)
+        elif how == "update":
+            call = self._request(lambda: lock().update(sell, self._stock), tasks)
+        else:
+            call = self._request(partial(client.register_script(SCRIPT), [self._stock]), tasks)
+        arguments = name, call, self._contenders
+        row = self._callers[name] = TaskCallers(*arguments, self.loop) if tasks else ThreadCallers(*arguments)
+        row.around = self._audited
+        return row
+
+    def _request(self, send: Callable[[], Any], tasks: bool) -> Call:
+        sold = self._remainders.append
+
+        async def in_task(number: int) -> None:
+            sold(await send())
+
+        return in_task if tasks else lambda number: sold(send())
+
+    def _block(self, lock: Callable[[], Any], sell: Callable[[Any], int], tasks: bool) -> Call:
+        stock, sold = self._stock, self._remainders.append
+
+        def in_thread(number: int) -> None:
+            with lock().transaction(stock) as tx:
+                left = sell(tx)
+            sold(left)
+
+        async def in_task(number: int) -> None:
+            async with lock().transaction(stock) as tx:
+                left = sell(tx)
+            sold(left)
+
+        return in_task if tasks else in_thread
+
+    @contextmanager
+    def _audited(self) -> Iterator[None]:
+        """Fill the stock, and afterwards check it against what the contenders were told."""
+        self._remainders.clear()
+        self._auditor.set(self._stock, STOCK)
+        try:
+            yield
+            left = int(self._auditor.get(self._stock) or 0)
+        finally:
+            self._auditor.delete(self._stock)
+        sales, pieces = len(self._remainders), len(set(self._remainders))
+        if not sales == pieces == STOCK - left:
+            raise RuntimeError(f"the stock fell by {STOCK - left:,} in {sales:,} sales of {pieces:,} pieces")
+
+    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        row = super().judge(name, slices)
+        row["sales"] = row.pop("rate")
+        starved = row["starved"] = max(self._callers[name].starved[-self.plan.passes :])
+        if "peer" in row:
+            row["targets"].append({"target": "starved <= 0", "measured": starved, "met": not starved})
+        return row

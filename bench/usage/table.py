@@ -1,0 +1,113 @@
+"""The base of the tables in which each row names the rows that it is compared with."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from statistics import median
+
+import redis
+import redis.asyncio
+
+import redbolt.asyncio
+from bench.baselines.baseline import Baseline
+from bench.cycles.scenarios import Result, Scenario, Setup, at_least
+from bench.harness.runner import Row, Slice, figures, p50, rate, ratios, summary
+
+__all__ = ["Form", "Table"]
+
+
+@dataclass(frozen=True)
+class Form:
+    """One way to do the work of a table.
+
+    Attributes:
+        make: creates the row from its name.
+        peer: the row that it is compared with.
+        target: the lowest allowed speed, as a multiple of the peer's.
+        engine: the engine that it uses; empty if it is not redbolt's.
+    """
+
+    name: str
+    make: Callable[[str], Row]
+    peer: str = ""
+    target: float = 0.0
+    engine: str = ""
+
+
+class Table(Scenario):
+    """Runs the forms that ``--rows`` and ``--engine`` select, with their peers and the C baseline."""
+
+    fastest = "together"
+    note: str
+    """Printed below the report."""
+    concurrent = False
+    """Whether rows have many callers, and so are compared by their rates."""
+    speed_key = "speed_redis_py"
+    scale = 1.0, 0.25
+    """The passes and the length of a slice, as multiples of those of the run."""
+
+    def __init__(self, setup: Setup, title: str) -> None:
+        super().__init__(setup, title)
+        passes, seconds = max(1, round(self.plan.passes * self.scale[0])), self.plan.seconds * self.scale[1]
+        self.plan = replace(self.plan, passes=passes, seconds=seconds, collect=True)
+        self.url, self.prefix = setup.urls[0], setup.key()
+        self.stack = ExitStack()
+        self._forms = {form.name: form for form in self.forms()}
+        wanted = {
+            name
+            for form in self._forms.values()
+            if form.engine in setup.engines and setup.rows.search(f"{title}: {form.name}")
+            for name in (form.name, form.peer, Baseline.name)
+        }
+        for name, form in self._forms.items():
+            if name in wanted:
+                self.add(name, partial(form.make, name))
+
+    def forms(self) -> Iterator[Form]:
+        """Yield all forms, in the order of the report."""
+        raise NotImplementedError
+
+    def client(self, connections: int = 1, url: str = "") -> redis.Redis:
+        """Return a client of redis-py whose pool has this many open connections."""
+        client = redis.Redis.from_url(url or self.url, max_connections=max(connections, 100))
+        self.stack.enter_context(client)
+        with ExitStack() as borrowed:
+            for _ in range(connections):
+                borrowed.enter_context(client.client()).ping()
+        return client
+
+    @cached_property
+    def loop(self) -> asyncio.Runner:
+        """The standard event loop, shared by all rows."""
+        loop = self.stack.enter_context(asyncio.Runner())
+        self.stack.callback(lambda: loop.run(redbolt.asyncio.close()))
+        return loop
+
+    def async_client(self) -> redis.asyncio.Redis:
+        """Return an asyncio client. Tasks begin together, so the warm-up pass opens all its connections."""
+        loop = self.loop
+        client: redis.asyncio.Redis = redis.asyncio.Redis.from_url(self.url)
+        self.stack.callback(lambda: loop.run(client.aclose()))
+        return client
+
+    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        form, mine = self._forms[name], slices[name]
+        row: Result = {"row": name, **figures(mine), "targets": []}
+        if self.concurrent:
+            row["rate"] = median(map(rate, mine))
+        if baseline := slices.get(Baseline.name):
+            row["baseline"] = summary(ratios(mine, baseline, rate if self.concurrent else p50))
+        if peer := slices.get(form.peer):
+            speed = summary(ratios(mine, peer, rate) if self.concurrent else ratios(peer, mine))
+            row |= {self.speed_key: speed, "peer": form.peer}
+            if form.target:
+                row["targets"].append(at_least(form.target, "as fast", speed["median"]))
+        return row
+
+    def close(self) -> None:
+        super().close()
+        self.stack.close()
