@@ -1,89 +1,112 @@
-"""A hundred buyers want fifty chairs: without a lock, with one, and in transactions."""
+"""A flash sale: a hundred buyers each want a table and four chairs, and more chairs arrive meanwhile."""
 
 import asyncio
-import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import redis
-import redis.asyncio
 
 import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNodes
 
-BUYERS, CHAIRS = 100, 50
+BUYERS, EARLY = 100, 30  # the restock arrives among the early buyers
+CART = {"tables": 1, "chairs": 4}
+TABLES, CHAIRS, RESTOCK = 60, 160, 42  # chairs for 40 carts, and with the restock for 50
 
 
-def in_threads(buy: Callable[[], None]) -> None:
-    """Let all buyers buy at once."""
-    threads = [threading.Thread(target=buy) for _ in range(BUYERS)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+class SoldOut(Exception):
+    """An article of the cart is short."""
 
 
-def show(what: str, sold: int, seconds: float) -> None:
-    """Print a line of the result."""
-    verdict = "exact" if sold == CHAIRS else f"oversold by {sold - CHAIRS}"
-    print(f"{what:26} {sold:3} of {CHAIRS} chairs sold, {verdict}, {seconds * 1000:6.0f} ms")
+def deduct(tx: redbolt.Transaction) -> None:
+    """Take a cart out of the stock. This may run more than once, so it touches nothing but ``tx``."""
+    for article, wanted in CART.items():
+        left = int(tx[article] or 0)
+        if left < wanted:
+            raise SoldOut(article)  # nothing is written, so the table stays in stock
+        tx[article] = left - wanted
+
+
+def buy_without_lock(shop: redis.Redis) -> bool:
+    left = {article: int(shop.get(article) or 0) - wanted for article, wanted in CART.items()}
+    time.sleep(0.01)  # look up the price
+    return min(left.values()) >= 0 and bool(shop.mset(left))
+
+
+def buy_by_update(shop: redis.Redis) -> bool:
+    locks = redbolt.MultiLock(redbolt.Lock(shop, f"lock:{article}") for article in CART)
+    try:
+        locks.update(deduct, *CART)  # repeats by itself if the restock gets in between
+    except SoldOut:
+        return False
+    return True
+
+
+def buy_in_block(shop: redis.Redis) -> bool:
+    locks = redbolt.MultiLock(redbolt.Lock(shop, f"lock:{article}") for article in CART)
+    while True:
+        try:
+            with locks.transaction(*CART) as tx:
+                deduct(tx)
+        except redbolt.TransactionConflict:
+            continue  # the restock got in between, and nothing was written
+        except SoldOut:
+            return False
+        return True
+
+
+async def buy_in_task(url: str) -> bool:
+    locks = redbolt.asyncio.MultiLock(redbolt.asyncio.Lock(url, f"lock:{article}") for article in CART)
+    try:
+        await locks.update(deduct, *CART)
+    except SoldOut:
+        return False
+    return True
+
+
+def restock(shop: redis.Redis) -> None:
+    """Add chairs as a warehouse would that knows nothing of the locks."""
+    shop.incrby("chairs", RESTOCK)
+
+
+def in_threads(shop: redis.Redis, buy: Callable[[redis.Redis], bool]) -> int:
+    """Run the sale with a thread for each buyer, and return the number of carts sold."""
+    with ThreadPoolExecutor(BUYERS) as pool:
+        orders = [pool.submit(buy, shop) for _ in range(EARLY)]
+        restock(shop)
+        orders += [pool.submit(buy, shop) for _ in range(BUYERS - EARLY)]
+    return sum(order.result() for order in orders)
+
+
+async def in_tasks(shop: redis.Redis, url: str) -> int:
+    """Run the sale with a task for each buyer, and return the number of carts sold."""
+    orders = [asyncio.create_task(buy_in_task(url)) for _ in range(EARLY)]
+    await asyncio.to_thread(restock, shop)
+    orders += [asyncio.create_task(buy_in_task(url)) for _ in range(BUYERS - EARLY)]
+    sold = sum(await asyncio.gather(*orders))
+    await redbolt.asyncio.close()
+    return sold
 
 
 def main() -> None:
     with LocalNodes() as nodes:
         url = nodes[0].url
         shop = redis.Redis.from_url(url, max_connections=BUYERS)
-        lock = redbolt.Lock(url, "lock:chairs", timeout=10)
-        sold = 0
-
-        def sell() -> None:
-            nonlocal sold
-            left = int(shop.get("chairs") or 0)
-            time.sleep(0.001)  # look for the price
-            if left > 0:
-                shop.set("chairs", left - 1)
-                sold += 1
-
-        def with_lock() -> None:
-            with lock:
-                sell()
-
-        def with_transaction() -> None:
-            nonlocal sold
-            with lock.transaction("chairs") as tx:
-                left = int(tx["chairs"] or 0)
-                if left == 0:
-                    return
-                tx["chairs"] = left - 1
-            sold += 1  # the server has confirmed it
-
-        async def with_tasks() -> None:
-            task_lock = redbolt.asyncio.Lock(url, "lock:chairs", timeout=10)
-
-            async def buy() -> None:
-                nonlocal sold
-                async with task_lock.transaction("chairs") as tx:
-                    left = int(tx["chairs"] or 0)
-                    if left == 0:
-                        return
-                    tx["chairs"] = left - 1
-                sold += 1
-
-            await asyncio.gather(*[buy() for _ in range(BUYERS)])
-            await redbolt.asyncio.close()
-
-        runs: dict[str, Callable[[], None]] = {
-            "threads, no lock": lambda: in_threads(sell),
-            "threads, with lock:": lambda: in_threads(with_lock),
-            "threads, transactions": lambda: in_threads(with_transaction),
-            "asyncio, transactions": lambda: asyncio.run(with_tasks()),
+        sales: dict[str, Callable[[], int]] = {
+            "threads, no lock": lambda: in_threads(shop, buy_without_lock),
+            "threads, transaction": lambda: in_threads(shop, buy_in_block),
+            "threads, update": lambda: in_threads(shop, buy_by_update),
+            "asyncio, update": lambda: asyncio.run(in_tasks(shop, url)),
         }
-        for what, run in runs.items():
-            shop.set("chairs", CHAIRS)
-            sold, began = 0, time.perf_counter()
-            run()
-            show(what, sold, time.perf_counter() - began)
+        for what, sell in sales.items():
+            shop.mset({"tables": TABLES, "chairs": CHAIRS})
+            carts = sell()
+            tables, chairs = (int(shop.get(article) or 0) for article in CART)
+            exact = (tables + carts, chairs + carts * CART["chairs"]) == (TABLES, CHAIRS + RESTOCK)
+            verdict = "exact" if exact else "the stock is wrong"
+            print(f"{what:21} {carts:3} carts sold, {tables} tables and {chairs} chairs left: {verdict}")
         redbolt.close()
 
 

@@ -17,8 +17,9 @@ SHOWS = {
     "orders.py": ["40 deliveries: 20 orders shipped", "parcels for each order: {1}"],
     "settlement.py": ["30 requests got {'12,340 EUR'}", "it was computed 1 time(s)"],
     "stock.py": [
-        "threads, no lock .*oversold by", "threads, with lock: .*exact", "threads, transactions .*exact",
-        "asyncio, transactions .*exact",
+        "threads, no lock .*the stock is wrong",
+        *(f"{form} .* 50 carts sold, 10 tables and 2 chairs left: exact"
+          for form in ("threads, transaction", "threads, update", "asyncio, update")),
     ],
     "web_shop.py": ["200 orders: 50 sold, 150 told that it is sold out", "chairs left: 0"],
     "nightly_job.py": [
