@@ -19,7 +19,7 @@ from typing import Self
 import redis
 
 from redbolt.local import LocalNodes
-from tests.history.clerk import LAST, LIST, NUMBER, OFFER, STOCK, SUPPLIED, entry_key
+from tests.history.clerk import LAST, LATE, LIST, NUMBER, OFFER, STOCK, SUPPLIED, entry_key
 from tests.history.found import Found
 from tests.history.ledger import Entry, Told, disagreements
 from tests.history.trouble import Trouble
@@ -118,6 +118,8 @@ class Books:
                 wrong.append(f"{number} of {supplied} were sold, and the stock is {stock}")
             if client.pttl(OFFER) == -1:
                 wrong.append("an offer has come back, and does not expire")
+            if late := client.get(LATE):
+                wrong.append(f"{late} has committed after somebody else had got the lock")
             if client.type(LIST) != "list":
                 wrong.append("a transaction has replaced a list")
             if number in entries and entries[number].name != last:

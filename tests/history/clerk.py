@@ -30,10 +30,11 @@ from redbolt import LockError, ReleaseUnconfirmed
 from tests.history.mistakes import MISTAKES
 from tests.simulation.mutants import mutated
 
-__all__ = ["LAST", "LIST", "NUMBER", "OFFER", "STOCK", "SUPPLIED", "entry_key"]
+__all__ = ["LAST", "LATE", "LIST", "NUMBER", "OFFER", "STOCK", "SUPPLIED", "entry_key"]
 
 NUMBER, LAST, LIST = "number", "last", "list"
 STOCK, SUPPLIED, OFFER = "stock", "supplied", "offer"
+LOCK, LATE = "ledger", "late"
 KEYS = NUMBER, LAST, STOCK, OFFER
 CALLERS = 4
 LEASE = 0.5
@@ -105,7 +106,7 @@ class Clerk:
         self.log = os.open(settings["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         kind = redbolt.asyncio.Lock if settings["way"] == "tasks" else redbolt.Lock
         options = {"engine": settings["kind"], "renew": settings["renew"], "node_timeout": 0.1}
-        self.lock: Any = kind(settings["url"], "ledger", LEASE, **options)
+        self.lock: Any = kind(settings["url"], LOCK, LEASE, **options)
         self.client = redis.Redis.from_url(settings["url"], socket_timeout=0.1, retry=Retry(NoBackoff(), 0))
 
     def tell(self, name: str, what: str, number: int = 0, last: str = "") -> None:
@@ -135,15 +136,15 @@ class Clerk:
 
     # ---- the application's own client ----
 
-    def last_name(self) -> bytes | None:
-        """The name of the last sale; None if there is none, or the server does not answer."""
+    def get(self, key: str) -> bytes | None:
+        """The value of a key; None if there is none, or the server does not answer."""
         with contextlib.suppress(redis.RedisError):
-            return self.client.get(LAST)
+            return self.client.get(key)
         return None
 
     def check_alone(self, sale: Sale, lease: Any, last: bytes | None) -> None:
         """While the lease is valid, no sale may follow the one that was ``last`` when it began."""
-        if last is not None and self.last_name() not in (last, None) and lease.held:
+        if last is not None and self.get(LAST) not in (last, None) and lease.held:
             self.tell(f"{sale.name}.check", "overtaken")
 
     def supply(self) -> None:
@@ -194,10 +195,12 @@ class Clerk:
     def block(self, sale: Sale, held: Any) -> Iterator[None]:
         """What a block does around its pause. A plain block only reads: nothing would stop a late write."""
         is_plain = sale.form == "plain block"
-        lease, last = (self.lock.lease, self.last_name()) if is_plain else (held.lease, held[LAST])
+        lease, last = (self.lock.lease, self.get(LAST)) if is_plain else (held.lease, held[LAST])
         yield
         self.check_alone(sale, lease, last)
-        if not is_plain:
+        if not is_plain and not lease.held and self.get(LOCK) not in (lease.token, None):
+            held[LATE] = sale.name  # it has not read this key, so only the lost lock can stop the commit
+        elif not is_plain:
             sale(held)
 
     async def run_tasks(self) -> None:
