@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import lru_cache
+from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Literal, ParamSpec, TypeVar
 
@@ -16,7 +16,6 @@ __all__ = ["locked"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_KEPT = 256  # lock objects of one function, because making one takes as long as to acquire it
 
 
 def locked(
@@ -66,11 +65,7 @@ def locked(
         check_function(function, "redbolt.locked")
         make = getattr(module_for(function), plain) if lock_class is None else _type_for(function, lock_class)
         make(servers, "name", **options)  # wrong arguments are an error now, not with the first call
-
-        @lru_cache(_KEPT)
-        def lock_of(named: str | bytes) -> Any:
-            return make(servers, named, **options)
-
+        lock_of = partial(make, servers, **options)
         return guarded(function, name, lock_of, busy != "skip", lambda lock: otherwise)
 
     return decorate

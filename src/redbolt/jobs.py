@@ -109,6 +109,7 @@ def _lock_type(base: Any, period: Period) -> Any:
 
     class JobLock(base):  # type: ignore[misc]
         _backend_type = OnceBackend
+        _layout = OnceLayout
 
         def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
             return OnceLayout(key, nodes, period)

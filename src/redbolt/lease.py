@@ -119,6 +119,7 @@ class Lease:
         "in_transaction",
         "key",
         "latch",
+        "name_entry",
         "on_lost",
         "owner",
         "release_unknown",
@@ -130,6 +131,7 @@ class Lease:
     )  # fmt: skip
 
     fence_agreed: bool
+    name_entry: object  # only keeps the entry in `redbolt._waiting.names`
 
     def __init__(
         self,

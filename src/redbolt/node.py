@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import math
 import re
-import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeAlias, Union
@@ -227,7 +226,7 @@ def as_node(client: NodeLike, blocking: bool = False) -> Node:
     if isinstance(client, Node):
         return client
     if isinstance(client, str):
-        return _node_of_url(client)
+        return node_of_url(client)
     if gives_settings(client):
         node = _node_of_client(client)
         if blocking and is_for_asyncio(client):
@@ -240,18 +239,15 @@ def as_node(client: NodeLike, blocking: bool = False) -> Node:
 
 
 # Programs often create a lock for each use, and reading the settings takes a large part of that time.
-_node_of_url = functools.lru_cache(maxsize=256)(Node.from_url)
-_known: weakref.WeakKeyDictionary[Any, tuple[type, type, dict[str, Any], Node]] = weakref.WeakKeyDictionary()
+node_of_url = functools.lru_cache(maxsize=256)(Node.from_url)
 
 
 def _node_of_client(client: Any) -> Node:
     pool: Any = getattr(client, "connection_pool", None)
-    try:
-        known = _known.get(pool)
-    except TypeError:  # the pool cannot be a key
-        return Node.from_client(client)
-    if known is not None:
-        kind, connections, settings, node = known
+    known = getattr(pool, "_redbolt", None)
+    if type(known) is tuple:
+        kind, connections, settings, _ = known
+        node: Node = known[3]
         if (
             kind is type(client)
             and connections is pool.connection_class
@@ -261,7 +257,8 @@ def _node_of_client(client: Any) -> Node:
     node = Node.from_client(client)
     if pool is None or not is_stock(client):  # a custom class may change key names differently each time
         return node
-    _known[pool] = type(client), pool.connection_class, dict(pool.connection_kwargs), node
+    # The settings refer to the pool, so a table of ours would keep it alive.
+    pool._redbolt = type(client), pool.connection_class, dict(pool.connection_kwargs), node
     return node
 
 
@@ -292,7 +289,7 @@ def as_nodes(clients: Iterable[NodeLike], blocking: bool = False) -> tuple[Node,
 
 def with_own_names(nodes: Iterable[Node]) -> tuple[Node, ...]:
     """The nodes whose clients change or encode key names; see `check_key`."""
-    return tuple([node for node in nodes if node.key_form is not PLAIN])
+    return tuple([node for node in nodes if node.key_form.is_changed or node.key_form.encoding != "utf-8"])
 
 
 def check_key(nodes: Iterable[Node], name: str | bytes, key: bytes) -> None:

@@ -121,7 +121,7 @@ def test_async_methods_return_the_same_types(pair: Pair) -> None:
     threads, tasks = pair
     asking = ASKING[threads.__name__]
     assert asking <= methods(threads)
-    for name in methods(threads) - {"transaction"}:  # it returns a class of its own for each
+    for name in methods(threads) - {"transaction", "update"}:  # their types are loaded later
         mine, theirs = getattr(tasks, name), getattr(threads, name)
         assert awaited(theirs) is PLAIN
         if name in asking:

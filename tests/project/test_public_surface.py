@@ -20,12 +20,6 @@ RELEASES = {
     name: json.loads((ROOT / f"tests/surface/{name}.json").read_text()) for name in ("e5c6cf9", "77e3ceb")
 }
 
-LOCKS = ["Lock", "RedLock", "ReentrantLock", "asyncio.Lock", "asyncio.RedLock", "asyncio.ReentrantLock"]
-FIXED = {
-    describe.OWN: "it may be a misspelt setting: only locks of a derived class can have more attributes",
-}
-"""Attributes of a lock that a program could set at e5c6cf9 but cannot set any more, and the reason."""
-
 NEVER_DOCUMENTED = re.compile(
     r"redbolt\.Transaction(\(\): parameter|\.(awake|cancelled|commands|done|error|gone|has_overrun"
     r"|is_stranded|is_task|last|prepare_to_wait|read|session|wake|writes) is gone)"
@@ -139,11 +133,6 @@ def lost_of(release, path):
         yield from lost_attributes(path, then["attributes"], sample)
 
 
-def fixed(face, name):
-    """The message of `lost_of` for a lock attribute that cannot be set."""
-    return f"redbolt.{face}().{name} cannot be set"
-
-
 # ---- the package ----
 
 
@@ -172,20 +161,7 @@ def test_an_import_brings_the_same_modules(release):
 
 @pytest.mark.parametrize(("release", "path"), recorded("things"))
 def test_it_can_be_used_as_before(release, path):
-    known = {fixed(face, name) for face in LOCKS for name in FIXED}
-    check(lost for lost in lost_of(release, path) if lost not in known and not NEVER_DOCUMENTED.match(lost))
-
-
-def changed(name, why):
-    """A test case that is expected to fail, and that is reported if it passes."""
-    return pytest.param(name, marks=pytest.mark.xfail(reason=why, strict=True, raises=pytest.fail.Exception))
-
-
-@pytest.mark.parametrize("name", [changed(name, why) for name, why in FIXED.items()])
-def test_every_attribute_of_a_lock_can_be_set(name):
-    check(
-        lost for face in LOCKS for lost in lost_of("e5c6cf9", f"redbolt.{face}") if lost == fixed(face, name)
-    )
+    check(lost for lost in lost_of(release, path) if not NEVER_DOCUMENTED.match(lost))
 
 
 # ---- outside the package ----

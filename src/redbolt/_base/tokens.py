@@ -29,6 +29,7 @@ __all__ = [
 
 _FORM = re.compile(rb"[0-9a-f]{32}:([0-9a-f]{8}):([^:]*):(\d+):([^:]*):([^:]*:\d*)")
 _CLIENT = re.compile(rb"[0-9a-f-]{36}@([^:]*)/(\d+):")
+_UNFIT = re.compile(r"[^\w.@/-]+", re.ASCII)
 _addresses: list[bytes] = []
 
 
@@ -56,7 +57,7 @@ fresh_token: Callable[[], bytes] = _Tokens().take
 
 def clean(text: str, most: int) -> bytes:
     """Text as a part of a label: short, without spaces and colons."""
-    return re.sub(r"[^\w.@/-]+", "_", text, flags=re.ASCII)[-most:].encode()
+    return _UNFIT.sub("_", text)[-most:].encode()
 
 
 def address() -> bytes:

@@ -216,6 +216,10 @@ class SlotEngine(Engine):
         self.renewals: weakref.WeakSet[SlotRenewal] = weakref.WeakSet()
         self.inner = make(self._shard.node)
 
+    def for_key(self, key: bytes) -> SlotEngine:
+        """The engine for another key of the same cluster."""
+        return self._cluster.engine(key, self.kind, self._make)
+
     def has(self, key: bytes) -> bool:
         """Whether a key is in this slot."""
         return key_slot(key) == self.slot

@@ -21,10 +21,12 @@ from redbolt.errors import LockLost
 from redbolt.lease import Lease, Terms
 
 __all__ = [
+    "BETWEEN",
     "Block",
     "Blocks",
     "anchor_of_block",
     "enter_context",
+    "innermost",
     "is_inside",
     "leave_context",
     "release_block",
@@ -55,7 +57,7 @@ class Block:
 
 
 # Functions between a ``with`` statement and the lock: those of derived classes, wrappers and exit stacks.
-_BETWEEN = frozenset((
+BETWEEN = frozenset((
     "__enter__", "__exit__", "__aenter__", "__aexit__", "speak", "_awaited", "enter_context",
     "enter_async_context",
 ))  # fmt: skip
@@ -64,7 +66,7 @@ _BETWEEN = frozenset((
 def anchor_of_block() -> object:
     """The anchor of the block that the caller, a method such as ``__enter__``, begins or ends."""
     frame = sys._getframe(2)
-    while frame.f_code.co_name in _BETWEEN and frame.f_back is not None:
+    while frame.f_code.co_name in BETWEEN and frame.f_back is not None:
         if (stack := _exit_stack_of(frame)) is not None:
             return stack
         frame = frame.f_back
@@ -88,12 +90,12 @@ def _frame_around(anchor: object) -> object:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and _exit_stack_of(frame) is not anchor:
         frame = frame.f_back
-    while frame is not None and frame.f_code.co_name in _BETWEEN:
+    while frame is not None and frame.f_code.co_name in BETWEEN:
         frame = frame.f_back
     return frame or anchor
 
 
-_innermost: ContextVar[Block | None] = ContextVar("redbolt_block", default=None)
+innermost: ContextVar[Block | None] = ContextVar("redbolt_block", default=None)
 
 
 class Blocks:
@@ -155,24 +157,24 @@ class Blocks:
 
 def enter_context(block: Block) -> None:
     """Code that runs in this context from now on runs inside the block."""
-    outer = _innermost.get()
-    while outer is not None and (outer.anchor is None or outer.lease.ended):
+    outer = innermost.get()
+    while outer is not None and (outer.anchor is None or (outer.lease is not None and outer.lease.ended)):
         outer = outer.outer  # it has ended in another context
     block.outer = outer
-    _innermost.set(block)
+    innermost.set(block)
 
 
 def leave_context(block: Block) -> None:
     """Undo `enter_context`, if this is still the context in which the block began."""
-    if _innermost.get() is block:
-        _innermost.set(block.outer)
+    if innermost.get() is block:
+        innermost.set(block.outer)
 
 
 def is_inside(lease: Lease) -> bool:
     """Whether the caller runs inside a block with that lease. Thread pools run many requests in one thread,
     each in its own context: a generator of another request may have an open block there.
     """
-    block = _innermost.get()
+    block = innermost.get()
     while block is not None:
         if block.lease is lease:
             return True

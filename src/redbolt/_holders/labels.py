@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Generator
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from redbolt._base.tokens import clean, read_label
@@ -21,7 +22,7 @@ from redbolt._redis.quorum import GRANTED, REFUSED, YES
 if TYPE_CHECKING:
     from redbolt._lock.backend import LockBackend
 
-__all__ = ["Holder", "find_holder", "label_of", "place_label"]
+__all__ = ["Holder", "find_holder", "is_library", "label_for", "label_of", "place_label"]
 
 _SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurrent", "functools"}
 _NO_KEY = -2  # as PTTL says it
@@ -42,10 +43,21 @@ def label_of(state: HolderState) -> bytes:
 def place_label(caller: str) -> bytes:
     """The label for a caller of this name, with the innermost place in the code that is not redbolt's."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _SKIPPED:
+    while is_library(frame.f_globals.get("__name__", "")) and frame.f_back is not None:
         frame = frame.f_back
-    place = clean(frame.f_code.co_filename.rpartition("/")[2], 40)
-    return b":%b:%b:%d" % (clean(caller, 24), place, frame.f_lineno or 0)
+    return label_for(caller, frame.f_code.co_filename, frame.f_lineno)
+
+
+@lru_cache(1024)
+def is_library(module: str) -> bool:
+    """Whether the code of a module only passes on the user's call."""
+    return module.partition(".")[0] in _SKIPPED
+
+
+@lru_cache(1024)
+def label_for(caller: str, file: str, line: int | None) -> bytes:
+    """The label for a caller of this name at this place."""
+    return b":%b:%b:%d" % (clean(caller, 24), clean(file.rpartition("/")[2], 40), line or 0)
 
 
 @dataclass(frozen=True)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterator
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 from redbolt._base import process
-from redbolt._engine import Engine, engines
+from redbolt._engine import Engine
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.commands import Command
-from redbolt._waiting.queue import lease_in_queue
+from redbolt._waiting.names import queues_of
 from redbolt.lease import Lease, RenewalGuard
 
 __all__ = [
@@ -71,6 +71,9 @@ class Holders(Protocol):
     def number(self) -> int:
         """The number of the caller; 0 if it cannot hold a lock."""
 
+    def state_of(self, caller: Any) -> tuple[int, HolderState]:
+        """The number and the state of the caller of a fast block. Any thread may ask."""
+
     def is_inside(self, lease: Lease) -> bool:
         """Whether the caller runs inside the block that began with this lease of its thread or task."""
 
@@ -112,7 +115,7 @@ class StatesByName(dict[Name, S]):
         return state
 
     def _remove_unused(self) -> None:
-        for name in [name for name, state in self.items() if state.lease is None and not state.blocks]:
+        for name in [name for name, state in self.copy().items() if state.lease is None and not state.blocks]:
             state = weakref.ref(self.pop(name))()
             if state is not None:  # an acquire in progress will store its lease in it
                 self[name] = state
@@ -152,12 +155,9 @@ def leases_of(engine: Engine, key: bytes, command: Command) -> Iterator[Lease]:
     """The leases by which this process holds a lock name on these servers, however the servers' addresses are
     written.
     """
-    servers = _servers(engine)
-    lease = _lone.get((servers, key, command.index))
-    if lease is not None:
+    if _lone and (lease := _lone.get((_servers(engine), key, command.index))) is not None:
         yield lease
-    for other in engines():
-        if other is engine or _servers(other) == servers:
-            lease = lease_in_queue(other, key, command)
-            if lease is not None:
-                yield lease
+    for queue in queues_of(key, command):
+        lease = queue.lease
+        if lease is not None and (queue.engine is engine or _servers(queue.engine) == _servers(engine)):
+            yield lease

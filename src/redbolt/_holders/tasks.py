@@ -44,7 +44,7 @@ def number_of(task: Task[Any]) -> int:
     """The number of a task. No other task or thread ever gets the same number."""
     number = _numbers.get(task)
     if number is None:
-        number = _numbers[task] = process.number()
+        number = _numbers.setdefault(task, process.number())
     return number
 
 
@@ -167,6 +167,9 @@ class TaskHolders:
     def number(self) -> int:
         task = running_task()
         return 0 if task is None else number_of(task)
+
+    def state_of(self, caller: Task[Any]) -> tuple[int, Cell]:
+        return number_of(caller), self._all if self._cells is None else self._cells.of(caller)
 
     def caller(self) -> tuple[Cell, int, LoopEngine] | None:
         """The running task's holder state and number, and the engine of its loop; None if no task runs."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from asyncio import _get_running_loop
+from functools import partial
 from typing import Protocol
 
 from redbolt._base import process
@@ -14,12 +15,27 @@ from redbolt._holders.loss_notifier import OnLost
 from redbolt._holders.states import HolderState, StatesByName, name_of
 from redbolt.lease import Lease
 
-__all__ = ["ThreadHolders", "holders_of_name", "holders_of_object"]
+__all__ = ["CallingThread", "ThreadHolders", "holders_of_name", "holders_of_object"]
+
+
+class CallingThread:
+    """A thread, as a fast block keeps it: another thread can find its holder state by this."""
+
+    __slots__ = ("generation", "owner", "states", "thread")
+
+    def __init__(self) -> None:
+        self.generation = process.generation
+        self.owner = process.owner()
+        self.thread = threading.current_thread()
+        self.states = _of_thread.get()
 
 
 class _States(Protocol):
     def get(self) -> HolderState:
         """The state of the calling thread."""
+
+    def of(self, caller: CallingThread) -> HolderState:
+        """The state of any thread, before `get` is first called."""
 
 
 class ThreadHolders:
@@ -29,6 +45,11 @@ class ThreadHolders:
 
     def __init__(self, states: _States) -> None:
         self.current = states.get
+        self._states = states
+
+    def state_of(self, caller: CallingThread) -> tuple[int, HolderState]:
+        state = self._states.of(caller)
+        return state.owner or caller.owner, state
 
     def number(self) -> int:
         return self.current().owner or process.owner()
@@ -57,12 +78,38 @@ class _OneState:
             process.check_process()
         return self._state
 
+    def of(self, caller: CallingThread) -> HolderState:
+        return self._state
+
+
+class _StateOfEach(ThreadLocal[HolderState]):
+    """One state for each thread."""
+
+    __slots__ = ("_prepared",)
+
+    def __init__(self) -> None:
+        self._prepared: list[tuple[CallingThread, HolderState]] = []
+        super().__init__(partial(_first_state, self._prepared))
+
+    def of(self, caller: CallingThread) -> HolderState:
+        self._prepared[:] = [(caller, state := HolderState(caller.owner))]
+        return state
+
+
+def _first_state(prepared: list[tuple[CallingThread, HolderState]]) -> HolderState:
+    """The state that `_StateOfEach.of` has prepared for the calling thread, or a new one."""
+    for caller, state in prepared:
+        if caller.states is _of_thread.get():
+            prepared.clear()
+            return state
+    return HolderState()
+
 
 def holders_of_object(thread_local: bool) -> ThreadHolders:
     """Threads as holders through one lock object: one holder state for each thread, or without
     ``thread_local`` one for all threads.
     """
-    return ThreadHolders(ThreadLocal(HolderState) if thread_local else _OneState())
+    return ThreadHolders(_StateOfEach() if thread_local else _OneState())
 
 
 # ---- through all objects of a name ----
@@ -79,6 +126,9 @@ class _StatesOfName:
     def get(self) -> HolderState:
         states = _of_thread.get()
         return states.get(self._name) or states.add(self._name, HolderState())
+
+    def of(self, caller: CallingThread) -> HolderState:
+        return caller.states.setdefault(self._name, HolderState(caller.owner))
 
 
 def holders_of_name(engine: Engine, key: bytes) -> ThreadHolders:

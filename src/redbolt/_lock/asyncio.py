@@ -22,12 +22,13 @@ from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import Guard
 from redbolt._holders.labels import Holder, find_holder
 from redbolt._holders.states import Holders, HolderState
-from redbolt._holders.tasks import Cell, Lost, holders_of_name, holders_of_object
+from redbolt._holders.tasks import Cell, Lost, holders_of_name, holders_of_object, running_task
 from redbolt._lock.attributes import Missing
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
+from redbolt._lock.promotion import continue_release, interrupt_release, withdraw
 from redbolt._profile.layout import Layout
 from redbolt._profile.options import LockOptions
 from redbolt._redis.quorum import GRANTED
@@ -53,7 +54,7 @@ class AsyncLock(LockBase):
 
     def _make_holders(self, engine: Engine, options: LockOptions, layout: Layout) -> Holders:
         if layout.is_reentrant:
-            return holders_of_name(engine, b"%b:%b" % (layout.side, options.key))
+            return holders_of_name(engine, b"%b:%b" % (layout.side, self._key))
         return holders_of_object(engine, options.thread_local)
 
     def _caller(self) -> Caller | None:
@@ -132,7 +133,7 @@ class AsyncLock(LockBase):
         made: list[Lease] = []
         try:
             # The lock is probably free.
-            if state.lease is None and token is None and not self._queue.waiters and backend.has_shortcut:
+            if state.lease is None and token is None and not backend.queue.waiters and backend.has_shortcut:
                 votes = backend.spec.votes(engine)
                 try:
                     granted = await engine.attempt(votes, *backend.arguments(state))
@@ -364,14 +365,42 @@ class AsyncLock(LockBase):
 
     __enter__ = Missing("a lock of redbolt.asyncio is taken by 'async with', not by 'with'")
 
-    async def __aenter__(self) -> Self:
-        return await self._enter(anchor_of_block(), self._caller())
+    _plain_methods = (("acquire", acquire), ("_acquire", _acquire), ("release", release))
 
-    async def _enter(self, anchor: object, caller: Caller | None) -> Self:
+    async def __aenter__(self) -> Self:
+        fast, task = self._fast_blocks, running_task()
+        block = None if fast is None or task is None else fast.prepare(self, task)
+        if block is None:
+            return await self._enter(anchor_of_block(), self._caller())
+        engine, anchor = loop_engine(self._engine), block.anchor
+        try:
+            await block.attempt(engine)
+            if block.begin(self):
+                return self
+        except BaseException:
+            engine.cancel(block.votes)
+            withdraw(self, engine, block)
+            raise
+        return await self._enter(anchor, self._caller(), block.votes)
+
+    async def _continue_acquire(self, caller: Caller, first: Votes) -> bool:
+        """Go on after the attempt of a block that could not be fast."""
+        (state, owner, engine), backend = caller, self._backend
+        made: list[Lease] = []
+        try:
+            steps = backend.acquire(
+                engine, engine.tracker, state, owner, self._acquire_options(), first, made
+            )
+            return await drive(steps, engine)
+        except BaseException:
+            backend.undo(engine, state, first, made)
+            raise
+
+    async def _enter(self, anchor: object, caller: Caller | None, first: Votes | None = None) -> Self:
         """Begin a block, which is identified by its anchor."""
         state, owner, engine = caller = caller or self._awaiting()
         backend = self._backend
-        if not await self._acquire(caller):
+        if not await (self._acquire(caller) if first is None else self._continue_acquire(caller, first)):
             await drive(backend.raise_timeout(engine), engine)
         lease = state.lease
         assert lease is not None
@@ -381,7 +410,24 @@ class AsyncLock(LockBase):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._exit(anchor_of_block(), self._caller(), error)
+        block = self._fast_block
+        if block is None or running_task() is None or not block.end(self):
+            await self._exit(anchor_of_block(), self._caller(), error)
+            return
+        engine = loop_engine(self._engine)
+        try:
+            await block.release(engine)
+        except BaseException:
+            if block.release_votes is not None:
+                engine.cancel(block.release_votes)
+            if (caller := self._caller()) is not None:
+                interrupt_release(self._backend, caller[0], block)
+            raise
+        if not block.is_released(engine):
+            try:
+                await drive(continue_release(self._backend, engine, self._awaiting()[0], block), engine)
+            except LockError as problem:
+                self._not_clean(problem, error)
 
     async def _exit(self, anchor: object, caller: Caller | None, error: BaseException | None) -> None:
         """End the block of this anchor."""

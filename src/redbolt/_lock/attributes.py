@@ -4,8 +4,8 @@ be changed, and pickling.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from redbolt._base.arguments import check_bool, seconds
 from redbolt._profile.options import retry_of
@@ -13,8 +13,11 @@ from redbolt._profile.options import retry_of
 if TYPE_CHECKING:
     from redbolt._lock.base import LockBase
 
-__all__ = ["COMPAT", "Missing", "given_to", "reduced", "remade", "set_attribute", "unexpected"]
+__all__ = ["COMPAT", "LAZY", "Lazy", "Missing", "reduced", "remade", "set_attribute", "unexpected"]
 
+T = TypeVar("T")
+LAZY: Final = {"_fast_block"}
+"""The attributes that a lock gets only when it is used."""
 COMPAT: Final = "redbolt.compat.redis_py has locks that do as redis-py's in every detail"
 
 _LEASE: Final = "the length of the lease is timeout=, in seconds"
@@ -50,23 +53,28 @@ def unexpected(call: str, names: Iterable[str]) -> TypeError:
     return TypeError(f"{call} got an unexpected keyword argument {name!r}" + (f": {hint}" if hint else ""))
 
 
-def given_to(lock: object, scope: Mapping[str, Any]) -> dict[str, Any]:
-    """The constructor's arguments by name, from its `locals()`.
-
-    Raises:
-        TypeError: there are unknown arguments.
+class Lazy(Generic[T]):
+    """An attribute that is computed when it is first read. Unlike `functools.cached_property` in Python 3.11,
+    it has no mutex that all objects share.
     """
-    given = {name: value for name, value in scope.items() if name not in ("self", "unknown")}
-    if scope["unknown"]:
-        raise unexpected(f"{type(lock).__name__}()", scope["unknown"])
-    return given
+
+    def __init__(self, compute: Callable[[Any], T]) -> None:
+        self._compute = compute
+        self._name = compute.__name__
+        LAZY.add(self._name)
+
+    def __get__(self, lock: object, kind: type | None = None) -> T:
+        if lock is None:
+            return self  # type: ignore[return-value]
+        value: T = lock.__dict__.setdefault(self._name, self._compute(lock))
+        return value
 
 
 def set_attribute(lock: LockBase, name: str, value: object) -> None:
-    """Set an attribute of a lock from outside, if that has an effect.
+    """Set an attribute of a lock from outside. It may be one of the user's own.
 
     Raises:
-        AttributeError: the attribute would be ignored, or cannot be changed.
+        AttributeError: the attribute cannot be changed.
         ValueError, TypeError: the constructor would not accept the value, either.
     """
     if name[:1] == "_":
@@ -77,9 +85,6 @@ def set_attribute(lock: LockBase, name: str, value: object) -> None:
         raise AttributeError(f"{name} of a {kind.__name__} cannot be changed: make another lock")
     if name in _CHANGEABLE and hasattr(lock, "_engine"):  # else a derived class prepares its arguments
         value = _checked(lock, name, value)
-    ours = kind.__module__.partition(".")[0] == __name__.partition(".")[0]
-    if ours and name not in _CHANGEABLE | _FIXED and not hasattr(kind, name):
-        raise AttributeError(f"a {kind.__name__} has no attribute {name!r}, and would ignore it; {COMPAT}")
     object.__setattr__(lock, name, value)
 
 
@@ -122,8 +127,8 @@ def reduced(lock: LockBase) -> tuple[Any, ...]:
             f"{lock!r} is held, and what is made of it elsewhere would not be: release it before, or make the"
             " lock there"
         )
-    given = lock._backend.options.given
-    ours = vars(remade(type(lock), given, {}))
+    given = lock._arguments()
+    ours = vars(remade(type(lock), given, {})).keys() | LAZY
     changed = {name: value for name, value in vars(lock).items() if name not in ours or name in _CHANGEABLE}
     return remade, (type(lock), given, changed)
 

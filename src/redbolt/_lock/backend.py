@@ -38,7 +38,8 @@ from redbolt._profile.layout import Layout, companion
 from redbolt._profile.options import NEVER, AcquireOptions, LockOptions
 from redbolt._redis.commands import DELETE_LATCH
 from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting, queue_for
+from redbolt._waiting.names import queue_for
+from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting
 from redbolt._waiting.turn import wait_for_turn
 from redbolt.errors import LockError, LockLost, LockNotOwned, LockTimeout, ReleaseUnconfirmed
 from redbolt.lease import Hold, Lease, Terms
@@ -71,18 +72,16 @@ class LockBackend:
     def __init__(
         self, lock: LockBase, options: LockOptions, engine: Engine, layout: Layout, holders: Holders
     ) -> None:
-        terms = options.terms
-        if layout.hand_off is None:
-            options = options._replace(max_handoffs=0)
+        terms, key = options.terms, lock._key
         self.lock = weakref.ref(lock)
         self.options = options
-        self.key = options.key
+        self.key = key
         self.engine = engine
         self.layout = layout
         self.holders = holders
-        fence = companion(layout.fence, options.key) if options.fence else b""
+        fence = companion(layout.fence, key) if options.fence else b""
         self.spec = LockSpec(
-            options.key, terms.lease_ms, options.quorum, terms.drift_ns, options.node_timeout_ns,
+            key, terms.lease_ms, options.quorum, terms.drift_ns, options.node_timeout_ns,
             layout.acquire, layout.extra, layout.redis_type,
             layout.new_token if layout.makes_tokens else None, layout.hand_off, layout.channel,
             fence=fence,
@@ -105,14 +104,16 @@ class LockBackend:
         )
         self.has_company = options.fence or options.replicas is not None
         self.has_shortcut = not options.fence or options.quorum == 1
+        # A reentrant lock stays held without its lock object, and no fast block may overlook that.
+        self.name_entry = self.queue.name if layout.is_reentrant else None
         self.first_hold = [Hold.of(terms)] if layout.is_reentrant else None
 
     def _new_queue(self, alone: bool = False) -> Queue:
         """The queue for the waiters of this lock object, that of its name; or one for a waiter ``alone``."""
         kind = SharedQueue if self.layout.is_shared else Queue
-        if self.options.local_queue and not alone:
-            return queue_for(self.engine, self.key, self.layout.acquire, kind)
-        return kind(self.engine)
+        return queue_for(
+            self.engine, self.key, self.layout.acquire, kind, self.options.local_queue and not alone
+        )
 
     def fast_path(self) -> FastPath:
         """Return the fast path: the acquire and the release of an uncontended lock."""
@@ -149,7 +150,7 @@ class LockBackend:
             open_tracker: opens a tracker that reports changes of the key.
             state, owner: the holder state and the number of the caller.
             options: the options of this acquire.
-            first: the votes of an earlier attempt that was not granted; None if there was none.
+            first: the votes of an earlier attempt; None if there was none.
             made: the lease is appended to this list before it is used, so that an interrupt can undo it.
             started_ns: when the caller began to wait. Default: with the first attempt.
             reader: what a transaction reads if the lock is handed to it.
@@ -179,6 +180,9 @@ class LockBackend:
         started_ns: int,
         reader: Reader | None,
     ) -> Generator[Step, Any, bool]:
+        if first is not None and first.verdict == GRANTED:
+            self.take(state, owner, made, first)
+            return True
         retry, blocking, timeout, token = options
         started_ns = started_ns or (now_ns() if first is None else first.started_ns)
         before, spec = state.lease, self.spec
@@ -238,7 +242,7 @@ class LockBackend:
         lease = Lease(self.key, self.spec.lease_ms, votes, owner, self.lock)
         made.append(lease)
         if self.is_plain and self.queue.lease is None and not self.blocks.overrun:
-            lease.holds = self.first_hold
+            lease.holds, lease.name_entry = self.first_hold, self.name_entry
             state.lease = self.queue.lease = lease
         else:
             if self.options.fence:
@@ -269,7 +273,12 @@ class LockBackend:
         if before is not None and before is not lease:
             self.note_overrun(before, owner)
         lease.special = lease.special or bool(self.blocks.overrun)  # the release then looks up the owner
-        state.lease = queue.lease = lease
+        self.record(state, lease)
+
+    def record(self, state: HolderState, lease: Lease) -> None:
+        """Enter a lease where its holder and other lock objects find it."""
+        lease.name_entry = self.name_entry
+        state.lease = self.queue.lease = lease
         if self.layout.side:
             note_side(self.engine, self.layout.acquire, lease)
         if not self.options.local_queue:

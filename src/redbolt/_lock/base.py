@@ -9,32 +9,43 @@ from functools import partial
 from typing import Any, ClassVar
 
 from redbolt._base import process
-from redbolt._base.arguments import Seconds, as_seconds, check_bool, key_bytes, seconds, token_bytes
+from redbolt._base.arguments import MAX_KEY, Seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._clients.valkey_errors import speak_as_clients
-from redbolt._engine import Engine, EngineChoice, chosen
+from redbolt._engine import Engine, EngineChoice
+from redbolt._holders.fast_blocks import FastBlock, FastBlocks
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._holders.states import Holders
-from redbolt._lock.attributes import given_to, reduced, set_attribute, unexpected
+from redbolt._lock.attributes import LAZY, Lazy, reduced, set_attribute, unexpected
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.hand_over import hand_over
+from redbolt._lock.promotion import backend_of
+from redbolt._profile import fast
 from redbolt._profile.layout import Layout, StringLayout
 from redbolt._profile.options import (
-    DRIFT_FACTOR,
     MAX_HANDOFFS,
     AcquireOptions,
     LockOptions,
+    check_on_lost,
     node_limit,
     polling,
     retry_of,
 )
+from redbolt._profile.profile import Profile, known, profile_for
 from redbolt._waiting.queue import Queue, Waiting
 from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
-from redbolt.lease import Lease, Loss
-from redbolt.node import Node, NodeLike, as_node, check_key, with_grace
+from redbolt.lease import Lease, Loss, Terms
+from redbolt.node import Node, NodeLike, as_node, check_key
 from redbolt.retry import Retry
 
-__all__ = ["LockBase"]
+__all__ = ["OPTIONS", "LockBase"]
 
+OPTIONS = (
+    "timeout", "sleep", "blocking", "thread_local", "raise_on_release_error", "prefix", "node_timeout",
+    "engine", "max_handoffs", "local_queue", "waiting", "renew", "max_hold", "restart_grace", "fence",
+    "replicas", "replica_timeout", "replica_fsync",
+)  # fmt: skip
+"""The options of a profile, in the order in which the constructor lists them."""
+_PREFIX = OPTIONS.index("prefix")
 _log = logging.getLogger("redbolt")
 _NAMELESS = (
     "this lock was made without a name; give it one, or use lock(), unlock() and extend() with a resource"
@@ -57,9 +68,14 @@ class LockBase(ABC):
     _backend_type: ClassVar[type[LockBackend]] = LockBackend
     _blocks_threads: ClassVar[bool]
     _construct: ClassVar[Callable[..., None]]  # redbolt's constructor; a derived class may have another
-    _backend: LockBackend
+    _option_names: ClassVar[tuple[str, ...]] = OPTIONS
+    _plain_methods: ClassVar[tuple[tuple[str, object], ...]]  # a block is fast only while none is replaced
+    _profile: Profile
+    _key: bytes
     _engine: Engine
-    _queue: Queue
+    _on_lost: OnLost | None = None
+    _fast_blocks: FastBlocks | None = None
+    _fast_block: FastBlock | None = None
 
     def __init__(
         self,
@@ -89,63 +105,86 @@ class LockBase(ABC):
         replica_fsync: bool = False,
         **unknown: Any,
     ) -> None:
-        given = given_to(self, locals())
-        given["client"] = node = as_node(client, self._blocks_threads)
-        if node_timeout is None:
-            given["node_timeout"] = node_limit(node)
-        self._set_up(given, (node,), key_bytes(prefix, name))
+        if unknown:
+            raise unexpected(f"{type(self).__name__}()", unknown)
+        options = (
+            timeout, sleep, blocking, thread_local, raise_on_release_error, prefix, node_timeout, engine,
+            max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
+            replica_timeout, replica_fsync,
+        )  # fmt: skip
+        if not fast.set_up_known(known, self, (client,), name, options):
+            self._set_up((as_node(client, self._blocks_threads),), name, options)
+        if blocking_timeout is not None or retry is not None or on_lost is not None:
+            self._set_own(blocking_timeout, retry, on_lost)
 
     _construct = __init__
 
-    def _set_up(
-        self,
-        given: dict[str, Any],
-        nodes: tuple[Node, ...],
-        key: bytes,
-        drift_factor: float = DRIFT_FACTOR,
-    ) -> None:
+    def _set_up(self, nodes: tuple[Node, ...], name: str | bytes | None, options: tuple[Any, ...]) -> None:
         """Check the arguments of the constructor and set up the lock. Sends nothing."""
-        if given["name"] is not None:
-            check_key(nodes, given["name"], key)
-        speak_as_clients(self, nodes)
-        timeout, blocking_timeout = given["timeout"], given["blocking_timeout"]
-        timeout = None if timeout is None else as_seconds(timeout, "timeout")
-        sleep = seconds(given["sleep"], "sleep", zero=True)
-        if blocking_timeout is not None:
-            blocking_timeout = seconds(blocking_timeout, "blocking_timeout", zero=True)
-        retry = retry_of(given["retry"], sleep)
-        options = LockOptions.check(given, key, len(nodes), drift_factor)
-        if given["restart_grace"] is not None:
-            nodes = with_grace(nodes, seconds(given["restart_grace"], "restart_grace"))
-        engine, choice = chosen(nodes, given["engine"], key)
-        # This bypasses the checks of __setattr__. With fewer than 30 attributes, and if __dict__ is not read,
-        # the interpreter stores them in the object itself, where access is fastest.
-        put = partial(object.__setattr__, self)
-        put("name", given["name"])
-        put("timeout", timeout)
-        put("sleep", sleep)
-        put("blocking", check_bool(given["blocking"], "blocking"))
-        put("blocking_timeout", blocking_timeout)
-        put("thread_local", options.thread_local)
-        put("raise_on_release_error", check_bool(given["raise_on_release_error"], "raise_on_release_error"))
-        put("retry", retry)
-        put("engine_choice", choice)
-        layout = self._make_layout(key, engine.nodes)
-        if (layout.is_reentrant or layout.is_shared) and not options.thread_local:
-            raise ValueError("thread_local must be True: this lock belongs to the thread that holds it")
-        if layout.has_fence:
-            options = options._replace(fence=True, max_handoffs=0)
-        elif options.fence and type(layout) is not StringLayout:
-            raise ValueError(
-                "fence=True is for Lock and RedLock; a reentrant lock with a fence is FencedLock"
+        key = self._key_of(options[_PREFIX], name)
+        profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
+        attributes = vars(self)
+        if "_profile" in attributes:  # the constructor runs again
+            for lazy in (*LAZY, "_on_lost"):
+                attributes.pop(lazy, None)
+        attributes.update(profile.attributes, _profile=profile, name=name, _key=key)
+        if profile.needs_name:
+            self._apply_name()
+        if len(key) > MAX_KEY // 2:
+            self._make_layout(key, nodes)  # it checks that its related keys fit
+
+    def _key_of(self, prefix: str | bytes, name: Any) -> bytes:
+        return key_bytes(prefix, name)
+
+    @classmethod
+    def _new_profile(cls, nodes: tuple[Node, ...], options: tuple[Any, ...], key: bytes) -> Profile:
+        given = dict(zip(cls._option_names, options, strict=True))
+        if given["node_timeout"] is None and "quorum" not in given:
+            given["node_timeout"] = node_limit(nodes[0])
+        profile = Profile(cls._layout, nodes, given, key)
+        if cls._backend_type is LockBackend:
+            profile.attributes["_fast_blocks"] = fast.blocks_for(
+                profile, cls, cls._plain_methods, cls._layout
             )
-        if options.waiting == "channel" and not layout.channel:
-            raise ValueError("waiting must not be 'channel': nothing is published when this lock is released")
-        holders = self._make_holders(engine, options, layout)
-        backend = self._backend_type(self, options, engine, layout, holders)
-        put("_backend", backend)
-        put("_engine", engine)
-        put("_queue", backend.queue)
+        return profile
+
+    def _apply_name(self) -> None:
+        """Set up what a profile cannot share; see `Profile.needs_name`."""
+        profile = self._profile
+        if self.name is not None:
+            check_key(profile.nodes, self.name, self._key)
+        speak_as_clients(self, profile.nodes)
+        vars(self)["_engine"] = profile.engine_for(self._key)
+
+    def _set_own(self, blocking_timeout: Seconds | None, retry: Retry | None, on_lost: OnLost | None) -> None:
+        """Check and set the options that often differ from call to call, and so are not in the profile."""
+        attributes = vars(self)
+        if blocking_timeout is not None:
+            attributes["blocking_timeout"] = seconds(blocking_timeout, "blocking_timeout", zero=True)
+        if retry is not None:
+            attributes["retry"] = retry_of(retry, self.sleep)
+        if on_lost is not None:
+            attributes.update(_on_lost=check_on_lost(on_lost), _fast_blocks=None)
+
+    def _arguments(self) -> dict[str, Any]:
+        """The arguments with which `_construct` creates a copy."""
+        profile = self._profile
+        return {**profile.given, "client": profile.nodes[0], "name": self.name, "on_lost": self._on_lost}
+
+    @Lazy
+    def _backend(self) -> LockBackend:
+        return backend_of(self)
+
+    @Lazy
+    def _queue(self) -> Queue:
+        return self._backend.queue
+
+    def _new_backend(self) -> LockBackend:
+        engine, options = self._engine, self._profile.options
+        if self._on_lost is not None:  # the holds of a reentrant lock tell lock objects apart by their terms
+            options = options._replace(on_lost=self._on_lost, terms=Terms(*options.terms))
+        layout = self._make_layout(self._key, engine.nodes)
+        return self._backend_type(self, options, engine, layout, self._make_holders(engine, options, layout))
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
         """How the lock is stored."""
@@ -167,7 +206,7 @@ class LockBase(ABC):
 
     def __repr__(self) -> str:
         nodes = ", ".join(node.address for node in self.nodes)
-        return f"<{type(self).__name__} {self._backend.key!r} on {nodes}>"
+        return f"<{type(self).__name__} {self._key!r} on {nodes}>"
 
     # ---- local state: nothing is sent ----
 
@@ -238,11 +277,11 @@ class LockBase(ABC):
 
     def _acquire_options(
         self,
-        sleep: Seconds | None,
-        blocking: bool | None,
-        blocking_timeout: Seconds | None,
-        token: str | bytes | None,
-        unknown: dict[str, Any],
+        sleep: Seconds | None = None,
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        token: str | bytes | None = None,
+        unknown: dict[str, Any] | None = None,
     ) -> AcquireOptions:
         """Check the arguments of one acquire. The settings of the lock replace omitted ones."""
         if unknown:
@@ -258,19 +297,19 @@ class LockBase(ABC):
         return AcquireOptions(retry, blocking, timeout, None if token is None else token_bytes(token))
 
     def _check_named(self) -> None:
-        if not self._backend.key:
+        if not self._key:
             raise ValueError(_NAMELESS)
 
     def _check_transactions(self) -> None:
         """Raise TypeError if the lock has no transactions."""
-        if not self._backend.layout.has_transactions:
+        if not self._layout.has_transactions:
             raise TypeError(f"a {type(self).__name__} has no transactions: use a Lock or a ReentrantLock")
 
     def _hand_over(self, lease: Lease) -> None:
         hand_over(self._backend, lease)
 
     def _lost_meanwhile(self, reason: str) -> LockLost:
-        key = self._backend.key
+        key = self._key
         return LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
 
     def _not_clean(self, problem: LockError, error: BaseException | None) -> None:
@@ -280,4 +319,4 @@ class LockBase(ABC):
         elif self.raise_on_release_error:
             raise problem
         else:
-            _log.warning("lock %s was not released cleanly: %s", quoted(self._backend.key), problem)
+            _log.warning("lock %s was not released cleanly: %s", quoted(self._key), problem)

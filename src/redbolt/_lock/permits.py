@@ -33,6 +33,7 @@ class PermitLock(LockBase):
     """A lock that as many may hold at once as there are permits."""
 
     permits: int
+    _layout = PermitLayout
 
     def __init__(
         self,
@@ -44,9 +45,11 @@ class PermitLock(LockBase):
     ) -> None:
         object.__setattr__(self, "permits", check_permits(permits))
         super().__init__(client, name, timeout, **options)
-        self._backend.options.given["permits"] = self.permits  # type: ignore[index]  # for copies
 
     _construct = __init__
+
+    def _arguments(self) -> dict[str, Any]:
+        return {**super()._arguments(), "permits": self.permits}
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
         return PermitLayout(key, nodes, self.permits)

@@ -12,11 +12,13 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Sender, Step
 from redbolt._holders.loss_notifier import OnLost
-from redbolt._lock.attributes import given_to
-from redbolt._lock.base import LockBase
+from redbolt._lock.attributes import unexpected
+from redbolt._lock.base import OPTIONS, LockBase
 from redbolt._operations.by_key import ByKey
+from redbolt._profile import fast
 from redbolt._profile.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_LIMIT
-from redbolt.node import NodeLike, as_nodes, check_key, with_own_names
+from redbolt._profile.profile import Profile, known
+from redbolt.node import Node, NodeLike, as_nodes, check_key, with_own_names
 from redbolt.retry import Retry
 
 __all__ = ["Grant", "QuorumLock", "grant", "is_resource"]
@@ -46,7 +48,7 @@ def grant(votes: Votes | None) -> Grant:
 class QuorumLock(LockBase):
     """A lock on a quorum of nodes."""
 
-    _prefix: str | bytes
+    _option_names = (*OPTIONS, "quorum", "retry_count", "retry_delay", "clock_drift_factor")
     _manager_retry: Retry
     _odd_nodes: Any  # nodes whose client may change the names of keys
     _by_key: ByKey
@@ -83,19 +85,41 @@ class QuorumLock(LockBase):
         replica_fsync: bool = False,
         **unknown: Any,
     ) -> None:
-        given = given_to(self, locals())
-        key = b"" if name is None else key_bytes(prefix, name)
-        given["clients"] = nodes = as_nodes(clients, self._blocks_threads)
-        self._set_up(given, nodes, key, clock_drift_factor)
-        key_bytes(prefix, "resource")
-        tries = check_tries(retry_count, "retry_count")
-        self._prefix = prefix
-        self._odd_nodes = with_own_names(nodes)
-        self._manager_retry = Retry(tries, seconds(retry_delay, "retry_delay", zero=True))
-        options = self._backend.options
-        self._by_key = ByKey(self._engine, options.quorum, options.node_timeout_ns, options.drift_factor)
+        if unknown:
+            raise unexpected(f"{type(self).__name__}()", unknown)
+        options = (
+            timeout, sleep, blocking, thread_local, raise_on_release_error, prefix, node_timeout, engine,
+            max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
+            replica_timeout, replica_fsync, quorum, retry_count, retry_delay, clock_drift_factor,
+        )  # fmt: skip
+        if not fast.set_up_known(known, self, clients, name, options):
+            self._set_up(as_nodes(clients, self._blocks_threads), name, options)
+        if blocking_timeout is not None or retry is not None or on_lost is not None:
+            self._set_own(blocking_timeout, retry, on_lost)
 
     _construct = __init__
+
+    def _key_of(self, prefix: str | bytes, name: Any) -> bytes:
+        return b"" if name is None else key_bytes(prefix, name)
+
+    @classmethod
+    def _new_profile(cls, nodes: tuple[Node, ...], options: tuple[Any, ...], key: bytes) -> Profile:
+        profile = super()._new_profile(nodes, options, key)
+        given, checked = profile.given, profile.options
+        tries = check_tries(given["retry_count"], "retry_count")
+        profile.attributes.update(
+            _odd_nodes=with_own_names(nodes),
+            _manager_retry=Retry(tries, seconds(given["retry_delay"], "retry_delay", zero=True)),
+            _by_key=ByKey(
+                profile.engine_for(key), checked.quorum, checked.node_timeout_ns, checked.drift_factor
+            ),
+        )
+        return profile
+
+    def _arguments(self) -> dict[str, Any]:
+        arguments = super()._arguments()
+        del arguments["client"]
+        return {**arguments, "clients": self._profile.nodes}
 
     def transaction(self, *keys: Any, **options: Any) -> NoReturn:
         """Raise TypeError: only a lock on one server has transactions."""
@@ -109,14 +133,14 @@ class QuorumLock(LockBase):
 
     def _resource(self, resource: str | bytes) -> bytes:
         """The key of a resource, in the manager style."""
-        key = key_bytes(self._prefix, resource)
+        key = key_bytes(self._profile.prefix, resource)
         if self._odd_nodes:
             check_key(self._odd_nodes, resource, key)
         return key
 
     def _ttl(self, ttl_ms: int) -> int:
         return lease_ms(
-            min(whole(ttl_ms, "ttl_ms"), 1 << 60) / 1000, self._backend.options.drift_factor, "ttl_ms"
+            min(whole(ttl_ms, "ttl_ms"), 1 << 60) / 1000, self._profile.options.drift_factor, "ttl_ms"
         )
 
     def _unlock(

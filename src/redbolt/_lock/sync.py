@@ -15,18 +15,19 @@ from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.blocks import Block, anchor_of_block, enter_context, leave_context, release_block
 from redbolt._holders.calls import make_calls
+from redbolt._holders.fast_blocks import FastBlock
 from redbolt._holders.labels import Holder, find_holder, label_of
 from redbolt._holders.states import Holders, HolderState
 from redbolt._holders.threads import holders_of_name, holders_of_object
-from redbolt._lock.attributes import Missing
+from redbolt._lock.attributes import Lazy, Missing
 from redbolt._lock.base import LockBase
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
+from redbolt._lock.promotion import continue_release, interrupt_release, withdraw
 from redbolt._profile.layout import Layout
 from redbolt._profile.options import LockOptions
 from redbolt.errors import LockError
 from redbolt.lease import Lease, Lost, Terms
-from redbolt.node import Node
 
 if TYPE_CHECKING:
     from redbolt._transaction.keys import Key
@@ -42,24 +43,19 @@ class SyncLock(LockBase):
     """A lock whose holders are threads."""
 
     _blocks_threads = True
-    _current: Callable[[], HolderState]
-    _fast_path: FastPath
-    _new_token: Callable[[], bytes] | None
-    _labels_tokens: bool
 
     def _make_holders(self, engine: Engine, options: LockOptions, layout: Layout) -> Holders:
         if layout.is_reentrant:
-            return holders_of_name(engine, b"%b:%b" % (layout.side, options.key))
+            return holders_of_name(engine, b"%b:%b" % (layout.side, self._key))
         return holders_of_object(options.thread_local)
 
-    def _set_up(self, given: dict[str, Any], nodes: tuple[Node, ...], key: bytes, *drift: float) -> None:
-        super()._set_up(given, nodes, key, *drift)
-        backend = self._backend
-        put = partial(object.__setattr__, self)
-        put("_current", backend.holders.current)
-        put("_fast_path", backend.fast_path())
-        put("_new_token", backend.spec.new_token)
-        put("_labels_tokens", backend.layout.labels_tokens)
+    @Lazy
+    def _current(self) -> Callable[[], HolderState]:
+        return self._backend.holders.current
+
+    @Lazy
+    def _fast_path(self) -> FastPath:
+        return self._backend.fast_path()
 
     def _loss_of(self, lease: Lease | None) -> Lost:
         return Lost(lease)
@@ -111,19 +107,17 @@ class SyncLock(LockBase):
             or unknown
         ):
             options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
-        # The uncontended path uses no properties, and calls no instance attributes like methods: CPython 3.11
-        # does not cache these lookups.
-        current, backend, engine = self._current, self._backend, self._engine
-        state = current()
+        backend, engine = self._backend, self._engine
+        state = backend.holders.current()
         owner = state.owner or process.owner()
         votes: Votes | None = None
         made: list[Lease] = []
         try:
             # The lock is probably free.
-            if state.lease is None and token is None and not self._queue.waiters and backend.has_shortcut:
-                has_company, make = backend.has_company, self._new_token
+            if state.lease is None and token is None and not backend.queue.waiters and backend.has_shortcut:
+                has_company, make = backend.has_company, backend.spec.new_token
                 votes = backend.spec.votes(engine) if has_company else engine.votes()
-                if self._labels_tokens:
+                if backend.layout.labels_tokens:
                     granted = self._fast_path.acquire(votes, None, state.label or label_of(state))
                 else:
                     granted = self._fast_path.acquire(votes, None if make is None else make())
@@ -175,7 +169,8 @@ class SyncLock(LockBase):
 
     def _give_back(self, state: HolderState, lease: Lease | None, terms: Terms | None = None) -> None:
         """Release a lease that this holder state had."""
-        backend, queue = self._backend, self._queue
+        backend = self._backend
+        queue = backend.queue
         votes: Votes | Literal[True] | None = None
         begun = False
         if lease is not None:
@@ -341,40 +336,63 @@ class SyncLock(LockBase):
         result: T = module.update(function, module.Call((self,), keys, options, decode))
         return result
 
+    _plain_methods = (("acquire", acquire), ("release", release))
+
     def __enter__(self) -> Self:
-        engine, backend = self._engine, self._backend
-        owner = backend.holders.number()
-        before = self._current().lease
-        count = 0 if before is None else before.count
-        block: Block | None = None
+        fast, engine = self._fast_blocks, self._engine
+        begun: list[FastBlock] = []
+        made: list[Lease] = []
+        state = before = block = None
         try:
-            if not self.acquire():
+            if fast is not None and fast.enter(self, begun):
+                return self
+            backend = self._backend
+            current, owner = backend.holders.current(), backend.holders.number()
+            before = current.lease
+            count = 0 if before is None else before.count
+            state = current
+            if begun:
+                options, tracker = self._acquire_options(), partial(tracker_for, engine)
+                acquired = run(
+                    backend.acquire(engine, tracker, state, owner, options, begun[0].votes, made), engine
+                )
+            else:
+                acquired = self.acquire()
+            if not acquired:
                 run(backend.raise_timeout(engine), engine)
-            state = self._current()
             lease = state.lease
             assert lease is not None
             block = Block(anchor_of_block(), owner, state, lease, backend.options.terms)
             backend.blocks.begin(block)
             enter_context(block)
             return self
-        except BaseException:
+        except BaseException:  # undo what this call has acquired before it was interrupted
             if block is not None:
                 backend.blocks.forget(block)
-            state = self._current()
-            lease = state.lease
-            # Undo what this call acquired before it was interrupted.
-            if before is not None and lease is before:
-                before.count = count
-            elif lease is not None and lease.owner == owner:
-                backend.undo(engine, state, None, [lease])
+            if state is not None:
+                lease = state.lease
+                if before is not None and lease is before:
+                    before.count = count
+                elif lease is not None and lease.owner == owner:
+                    made = [lease]
+                backend.undo(engine, state, None, made)
+            if begun and not made:
+                withdraw(self, engine, begun[0])
             raise
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        backend = self._backend
-        block = backend.blocks.end(anchor_of_block(), backend.holders.number(), self._current())
+        fast = self._fast_block
         try:
+            if fast is not None and fast.exit(self):
+                return
+            backend = self._backend
+            state = backend.holders.current()
+            if fast is not None and fast.has_ended:
+                run(continue_release(backend, self._engine, state, fast), self._engine)
+                return
+            block = backend.blocks.end(anchor_of_block(), backend.holders.number(), state)
             if block is None:
                 self.release()
             else:
@@ -382,6 +400,10 @@ class SyncLock(LockBase):
                 self._end(block)
         except LockError as problem:
             self._not_clean(problem, error)
+        except BaseException:
+            if fast is not None and fast.has_ended:
+                interrupt_release(self._backend, self._current(), fast)
+            raise
 
     __aenter__ = Missing("this lock blocks its thread; for 'async with' take the one in redbolt.asyncio")
 

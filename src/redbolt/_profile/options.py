@@ -27,8 +27,8 @@ from redbolt.retry import Retry
 
 __all__ = [
     "DRIFT_FACTOR", "MAX_HANDOFFS", "NEVER", "REDLOCK_LIMIT", "AcquireOptions", "LockOptions",
-    "ReplicaOptions", "node_limit", "polling", "retry_of", "waiting_of_several", "with_timeout",
-    "without_lease",
+    "ReplicaOptions", "check_on_lost", "node_limit", "polling", "retry_of", "waiting_of_several",
+    "with_timeout", "without_lease",
 ]  # fmt: skip
 
 DRIFT_FACTOR: Final = 0.01
@@ -62,6 +62,22 @@ def retry_of(retry: Any, sleep: float) -> Retry:
     if not isinstance(retry, Retry):
         raise TypeError(f"retry must be a redbolt.Retry or None, not {type(retry).__name__}")
     return retry
+
+
+def check_on_lost(on_lost: OnLost) -> OnLost:
+    """Check the callback for a lost lease."""
+    if not callable(on_lost):
+        raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
+    _check_agent()
+    return on_lost
+
+
+def _check_agent() -> None:
+    if process.is_subinterpreter():
+        raise RuntimeError(
+            "there is no agent in a sub-interpreter, so no lease is renewed there: give a timeout, and"
+            " neither renew=True nor on_lost"
+        )
 
 
 def with_timeout(common: dict[str, Any], timeout: Seconds | None, options: dict[str, Any]) -> dict[str, Any]:
@@ -134,8 +150,6 @@ class LockOptions(NamedTuple):
     """The settings of a lock.
 
     Attributes:
-        given: the constructor's arguments by name, with nodes in place of clients.
-        key: the key on the servers.
         terms: the length of its leases, and whether they are renewed.
         drift_factor: the maximum clock drift, as a fraction of the lease.
         quorum: how many nodes must agree.
@@ -144,14 +158,12 @@ class LockOptions(NamedTuple):
         local_queue: whether the waiters of the process share one queue.
         max_handoffs: how often in a row the lock is handed off within the process.
         waiting: the only method of waiting; None for the best one that the servers support.
-        on_lost: called when a lease is lost.
+        on_lost: called when a lease is lost; None in a profile.
         fence: whether each lease gets a fencing number.
         replicas: how many replicas have to confirm a write, within how many milliseconds, and whether they
             must have it on disk; None if none has to.
     """
 
-    given: Mapping[str, Any]
-    key: bytes
     terms: Terms
     drift_factor: float
     quorum: int
@@ -165,9 +177,7 @@ class LockOptions(NamedTuple):
     replicas: ReplicaOptions | None
 
     @classmethod
-    def check(
-        cls, given: Mapping[str, Any], key: bytes, nodes: int, drift_factor: float = DRIFT_FACTOR
-    ) -> LockOptions:
+    def check(cls, given: Mapping[str, Any], nodes: int, drift_factor: float = DRIFT_FACTOR) -> LockOptions:
         """Check the arguments of a constructor for a lock on ``nodes`` nodes.
 
         Raises:
@@ -175,7 +185,7 @@ class LockOptions(NamedTuple):
         """
         timeout: Seconds | None = given["timeout"]
         timeout = None if timeout is None else as_seconds(timeout, "timeout")
-        waiting, on_lost = given["waiting"], given["on_lost"]
+        waiting = given["waiting"]
         if waiting is not None and waiting not in METHODS:
             raise ValueError(f"waiting must be None or one of {', '.join(METHODS)}, not {waiting!r}")
         renew, max_hold = given["renew"], given["max_hold"]
@@ -183,13 +193,8 @@ class LockOptions(NamedTuple):
         hold_ns = NEVER if max_hold is None else milliseconds(max_hold, "max_hold") * 1_000_000
         if max_hold is not None and not renewed:
             raise ValueError("max_hold is for leases that are renewed; a fixed one has its timeout")
-        if on_lost is not None and not callable(on_lost):
-            raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
-        if (renewed or on_lost is not None) and process.is_subinterpreter():
-            raise RuntimeError(
-                "there is no agent in a sub-interpreter, so no lease is renewed there: give a timeout, and"
-                " neither renew=True nor on_lost"
-            )
+        if renewed:
+            _check_agent()
         drift_factor = check_drift(drift_factor)
         length_ms = lease_ms(_DEFAULT_LEASE if timeout is None else timeout, drift_factor)
         if hold_ns < length_ms * 1_000_000:
@@ -205,8 +210,6 @@ class LockOptions(NamedTuple):
         if replicas is not None:
             node_timeout_ns += replicas.limit_ms * 1_000_000
         return cls(
-            given,
-            key,
             Terms(length_ms, drift_ns(length_ms, drift_factor), renewed, hold_ns),
             drift_factor,
             quorum,
@@ -215,7 +218,7 @@ class LockOptions(NamedTuple):
             check_bool(given["local_queue"], "local_queue"),
             0 if fence or replicas else handoffs,  # the servers number each holder, or confirm each token
             waiting,
-            on_lost,
+            None,
             fence,
             replicas,
         )

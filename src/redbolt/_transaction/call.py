@@ -46,11 +46,11 @@ class Call(Generic[L]):
         self.locks = locks
         self.acquire_all = acquire_all
         self.options = options
-        self.keys = DataKeys(locks[0]._engine, [lock._backend.key for lock in locks])
+        self.keys = DataKeys(locks[0]._engine, [lock._key for lock in locks])
         self.items = self.keys.items(keys)
         self.commands = reading(self.items)
         self.decode = decode is not None and check_bool(decode, "decode")
-        if decode is None and locks[0]._backend.options.given["client"].key_form.decodes:
+        if decode is None and locks[0]._profile.nodes[0].key_form.decodes:
             _warn_of_bytes()
 
 

@@ -7,7 +7,6 @@ Where only one of two threads may act, it is the one whose ``pop`` succeeds.
 
 from __future__ import annotations
 
-import threading
 import weakref
 from collections import deque
 from itertools import islice
@@ -18,7 +17,6 @@ from redbolt._base.clock import now_ns, on_offset
 from redbolt._base.tokens import fresh_token, new_token
 from redbolt._engine import Engine, Votes, common_order
 from redbolt._engine.drivers import LockSpec, Sender, Tracker, WakeEvent
-from redbolt._redis.commands import Command
 from redbolt._waiting.outage import Outage
 from redbolt._waiting.schedule import State
 from redbolt.lease import Lease
@@ -32,8 +30,6 @@ __all__ = [
     "SharedQueue",
     "Waiter",
     "Waiting",
-    "lease_in_queue",
-    "queue_for",
 ]
 
 JUST_NS: Final = 2_000_000
@@ -225,12 +221,15 @@ class Waiting(str):
         return self
 
 
+_NOT_WAITED: Final = Waiting("tracking", "not waited yet")
+
+
 class Queue:
     """See the module.
 
     Attributes:
         engine: the engine for the lock's nodes.
-        order: the order in which nodes are asked; see `redbolt._engine.common_order`.
+        name: keeps the entry of its key in `redbolt._waiting.names`.
         waiters: in order of arrival. The first one asks the servers.
         lease: the valid lease held in this process, as far as is known.
         is_busy: whether a transaction waits for the reply to its first attempt or its commit. It wakes the
@@ -258,6 +257,7 @@ class Queue:
 
     __slots__ = (
         "__weakref__",
+        "_order",
         "engine",
         "grants",
         "handed_off_ns",
@@ -268,7 +268,7 @@ class Queue:
         "lease",
         "method",
         "missed_handoffs",
-        "order",
+        "name",
         "outage",
         "raced_ns",
         "released_ns",
@@ -284,8 +284,9 @@ class Queue:
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
-        self.order = common_order(engine.nodes)
-        self.method = Waiting("tracking", "not waited yet")
+        self.name: object = None
+        self._order: tuple[int, ...] = ()
+        self.method = _NOT_WAITED
         self.reset()
         _queues.add(self)
 
@@ -303,6 +304,12 @@ class Queue:
         self.usual_wait_ns = 15_000_000
         self.missed_handoffs = [0] * len(self.engine.nodes)
         self.stuck_until_ns: dict[int, int] = {}
+
+    @property
+    def order(self) -> tuple[int, ...]:
+        """The order in which nodes are asked; see `redbolt._engine.common_order`."""
+        self._order = self._order or common_order(self.engine.nodes)
+        return self._order
 
     def is_held_here(self) -> bool:
         """Whether a valid lease is held in this process."""
@@ -472,24 +479,6 @@ class SharedQueue(Queue):
 
 
 _queues: weakref.WeakSet[Queue] = weakref.WeakSet()
-_by_name: weakref.WeakValueDictionary[tuple[Engine, bytes, int], Queue] = weakref.WeakValueDictionary()
-_lock = threading.RLock()  # a signal handler may create a lock while its thread creates one
-
-
-def queue_for(engine: Engine, key: bytes, command: Command, kind: type[Queue] = Queue) -> Queue:
-    """The process's one queue for a lock name on these nodes that is acquired by this command."""
-    name = engine, key, command.index
-    with _lock:
-        queue = _by_name.get(name)
-        if queue is None:
-            queue = _by_name[name] = kind(engine)
-        return queue
-
-
-def lease_in_queue(engine: Engine, key: bytes, command: Command) -> Lease | None:
-    """The lease held in this process according to the queue of the name, or None."""
-    queue = _by_name.get((engine, key, command.index))
-    return None if queue is None else queue.lease
 
 
 def _on_offset(offset_ns: int) -> None:
@@ -499,8 +488,6 @@ def _on_offset(offset_ns: int) -> None:
 
 
 def _after_fork() -> None:
-    global _lock
-    _lock = threading.RLock()
     for queue in list(_queues):
         waiters = list(queue.waiters)
         queue.reset()

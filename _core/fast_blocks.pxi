@@ -1,0 +1,222 @@
+# The `with` block of a lock that is free, and that nothing else in the process uses; see
+# `redbolt._holders.fast_blocks`. No Python code runs between a check of the tables and their change, so neither
+# another thread nor a signal handler can come in between.
+
+import sys
+
+from cpython.contextvars cimport PyContextVar_Set
+from cpython.weakref cimport PyWeakref_NewRef
+from cython cimport final, no_gc_clear
+
+
+@final
+cdef class FastBlocks:
+    """Begins the fast blocks of one profile; see `redbolt._holders.fast_blocks.FastBlocks`."""
+
+    cdef object shared, kind, plain, terms, thread_kind, wake_event
+    cdef object lease_ms, quorum, drift_ns, node_timeout_ns, acquire, renew, restore, delete, delete_latch
+    cdef object context, of_thread, label_for, between, skipped
+    cdef dict holders, names
+    cdef bint renewed, has_plain_key
+    cdef int generation
+
+    def __cinit__(self, shared, kind, tuple plain, layout, options, bint has_plain_key):
+        self.shared = shared
+        self.holders, self.names = shared.holders, shared.names
+        self.context, self.of_thread, self.label_for = shared.context, shared.of_thread, shared.label_for
+        self.between, self.skipped = shared.between, shared.skipped
+        self.thread_kind = threading.local
+        self.kind, self.plain, self.has_plain_key = kind, plain, has_plain_key
+        self.terms = options.terms
+        self.lease_ms, self.drift_ns, self.renewed = self.terms.lease_ms, self.terms.drift_ns, self.terms.renewed
+        self.quorum, self.node_timeout_ns = options.quorum, options.node_timeout_ns
+        self.acquire, self.renew, self.restore = layout.acquire, layout.renew, layout.restore
+        self.delete, self.delete_latch = layout.delete, layout.delete_latch
+
+    cdef inline bint is_same_process(self) except -1:
+        """Whether there was no fork that Python has not noticed, and threads have not become greenlets."""
+        return known_generation == rb_generation and threading.local is self.thread_kind
+
+    cdef inline bint is_unused(self, bytes key) except -1:
+        return key not in self.names and key not in self.holders
+
+    cdef bint has_plain_methods(self, dict attributes) except -1:
+        """Whether no derived class and no test has replaced the methods that a block stands for."""
+        for name, method in <tuple>self.plain:
+            if getattr(self.kind, name) is not method or name in attributes:
+                return False
+        return True
+
+    cdef bytes label(self, caller, frame):
+        """As `redbolt._holders.labels.place_label`."""
+        while self.skipped(frame.f_globals.get("__name__", "")) and frame.f_back is not None:
+            frame = frame.f_back
+        return self.label_for(caller, frame.f_code.co_filename, frame.f_lineno)
+
+    cpdef FastBlock prepare(self, lock, task, bytes commands=None, int count=0):
+        """A block of the calling thread, or of a task, whose attempt is not sent yet. None if it cannot be fast."""
+        cdef dict attributes = lock.__dict__
+        cdef bytes key = attributes["_key"]
+        cdef FastBlock block
+        if not (key and self.is_unused(key) and self.is_same_process() and self.has_plain_methods(attributes)):
+            return None
+        block = FastBlock.__new__(FastBlock)
+        block.blocks, block.key, block.terms, block.generation = self, key, self.terms, rb_generation
+        block.lock = PyWeakref_NewRef(lock, None)
+        block.engine = attributes["_engine"]
+        block.process_generation = _process.generation
+        if self.generation != rb_generation:
+            self.wake_event = self.shared.wake_event_of(block.engine)
+            self.generation = rb_generation
+        frame = sys._getframe(1)
+        block.anchor = self.shared.anchor_of_block() if frame.f_code.co_name in self.between else frame
+        if task is None:
+            block.caller = getattr(self.of_thread, "caller", None)
+            if block.caller is None or block.caller.generation != block.process_generation:
+                block.caller = self.shared.calling_thread()
+        else:
+            block.caller, block.is_of_task = task, True
+        if self.has_plain_key:
+            block.value = fresh_token(self.label(block.caller.thread.name if task is None else task.get_name(), frame))
+        else:
+            block.layout = lock._make_layout(key, block.engine.nodes)
+            block.value = block.layout.new_token() if block.layout.makes_tokens else fresh_token()
+        block.votes = block.engine.votes(commands, count) if count else Votes.__new__(Votes)
+        block.in_transaction = commands is not None
+        return block
+
+    def enter(self, lock, list begun not None, bytes commands=None, int count=0):
+        """Acquire the lock for the calling thread, and begin its block."""
+        cdef FastBlock block = self.prepare(lock, None, commands, count)
+        if block is None:
+            return False
+        begun.append(block)
+        block.attempt(block.engine)
+        return block.begin(lock)
+
+
+@final
+@no_gc_clear  # __dealloc__ needs the tables
+cdef class FastBlock:
+    """One block and its lease; see `redbolt._holders.fast_blocks.FastBlock`."""
+
+    cdef FastBlocks blocks
+    cdef object lock, engine
+    cdef int generation
+    cdef bint is_of_task, is_open
+    cdef readonly bytes key, value
+    cdef readonly Votes votes, release_votes
+    cdef readonly object renewal, terms, layout, process_generation
+    cdef readonly bint in_transaction, has_ended
+    cdef public object anchor, caller, outer, owner, state, lease, backend, latch
+
+    def __dealloc__(self):
+        if self.is_open and self.blocks.holders is not None:  # its lock object is gone
+            self.unlist()
+
+    cdef int unlist(self) except -1:
+        if self.blocks.holders.get(self.key) is self.lock:
+            del self.blocks.holders[self.key]
+        return 0
+
+    cpdef attempt(self, sender):
+        """Send the attempt. A task awaits the result."""
+        cdef FastBlocks b = self.blocks
+        cdef Request r
+        cdef Engine engine
+        extra = () if self.layout is None else self.layout.extra
+        if isinstance(sender, Engine):
+            engine = <Engine>sender
+            if engine.generation != rb_generation:
+                engine.set_up()
+            memset(&r, 0, sizeof(r))
+            r.engine = engine.e
+            r.asked = <uint64_t>-1
+            r.fresh = True  # no connection has to be searched for an earlier write of the token
+            run_try(
+                &r, self.votes, self.key, self.value, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns,
+                b.acquire.index, extra,
+            )  # fmt: skip
+            return None
+        return sender.attempt(
+            self.votes, self.key, self.value, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns, b.acquire, extra
+        )
+
+    cpdef bint begin(self, lock) except -1:
+        """Begin the block if the attempt was granted, and the name is still unused."""
+        cdef FastBlocks b = self.blocks
+        cdef Votes votes = self.votes
+        cdef dict attributes = lock.__dict__
+        if votes.verdict == GRANTED and b.renewed:
+            self.renewal = self.engine.renew(
+                self.key, self.value, votes.maybe_written, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns,
+                votes.started_ns, votes.valid_until_ns, 1 << 62, b.renew, b.restore, b.wake_event,
+            )  # fmt: skip
+        if votes.verdict != GRANTED or not b.is_unused(self.key):
+            self.stop()
+            return False
+        b.holders[self.key] = self.lock
+        attributes["_fast_block"] = self
+        self.is_open = True
+        if not self.is_of_task:
+            outer = b.context.get()
+            while outer is not None and outer.anchor is None:
+                outer = outer.outer
+            self.outer = outer
+            PyContextVar_Set(b.context, self)
+        return True
+
+    cdef int stop(self) except -1:
+        self.anchor = None
+        if self.renewal is not None:
+            self.renewal.stop()
+        return 0
+
+    def claim(self):
+        """Keep the block from ending by itself, to promote it. False if it has ended."""
+        self.is_open = False
+        return not self.has_ended
+
+    cpdef bint end(self, lock) except -1:
+        """End the block and the renewal, if all that is left to do is to delete the token."""
+        cdef FastBlocks b = self.blocks
+        cdef dict attributes = lock.__dict__
+        renewal = self.renewal
+        if self.generation != rb_generation or not b.is_same_process() or not b.has_plain_methods(attributes):
+            return False
+        if rb_now_ns() >= self.votes.valid_until_ns if renewal is None else renewal.lost or renewal.awaits_quorum:
+            return False
+        if not self.is_open or self.key in b.names:
+            return False
+        self.is_open, self.has_ended = False, True
+        self.unlist()
+        del attributes["_fast_block"]
+        self.stop()
+        if not self.is_of_task and b.context.get() is self:
+            PyContextVar_Set(b.context, self.outer)
+        return True
+
+    cpdef release(self, sender):
+        """Send the delete. A task awaits the result."""
+        cdef FastBlocks b = self.blocks
+        cdef int64_t written = self.votes.maybe_written
+        if self.renewal is not None:
+            written |= <int64_t>self.renewal.maybe_written
+        arguments = (self.value,) if self.layout is None else self.layout.release(self)[1]
+        self.release_votes = Votes.__new__(Votes)
+        return sender.round(self.release_votes, b.delete, self.key, arguments, b.quorum, b.node_timeout_ns, written)
+
+    cpdef bint is_released(self, sender) except -1:
+        """Whether the delete was confirmed, and nobody in the process has come for the lock meanwhile."""
+        if self.release_votes.verdict != GRANTED or not self.release_votes.deleted or self.key in self.blocks.names:
+            return False
+        if self.latch:
+            sender.post(self.blocks.delete_latch, self.latch, ())
+        return True
+
+    def exit(self, lock):
+        """End the block of a thread, and release the lock."""
+        if not self.end(lock):
+            return False
+        self.release(self.engine)
+        return self.is_released(self.engine)

@@ -1,0 +1,74 @@
+# Creates a lock object whose profile is known; the twin of `redbolt._profile.profile.profile_for`.
+
+from cpython.ref cimport Py_INCREF
+from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
+from libc.stdlib cimport getenv
+
+from redbolt import node as _node
+
+cdef Py_ssize_t USUAL_KEY = MAX_KEY // 2    # a longer one may leave no room for the names of related keys
+cdef object Node = _node.Node
+cdef object node_of_url = _node.node_of_url
+
+
+cdef object known_node(client):
+    """The node of a URL, or of a client whose settings are those that were last read; else None."""
+    cdef tuple known
+    if type(client) is str:
+        return node_of_url(client)
+    if type(client) is Node:
+        return client
+    pool = getattr(client, "connection_pool", None)
+    found = getattr(pool, "_redbolt", None)
+    if type(found) is not tuple:
+        return None
+    known = found
+    if known[0] is type(client) and known[1] is pool.connection_class and known[2] == pool.connection_kwargs:
+        return known[3]
+    return None
+
+
+cdef tuple types_of(tuple values):
+    cdef tuple types = PyTuple_New(len(values))
+    cdef Py_ssize_t i
+    for i in range(len(values)):
+        kind = type(values[i])
+        Py_INCREF(kind)
+        PyTuple_SET_ITEM(types, i, kind)
+    return types
+
+
+def set_up_known(dict known not None, lock, clients, name, tuple options not None):
+    """Give a new lock the attributes of its profile. False if the profile is not in ``known``, or if an argument
+    is unusual or invalid: the constructor then checks everything.
+    """
+    cdef const char* forced
+    cdef bytes key
+    cdef dict attributes
+    cdef list nodes
+    if type(clients) is not tuple and type(clients) is not list:
+        return False
+    try:
+        key = (<str?>name).encode() if type(name) is not bytes else name
+        nodes = [known_node(client) for client in clients]
+        ids = tuple([<size_t><void*>node for node in nodes])
+        forced = getenv("REDBOLT_ENGINE")
+        engine = None if forced == NULL else <bytes>forced
+        profile = known.get((type(lock), ids, options, types_of(options), engine, threading.local))
+    except (AttributeError, TypeError, ValueError):
+        return False
+    if profile is None or not key or profile.engine_kind != "native":
+        return False
+    key = <bytes>profile.prefix + key
+    if len(key) > USUAL_KEY:
+        return False
+    attributes = lock.__dict__
+    if "_profile" in attributes:
+        return False
+    attributes.update(profile.attributes)
+    attributes["_profile"] = profile
+    attributes["name"] = name
+    attributes["_key"] = key
+    if profile.needs_name:
+        lock._apply_name()
+    return True

@@ -1,0 +1,117 @@
+"""Profiles: all that lock objects with the same class, servers and options have in common, checked once."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Hashable, Mapping
+from datetime import timedelta
+from typing import Any, Final
+
+from redbolt._base import process
+from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
+from redbolt._engine import Engine, chosen, is_of_slot, on_close
+from redbolt._profile.layout import Layout, StringLayout
+from redbolt._profile.options import DRIFT_FACTOR, LockOptions, polling
+from redbolt.node import Node, with_grace, with_own_names
+
+__all__ = ["Profile", "known", "profile_for"]
+
+_MOST: Final = 256
+_IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes, timedelta))
+
+known: Final[dict[Hashable, Profile]] = {}
+"""The cache of `profile_for`. ``_core/profiles.pxi`` builds the same keys."""
+
+
+class Profile:
+    """See the module. A profile refers to no client and no callback.
+
+    Args:
+        layout: how the locks are stored.
+        nodes: their servers.
+        given: their options by name.
+        key: the key of the first lock.
+
+    Attributes:
+        nodes, given: as above.
+        options: the checked options.
+        prefix: the beginning of each key.
+        engine_kind: "native" or "pure".
+        needs_name: whether a lock needs more than `attributes`: a check of its name against the client, the
+            engine of its slot, or the errors of valkey-py.
+        attributes: those with which each lock object begins.
+
+    Raises:
+        ValueError, TypeError: an option is invalid.
+        ImportError: the engine that was asked for is not installed.
+    """
+
+    __slots__ = ("_cluster", "attributes", "engine_kind", "given", "needs_name", "nodes", "options", "prefix")
+
+    def __init__(
+        self, layout: type[Layout], nodes: tuple[Node, ...], given: Mapping[str, Any], key: bytes
+    ) -> None:
+        self.nodes, self.given = nodes, given
+        self.prefix = key_bytes(given["prefix"], "-")[:-1]
+        sleep = seconds(given["sleep"], "sleep", zero=True)
+        options = LockOptions.check(given, len(nodes), given.get("clock_drift_factor", DRIFT_FACTOR))
+        self.options = _for_layout(options, layout)
+        if given["restart_grace"] is not None:
+            nodes = with_grace(nodes, seconds(given["restart_grace"], "restart_grace"))
+        engine, choice = chosen(nodes, given["engine"], key)
+        self.engine_kind = choice.name
+        self._cluster = engine if is_of_slot(engine) else None
+        self.needs_name = bool(
+            self._cluster or with_own_names(nodes) or any(node.library == "valkey" for node in nodes)
+        )
+        self.attributes: dict[str, Any] = {
+            "timeout": None if given["timeout"] is None else as_seconds(given["timeout"], "timeout"),
+            "sleep": sleep,
+            "blocking": check_bool(given["blocking"], "blocking"),
+            "blocking_timeout": None,
+            "thread_local": options.thread_local,
+            "raise_on_release_error": check_bool(given["raise_on_release_error"], "raise_on_release_error"),
+            "retry": polling(sleep),
+            "engine_choice": choice,
+            "_engine": engine,
+        }
+
+    def engine_for(self, key: bytes) -> Engine:
+        """The engine of a lock. In a cluster it is that of the key's slot."""
+        engine: Engine = self.attributes["_engine"]
+        return engine if self._cluster is None else self._cluster.for_key(key)
+
+
+def _for_layout(options: LockOptions, layout: type[Layout]) -> LockOptions:
+    """The options as a type of lock applies them."""
+    if (layout.is_reentrant or layout.is_shared) and not options.thread_local:
+        raise ValueError("thread_local must be True: this lock belongs to the thread that holds it")
+    if options.fence and not layout.has_fence and layout is not StringLayout:
+        raise ValueError("fence=True is for Lock and RedLock; a reentrant lock with a fence is FencedLock")
+    if options.waiting == "channel" and issubclass(layout, StringLayout):
+        raise ValueError("waiting must not be 'channel': nothing is published when this lock is released")
+    if layout.has_fence or layout.hand_off is None:
+        return options._replace(fence=layout.has_fence, max_handoffs=0)
+    return options
+
+
+def profile_for(
+    kind: type, nodes: tuple[Node, ...], options: tuple[Any, ...], make: Callable[[], Profile]
+) -> Profile:
+    """The profile of a class of locks with these nodes and options; ``make`` creates it if there is none."""
+    types = tuple(map(type, options))  # True equals 1, and is no timeout
+    if not _IMMUTABLE.issuperset(types):
+        return make()
+    # Equal nodes may differ in their timeouts. The profile keeps its nodes alive, and so their ids.
+    key = (kind, tuple(map(id, nodes)), options, types, os.environb.get(b"REDBOLT_ENGINE"), threading.local)
+    profile = known.get(key)
+    if profile is None:
+        if len(known) >= _MOST:
+            known.clear()
+        profile = known[key] = make()
+    return profile
+
+
+on_close(known.clear)
+process.on_fork(known.clear)
