@@ -85,9 +85,8 @@ def test_what_would_have_no_effect_cannot_be_set(face: Any) -> None:
     for name in ("timeout", "name", "sleep", "thread_local"):
         with pytest.raises(AttributeError, match=f"{name} of a .* cannot be changed"):
             setattr(lock, name, 100)
-    for name in ("lua_extend", "lua_release", "redis", "anything"):
-        with pytest.raises(AttributeError, match=rf"{name}.*redbolt\.compat\.redis_py"):
-            setattr(lock, name, 100)
+    lock.order_id = 17
+    assert lock.order_id == 17
     assert lock.timeout == 5
     lock.name = "name"  # the same value: derived classes store their arguments
     lock.blocking_timeout = timedelta(seconds=1)

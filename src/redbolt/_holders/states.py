@@ -109,12 +109,13 @@ class StatesByName(dict[Name, S]):
 
     def add(self, name: Name, state: S) -> S:
         """Store the state of a name that has none."""
-        if len(self) >= self._room:
-            self._remove_unused()
-        self[name] = state
-        return state
+        self.prune()
+        return self.setdefault(name, state)
 
-    def _remove_unused(self) -> None:
+    def prune(self) -> None:
+        """Remove the unused states if there are many. Only for the thread or task that they belong to."""
+        if len(self) < self._room:
+            return
         for name in [name for name, state in self.copy().items() if state.lease is None and not state.blocks]:
             state = weakref.ref(self.pop(name))()
             if state is not None:  # an acquire in progress will store its lease in it

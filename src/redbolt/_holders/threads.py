@@ -125,6 +125,7 @@ class _StatesOfName:
 
     def get(self) -> HolderState:
         states = _of_thread.get()
+        states.prune()  # `of` adds states, and cannot do that
         return states.get(self._name) or states.add(self._name, HolderState())
 
     def of(self, caller: CallingThread) -> HolderState:
