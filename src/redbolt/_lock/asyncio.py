@@ -340,8 +340,7 @@ class AsyncLock(LockBase):
             ValueError, TypeError: an argument cannot work, or this type of lock has no transactions. Nothing
                 was sent.
         """
-        self._check_transactions()
-        module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
+        module, options = _transactions(), self._transaction_options(blocking, blocking_timeout)
         made: AsyncTransaction = module.AsyncTransaction(module.Call((self,), keys, options, decode))
         return made
 
@@ -358,8 +357,7 @@ class AsyncLock(LockBase):
 
             left = await lock.update(sell, "stock:42")
         """
-        self._check_transactions()
-        module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
+        module, options = _transactions(), self._transaction_options(blocking, blocking_timeout)
         result: Coroutine[Any, Any, T] = module.update(function, module.Call((self,), keys, options, decode))
         return result
 

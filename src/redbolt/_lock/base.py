@@ -300,6 +300,13 @@ class LockBase(ABC):
         if not self._key:
             raise ValueError(_NAMELESS)
 
+    def _transaction_options(self, blocking: bool | None, timeout: Seconds | None) -> AcquireOptions | None:
+        """Check how a transaction is to wait; None if the settings of the lock apply."""
+        self._check_transactions()
+        return (
+            None if blocking is None and timeout is None else self._acquire_options(None, blocking, timeout)
+        )
+
     def _check_transactions(self) -> None:
         """Raise TypeError if the lock has no transactions."""
         if not self._layout.has_transactions:

@@ -110,7 +110,7 @@ class MultiBase(Together[L]):
                 )
             if lock._backend.spec.confirmation != first._backend.spec.confirmation:
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
-        return Call(self.locks, keys, first._acquire_options(None, None, None, None, {}), decode, acquire_all)
+        return Call(self.locks, keys, None, decode, acquire_all)
 
     def _timeout_text(self) -> str:
         names = ", ".join(quoted(lock._backend.key) for lock in self.locks)

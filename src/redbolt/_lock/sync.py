@@ -294,8 +294,7 @@ class SyncLock(LockBase):
             ValueError, TypeError: an argument cannot work, or this type of lock has no transactions. Nothing
                 was sent.
         """
-        self._check_transactions()
-        module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
+        module, options = _transactions(), self._transaction_options(blocking, blocking_timeout)
         made: SyncTransaction = module.SyncTransaction(module.Call((self,), keys, options, decode))
         return made
 
@@ -331,8 +330,7 @@ class SyncLock(LockBase):
             TransactionConflict: a key has changed in each of 64 runs.
             TypeError: the function is a coroutine function.
         """
-        self._check_transactions()
-        module, options = _transactions(), self._acquire_options(None, blocking, blocking_timeout, None, {})
+        module, options = _transactions(), self._transaction_options(blocking, blocking_timeout)
         result: T = module.update(function, module.Call((self,), keys, options, decode))
         return result
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from redbolt._engine import Engine
 from redbolt._engine.drivers import Sender, Step, drive
 from redbolt._engine.event_loop import LoopEngine, loop_engine
+from redbolt._holders.tasks import running_task
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call
 from redbolt._transaction.held_lock import HeldLock
@@ -37,15 +38,17 @@ def _of_caller(call: Call[AsyncLock]) -> tuple[HeldLocks, LoopEngine]:
     for lock in call.locks:
         state, owner, engine = lock._awaiting()
         locks.append(HeldLock(lock._backend, state, owner))
+        locks[-1].check_not_held()
     return HeldLocks(locks), engine
 
 
 class AsyncTransaction(BlockTransaction):
     """The ``async with`` block of a transaction in a task; see `redbolt.Transaction`."""
 
-    def __init__(self, call: Call[AsyncLock]) -> None:
-        super().__init__(call)
-        self._lock = call.locks[0]
+    _lock: AsyncLock
+
+    def _of_caller(self) -> HeldLocks:
+        return _of_caller(self._call)[0]
 
     async def fetch(self, key: Key, *more: Key) -> Any:
         """Read further keys in one round trip. From then on, ``tx[key]`` has them, too.
@@ -63,10 +66,24 @@ class AsyncTransaction(BlockTransaction):
         return await _perform(self._lock._engine, self._was_written)
 
     async def __aenter__(self) -> Self:
-        self._check_unused()
-        locks, engine = _of_caller(self._call)
-        self._locks = locks
+        fast, call, task = self._fast_blocks(), self._call, running_task()
+        engine = loop_engine(self._lock._engine)
+        block = (
+            None
+            if fast is None or task is None
+            else fast.prepare(self._lock, task, call.commands, len(call.items))
+        )
         try:
+            if block is not None:
+                self._begun.append(block)
+                try:
+                    await block.attempt(engine)
+                except BaseException:
+                    engine.cancel(block.votes)
+                    raise
+                if block.begin(self._lock) and self._take_data():
+                    return self
+            locks = self._held()
             if self._call.acquire_all is not None:
                 await self._call.acquire_all()
                 locks.take_over()

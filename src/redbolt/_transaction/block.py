@@ -2,87 +2,168 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Generator, Sequence
 from typing import Any
 
-from redbolt._engine.drivers import OpenTracker, Sender, Step
+from redbolt._engine.drivers import LockSpec, OpenTracker, Sender, Step
+from redbolt._holders.fast_blocks import FastBlocks, lease_of
+from redbolt._holders.states import HolderState
+from redbolt._profile.layout import companion
+from redbolt._redis.quorum import GRANTED
 from redbolt._transaction.call import Call
 from redbolt._transaction.commit import Commit
+from redbolt._transaction.held_lock import HeldLock
 from redbolt._transaction.keys import Key
-from redbolt._transaction.lifecycle import HeldLocks
+from redbolt._transaction.lifecycle import HeldLocks, data_of, receipt_names, unused_receipt_name
+from redbolt._transaction.script import Script
 from redbolt._transaction.transaction import Transaction
+from redbolt._waiting.names import names
 from redbolt._waiting.queue import Reader
 from redbolt.errors import LockError
+from redbolt.lease import Lease
 
 __all__ = ["BlockTransaction"]
 
 
 class BlockTransaction(Transaction):
-    """The steps of a block, for threads and tasks. After an error in any of them, `_abort` has to follow."""
+    """The steps of a block, for threads and tasks. After an error in any of them, `_abort` has to follow.
+
+    On a free lock it is a fast block, and has no `HeldLocks` until something unusual needs them.
+    """
 
     _locks: HeldLocks | None = None
     _commit: Commit | None = None
 
     def __init__(self, call: Call[Any]) -> None:
-        super().__init__(call.keys, call.items, call.decode)
+        Transaction.__init__(self, call.keys, call.items, call.decode)
         self._call = call
+        self._lock = call.locks[0]
+        self._begun: list[Any] = []  # the fast block, if one was attempted
 
-    def _check_unused(self) -> None:
-        if self._locks is not None:
+    @property
+    def lease(self) -> Lease | None:
+        return None if self._data is None else self._held().first.lease
+
+    @abstractmethod
+    def _of_caller(self) -> HeldLocks:
+        """The locks as the calling thread or task is going to hold them."""
+
+    def _fast_blocks(self) -> FastBlocks | None:
+        """What begins a fast block, if this may be one."""
+        if self._locks is not None or self._begun:
             raise RuntimeError("a transaction can be used once: call lock.transaction() again")
+        return self._lock._fast_blocks if self._call.acquire_all is None else None
+
+    def _held(self) -> HeldLocks:
+        """The locks. A fast block is promoted for that."""
+        if self._locks is not None:
+            return self._locks
+        backend, fast = self._lock._backend, self._begun[0] if self._begun else None
+        if fast is not None and (fast.has_ended or fast.lease is not None):
+            lock = HeldLock(backend, fast.state or HolderState(0), fast.owner or 0)
+            lock.made.append(lease_of(fast, lock.owner, backend.lock))
+            locks, lock.block = HeldLocks([lock]), fast
+            locks.begin()
+        else:
+            locks = self._of_caller()
+            locks.first.votes = None if fast is None else fast.votes
+        self._locks = locks
+        return locks
+
+    # ---- the beginning ----
+
+    def _take_data(self) -> bool:
+        """Take the data that came with a fast block. False if `_begin` has to report a problem with it."""
+        try:
+            self._data = data_of(self._keys.lock_key, self._named, self._begun[0].votes)
+        except (LockError, ValueError):
+            return False
+        return True
 
     def _begin(
         self, engine: Sender, open_tracker: OpenTracker, locks: HeldLocks
     ) -> Generator[Step, Any, None]:
-        """Acquire the lock, unless a `MultiLock` has done that, and read the data."""
+        """Acquire the lock, unless that is done, and read the data."""
         call, first = self._call, locks.first
         reader = Reader(call.commands, len(call.items))
-        if not first.made and not (yield from first.acquire(engine, open_tracker, call.options, reader, 0)):
-            yield from first.backend.raise_timeout(engine)
+        if not first.made:
+            options = call.options or self._lock._acquire_options()
+            if not (yield from first.acquire(engine, open_tracker, options, reader, 0, first.votes)):
+                yield from first.backend.raise_timeout(engine)
         locks.begin()
         try:
             self._data = yield from locks.read(engine, call.items, reader)
         except (LockError, ValueError) as error:
             yield from locks.release(engine, error)
             raise
-        self.lease = first.lease
+        for lock in locks.locks:
+            lock.begin_block()
 
     def _fetch(self, engine: Sender, key: Key, more: Sequence[Key]) -> Generator[Step, Any, Any]:
         """Read further keys. Returns the value of the only one, or a list."""
         data = self._running()
-        assert self._locks is not None
         items = {item: None for item in self._keys.items([(key, *more)]) if item not in data}
-        data |= yield from self._locks.read(engine, items)
+        data |= yield from self._held().read(engine, items)
         self._named |= items
         return [self[one] for one in (key, *more)] if more else self[key]
 
+    # ---- the end ----
+
     def _end(self, engine: Sender, error: BaseException | None) -> Generator[Step, Any, None]:
         """End the block, which has raised ``error`` or nothing."""
-        locks, changes = self._locks, self._changes
-        assert locks is not None
-        self._data = self.lease = None
+        changes, self._data = self._changes, None
         try:
-            if error is None:
-                locks.check_holder()
-            if error is None and changes:
+            if error is not None or not changes.size:
+                self._held().end_blocks()
+                if error is None:
+                    self._held().check_holder()
+            else:
                 changes.check_size()
-                commit = self._commit = Commit(locks.first.backend.spec)
-                yield from locks.commit(engine, commit, changes, self._seen)
+                if self._locks is None and (receipt_name := self._prepare_fast_commit()):
+                    commit: Any = self._commit
+                    yield from commit.resolve(engine)
+                    if commit.written:
+                        receipt_names.append(receipt_name)
+                    if not commit.written or self._keys.lock_key in names:
+                        self._held().conclude(engine, commit)
+                else:
+                    locks = self._held()
+                    locks.end_blocks()
+                    locks.check_holder()
+                    commit = self._commit = Commit(locks.first.backend.spec)
+                    yield from locks.commit(engine, commit, changes, self._seen)
                 if self._asked:
                     self._take_results(commit.replies())
                 return
         except (LockError, ValueError) as problem:
-            yield from locks.release(engine, problem)
+            if self._commit is None or not self._commit.written:
+                yield from self._held().release(engine, problem)
             raise
-        yield from locks.release(engine, error)
+        yield from self._held().release(engine, error)
+
+    def _prepare_fast_commit(self) -> bytes:
+        """End the fast block for its commit. Returns the name of the receipt; empty if it has to be promoted.
+        """
+        fast, lock, name = self._begun[0], self._lock, unused_receipt_name()
+        script, receipt = Script(self._changes, self._seen, 1), companion("redbolt_commit", fast.key) + name
+        channel = b"" if fast.layout is None else fast.layout.channel
+        arguments = script.arguments(1, (receipt,), (fast.value, channel, b"", b""))
+        if not fast.end(lock):
+            receipt_names.append(name)
+            return b""
+        self._commit = Commit(LockSpec(fast.key, 0, 1, 0, lock._profile.options.node_timeout_ns))
+        self._commit.prepare(script, receipt, arguments)
+        return name
 
     def _abort(self, engine: Sender) -> None:
         """Let go of the locks after an error or an interrupt at any point. Never blocks."""
-        self._data = self.lease = None
+        self._data = None
         if self._commit is not None:
             self._commit.discard()
-        if self._locks is not None:
-            self._locks.abort(engine)
+        if self._locks is not None or (self._begun and self._begun[0].votes.verdict == GRANTED):
+            self._held().end_blocks()
+            self._held().abort(engine)
 
     def _was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
         return self._commit is not None and (yield from self._commit.was_written(engine))

@@ -25,7 +25,7 @@ class Call(Generic[L]):
 
     Attributes:
         locks: one lock, or those of a `MultiLock`.
-        options: how it waits for one lock.
+        options: how it waits for one lock; None: as the lock says.
         acquire_all: acquires the locks of a `MultiLock`, or raises; None for one lock.
         keys: checks further keys.
         items: what it reads at the start.
@@ -39,7 +39,7 @@ class Call(Generic[L]):
         self,
         locks: Sequence[L],
         keys: Sequence[object],
-        options: AcquireOptions,
+        options: AcquireOptions | None,
         decode: bool | None,
         acquire_all: Callable[[], Any] | None = None,
     ) -> None:

@@ -9,6 +9,7 @@ from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import OpenTracker, Sender, Step, Try
+from redbolt._holders.blocks import Block, enter_context
 from redbolt._holders.states import HolderState
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COMMANDS
@@ -39,20 +40,17 @@ class HeldLock:
     Attributes:
         backend, state, owner: the lock, and the holder state and number of the caller.
         made: the lease, as soon as there is one.
+        votes: those of the first attempt.
+        block: that of the ``with`` statement.
     """
 
-    _votes: Votes | None = None  # of the first attempt
+    votes: Votes | None = None
+    block: Block | None = None
     _next_token = b""  # which the commit gives to the successor
     _next_lease: Lease | None = None
     _is_over = False
 
     def __init__(self, backend: LockBackend, state: HolderState, owner: int) -> None:
-        if state.lease is not None and backend.is_held_by(owner, state.lease):
-            raise LockError(
-                f"lock {backend.key!r} is held by this caller already: a transaction acquires it itself, and"
-                " cannot be inside another block of the lock",
-                backend.key,
-            )
         self.backend = backend
         self.state = state
         self.owner = owner
@@ -67,6 +65,16 @@ class HeldLock:
 
     # ---- acquire ----
 
+    def check_not_held(self) -> None:
+        """Raise LockError if the caller holds the lock already."""
+        backend, state, owner = self.backend, self.state, self.owner
+        if state.lease is not None and backend.is_held_by(owner, state.lease):
+            raise LockError(
+                f"lock {backend.key!r} is held by this caller already: a transaction acquires it itself, and"
+                " cannot be inside another block of the lock",
+                backend.key,
+            )
+
     def acquire(
         self,
         engine: Sender,
@@ -74,14 +82,14 @@ class HeldLock:
         options: AcquireOptions,
         reader: Reader,
         started_ns: int,
+        first: Votes | None = None,
     ) -> Generator[Step, Any, bool]:
         """Acquire the lock, and with it the reader's data if that is possible. False if it stays taken, or if
-        its holder has served the reader.
+        its holder has served the reader. ``first`` are the votes of an earlier attempt.
         """
         backend, state, queue = self.backend, self.state, self.backend.queue
-        first = None
-        if not queue.waiters and not queue.is_busy:
-            first = self._votes = backend.spec.votes(engine, reader.commands, reader.count)
+        if first is None and not queue.waiters and not queue.is_busy:
+            first = self.votes = backend.spec.votes(engine, reader.commands, reader.count)
             try:
                 queue.is_busy = True
                 if (yield Try(first, backend.arguments(state))):
@@ -110,6 +118,13 @@ class HeldLock:
             and lease.owner == self.owner
         ):
             self.made.append(lease)
+
+    def begin_block(self) -> None:
+        """Record that a ``with`` block owns the lease, in whatever thread or task it goes on."""
+        if self.block is None:
+            self.block = Block(self, self.owner, self.state, self.lease, self.backend.options.terms)
+            self.backend.blocks.begin(self.block)
+            enter_context(self.block)
 
     # ---- commit ----
 
@@ -178,7 +193,7 @@ class HeldLock:
         backend = self.backend
         self.take_over()
         if not self.made:
-            backend.undo(engine, self.state, self._votes, self.made)
+            backend.undo(engine, self.state, self.votes, self.made)
             return
         lease, spec = self.lease, backend.spec
         if self._is_over or lease.generation != process.generation:

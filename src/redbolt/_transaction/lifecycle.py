@@ -11,8 +11,10 @@ from typing import Any
 
 from redbolt._base import process
 from redbolt._base.tokens import fresh_token
+from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, Sender, Step
 from redbolt._engine.outcomes import causes, unavailable_error
+from redbolt._holders.blocks import leave_context
 from redbolt._profile.layout import companion
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._transaction.changes import Changes
@@ -24,10 +26,10 @@ from redbolt._transaction.script import Script
 from redbolt._waiting.queue import Reader
 from redbolt.errors import LockError, LockLost, LockNotOwned, TransactionError, quoted
 
-__all__ = ["HeldLocks"]
+__all__ = ["HeldLocks", "data_of", "receipt_names", "unused_receipt_name"]
 
-_receipt_names: list[bytes] = []  # those that are not in use: a hot lock has few receipts on its server
-process.on_fork(_receipt_names.clear)
+receipt_names: list[bytes] = []  # those that are not in use: a hot lock has few receipts on its server
+process.on_fork(receipt_names.clear)
 
 
 class HeldLocks:
@@ -82,20 +84,18 @@ class HeldLocks:
                 if any("too long" in cause for cause in causes(engine, votes).values()):
                     raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes: its keys hold more")
                 raise unavailable_error(engine, votes, backend.spec, "cannot read the data of")
-        data: Data = {}
-        size = 0
-        for item, value in zip(items, votes.replies()[0][-len(items) :], strict=True):
-            if isinstance(value, str):
-                raise TransactionError(
-                    f"the transaction on lock {quoted(backend.key)} cannot read {described(item)}: {value}",
-                    backend.key,
-                )
-            data[item] = value = b"%d" % value if isinstance(value, int) else value
-            if item[0] is not TYPE:
-                size += len(item[-1]) + len(value or b"")
-        if size > MAX_BYTES:
-            raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes, not {size:,}")
-        return data
+        if (
+            not lease.held
+        ):  # the reads follow the check of the token, and another holder may have come between
+            raise LockLost(f"lock {backend.key!r} was lost before its data could be read", backend.key)
+        return data_of(backend.key, items, votes)
+
+    def end_blocks(self) -> None:
+        """Record that the user's ``with`` block has ended. May be called again."""
+        for lock in reversed(self.locks):
+            if lock.block is not None:
+                leave_context(lock.block)
+                lock.backend.blocks.forget(lock.block)
 
     def check_holder(self) -> None:
         """Raise LockError if the user's code has left the locks in a state that permits no commit."""
@@ -123,7 +123,7 @@ class HeldLocks:
         """
         script = Script(changes, seen, len(self.locks))
         self._commits += 1
-        self._receipt_name = self._receipt_name or _unused_receipt_name()
+        self._receipt_name = self._receipt_name or unused_receipt_name()
         keys: list[bytes] = []
         holders: list[bytes] = []
         for lock in self.locks:
@@ -145,8 +145,17 @@ class HeldLocks:
             reader = None
         votes = yield from commit.resolve(engine, reader)
         if commit.written:
+            receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
+        self.conclude(engine, commit, votes, reader)
+
+    def conclude(
+        self, engine: Sender, commit: Commit, votes: Votes | None = None, reader: Reader | None = None
+    ) -> None:
+        """Pass the locks on, keep them or let go of them, as the outcome of a commit says, and raise its
+        error.
+        """
+        if commit.written:
             self._is_held = False
-            _receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
             for lock in self.locks:
                 lock.pass_on(engine, votes if commit.requests == 1 else None, reader)
         elif commit.written is None or isinstance(commit.error, LockLost):
@@ -184,8 +193,31 @@ class HeldLocks:
             lock.abort(engine)
 
 
-def _unused_receipt_name() -> bytes:
+def data_of(key: bytes, items: Collection[Item], votes: Votes) -> Data:
+    """The values of the items, which are the last replies to a request of the lock ``key``.
+
+    Raises:
+        TransactionError, ValueError: a key has another type, or the data is too large.
+    """
+    data: Data = {}
+    size = 0
+    for item, value in zip(items, votes.replies()[0][-len(items) :], strict=False):
+        if isinstance(value, str):
+            raise TransactionError(
+                f"the transaction on lock {quoted(key)} cannot read {described(item)}: {value}",
+                key,
+            )
+        data[item] = value = b"%d" % value if isinstance(value, int) else value
+        if item[0] is not TYPE:
+            size += len(item[-1]) + len(value or b"")
+    if size > MAX_BYTES:
+        raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes, not {size:,}")
+    return data
+
+
+def unused_receipt_name() -> bytes:
+    """The end of the key of a receipt."""
     try:
-        return _receipt_names.pop()
+        return receipt_names.pop()
     except IndexError:
         return b":" + fresh_token()[:16]

@@ -26,17 +26,22 @@ T = TypeVar("T")
 
 
 def _of_caller(call: Call[SyncLock]) -> HeldLocks:
-    return HeldLocks(
-        [HeldLock(lock._backend, lock._current(), lock._backend.holders.number()) for lock in call.locks]
-    )
+    locks = []
+    for lock in call.locks:
+        backend = lock._backend
+        state = backend.holders.current()
+        locks.append(HeldLock(backend, state, state.owner or backend.holders.number()))
+        locks[-1].check_not_held()
+    return HeldLocks(locks)
 
 
 class SyncTransaction(BlockTransaction):
     """The ``with`` block of a transaction in a thread; see `redbolt.Transaction`."""
 
-    def __init__(self, call: Call[SyncLock]) -> None:
-        super().__init__(call)
-        self._lock = call.locks[0]
+    _lock: SyncLock
+
+    def _of_caller(self) -> HeldLocks:
+        return _of_caller(self._call)
 
     def fetch(self, key: Key, *more: Key) -> Any:
         """Read further keys in one round trip. From then on, ``tx[key]`` has them, too.
@@ -56,10 +61,12 @@ class SyncTransaction(BlockTransaction):
         return run(self._was_written(engine), engine)
 
     def __enter__(self) -> Self:
-        self._check_unused()
-        engine = self._lock._engine
-        locks = self._locks = _of_caller(self._call)
+        fast, call, engine = self._fast_blocks(), self._call, self._lock._engine
         try:
+            is_fast = fast is not None and fast.enter(self._lock, self._begun, call.commands, len(call.items))
+            if is_fast and self._take_data():
+                return self
+            locks = self._held()
             if self._call.acquire_all is not None:
                 self._call.acquire_all()
                 locks.take_over()

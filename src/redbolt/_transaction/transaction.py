@@ -38,11 +38,9 @@ class Transaction(ABC):
     Attributes:
         results: after the commit, the replies to the commands of `run`, in order: bytes, an int, None, or a
             list.
-        lease: inside a ``with`` block, the lease of its lock; else None.
     """
 
     results: Sequence[Any] = ()
-    lease: Lease | None = None
     _data: Data | None = None  # what the server has given; None while the transaction does not run
     _earlier: Changes | None = None  # of the transactions before this one in its batch
     _needs_server = False  # whether it has asked for a value that only the commit of those can tell
@@ -58,6 +56,11 @@ class Transaction(ABC):
     def __repr__(self) -> str:
         keys = ", ".join([described(item) for item in self._named if item[0] is not TYPE])
         return f"<{type(self).__name__} of {keys or 'no keys'} on lock {quoted(self._keys.lock_key)}>"
+
+    @property
+    def lease(self) -> Lease | None:
+        """Inside a ``with`` block, the lease of its lock; else None."""
+        return None
 
     def _running(self) -> Data:
         if self._data is None:

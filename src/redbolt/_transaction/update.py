@@ -130,7 +130,8 @@ class Update:
         self, engine: Sender, open_tracker: OpenTracker, locks: HeldLocks
     ) -> Generator[Step, Any, None]:
         """Wait until the function has run and the server has confirmed that."""
-        first, options, started_ns = locks.first, self.call.options, now_ns()
+        first, started_ns = locks.first, now_ns()
+        options = self.call.options or self.call.locks[0]._acquire_options()
         place = self._place = _Place(self)
         while not first.made:
             try:
