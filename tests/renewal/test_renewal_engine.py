@@ -439,6 +439,31 @@ def test_a_closed_engine_ends_its_renewals(engine: Engine, valkeys: LocalNodes, 
         assert kept.renewal.renewed == 1
 
 
+@pytest.mark.parametrize("kind", ["pure"])
+@pytest.mark.parametrize("step", ["_schedule", "_connect"])
+def test_a_close_in_the_middle_of_the_agents_work(one: Engine, monkeypatch, kind: str, step: str) -> None:
+    scheduler = type(one._pool.renewals)
+    original = getattr(scheduler, step)
+    reached, go, done = threading.Event(), threading.Event(), threading.Event()
+
+    def held_up(*arguments: object) -> None:
+        reached.set()
+        assert go.wait(10 * SLACK)
+        original(*arguments)
+        done.set()
+
+    monkeypatch.setattr(scheduler, step, held_up)
+    kept = keep(one, age=DUE)
+    assert reached.wait(5 * SLACK)
+    one.close()
+    go.set()
+    assert done.wait(5 * SLACK)
+    assert kept.lost() == UNANSWERED
+    assert not one.in_use
+    eventually(lambda: not one._pool.connections, what="all connections are closed")
+    eventually(lambda: not one._pool.renewals.keeps(), what="the agent may end")
+
+
 def test_idle_connections_are_closed(engine: Engine, clock: Clock) -> None:
     engine.close()
     kept = keep(engine)

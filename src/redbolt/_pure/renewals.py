@@ -151,6 +151,8 @@ class RenewalScheduler:
 
     def keep(self, renewal: Renewal) -> None:
         """Add a lease."""
+        self._pool.closed_ns = 0  # here and not in the agent, which could undo a concurrent `close`
+        self._closing = False
         self._changed[renewal.ref] = None
         AGENT.due(self, min(renewal.due_ns(), renewal.validity[0] + renewal.lease_ms * _FIRST_LOOK))
         if AGENT.missing:
@@ -265,10 +267,13 @@ class RenewalScheduler:
     def _reschedule_changed(self) -> None:
         """Schedule new and changed leases. Remove outdated heap entries if there are too many."""
         for ref in list(self._changed):
+            self._kept.add(ref)  # first, so that `close` finds the lease at any moment
             self._changed.pop(ref, None)
             renewal = ref()
             if renewal is not None and not renewal.stopped and not renewal.lost:
                 self._schedule(renewal)
+            else:
+                self._kept.discard(ref)
         if len(self._heap) > 2 * len(self._kept) + 64:
             self._heap = [entry for entry in self._heap if self._counts(entry) is not None]
             heapify(self._heap)
@@ -294,7 +299,6 @@ class RenewalScheduler:
                     slack_ns = min(_MOST_SLACK_NS, renewal.lease_ms * _MS // 20)
         renewal.slack_ns = slack_ns
         renewal.entry = number = self._number()
-        self._kept.add(renewal.ref)
         if when_ns < NEVER:
             heappush(self._heap, (when_ns, number, renewal.ref))
 
@@ -370,8 +374,6 @@ class RenewalScheduler:
             with pool.lock:
                 self.conn_set = conn_set
                 pool.conn_sets.add(conn_set)
-        pool.closed_ns = 0
-        self._closing = False
         self._used_ns = now
         for node in pool.nodes:
             node.forget_old(now)
