@@ -4,12 +4,13 @@
 #   make test ARGS="-k lock -x"                     arguments for pytest (bench, mutants, soak: for those)
 #
 # Tests mostly wait, so several processes share them, also on two cores; with ARGS there is one. One process may starve
-# another, so the tests that are marked `timing` run afterwards, alone.
+# another, so the tests that are marked `timing` run afterwards, apart from those that keep the cores busy.
 
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
 SHARED ?= --numprocesses=4 --dist=loadfile
+TIMED ?= --numprocesses=4 --dist=loadfile
 
 BIN := $(VENV)/bin
 CORE := setup.py pyproject.toml $(wildcard _core/*.pyx _core/*.pxi _core/*.pxd _core/*.h)
@@ -58,7 +59,7 @@ test: setup
 test-rest: CASES := --rest
 test-rest test-all: setup
 ifeq ($(ARGS),)
-	$(PYTEST) $(CASES) $(SHARED) -m "not timing"; status=$$?; $(PYTEST) $(CASES) -m timing && exit $$status
+	$(PYTEST) $(CASES) $(SHARED) -m "not timing"; status=$$?; $(PYTEST) $(CASES) $(TIMED) -m timing && exit $$status
 else
 	$(PYTEST) $(CASES) $(ARGS)
 endif

@@ -42,6 +42,23 @@ def test_clock():
     assert False
 """
 
+NEIGHBOURS = """
+from pathlib import Path
+from tests.support.clients import eventually
+pytestmark = pytest.mark.timing
+busy, failed = (Path(__file__).with_name(name) for name in ("busy", "failed"))
+def test_noisy():
+    busy.touch()
+    eventually(failed.exists, 30)
+    time.sleep(1)  # enough for a second attempt that does not wait
+    busy.unlink()
+def test_sensitive():
+    eventually(lambda: busy.exists() or failed.exists(), 30)
+    disturbed = busy.exists()
+    failed.touch()
+    assert not disturbed
+"""
+
 
 def run(folder, source, *options):
     path = folder / "test_it.py"
@@ -69,3 +86,9 @@ def test_only_timing_tests_get_a_second_attempt(tmp_path, workers):
     assert cases("FAILED", output) == ["plain", "timed[3]"]
     assert re.search(r"tried a second time =+\n.*test_timed\[2\].*\n.*test_timed\[3\]", output)
     assert "test_clock failed while the wall clock was set" in output
+
+
+def test_a_second_attempt_runs_alone(tmp_path):
+    output = run(tmp_path, NEIGHBOURS, "-n", "2")
+    assert cases("PASSED", output) == ["noisy", "sensitive"]
+    assert "tried a second time" in output

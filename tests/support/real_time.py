@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 from _pytest.runner import runtestprotocol
@@ -13,6 +17,23 @@ CLOCK_SET = 0.05  # seconds: corrections of a running clock are much smaller
 def _ahead() -> float:
     """The seconds by which the wall clock, which servers use, is ahead of the system's monotonic clock."""
     return time.time() - time.monotonic()
+
+
+@contextmanager
+def _machine(item: pytest.Item, mode: int) -> Iterator[None]:
+    """Share the machine with the `timing` tests of other workers (LOCK_SH), or keep them out (LOCK_EX)."""
+    if not hasattr(item.config, "workerinput") or not item.get_closest_marker("timing"):
+        yield
+        return
+    folder = Path(item.config.option.basetemp).parent  # common to the workers of a run
+    with (folder / "machine").open("w") as machine:
+        with (folder / "turnstile").open("w") as turnstile:  # so that shared users cannot overtake
+            fcntl.flock(turnstile, fcntl.LOCK_EX)
+            fcntl.flock(machine, mode)
+        try:
+            yield
+        finally:
+            fcntl.flock(machine, fcntl.LOCK_UN)  # a forked child may keep the file open
 
 
 def _attempt(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
@@ -31,13 +52,15 @@ def _attempt(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.Tes
 
 
 def pytest_runtest_protocol(item: pytest.Function, nextitem: pytest.Item | None) -> bool:
-    """Give a test that is marked `timing`, and no other, a second attempt."""
+    """Give a test that is marked `timing`, and no other, a second attempt, while the other workers wait."""
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    reports = _attempt(item, nextitem)
+    with _machine(item, fcntl.LOCK_SH):
+        reports = _attempt(item, nextitem)
     failure = next((report for report in reports if report.failed), None)
     if failure and item.get_closest_marker("timing"):
         crash = getattr(failure.longrepr, "reprcrash", failure.longrepr)
-        reports = _attempt(item, nextitem)
+        with _machine(item, fcntl.LOCK_EX):
+            reports = _attempt(item, nextitem)
         reports[0].first_failure = str(crash).partition("\n")[0]
     for report in reports:
         item.ihook.pytest_runtest_logreport(report=report)
