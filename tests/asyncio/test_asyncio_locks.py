@@ -27,7 +27,7 @@ from redbolt import (
 )
 from redbolt.asyncio import Lock, Locker, RedLock, ReentrantLock
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, raw
+from tests.support.clients import PATIENT, SLACK, raw
 from tests.support.event_loops import run, soon, turns
 from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
@@ -124,7 +124,10 @@ async def test_acquire_returns_false_while_another_client_holds_the_lock(
 @in_tasks
 async def test_a_client_of_redis_py_for_asyncio(kind: str, valkey: LocalNode) -> None:
     client = redis.asyncio.Redis.from_url(valkey.url, socket_timeout=LIMIT)
-    async with Lock(client, NAME, 10, engine=kind), RedLock([client], "other", 10, engine=kind):
+    async with (
+        Lock(client, NAME, 10, engine=kind),
+        RedLock([client], "other", 10, engine=kind, node_timeout=PATIENT),
+    ):
         assert sorted(raw(valkey, "KEYS", "*")) == [NAME.encode(), b"other"]
     assert await Locker(client, engine=kind).acquire("third") is not None
     await client.aclose()

@@ -18,7 +18,7 @@ from redis.crc import key_slot
 import redbolt
 from redbolt._cli.commands import _Url, cli
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import PATIENT, SLACK, eventually, raw
 
 UUID = "3f2b8c1e-5a47-4d09-9b6e-0c1d2e3f4a5b"
 
@@ -104,7 +104,7 @@ def test_ls_on_a_quorum_without_one_server(call, valkeys: LocalNodes) -> None:
     """The first one that was gone hid the locks on all others."""
     valkeys[0].kill()
     nodes = [part for node in valkeys for part in ("--node", node.url)]
-    with redbolt.RedLock([node.url for node in valkeys], "order:17", 10):
+    with redbolt.RedLock([node.url for node in valkeys], "order:17", 10, node_timeout=PATIENT):
         done = call("ls", *nodes)
     assert done.exit_code == 0
     assert "refused" in done.output

@@ -12,7 +12,7 @@ import redis
 import redbolt
 from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import eventually, raw
+from tests.support.clients import PATIENT, eventually, raw
 from tests.support.resp import OK, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake
@@ -180,9 +180,9 @@ def test_a_majority_is_more_than_half(kind: str, nodes: int, majority: int) -> N
     assert f"{majority} (a majority)" in refused(
         ValueError, RedLock, urls, "name", quorum=majority - 1, engine=kind
     )
-    RedLock(urls, "name", quorum=majority, engine=kind)
+    RedLock(urls, "name", quorum=majority, engine=kind, node_timeout=PATIENT)
     with pytest.raises(NodesUnavailable, match=f"needs {majority}"):  # nothing listens on these ports
-        RedLock(urls, "name", engine=kind).acquire(blocking=False)
+        RedLock(urls, "name", engine=kind, node_timeout=PATIENT).acquire(blocking=False)
 
 
 @pytest.mark.parametrize(
@@ -382,7 +382,10 @@ def test_a_key_that_turned_into_another_type_is_lost_and_stays_as_it_is(kind: st
             raw(node, "RPUSH", "name", "a", "b")
         return lock
 
-    for make in (lambda: Lock(urls[0], "name", engine=kind), lambda: RedLock(urls, "name", engine=kind)):
+    for make in (
+        lambda: Lock(urls[0], "name", engine=kind),
+        lambda: RedLock(urls, "name", engine=kind, node_timeout=PATIENT),
+    ):
         for verb in (Lock.release, Lock.reacquire, lambda lock: lock.extend(1)):
             lock = replaced(make())
             assert lock.owned() is False

@@ -12,7 +12,7 @@ import redbolt
 from redbolt._base import clock as _clock
 from redbolt._base.clock import now_ns
 from redbolt._redis.quorum import FAULT, GRANTED
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.requests import InBackground, attempt, by_name, causes, said
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
@@ -153,7 +153,9 @@ def test_a_resumed_node_is_used_again_with_a_large_clock_value(
     kind: str, valkeys, clock: Move, base: float
 ) -> None:
     clock(base)
-    lock = redbolt.RedLock([node.url for node in valkeys], "name", timeout=10, engine=kind)
+    lock = redbolt.RedLock(
+        [node.url for node in valkeys], "name", timeout=10, engine=kind, node_timeout=PATIENT
+    )
     valkeys[0].pause()
     for _ in range(3):
         assert lock.acquire(blocking=False)

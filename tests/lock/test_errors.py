@@ -26,7 +26,7 @@ from redbolt import (
     SetupError,
 )
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, raw
+from tests.support.clients import PATIENT, SLACK, raw
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake, hang_up
@@ -133,7 +133,7 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
     urls = [node.url for node in valkeys]
     for node in list(valkeys)[:2]:
         raw(node, "SET", "name", "somebody else's", "PX", 60_000)
-    lock = RedLock(urls, "name", engine=kind)
+    lock = RedLock(urls, "name", engine=kind, node_timeout=0.5)
     for node in list(valkeys)[2:]:
         node.pause()
     with pytest.raises(NodesUnavailable) as caught:
@@ -146,7 +146,7 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
     assert "needs 3" in text
     assert caught.value.lock_name == "name"
     assert set(caught.value.causes) == {f"127.0.0.1:{node.port}" for node in list(valkeys)[2:]}
-    assert set(caught.value.causes.values()) == {"no answer within 50 ms"}
+    assert set(caught.value.causes.values()) == {"no answer within 500 ms"}
 
 
 def test_a_lock_held_on_a_majority_is_locked_while_other_nodes_are_down(
@@ -156,14 +156,14 @@ def test_a_lock_held_on_a_majority_is_locked_while_other_nodes_are_down(
         raw(node, "SET", "name", "somebody else's", "PX", 60_000)
     for node in list(valkeys)[3:]:
         node.kill()
-    lock = RedLock([node.url for node in valkeys], "name", engine=kind)
+    lock = RedLock([node.url for node in valkeys], "name", engine=kind, node_timeout=PATIENT)
     assert lock.acquire(blocking=False) is False
     assert lock.acquire(sleep=0.01, blocking_timeout=0.05) is False
     assert lock.locked() is True
 
 
 def test_locked_and_owned_raise_an_error_without_a_quorum(kind: str, valkeys: LocalNodes) -> None:
-    lock = RedLock([node.url for node in valkeys], "name", 10, engine=kind)
+    lock = RedLock([node.url for node in valkeys], "name", 10, engine=kind, node_timeout=PATIENT)
     lock.acquire()
     for node in list(valkeys)[:4]:
         node.kill()
@@ -231,7 +231,7 @@ def test_a_permission_error_is_raised_without_a_retry(kind: str) -> None:
 
 def test_a_minority_that_is_not_set_up_is_no_setup_error(kind: str, valkeys: LocalNodes) -> None:
     with ScriptedNode(answer=lambda argv: handshake(argv) or error("NOPERM no")) as node:
-        lock = RedLock([node.url, valkeys[0].url, valkeys[1].url], "name", engine=kind)
+        lock = RedLock([node.url, valkeys[0].url, valkeys[1].url], "name", engine=kind, node_timeout=PATIENT)
         assert lock.acquire() is True
         lock.release()
         valkeys[0].kill()

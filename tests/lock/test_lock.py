@@ -23,7 +23,7 @@ import redbolt.retry
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import finish, program
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
 from tests.support.resp import NIL, OK, reply
@@ -48,6 +48,7 @@ class Place:
         if len(self.nodes) == 1:
             return redbolt.Lock(self.nodes[0].url, name, timeout, engine=self.kind, **options)
         urls = [node.url for node in self.nodes]
+        options.setdefault("node_timeout", PATIENT)
         return redbolt.RedLock(urls, name, timeout, engine=self.kind, **options)
 
     def ask(self, *argv: str | bytes | int) -> list[Any]:

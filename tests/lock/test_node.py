@@ -24,7 +24,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt import Lock, LockError, Node, RedLock, SetupError
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import raw
+from tests.support.clients import PATIENT, raw
 
 SECRET = "p@ss:w/rd?&#%é🔑"
 
@@ -278,9 +278,9 @@ def test_a_unix_socket(kind: str, nodes: LocalNodes) -> None:
         assert raw(nodes[0], "EXISTS", "name") == 1
         assert nodes[0].unix_path.encode() in raw(nodes[0].url, "CLIENT", "LIST")
     cycle(Lock(nodes[0].unix_url, "name", engine=kind))
-    cycle(RedLock([node.unix_url for node in nodes], "name", engine=kind))
+    cycle(RedLock([node.unix_url for node in nodes], "name", engine=kind, node_timeout=PATIENT))
     mixed = [node.unix_url if i % 2 else node.url for i, node in enumerate(nodes)]
-    cycle(RedLock(mixed, "name", engine=kind))
+    cycle(RedLock(mixed, "name", engine=kind, node_timeout=PATIENT))
 
 
 def test_databases_are_apart(kind: str, node: LocalNode) -> None:
@@ -357,7 +357,7 @@ def test_no_password_is_ever_shown(kind: str, guarded: LocalNode, caplog: pytest
     caplog.set_level("DEBUG")
     url = guarded.url
     node = Node.from_url(url)
-    lock, redlock = Lock(url, "name", engine=kind), RedLock([url], "name", engine=kind)
+    lock, redlock = Lock(url, "name", engine=kind), RedLock([url], "name", engine=kind, node_timeout=PATIENT)
     texts = [repr(node), str(node), node.address, repr(lock), repr(redlock), repr(lock.nodes)]
     lock.acquire()
     texts += [repr(lock.lease), repr(lock.__dict__)]
@@ -376,7 +376,14 @@ def test_the_wrong_password_on_a_minority_does_no_harm(
     kind: str, guarded: LocalNode, valkeys: LocalNodes
 ) -> None:
     urls = [node.url for node in valkeys][:2]
-    cycle(RedLock([f"redis://:wrong@{guarded.host}:{guarded.port}", *urls], "name", engine=kind))
+    cycle(
+        RedLock(
+            [f"redis://:wrong@{guarded.host}:{guarded.port}", *urls],
+            "name",
+            engine=kind,
+            node_timeout=PATIENT,
+        )
+    )
 
 
 # ---- clients ----
@@ -416,7 +423,9 @@ def test_a_client_on_a_unix_socket(kind: str, valkey: LocalNode) -> None:
 def test_a_redlock_accepts_a_mix_of_urls_clients_and_nodes(kind: str, valkeys: LocalNodes) -> None:
     a, b, c = valkeys[0], valkeys[1], valkeys[2]
     with redis.Redis("127.0.0.1", b.port) as client:
-        lock = RedLock((a.url, client, Node(path=c.unix_path)), "name", quorum=3, engine=kind)
+        lock = RedLock(
+            (a.url, client, Node(path=c.unix_path)), "name", quorum=3, engine=kind, node_timeout=PATIENT
+        )
         cycle(lock)
         assert lock.nodes == (Node(a.host, a.port), Node(b.host, b.port), Node(path=c.unix_path))
 

@@ -17,7 +17,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt import Lock, LockTimeout, RedLock, ReentrantLock, Retry
 from redbolt.local import LocalNode
-from tests.support.clients import Client, raw
+from tests.support.clients import PATIENT, Client, raw
 from tests.support.resp import OK
 from tests.support.tasks import in_tasks
 
@@ -42,7 +42,13 @@ def test_any_number_or_a_timedelta_is_a_length_of_time(kind: str, valkey: LocalN
 
 
 def test_whole_numbers_of_any_type_count(valkey: LocalNode) -> None:
-    lock = RedLock([valkey.url], retry_count=np.int64(2), quorum=np.int32(1), max_handoffs=np.int8(3))
+    lock = RedLock(
+        [valkey.url],
+        retry_count=np.int64(2),
+        quorum=np.int32(1),
+        max_handoffs=np.int8(3),
+        node_timeout=PATIENT,
+    )
     assert lock.lock("name", np.int64(10_000))
 
 
@@ -168,7 +174,7 @@ def test_a_lock_that_is_held_cannot_be_sent(kind: str, valkey: LocalNode) -> Non
 
 
 def test_a_refused_grant_is_false(kind: str, valkey: LocalNode) -> None:
-    manager = RedLock([valkey.url], retry_count=1, engine=kind)
+    manager = RedLock([valkey.url], retry_count=1, engine=kind, node_timeout=PATIENT)
     first, second = (manager.lock("name", 10_000) for _ in range(2))
     assert first
     assert not second

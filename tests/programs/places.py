@@ -14,4 +14,5 @@ def place(urls: Sequence[str], kind: str, name: str = "name", timeout: float = 3
     """Return a `Lock` for one address, a `RedLock` for several."""
     if len(urls) == 1:
         return Lock(urls[0], name, timeout, engine=kind, **options)
+    options.setdefault("node_timeout", 1.0)  # as for a Lock: a busy machine can miss the default of 50 ms
     return RedLock(urls, name, timeout, engine=kind, **options)

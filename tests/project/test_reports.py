@@ -33,11 +33,12 @@ from redbolt import (
 from redbolt._base.clock import now_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import expect, finish, program
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.resp import OK, error, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake, reset
+from tests.support.waiting import let_go
 
 E = 0.15 * SLACK
 
@@ -236,7 +237,7 @@ def test_the_drift_allowance_was_added_to_the_validity(kind: str, nodes: LocalNo
 def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
     kind: str, nodes: LocalNodes, proxy: FaultProxy
 ) -> None:
-    lock = RedLock([proxy.url, nodes[1].url, nodes[2].url], "name", 10, engine=kind)
+    lock = RedLock([proxy.url, nodes[1].url, nodes[2].url], "name", 10, engine=kind, node_timeout=PATIENT)
     with lock:
         pass
     raw(nodes[1], "SET", "name", "somebody else's", "PX", 60_000)
@@ -253,7 +254,7 @@ def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
 def test_one_unreachable_node_made_the_acquire_fail(kind: str, nodes: LocalNodes) -> None:
     three = list(nodes)[:3]
     three[0].kill()
-    lock = RedLock([node.url for node in three], "name", 10, engine=kind)
+    lock = RedLock([node.url for node in three], "name", 10, engine=kind, node_timeout=PATIENT)
     assert lock.acquire(blocking=False) is True
     assert lock.held
     lock.release()
@@ -497,7 +498,7 @@ def test_a_lease_shorter_than_the_waiting_time_let_several_in(kind: str, valkeys
                     time.sleep(0.01)
             spans.append((started, min(now_ns(), until)))
             try:
-                mine.release()
+                let_go(mine)
             except LockLost:
                 pass
 

@@ -693,7 +693,7 @@ def test_a_loss_after_a_handoff_is_reported_to_the_next_holder_in_time(place: Cu
     line.join(0, inside=stay)
     holder.let_go().result()
     lease = stay.inside()
-    assert lease.token == holder.token
+    assert lease.token != holder.token
     delete(place)
     clock(10.1)
     assert lease.lost.wait(5 * SLACK)

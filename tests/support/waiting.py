@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import redbolt
 from redbolt import Lock, RedLock, ReentrantLock, ReleaseUnconfirmed
 
-from .clients import SLACK, Client, HasAddress, eventually, raw
+from .clients import PATIENT, SLACK, Client, HasAddress, eventually, raw
 from .requests import InBackground
 from .resp import NIL, OK, command, error, push, reply_length
 from .scripted import Peer, ScriptedNode
@@ -156,6 +156,7 @@ class Place:
         """A lock. It polls so rarely that a waiter gets the lock only after a notification."""
         options = {"sleep": 60.0, "engine": self.kind, **options}
         if self.face == "RedLock":
+            options.setdefault("node_timeout", PATIENT)
             return RedLock(self.urls, name, timeout, **options)
         face = Lock if self.face == "Lock" else ReentrantLock
         return face(self.urls[0], name, timeout, **options)

@@ -11,7 +11,7 @@ import pytest
 from redbolt import LockError, ReleaseUnconfirmed, SetupError, TransactionError
 from redbolt._transaction.commit import _is_final
 from redbolt.local import LocalNode
-from tests.support.clients import raw
+from tests.support.clients import eventually, raw
 from tests.support.transactions import NAME, Data, in_both
 
 MOST = 200_000
@@ -215,7 +215,7 @@ async def test_a_fence_that_the_server_cannot_count(data: Data) -> None:
         with pytest.raises(LockError, match="cannot agree on a fence"):
             async with data.block("key", lock=lock):
                 raise AssertionError("the block does not begin")
-        assert data.is_free()
+        eventually(data.is_free, what="the undo, which the caller does not wait for, has arrived")
 
 
 @in_both

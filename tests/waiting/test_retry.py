@@ -25,7 +25,7 @@ from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue, Waiter
 from redbolt._waiting.turn import wait_for_turn
 from redbolt.local import LocalNodes
-from tests.support.clients import SLACK, eventually
+from tests.support.clients import PATIENT, SLACK, eventually
 from tests.support.faults import paused
 from tests.support.resp import NIL, OK, reply
 from tests.support.scripted import ScriptedNode
@@ -410,7 +410,7 @@ def test_many_that_start_at_once_all_get_it_one_after_the_other(kind: str, valke
     urls = [node.url for node in valkeys]
 
     def worker() -> None:
-        lock = RedLock(urls, "name", sleep=0.02, engine=kind)
+        lock = RedLock(urls, "name", sleep=0.02, engine=kind, node_timeout=PATIENT)
         start.wait(5)
         for _ in range(4):
             assert lock.acquire(blocking_timeout=10 * SLACK)

@@ -18,7 +18,7 @@ import redbolt
 from redbolt import Lock, RedLock, ReentrantLock, SetupError
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import expect, finish, program, tell
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
 from tests.support.waiting import FACES, LIMITS, NAME, Limited, Place, Stranger, calls, take_and_release
@@ -227,14 +227,14 @@ def test_many_nodes_poll_only_if_none_can_track(kind: str, valkeys: LocalNodes) 
     with ExitStack() as stack:
         limited = [stack.enter_context(Limited(LIMITS["no TRACKING"][0])) for _ in range(3)]
         urls = [server.node.url for server in limited]
-        lock = RedLock(urls, NAME, 10, sleep=0.02, engine=kind)
+        lock = RedLock(urls, NAME, 10, sleep=0.02, engine=kind, node_timeout=PATIENT)
         assert not lock.acquire(blocking_timeout=0.2)
         assert lock.waiting == "polling"
         urls[1:] = [node.url for node in valkeys][:2]
         with Stranger(list(valkeys)[:2]) as stranger:
             stranger.ask(["CONFIG", "RESETSTAT"])
             stranger.ask(["SET", NAME, "x", "PX", 20_000])
-            lock = RedLock(urls, NAME, 10, sleep=60, engine=kind)
+            lock = RedLock(urls, NAME, 10, sleep=60, engine=kind, node_timeout=PATIENT)
             waiting = InBackground(lambda: take_and_release(lock))
             eventually(lambda: all(calls(node, "PTTL") for node in list(valkeys)[:2]))
             limited[0].taken = False
