@@ -26,9 +26,9 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import LOOPS, on_loop, soon
 from tests.support.proxy import FaultProxy
 
-CANCELS = int(os.environ.get("REDBOLT_CANCELS", "50"))
+CANCELS = int(os.environ.get("REDBOLT_CANCELS", "20"))
 """How many calls are cancelled in each cell."""
-ROUNDS = 5
+ROUNDS = 12
 """How often that is repeated if most calls have ended before they were cancelled."""
 
 
@@ -54,10 +54,10 @@ def test_a_call_cancelled_at_any_await_leaves_nothing_behind(
     proxies: Sequence[FaultProxy],
 ) -> None:
     cell = Cell(face, operation, kind, loop_kind, valkeys, proxies if path == "delayed" else ())
-    for _ in range(ROUNDS):
+    for rounds in range(1, ROUNDS + 1):
         figures = cell.run(CANCELS)
-        assert figures.cancels == CANCELS
-        if figures.under_way + figures.before > CANCELS / 8:
+        assert figures.cancels == rounds * CANCELS
+        if figures.under_way + figures.before > CANCELS / 3:
             return
     raise AssertionError(f"nothing was tested: {figures}")
 
@@ -254,6 +254,7 @@ def test_cleanup_of_a_failed_acquire_ran_in_the_background_after_the_client_was_
 
 
 # blnkfinance/blnk 354, googleforges/open-match 1576, minio/minio PR 20409
+@pytest.mark.timing
 @pytest.mark.parametrize("way", ["timeout", "wait_for", "group"])
 def test_the_release_used_the_cancelled_context_of_its_caller(
     kind: str, loop_kind: str, servers: list[LocalNode], way: str

@@ -221,11 +221,11 @@ def test_many_loops_one_after_another_leave_nothing(
         return fd_count(), thread_count(), len(gc.get_objects()), memory()
 
     before = fd_count(), thread_count()
-    first = rounds(60)
-    last = rounds(140)
+    first = rounds(30)
+    last = rounds(70)
     assert last[1] <= max(first[1], before[1] + 1)
-    assert last[2] - first[2] < 300, "there are more and more objects"
-    assert last[3] - first[3] < 4 << 20, "it needs more and more memory"
+    assert last[2] - first[2] < 150, "there are more and more objects"
+    assert last[3] - first[3] < 2 << 20, "it needs more and more memory"
     no_key_is_left(urls)
 
 

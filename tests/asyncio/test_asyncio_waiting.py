@@ -101,7 +101,7 @@ async def test_first_come_first_served(place: Tasks, loop_kind: str) -> None:
 @pytest.mark.parametrize("way", ["task to task", "task to thread", "thread to task"])
 @in_tasks
 async def test_it_is_handed_on(place: Tasks, way: str, renewed: bool) -> None:
-    """A renewed lease is handed off without a command to the servers, any other by one compare-and-set."""
+    """One compare-and-set on each server exchanges the token."""
     timeout = None if renewed else 10
     mine, theirs = place.lock(timeout=timeout), place.thread_lock(timeout=timeout)
     holds = Holder(theirs) if way == "thread to task" else Hand(mine)
@@ -113,7 +113,7 @@ async def test_it_is_handed_on(place: Tasks, way: str, renewed: bool) -> None:
     else:
         waits = Hand(place.lock(timeout=timeout))
         await waits.first()
-    token = old.value  # not `token`: after it was read, the next holder gets another one
+    token = old.token
     await soon(lambda: all(calls(server, "PTTL") for server in place.in_order()[:1]))
     with Monitors(place) as monitors:
         let_go = holds.let_go()
@@ -125,7 +125,7 @@ async def test_it_is_handed_on(place: Tasks, way: str, renewed: bool) -> None:
         await soon(lambda: old.ended)
         if way == "task to task":
             assert await let_go  # type: ignore[misc]
-        expected: list[str] = [] if renewed else ["hand off"]
+        expected = ["hand off"]
         await soon(lambda: raw(place.servers[0], "EXISTS", NAME))
         told = monitors.told()
         for _ in range(100):  # servers that were not needed for the quorum may be late
@@ -135,7 +135,7 @@ async def test_it_is_handed_on(place: Tasks, way: str, renewed: bool) -> None:
             told = [one + more for one, more in zip(told, monitors.told(), strict=True)]
         assert told == [expected] * len(place.servers)
     assert new.held
-    assert (new.value == token) is renewed
+    assert new.token != token
     assert not old.held
     if way == "task to thread":
         stay.leave()

@@ -211,6 +211,7 @@ def test_odd_expiry_values_made_a_lock_without_expiry(node: LocalNode, a: Client
 
 
 # SPSCommerce/redlock-py PR 3
+@pytest.mark.timing
 def test_the_drift_allowance_was_added_to_the_validity(kind: str, nodes: LocalNodes) -> None:
     proxies = [FaultProxy(node) for node in nodes]
     try:
