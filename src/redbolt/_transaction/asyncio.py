@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from redbolt._engine import Engine
 from redbolt._engine.drivers import Sender, Step, drive
-from redbolt._engine.event_loop import LoopEngine, loop_engine
-from redbolt._holders.tasks import running_task
+from redbolt._engine.event_loop import loop_engine
+from redbolt._holders.labels import place_label
+from redbolt._holders.tasks import number_of, running_task
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call
 from redbolt._transaction.held_lock import HeldLock
@@ -19,6 +20,7 @@ from redbolt._transaction.keys import Key
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Transaction
 from redbolt._transaction.update import Update
+from redbolt.errors import LockError
 
 if TYPE_CHECKING:
     from redbolt._lock.asyncio import AsyncLock
@@ -33,13 +35,13 @@ async def _perform(engine: Engine, steps: Callable[[Sender], Generator[Step, Any
     return await drive(steps(of_loop), of_loop)
 
 
-def _of_caller(call: Call[AsyncLock]) -> tuple[HeldLocks, LoopEngine]:
+def _of_caller(call: Call[AsyncLock]) -> HeldLocks:
     locks = []
     for lock in call.locks:
-        state, owner, engine = lock._awaiting()
+        state, owner, _ = lock._awaiting()
         locks.append(HeldLock(lock._backend, state, owner))
         locks[-1].check_not_held()
-    return HeldLocks(locks), engine
+    return HeldLocks(locks)
 
 
 class AsyncTransaction(BlockTransaction):
@@ -48,7 +50,7 @@ class AsyncTransaction(BlockTransaction):
     _lock: AsyncLock
 
     def _of_caller(self) -> HeldLocks:
-        return _of_caller(self._call)[0]
+        return _of_caller(self._call)
 
     async def fetch(self, key: Key, *more: Key) -> Any:
         """Read further keys in one round trip. From then on, ``tx[key]`` has them, too.
@@ -109,20 +111,37 @@ class AsyncTransaction(BlockTransaction):
             raise
 
 
+class _Update(Update):
+    def perform(self, steps: Callable[[Sender], Generator[Step, Any, T]]) -> Coroutine[Any, Any, T]:
+        return _perform(self.call.locks[0]._engine, steps)
+
+    def _of_caller(self) -> HeldLocks:
+        return _of_caller(self.call)
+
+
 def update(function: Callable[[Transaction], T], call: Call[AsyncLock]) -> Coroutine[Any, Any, T]:
     """Run a function under the lock, and return its result; see `redbolt.asyncio.Lock.update`."""
-    return _update(Update(function, call, partial(_perform, call.locks[0]._engine)))
+    return _update(_Update(function, call))
 
 
 async def _update(pending: Update) -> Any:
     # The task that awaits it is the holder, so that one task can gather several updates.
-    locks, engine = _of_caller(pending.call)
-    pending.locks = locks
+    call, problem = pending.call, None
+    engine = loop_engine(call.locks[0]._engine)
     try:
-        if pending.call.acquire_all is not None:
-            await pending.call.acquire_all()
+        if call.acquire_all is not None:
+            locks = pending.held()
+            await call.acquire_all()
             locks.take_over()
-        await drive(pending.steps(engine, engine.tracker, locks), engine)
+        elif call.queue is not None and (task := running_task()) is not None:
+            steps = pending.follow(engine, engine.tracker, number_of(task), place_label(task.get_name()))
+            try:
+                if steps is not None:
+                    await drive(steps, engine)
+            except LockError as error:
+                problem = error
+        if not pending.is_done():
+            await drive(pending.steps(engine, engine.tracker, problem), engine)
     except BaseException:
         pending.abort(engine)
         raise

@@ -11,7 +11,7 @@ from redbolt._holders.fast_blocks import FastBlocks, lease_of
 from redbolt._holders.states import HolderState
 from redbolt._profile.layout import companion
 from redbolt._redis.quorum import GRANTED
-from redbolt._transaction.call import Call
+from redbolt._transaction.call import Call, Place
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.held_lock import HeldLock
 from redbolt._transaction.keys import Key
@@ -19,7 +19,6 @@ from redbolt._transaction.lifecycle import HeldLocks, data_of, receipt_names, un
 from redbolt._transaction.script import Script
 from redbolt._transaction.transaction import Transaction
 from redbolt._waiting.names import names
-from redbolt._waiting.queue import Reader
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
@@ -86,7 +85,7 @@ class BlockTransaction(Transaction):
     ) -> Generator[Step, Any, None]:
         """Acquire the lock, unless that is done, and read the data."""
         call, first = self._call, locks.first
-        reader = Reader(call.commands, len(call.items))
+        reader = Place(call)
         if not first.made:
             options = call.options or self._lock._acquire_options()
             if not (yield from first.acquire(engine, open_tracker, options, reader, 0, first.votes)):
@@ -105,7 +104,7 @@ class BlockTransaction(Transaction):
         data = self._running()
         items = {item: None for item in self._keys.items([(key, *more)]) if item not in data}
         data |= yield from self._held().read(engine, items)
-        self._named |= items
+        self._named = self._named | items  # other calls may share the original
         return [self[one] for one in (key, *more)] if more else self[key]
 
     # ---- the end ----
@@ -143,8 +142,7 @@ class BlockTransaction(Transaction):
         yield from self._held().release(engine, error)
 
     def _prepare_fast_commit(self) -> bytes:
-        """End the fast block for its commit. Returns the name of the receipt; empty if it has to be promoted.
-        """
+        """End the fast block for its commit. Returns the name of the receipt; empty if it is promoted."""
         fast, lock, name = self._begun[0], self._lock, unused_receipt_name()
         script, receipt = Script(self._changes, self._seen, 1), companion("redbolt_commit", fast.key) + name
         channel = b"" if fast.layout is None else fast.layout.channel

@@ -8,16 +8,22 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from redbolt._base.arguments import check_bool
+from redbolt._engine.drivers import LockSpec
 from redbolt._profile.options import AcquireOptions
+from redbolt._transaction.commands import Item
 from redbolt._transaction.keys import DataKeys, reading
+from redbolt._waiting.names import names, queues_of
+from redbolt._waiting.queue import Queue, Reader
 
 if TYPE_CHECKING:
     from redbolt._lock.base import LockBase
+    from redbolt._transaction.update import Update
 
-__all__ = ["Call"]
+__all__ = ["Call", "Place"]
 
 
 L = TypeVar("L", bound="LockBase")
+_STRINGS = frozenset((str, bytes))
 
 
 class Call(Generic[L]):
@@ -31,9 +37,27 @@ class Call(Generic[L]):
         items: what it reads at the start.
         commands: the packed commands that read them.
         decode: whether it reads text.
+        queue, spec: those of a waiting transaction on an equal lock. Without one, the queue is None.
     """
 
-    __slots__ = ("acquire_all", "commands", "decode", "items", "keys", "locks", "options")
+    __slots__ = (
+        "_given",
+        "acquire_all",
+        "commands",
+        "decode",
+        "items",
+        "keys",
+        "locks",
+        "options",
+        "queue",
+        "spec",
+    )
+
+    _given: Sequence[object] | None
+    commands: bytes
+    items: dict[Item, None]
+    keys: DataKeys
+    spec: LockSpec
 
     def __init__(
         self,
@@ -46,12 +70,48 @@ class Call(Generic[L]):
         self.locks = locks
         self.acquire_all = acquire_all
         self.options = options
-        self.keys = DataKeys(locks[0]._engine, [lock._key for lock in locks])
-        self.items = self.keys.items(keys)
-        self.commands = reading(self.items)
+        self.queue: Queue | None = None
+        lock = locks[0]
+        ahead = self._find_ahead(lock) if lock._key in names and acquire_all is None else None
+        # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.
+        self._given = keys if _STRINGS.issuperset(map(type, keys)) else None
+        if ahead is not None and ahead._given == keys:
+            self.keys, self.items, self.commands = ahead.keys, ahead.items, ahead.commands
+        else:
+            self.keys = DataKeys(lock._engine, [each._key for each in locks])
+            self.items = self.keys.items(keys)
+            self.commands = reading(self.items)
         self.decode = decode is not None and check_bool(decode, "decode")
-        if decode is None and locks[0]._profile.nodes[0].key_form.decodes:
+        if decode is None and lock._profile.nodes[0].key_form.decodes:
             _warn_of_bytes()
+
+    def _find_ahead(self, lock: L) -> Call[Any] | None:
+        """The call of the last waiter, if that is a transaction on an equal lock. Notes where it waits."""
+        for queue in queues_of(lock._key, lock._layout.acquire):
+            try:
+                waiter = queue.waiters[-1]
+            except IndexError:
+                continue
+            place = waiter.reader
+            if (
+                isinstance(place, Place)
+                and place.call.locks[0]._profile is lock._profile
+                and waiter.accepts_handoff
+            ):
+                self.queue, self.spec = queue, waiter.target
+                return place.call
+        return None
+
+
+class Place(Reader):
+    """A transaction in the queue of its lock. ``update`` is its `Update`; None for a ``with`` block."""
+
+    __slots__ = ("call", "update")
+
+    def __init__(self, call: Call[Any], update: Update | None = None) -> None:
+        Reader.__init__(self, call.commands, len(call.items))
+        self.call = call
+        self.update = update
 
 
 @cache  # once in a process

@@ -50,7 +50,7 @@ _SINGLE: Final = (str, bytes, Field, Member)
 
 
 class DataKeys:
-    """Checks the keys of one transaction, and converts them to the form in which they are sent.
+    """Checks the keys of transactions, and converts them to the form in which they are sent.
 
     Attributes:
         lock_key: the key of the first lock, for messages.
@@ -86,6 +86,8 @@ class DataKeys:
             )
         if name in self._locks:
             raise ValueError(f"{quoted(name)} is the key of the lock itself: its data needs another one")
+        if len(self._checked) > 2 * MAX_KEYS:  # the transactions of a hot lock share this object
+            self._checked.clear()
         item = self._checked[key] = GET, name
         return item
 
@@ -120,6 +122,8 @@ def described(item: Item) -> str:
 
 def encoded(value: object) -> bytes:
     """The bytes of a value, as redis-py sends them."""
+    if type(value) is int:
+        return b"%d" % value
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):

@@ -6,7 +6,7 @@ data, hands the lock to the next waiter of the process, and reads the data of th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from typing import Any
 
 from redbolt._base import process
@@ -113,9 +113,16 @@ class HeldLocks:
                 )
 
     def commit(
-        self, engine: Sender, commit: Commit, changes: Changes, seen: Data
+        self,
+        engine: Sender,
+        commit: Commit,
+        changes: Changes,
+        seen: Data,
+        on_written: Callable[[], None] | None = None,
     ) -> Generator[Step, Any, None]:
         """Write the changes and pass the locks on. If the server refuses the data, the locks stay held.
+
+        ``on_written`` runs before the next waiter is woken, so that served callers can join its batch.
 
         Raises:
             ValueError: the request is too long; nothing was sent.
@@ -146,6 +153,8 @@ class HeldLocks:
         votes = yield from commit.resolve(engine, reader)
         if commit.written:
             receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
+            if on_written is not None:
+                on_written()
         self.conclude(engine, commit, votes, reader)
 
     def conclude(

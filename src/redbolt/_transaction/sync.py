@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from functools import partial
+from threading import current_thread
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from redbolt._engine.drivers import run
+from redbolt._base import process
+from redbolt._engine.drivers import Sender, Step, run
 from redbolt._engine.shared_tracker import tracker_for
+from redbolt._holders.labels import place_label
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call
 from redbolt._transaction.held_lock import HeldLock
@@ -16,6 +19,7 @@ from redbolt._transaction.keys import Key
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Transaction
 from redbolt._transaction.update import Update
+from redbolt.errors import LockError
 
 if TYPE_CHECKING:
     from redbolt._lock.sync import SyncLock
@@ -87,16 +91,40 @@ class SyncTransaction(BlockTransaction):
             raise
 
 
+class _Update(Update):
+    def perform(self, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
+        engine = self.call.locks[0]._engine
+        return run(steps(engine), engine)
+
+    def _of_caller(self) -> HeldLocks:
+        return _of_caller(self.call)
+
+
+def _owner(lock: SyncLock) -> int:
+    """The number of the calling thread. A holder state from before a fork keeps the one that it had."""
+    has_state = "_backend" in vars(lock) or lock._layout.is_reentrant
+    return lock._backend.holders.number() if has_state else process.owner()
+
+
 def update(function: Callable[[Transaction], T], call: Call[SyncLock]) -> T:
     """Run a function under the lock, and return its result; see `redbolt.Lock.update`."""
-    engine = call.locks[0]._engine
-    pending = Update(function, call, lambda steps: run(steps(engine), engine))
-    locks = pending.locks = _of_caller(call)
+    lock, pending, problem = call.locks[0], _Update(function, call), None
+    engine = lock._engine
+    open_tracker = partial(tracker_for, engine)
     try:
         if call.acquire_all is not None:
+            locks = pending.held()
             call.acquire_all()
             locks.take_over()
-        run(pending.steps(engine, partial(tracker_for, engine), locks), engine)
+        elif call.queue is not None:
+            steps = pending.follow(engine, open_tracker, _owner(lock), place_label(current_thread().name))
+            try:
+                if steps is not None:
+                    run(steps, engine)
+            except LockError as error:
+                problem = error
+        if not pending.is_done():
+            run(pending.steps(engine, open_tracker, problem), engine)
     except BaseException:
         pending.abort(engine)
         raise

@@ -14,21 +14,29 @@ waiters behind it, each on the changes of those before, and commits once. These 
 from __future__ import annotations
 
 import inspect
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
 from contextvars import copy_context
+from functools import partial
+from types import CoroutineType
 from typing import Any, Final
 
+from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.interrupts import is_interrupt
+from redbolt._engine import Votes
 from redbolt._engine.drivers import OpenTracker, Sender, Step
-from redbolt._transaction.call import Call
+from redbolt._holders.states import leases_of
+from redbolt._transaction.call import Call, Place
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS, Data, Item
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Transaction
-from redbolt._waiting.queue import Reader, Waiter
+from redbolt._waiting.queue import Waiter
+from redbolt._waiting.turn import wait_for_turn
 from redbolt.errors import LockError, SetupError, TransactionConflict, TransactionError
+from redbolt.lease import Lease
 
 __all__ = ["MAX_BATCH", "MAX_RUNS", "Update"]
 
@@ -53,7 +61,7 @@ class _Run(Transaction):
 
     def __init__(self, update: Update, commit: Commit) -> None:
         call = update.call
-        super().__init__(call.keys, call.items, call.decode)
+        Transaction.__init__(self, call.keys, call.items, call.decode)
         self._update = update
         self._commit = commit
 
@@ -62,7 +70,7 @@ class _Run(Transaction):
         self._data, self._earlier, self._first_reply = data, earlier, earlier.replies
         try:
             result = self._result = self._update.context.run(self._update.function, self)
-            if inspect.iscoroutine(result):
+            if type(result) is CoroutineType:
                 result.close()
                 raise TypeError(_PLAIN_ONLY)
             self._changes.check_size()
@@ -82,36 +90,23 @@ class _Run(Transaction):
         return self._update.perform(self._update.was_written)
 
 
-class _Place(Reader):
-    """An update in the queue."""
-
-    __slots__ = ("update",)
-
-    run: _Run | None
-
-    def __init__(self, update: Update) -> None:
-        super().__init__(update.call.commands, len(update.call.items))
-        self.update = update
-
-
-class Update:
-    """One call of ``update``. After an error in `steps`, `abort` has to follow.
+class Update(ABC):
+    """One call of ``update``. After an error in `follow` or `steps`, `abort` has to follow.
 
     Args:
         function: the user's.
         call: the other arguments.
-        perform: runs steps as the caller's lock does: in this thread, or as a coroutine.
     """
 
     locks: HeldLocks | None = None
-    _place: _Place | None = None
+    _place: Place | None = None
     _commit: Commit | None = None  # of the batch that it leads
     _has_written = False
+    _started_ns = 0
+    _waiter: Waiter | None = None  # of `follow`
 
-    def __init__(
-        self, function: Callable[[Transaction], Any], call: Call[Any], perform: Callable[..., Any]
-    ) -> None:
-        code = getattr(function, "__code__", None)
+    def __init__(self, function: Callable[[Transaction], Any], call: Call[Any]) -> None:
+        code = getattr(function.func if type(function) is partial else function, "__code__", None)
         if code is None and not callable(function):
             raise TypeError(
                 f"update() takes a function and then its keys, not {type(function).__name__} first"
@@ -120,33 +115,83 @@ class Update:
             raise TypeError(_PLAIN_ONLY)
         self.function = function
         self.call = call
-        self.perform = perform
         self.context = copy_context()
         self._served: list[Waiter] = []
 
+    @abstractmethod
+    def perform(self, steps: Callable[[Sender], Generator[Step, Any, Any]]) -> Any:
+        """Run steps as the caller's lock does: in this thread, or as a coroutine."""
+
+    @abstractmethod
+    def _of_caller(self) -> HeldLocks:
+        """The locks as the calling thread or task is going to hold them."""
+
+    def held(self) -> HeldLocks:
+        """The locks. A caller that is served by the holder never needs them."""
+        if self.locks is None:
+            self.locks = self._of_caller()
+        return self.locks
+
     # ---- each caller ----
 
+    def follow(
+        self, engine: Sender, open_tracker: OpenTracker, owner: int, label: bytes
+    ) -> Generator[Step, Any, bool] | None:
+        """The steps that wait behind other transactions, without a backend. None if the caller has no reason
+        to wait there. Unless it `is_done` afterwards, `steps` has to follow, with their LockError if any.
+        """
+        call = self.call
+        lock, queue, spec = call.locks[0], call.queue, call.spec
+        retry, blocking, timeout, _ = call.options or (lock.retry, lock.blocking, lock.blocking_timeout, None)
+        process.check_process()
+        if queue is None or not queue.waiters or not blocking or timeout == 0:
+            return None
+        for lease in leases_of(queue.engine, spec.key, spec.command):
+            if lease.owner == owner:
+                return None
+        started_ns = self._started_ns = now_ns()
+        place = self._place = Place(call, self)
+        waiter = self._waiter = Waiter(
+            spec, engine, owner, True, place, label if lock._layout.labels_tokens else b""
+        )
+        return wait_for_turn(
+            engine, spec, queue, waiter, None, None, retry, lock._profile.options.waiting, started_ns,
+            None if timeout is None else started_ns + int(timeout * 1e9), self._take, open_tracker,
+        )  # fmt: skip
+
+    def _take(self, got: Votes | Lease) -> None:
+        first = self.held().first
+        first.backend.take(first.state, first.owner, first.made, got)
+
+    def is_done(self) -> bool:
+        """Whether a holder has written the function, and the caller has nothing to release."""
+        run = None if self._place is None else self._place.run
+        return run is not None and run._commit.written is True and run._is_in_batch and self.locks is None
+
     def steps(
-        self, engine: Sender, open_tracker: OpenTracker, locks: HeldLocks
+        self, engine: Sender, open_tracker: OpenTracker, problem: LockError | None
     ) -> Generator[Step, Any, None]:
         """Wait until the function has run and the server has confirmed that."""
-        first, started_ns = locks.first, now_ns()
+        locks, waiter = self.held(), self._waiter
+        first, started_ns = locks.first, self._started_ns or now_ns()
         options = self.call.options or self.call.locks[0]._acquire_options()
-        place = self._place = _Place(self)
-        while not first.made:
-            try:
-                yield from first.acquire(engine, open_tracker, options, place, started_ns)
-            except LockError:
-                if not (yield from self._was_served(engine, place)):
-                    raise
-                locks.abort(engine)
-                return
+        place = self._place = self._place or Place(self.call, self)
+        has_waited = waiter is not None and (not waiter.dismissed or place.run is not None)
+        while has_waited or not first.made:
+            if not has_waited:
+                try:
+                    yield from first.acquire(engine, open_tracker, options, place, started_ns)
+                except LockError as error:
+                    problem = error
+            has_waited = False
             if (yield from self._was_served(engine, place)):
-                if first.made:  # its own attempt was under way when the holder served it
+                if first.made or problem is not None:  # its own attempt was under way when it was served
                     locks.abort(engine)
                 return
+            if problem is not None:
+                raise problem
             if place.run is not None:
-                place = self._place = _Place(self)
+                place = self._place = Place(self.call, self)
             elif not first.made:
                 yield from first.backend.raise_timeout(engine)
         locks.begin()
@@ -158,7 +203,7 @@ class Update:
             raise
 
     @staticmethod
-    def _was_served(engine: Sender, place: _Place) -> Generator[Step, Any, bool]:
+    def _was_served(engine: Sender, place: Place) -> Generator[Step, Any, bool]:
         """Whether the function is part of a holder's commit that was written, or may be."""
         run = place.run
         if run is None:
@@ -174,7 +219,8 @@ class Update:
         run = self._place.run
         assert run is not None
         run._commit.check()
-        self._has_written, self._place = bool(run._changes), None  # so that no cycle of references stays
+        self._has_written = run._changes.size > 0
+        self._place = self._waiter = None  # so that no cycle of references stays
         if run._error is not None:
             raise run._error
         if run._asked:
@@ -198,7 +244,7 @@ class Update:
 
     # ---- the holder ----
 
-    def _lead(self, engine: Sender, locks: HeldLocks, place: _Place) -> Generator[Step, Any, None]:
+    def _lead(self, engine: Sender, locks: HeldLocks, place: Place) -> Generator[Step, Any, None]:
         """Run and commit a batch that begins with the own function."""
         most = MAX_BATCH - 1 if len(locks.locks) == 1 else 0
         for runs in range(1, MAX_RUNS + 1):
@@ -209,7 +255,7 @@ class Update:
                 changes, seen = self._run_batch(engine, locks, commit, place, waiters, data)
                 locks.check_holder()
                 if changes:
-                    yield from locks.commit(engine, commit, changes, seen)
+                    yield from locks.commit(engine, commit, changes, seen, self._dismiss)
                 else:  # all results come from values that the server has given under the lock
                     commit.written = True
                 break
@@ -231,17 +277,19 @@ class Update:
 
     def _waiting_behind(
         self, locks: HeldLocks, most: int
-    ) -> tuple[list[tuple[Waiter, _Place]], dict[Item, None]]:
+    ) -> tuple[list[tuple[Waiter, Place]], dict[Item, None]]:
         """The updates at the front of the queue that may join the batch, and all that the batch reads."""
         backend, items = locks.first.backend, dict(self.call.items)
-        found: list[tuple[Waiter, _Place]] = []
+        found: list[tuple[Waiter, Place]] = []
         for waiter in backend.queue.front(most):
             place = waiter.reader
-            if not isinstance(place, _Place) or waiter.target.confirmation != backend.spec.confirmation:
+            if not isinstance(place, Place) or place.update is None:
+                break
+            if waiter.target.confirmation != backend.spec.confirmation:
                 break
             if len(items) + place.count > MAX_KEYS:
                 break
-            items |= place.update.call.items
+            items |= place.call.items
             found.append((waiter, place))
         return found, items
 
@@ -250,8 +298,8 @@ class Update:
         engine: Sender,
         locks: HeldLocks,
         commit: Commit,
-        own: _Place,
-        waiters: list[tuple[Waiter, _Place]],
+        own: Place,
+        waiters: list[tuple[Waiter, Place]],
         data: Data,
     ) -> tuple[Changes, Data]:
         """Run the functions in order. Returns what they write, and the values of the server that they use."""
@@ -268,6 +316,7 @@ class Update:
             if not queue.take_out(waiter):
                 self._served.pop()
                 continue
+            assert place.update is not None
             run = _Run(place.update, commit)
             if not waiter.gone:  # else the place may have a newer run, if this thread has stalled
                 place.run = run

@@ -355,6 +355,8 @@ class Queue:
             self._remove(waiter)
         if waiter.handed and not waiter.accepted:
             self.undo_handed(waiter)
+        if self.known_first is waiter:  # it may refer to its lock object, and so to this queue
+            self.known_first = None
         if self.stall_checker is waiter:
             self.stall_checker = None
             first = True

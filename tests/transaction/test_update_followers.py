@@ -1,0 +1,64 @@
+"""Transactions that wait behind one on an equal lock, and share what it has prepared."""
+
+import pytest
+
+from redbolt import Field, LockError, LockTimeout
+from redbolt._lock.base import LockBase
+
+
+def count(tx):
+    tx["n"] = number = int(tx["n"] or 0) + 1
+    return number
+
+
+@pytest.mark.parametrize("face", ["Lock"])
+def test_callers_that_are_served_create_no_backend(queue, monkeypatch):
+    created, new_backend = [], LockBase._new_backend
+    with queue.first():
+        pending = [queue.update(count, "n")]
+        monkeypatch.setattr(LockBase, "_new_backend", lambda lock: created.append(lock) or new_backend(lock))
+        pending += [queue.update(count, "n") for _ in range(3)]
+    assert [one.result(30) for one in pending] == [1, 2, 3, 4]
+    assert not created
+
+
+@pytest.mark.parametrize("options", [{"blocking": False}, {"blocking_timeout": 0.01}])
+def test_a_follower_keeps_its_own_timeout(queue, options):
+    with queue.first():
+        ahead = queue.update(count, "n")
+        with pytest.raises(LockTimeout):
+            queue.update(count, "n", waits=False, **options).result(30)
+    assert ahead.result(30) == 1
+    assert queue.data.ask("GET", "n") == b"1"
+
+
+@pytest.mark.parametrize("way", ["threads"])
+def test_the_holder_does_not_follow_its_own_waiters(queue):
+    with queue.data.lock(timeout=None) as lock:
+        ahead = queue.update(count, "n")
+        with pytest.raises(LockError, match="held by this caller"):
+            lock.update(count, "n", blocking_timeout=1)
+    assert ahead.result(30) == 1
+
+
+def test_fields_that_only_compare_equal_are_read_separately(queue):
+    queue.data.ask("HSET", "h", "1", "int", "1.0", "float")
+    with queue.first():
+        pending = [queue.update(lambda tx, key=key: tx[key], key) for key in (Field("h", 1), Field("h", 1.0))]
+    assert [one.result(30) for one in pending] == [b"int", b"float"]
+
+
+@pytest.mark.parametrize("way", ["threads"])
+def test_a_fetched_key_is_not_named_for_the_next_block(queue):
+    def block(tx):
+        with pytest.raises(KeyError, match="not named"):
+            tx["other"]
+        tx.fetch("other")
+        count(tx)
+
+    block.keys = ["n"]
+    with queue.first():
+        pending = [queue.add(block), queue.add(block)]
+    for one in pending:
+        one.result(30)
+    assert queue.data.ask("GET", "n") == b"2"
