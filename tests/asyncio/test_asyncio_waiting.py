@@ -424,7 +424,8 @@ async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
     before, threads = connections(server), thread_count()
     plain.stranger.ask(*[["SET", name, "taken", "PX", 600_000] for name in names])
     raw(server, "CONFIG", "RESETSTAT")
-    waiting = [waiter(plain.lock(name, timeout=60)) for name in names]
+    # With so many tasks, one iteration of the loop can take seconds.
+    waiting = [waiter(plain.lock(name, timeout=60, node_timeout=20 * SLACK)) for name in names]
     await turns(5)
     time.sleep(0.2)  # blocks the loop, so that all replies come at once
     await soon(lambda: calls(server, "PTTL") >= MANY, 30)

@@ -182,13 +182,15 @@ def test_timeouts_during_hand_offs_do_not_affect_other_waiters(place: Place, lin
     assert all(results[number] for number in range(24) if number % 3)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("sentinel_leaves", [False, True])
 def test_an_unaware_first_one_is_woken_when_nothing_moves(
     place: Place, line: Waiters, sentinel_leaves: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The lock was handed to a waiter that never releases it, and the next one does not know it is first."""
     patience = 0.3 * SLACK
-    monkeypatch.setattr("redbolt._waiting.turn.PATIENCE_NS", int(patience * 1e9))
+    for module in ("turn", "queue"):
+        monkeypatch.setattr(f"redbolt._waiting.{module}.PATIENCE_NS", int(patience * 1e9))
     holder, stay = Holder(place.lock()), Stay()
     line.join(0, inside=stay)
     line.join(1, place.lock(timeout=0.5 * SLACK), keep=True)
