@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Literal, Self, TypeVar
 
 from redis.asyncio import Redis
 from redis.exceptions import LockError, LockNotOwnedError
@@ -16,6 +16,8 @@ from redis.exceptions import LockError, LockNotOwnedError
 from redbolt._engine import Votes
 from redbolt._engine.drivers import drive
 from redbolt._engine.event_loop import LoopEngine, loop_engine
+from redbolt._redis.commands import RELEASE
+from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt.compat.redis_py._common import Common, Plan, Question, Steps
 
 __all__ = ["AsyncLock"]
@@ -131,11 +133,18 @@ class AsyncLock(Common[Redis]):
             Whether it was set.
         """
         engine = loop_engine(self._engine)
+        arguments = self._arguments(token)
+        votes = engine.votes()
         try:
-            return await drive(self._try(token, engine), engine)
-        except self._fault as error:
-            first = error
-        return await self._insist(first, partial(self._try, token, engine), engine)
+            await engine.attempt(votes, *arguments)
+        except BaseException:
+            engine.cancel(votes)
+            if votes.verdict == GRANTED:
+                engine.undo(arguments[0], token)
+            raise
+        if votes.verdict == UNDECIDED:
+            return await self._insist(self._error(votes), partial(self._try, token, engine), engine)
+        return votes.verdict == GRANTED
 
     async def release(self) -> None:
         """Release the lock. The token is cleared after the release, or if the key does not hold it. So a
@@ -167,7 +176,8 @@ class AsyncLock(Common[Redis]):
         if (script := self._other("lua_release")) is not None:
             done = await script(keys=[self.name], args=[expected_token], client=self.redis)
         else:
-            done = await self._do(self._drop(expected_token))
+            votes = await self._put((RELEASE, (self._encode(expected_token),)))
+            done = votes is None or votes.deleted or await self._do(self._foreign())
         if not done:
             raise self._refusal(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 
@@ -249,9 +259,6 @@ class AsyncLock(Common[Redis]):
 
     # ---- sending commands ----
 
-    def _encoder(self) -> Any:
-        return self.redis.connection_pool.get_encoder()
-
     async def _do(self, plan: Plan[T]) -> T:
         """Run a plan."""
         try:
@@ -265,8 +272,17 @@ class AsyncLock(Common[Redis]):
     async def _put(self, question: Question) -> Votes | None:
         """Send a question. Returns the votes with the reply, or None as `_ask` does."""
         engine = loop_engine(self._engine)
+        votes = engine.votes()
+        key = self._key()
         try:
-            return await drive(self._ask(question, engine), engine)
+            await engine.round(votes, question[0], key, question[1], 1, self._limit_ns)
+        except BaseException:
+            engine.cancel(votes)
+            raise
+        if votes.verdict != UNDECIDED:
+            return votes
+        try:
+            return await drive(self._ask(question, engine, votes), engine)
         except self._fault as error:
             first = error
         return await self._insist(first, lambda after: self._ask(question, engine), engine)

@@ -7,18 +7,18 @@ error they are repeated as often as the client's `Retry` says. A plan is a gener
 
 from __future__ import annotations
 
+import os
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, ClassVar, Generic, Literal, TypeAlias, TypeVar
-from uuid import uuid4
 
 from redis.exceptions import LockError
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes, chosen
+from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, Sender, Sleep, Step, Try
 from redbolt._redis.commands import (
     ACQUIRE,
@@ -32,7 +32,8 @@ from redbolt._redis.commands import (
 )
 from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt.compat.redis_py._errors import BEHIND, error_of
-from redbolt.compat.redis_py._library import REDIS, engine_node, hand_to_own_lock, library_for
+from redbolt.compat.redis_py._library import REDIS, hand_to_own_lock, library_for
+from redbolt.compat.redis_py._route import route_for
 
 __all__ = ["Common", "Plan", "Question", "Steps"]
 
@@ -44,10 +45,11 @@ Question: TypeAlias = tuple[Command, tuple[bytes, ...]]
 """A command, and its arguments after the key."""
 Plan: TypeAlias = Generator[Question, Any, T]
 
-_LIMIT = 60.0  # seconds to wait for a reply if the client has no socket timeout
-_LONGEST_LIMIT = 86_400.0
+_UUID_RANDOM = 0xFFFFFFFF_FFFF_0FFF_3FFF_FFFFFFFFFFFF  # the random bits of a UUID of version 4
+_UUID_FIXED = 0x00000000_0000_4000_8000_000000000000
 _PAUSE_NS = 1_000_000
 _MOMENT_NS = 50_000_000  # time for a new connection, if the client retries without pauses
+_NO_KEY = (object(), b"")
 _WRONGTYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 
@@ -89,14 +91,15 @@ class Common(ABC, Generic[C]):
         *,
         engine: str | None = None,
     ) -> None:
-        settings = {name: value for name, value in locals().items() if name not in ("self", "engine")}
-        library = library_for(redis, self._for_asyncio)
-        if library is None:
-            raise TypeError(f"this lock needs a {self._client_name}, not {type(redis).__name__}")
-        node = engine_node(redis)
-        if node is None:
+        route = route_for(redis, self._for_asyncio, engine)
+        if route is None:
+            settings = {k: v for k, v in locals().items() if k not in ("self", "engine", "route")}
+            library = library_for(redis, self._for_asyncio)
+            if library is None:
+                raise TypeError(f"this lock needs a {self._client_name}, not {type(redis).__name__}")
             hand_to_own_lock(self, library, self._ours(), settings)
             return
+        library, self._engine, self.engine_choice, self._limit_ns, _ = route
         self._library = library
         self._fault: Any = library.fault
         self.redis: Any = redis
@@ -111,9 +114,7 @@ class Common(ABC, Generic[C]):
         self.raise_on_release_error = raise_on_release_error
         self.local: Any = threading.local() if self.thread_local else SimpleNamespace()
         self.local.token = None
-        self._engine, self.engine_choice = chosen((node,), engine)
-        self._limit_ns = int(min(node.socket_timeout or _LIMIT, _LONGEST_LIMIT) * 1e9)
-        self._last_key: tuple[Any, bytes] = (object(), b"")
+        self._last_key = _NO_KEY
         self.register_scripts()
 
     @classmethod
@@ -124,6 +125,13 @@ class Common(ABC, Generic[C]):
     def register_scripts(self) -> None:
         """Register the scripts that this class does not have yet, with ``redis.register_script``."""
         cls = type(self)
+        if (
+            cls.LUA_RELEASE_SCRIPT is _RELEASE
+            and cls.LUA_EXTEND_SCRIPT is _EXTEND
+            and cls.LUA_REACQUIRE_SCRIPT is _REACQUIRE
+            and not (cls.lua_release is None or cls.lua_extend is None or cls.lua_reacquire is None)
+        ):
+            return
         for name, ours in _OURS.items():
             script, text = getattr(cls, name), getattr(cls, f"{name.upper()}_SCRIPT")
             # A subclass may have its own text although the script of the base class is already registered.
@@ -132,14 +140,12 @@ class Common(ABC, Generic[C]):
 
     # ---- names and tokens ----
 
-    @abstractmethod
-    def _encoder(self) -> Any:
-        """The client's encoder, for names and tokens."""
-
     def _encode(self, value: Any) -> bytes:
         if type(value) is bytes:
             return value
-        return bytes(self._encoder().encode(value))
+        source = self.redis.connection_pool if self._for_asyncio else self.redis
+        encoded = source.get_encoder().encode(value)
+        return encoded if type(encoded) is bytes else bytes(encoded)
 
     def _key(self) -> bytes:
         last = self._last_key
@@ -149,7 +155,9 @@ class Common(ABC, Generic[C]):
 
     def _value(self, token: Any) -> bytes:
         """The value that an acquire sets."""
-        return uuid4().hex.encode() if token is None else self._encode(token)
+        if token is not None:
+            return self._encode(token)
+        return b"%032x" % (int.from_bytes(os.urandom(16)) & _UUID_RANDOM | _UUID_FIXED)  # `uuid4` is slow
 
     def _forget(self, token: Any) -> None:
         """Clear a token that was released, unless another acquire has set its own by now."""
@@ -187,12 +195,12 @@ class Common(ABC, Generic[C]):
             command, extra = ACQUIRE, (b"%d" % int(self.timeout * 1000),)
         return self._key(), token, 0, 1, 0, self._limit_ns, command, extra
 
-    def _try(self, token: bytes, engine: Sender, after: Exception | None = None) -> Steps[bool]:
-        """Try to set the key, if given ``after`` an error. An interrupted attempt is undone."""
+    def _try(self, token: bytes, engine: Sender, after: Exception) -> Steps[bool]:
+        """Try to set the key again ``after`` an error. An interrupted attempt is undone."""
         arguments = self._arguments(token)
         if isinstance(after, self._library.exceptions.TimeoutError):
             yield from self._conclude(token, engine)
-        elif after is not None:  # the connection is closed; the next one sends pending undos first
+        else:  # the connection is closed; the next one sends pending undos first
             yield from self._wait_while(engine.unavailable, _MOMENT_NS)
         votes = engine.votes()
         try:
@@ -243,11 +251,6 @@ class Common(ABC, Generic[C]):
         return theirs
 
     # ---- plans ----
-
-    def _drop(self, token: Any) -> Plan[bool]:
-        """Delete the key if it holds the token. Returns whether it did."""
-        votes = yield RELEASE, (self._encode(token),)
-        return votes is None or bool(votes.deleted) or (yield from self._foreign())
 
     def _add_time(self, token: Any, ms: int, replace: str) -> Plan[bool]:
         args = b"%d" % ms, replace.encode(), b"%d" % self._library.is_older

@@ -15,11 +15,9 @@ from typing import Any, NamedTuple
 
 from redis import exceptions
 
-from redbolt._clients.settings import is_pipeline
 from redbolt._engine import EngineChoice
-from redbolt.node import Node, as_node
 
-__all__ = ["REDIS", "Library", "engine_node", "hand_to_own_lock", "library_for"]
+__all__ = ["REDIS", "Library", "hand_to_own_lock", "library_for"]
 
 
 class Library(NamedTuple):
@@ -63,21 +61,6 @@ def library_for(client: object, for_asyncio: bool) -> Library | None:
                     return None
                 return REDIS if name == "redis" else _valkey()
     return None
-
-
-def engine_node(client: Any) -> Node | None:
-    """The server that a client connects to. None if an engine cannot replace the client."""
-    if is_pipeline(client):
-        return None
-    try:
-        node = as_node(client)
-    except (TypeError, ValueError):
-        return None
-    if node.discovery is not None and node.discovery.is_cluster:
-        return None
-    if node.key_form.is_changed or (node.dialer is not None and node.dialer.reads):
-        return None
-    return node
 
 
 def hand_to_own_lock(lock: Any, library: Library, ours: type, settings: dict[str, Any]) -> None:

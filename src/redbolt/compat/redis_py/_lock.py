@@ -8,13 +8,14 @@ import time as mod_time
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Literal, Self, TypeVar
 
 from redis.client import Redis
 from redis.exceptions import LockError, LockNotOwnedError
 
 from redbolt._engine import Votes
 from redbolt._engine.drivers import run
+from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt.compat.redis_py._common import Common, Plan, Question, Steps
 
@@ -163,7 +164,8 @@ class Lock(Common[Redis]):
         if (script := self._other("lua_release")) is not None:
             done = script(keys=[self.name], args=[expected_token], client=self.redis)
         else:
-            done = self._do(self._drop(expected_token))
+            votes = self._put((RELEASE, (self._encode(expected_token),)))
+            done = votes is None or votes.deleted or self._do(self._foreign())
         if not done:
             raise self._refusal(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 
@@ -238,9 +240,6 @@ class Lock(Common[Redis]):
             _log.warning("Lock was unlocked or no longer owned when exiting context manager.")
 
     # ---- sending commands ----
-
-    def _encoder(self) -> Any:
-        return self.redis.get_encoder()
 
     def _do(self, plan: Plan[T]) -> T:
         """Run a plan."""

@@ -1,0 +1,91 @@
+"""A new compat lock for each use: it takes few calls, and its caches change no behaviour."""
+
+import asyncio
+import gc
+import uuid
+import weakref
+
+import pytest
+import redis
+import redis.asyncio
+
+from redbolt._engine import close_engines
+from redbolt.compat.redis_py import AsyncLock, Lock, _route
+from tests.compat.test_compat_own_lock import close, closing
+from tests.support.python_calls import python_calls
+
+
+@pytest.fixture
+def client(valkey):
+    with closing(redis.Redis.from_url(valkey.url)) as made:
+        yield made
+
+
+def test_a_block_takes_few_calls(client, monkeypatch):
+    monkeypatch.setenv("REDBOLT_ENGINE", "native")
+    runs = []
+    for number in range(5):
+        with python_calls() as calls, client.lock(f"order:{number}", 30, lock_class=Lock):
+            pass
+        runs.append(calls)
+    assert 0 < len(min(runs, key=len)) <= 19
+
+
+def test_an_async_block_takes_few_calls(valkey):
+    runs = []
+
+    async def main():
+        client = redis.asyncio.Redis.from_url(valkey.url)
+        for number in range(5):
+            with python_calls() as calls:
+                async with AsyncLock(client, f"order:{number}", 30, engine="native"):
+                    pass
+            runs.append(calls)
+        await close(client)
+
+    asyncio.run(main())
+    assert 0 < len(min(runs, key=len)) <= 34
+
+
+def test_the_token_is_a_random_uuid(client, kind):
+    with Lock(client, "name", engine=kind):
+        assert uuid.UUID(client.get("name").decode()).version == 4
+
+
+def test_changed_settings_count_for_the_next_lock(client, kind):
+    settings = client.connection_pool.connection_kwargs
+    with Lock(client, "é", engine=kind):
+        settings["encoding"] = "latin-1"
+        with Lock(client, "é", blocking=False, engine=kind):
+            assert client.exists(b"\xe9")
+            settings["db"] = 1
+            assert not Lock(client, "é", engine=kind).locked()
+    settings["socket_timeout"] = 7
+    assert Lock(client, "name", engine=kind)._limit_ns == 7_000_000_000
+
+
+def test_a_changed_environment_counts_for_the_next_lock(client, monkeypatch):
+    for kind in ("native", "pure"):
+        monkeypatch.setenv("REDBOLT_ENGINE", kind)
+        assert Lock(client, "name").engine_choice.name == kind
+
+
+def test_a_closed_engine_is_not_used_again(client, kind):
+    first = Lock(client, "name", engine=kind)
+    close_engines()
+    assert Lock(client, "name", engine=kind)._engine is not first._engine
+
+
+def test_the_caches_are_bounded_and_keep_no_client_alive(client, valkey, kind, monkeypatch):
+    monkeypatch.setattr(_route, "_MOST", 3)
+    Lock(client, "name", engine=kind)  # as in redis-py, the scripts of the class refer to its first client
+    clients = weakref.WeakSet()
+    for number in range(8):
+        other = type("Client", (redis.Redis,), {}).from_url(valkey.url, client_name=f"worker-{number}")
+        Lock(other, "name", engine=kind)
+        clients.add(other)
+    del other
+    gc.collect()
+    assert not clients
+    assert len(_route._routes) <= 3
+    assert len(_route._libraries) <= 3
