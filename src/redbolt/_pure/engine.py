@@ -116,6 +116,7 @@ class Engine:
     def __init__(self, nodes: tuple[Node, ...]) -> None:
         self.nodes = nodes
         self._size = len(nodes)
+        self._all_nodes = (1 << len(nodes)) - 1  # a bit for each node
         self._order = _engine.common_order(nodes)[::-1]
         self._pool = Pool(nodes)
         self._nodes = self._pool.nodes
@@ -167,7 +168,7 @@ class Engine:
         args = (token, *extra, b"%d" % lease_ms) if lease_ms else (token, *extra)
         prepared = PREPARED[command.index]
         fresh = fresh and not prepared.after
-        check(prepared, key, *args)
+        check(prepared, (key, *args))
         request = Request(prepared, key, args, node_timeout_ns, 0, self._size)
         votes.begin(request)
         if nodes != -1:
@@ -215,10 +216,10 @@ class Engine:
         process.check_process()
         prepared = PREPARED[command.index]
         votes.verdict = UNDECIDED
-        check(prepared, key, *args)
+        check(prepared, (key, *args))
         request = Request(prepared, key, args, node_timeout_ns, 0, self._size)
         votes.begin(request)
-        if maybe_written != -1:
+        if ~maybe_written & self._all_nodes:
             self.leave_out(request, maybe_written)
         try:
             if prepared.writes:
@@ -226,7 +227,7 @@ class Engine:
             conn_set = self._pool.check_out(request, not prepared.writes)
             self.start(votes, conn_set, request, DELETE_LIFE_NS)
             self._finish(votes, conn_set, request, quorum)
-            if prepared.deletes:
+            if prepared.deletes and None in request.written:
                 self._pool.add_unsent_undos(request)
             self._pool.put_back(conn_set, votes.ended_ns, node_timeout_ns)
         except BaseException:
@@ -244,7 +245,7 @@ class Engine:
         """Queue a token-checked delete to the ``maybe_written`` nodes, without waiting for replies."""
         process.check_process()
         prepared, arguments = PREPARED[command.index], (key, token, *extra)
-        check(prepared, *arguments)
+        check(prepared, arguments)
         self._pool.maintenance.undos.append((undo_for(prepared, arguments), maybe_written))
         self._pool.wake()
         if AGENT.missing:
@@ -254,7 +255,7 @@ class Engine:
         """Send a command along with the next one to each ready node, or alone a little later."""
         process.check_process()
         prepared = PREPARED[command.index]
-        check(prepared, key, *args)
+        check(prepared, (key, *args))
         request = Request(prepared, key, args, POST_LIMIT_NS, 0, self._size)
         if maybe_written != -1:
             self.ask_only(request, maybe_written)
@@ -291,7 +292,7 @@ class Engine:
         prepared = None if command is None else PREPARED[command.index]
         again = None if restore is None else PREPARED[restore.index]
         if prepared is not None:
-            check(prepared, key, token, b"")  # the value of the TTL does not matter here
+            check(prepared, (key, token, b""))  # the value of the TTL does not matter here
         renewals = self._pool.renewals
         renewal = Renewal(
             renewals, key, token, maybe_written, lease_ms, quorum, drift_ns, node_timeout_ns, started_ns,
@@ -397,12 +398,8 @@ class Engine:
         votes.started_ns = request.begun_ns = now
         request.due_ns = now + request.node_timeout_ns
         request.expires_ns = now + life_ns
-        prepared, written, answers, ttl_query = (
-            request.command,
-            request.written,
-            request.answers,
-            request.ttl_query,
-        )
+        prepared, written, answers = request.command, request.written, request.answers
+        ttl_query = request.ttl_query
         if ttl_query is not None:
             ttl_query.due_ns = request.due_ns
         index, variant, data = prepared.index, -1, b""
@@ -521,12 +518,12 @@ class Engine:
         size, node_timeout_ns = request.asked, request.node_timeout_ns
         found = verdict(request.yes, request.no, request.open, size, quorum)
         ended = votes.started_ns
-        timeout = min(_SLICE_MS, -(-node_timeout_ns // 1_000_000))
-        poll, by_fd = conn_set.poll.poll, conn_set.by_fd
+        timeout = _SLICE_MS if node_timeout_ns >= _SLICE_MS * _MS else -(-node_timeout_ns // _MS)
+        poll, by_fd = conn_set.poll, conn_set.by_fd
         while found == WAITING:
             if request.waiting:
                 timeout = self._tick(conn_set, request, timeout)
-            for fd, events in poll(timeout):
+            for fd, events in poll.poll(timeout):
                 conn = by_fd.get(fd)
                 if conn is None:
                     continue

@@ -126,7 +126,7 @@ class LoopConnections:
         votes.verdict = UNDECIDED
         votes.token = token = fresh_token() if token is None else token
         args = (token, *extra, b"%d" % lease_ms) if lease_ms else (token, *extra)
-        check(prepared, key, *args)
+        check(prepared, (key, *args))
         request = LoopRequest(prepared, key, args, node_timeout_ns, self._size, quorum)
         request.lease_ms = lease_ms
         request.drift_ns = drift_ns
@@ -154,7 +154,7 @@ class LoopConnections:
         conn_set = self._use()
         prepared = PREPARED[command.index]
         votes.verdict = UNDECIDED
-        check(prepared, key, *args)
+        check(prepared, (key, *args))
         if prepared.writes:
             votes.token = args[0]
         request = LoopRequest(prepared, key, args, node_timeout_ns, self._size, quorum)
@@ -225,7 +225,7 @@ class LoopConnections:
         """Send a command along with the next one to each ready node, or alone a little later."""
         conn_set = self._use()
         prepared = PREPARED[command.index]
-        check(prepared, key, *args)
+        check(prepared, (key, *args))
         request = Request(prepared, key, args, POST_LIMIT_NS, 0, self._size)
         if maybe_written != -1:
             self._engine.ask_only(request, maybe_written)
@@ -287,7 +287,7 @@ class LoopConnections:
         if self._is_foreign():
             return
         prepared, arguments = PREPARED[command.index], (key, token, *extra)
-        check(prepared, *arguments)
+        check(prepared, arguments)
         pool, conn_set = self._pool, self._conn_set
         pool.maintenance.undos.append((undo_for(prepared, arguments), maybe_written))
         try:

@@ -117,7 +117,6 @@ class Pool:
         write is therefore preferred. On connection sets that other threads use, the command is queued behind
         the write, and nothing waits for its reply.
         """
-        now = now_ns()
         with self.lock:
             self.closed_ns = 0
             idle = self.idle
@@ -127,11 +126,11 @@ class Pool:
             if not fresh and len(self.conn_sets) > 1:
                 conn_set = self._preferred(request, conn_set)
             if conn_set is None:
-                conn_set = ConnectionSet(len(self.nodes), request, now)
+                conn_set = ConnectionSet(len(self.nodes), request, now_ns())
                 self.conn_sets.add(conn_set)
             else:
                 if conn_set.outbox:
-                    self.maintenance.send_outbox(conn_set, now)
+                    self.maintenance.send_outbox(conn_set, now_ns())
                 conn_set.owner = request
                 if idle[-1] is conn_set:
                     idle.pop()

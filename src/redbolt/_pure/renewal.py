@@ -146,7 +146,7 @@ class Renewal:
     def awaits_quorum(self) -> bool:
         """Whether it is busy, and fewer nodes than the quorum have answered."""
         request = self.request
-        return self.busy and request is not None and request.yes + request.no < request.quorum
+        return request is not None and self.busy and request.yes + request.no < request.quorum
 
     # ---- for the holder ----
 
@@ -155,11 +155,13 @@ class Renewal:
         if self.stopped and not self.in_hand:
             return
         self.stopped = True
-        self._wake_waiters()
+        if self.waiters:
+            self._wake_waiters()
         if self.generation != process.generation:
             return
         self.renewals.drop(self)
-        self._wait_for_agent()
+        if self.in_hand:
+            self._wait_for_agent()
 
     def pause(self) -> None:
         """Begin no renewal until `resume`."""
@@ -224,9 +226,8 @@ class Renewal:
                 self.waiters.remove(wake_event)
 
     def _wake_waiters(self) -> None:
-        if self.waiters:
-            for wake_event in self.waiters.copy():
-                wake_event.wake()
+        for wake_event in self.waiters.copy():
+            wake_event.wake()
 
     def _wait_for_agent(self) -> None:
         """Wait while the agent works on the lease. It stops when it sees the flag that the caller has set."""

@@ -312,7 +312,7 @@ def delete_request(pending_undo: PendingUndo, now: int, node_timeout_ns: int, ex
     return request
 
 
-def check(prepared: PreparedCommand, *arguments: bytes) -> None:
+def check(prepared: PreparedCommand, arguments: tuple[bytes, ...]) -> None:
     """Raise ValueError for arguments that a command cannot have."""
     if len(arguments) < prepared.argument_count:
         raise ValueError(
