@@ -1,20 +1,22 @@
 """The pure engine takes few Python calls for a lock that nobody else wants."""
 
+from redbolt._base.clock import now_ns
 from redbolt._engine import engine_for
 from redbolt._pure import engine as pure
+from redbolt._pure.agent import AGENT, NEVER
 from redbolt._redis.commands import RELEASE
 from redbolt.node import Node
+from tests.support.clients import eventually
 from tests.support.python_calls import python_calls
 
-NEVER = 1 << 62
 TERMS = 30_000, 1, 302_000_000, 10_000_000_000  # lease, quorum, drift, node timeout
 
 
 def test_an_attempt_its_renewal_and_its_release_take_few_calls(valkey, monkeypatch):
     monkeypatch.setattr(pure, "_STALE_NS", NEVER)  # a pause of the machine must not add calls
     engine = engine_for((Node.from_url(valkey.url),), "pure")
-    runs = []
-    for _ in range(5):
+
+    def cycle():
         granted, released = engine.votes(), engine.votes()
         with python_calls() as calls:
             engine.attempt(granted, b"key", b"token", *TERMS)
@@ -23,5 +25,31 @@ def test_an_attempt_its_renewal_and_its_release_take_few_calls(valkey, monkeypat
             ).stop()
             engine.round(released, RELEASE, b"key", (b"token",), 1, TERMS[3], 1)
         assert released.deleted == 1
-        runs.append(calls)
-    assert 0 < len(min(runs, key=len)) <= 52
+        return calls
+
+    eventually(lambda: 0 < len(cycle()) <= 52)  # the first ones connect, and start the agent
+
+
+def calls_of_a_renewal(valkey, started_ns):
+    engine = engine_for((Node.from_url(valkey.url),), "pure")
+    with python_calls() as calls:
+        engine.renew(b"key", b"token", 1, *TERMS, started_ns, started_ns + 29_000_000_000, NEVER).stop()
+    return calls
+
+
+def test_an_idle_agent_says_when_it_wakes_so_that_a_later_renewal_lets_it_sleep():
+    def sleeps_with_an_end():
+        wake_ns = AGENT.wake_ns
+        AGENT.wake()  # starts it
+        return AGENT._next_due() == NEVER and 0 < wake_ns < NEVER
+
+    eventually(sleeps_with_an_end)
+
+
+def test_a_new_lease_wakes_an_agent_that_has_slept_through_a_suspend(valkey):
+    def wakes_it():
+        is_asleep = 0 < AGENT.wake_ns < NEVER
+        calls = calls_of_a_renewal(valkey, now_ns() + 3_600_000_000_000)
+        return is_asleep and "Agent.wake" in calls and "Agent._start" not in calls
+
+    eventually(wakes_it)

@@ -232,7 +232,7 @@ class Agent:
         for job in list(self._jobs):
             for fd, events in job.descriptors.items():
                 poll.register(fd, events)
-        self.wake_ns = self._next_due()
+        self.wake_ns = min(self._next_due(), self._rest_ns)  # work for a later time need not wake it
         next_ns = min(self._next_due(), self._rest_ns)  # again: while `wake_ns` was 0, `due` woke no thread
         timeout = max(0, -((clock.now_ns() - next_ns) // 1_000_000))
         self._ready = {fd for fd, _ in poll.poll(min(timeout, _REST_NS // 1_000_000))}

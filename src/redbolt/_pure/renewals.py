@@ -155,6 +155,8 @@ class RenewalScheduler:
         self._closing = False
         self._changed[renewal.ref] = None
         AGENT.due(self, min(renewal.due_ns(), renewal.validity[0] + renewal.lease_ms * _FIRST_LOOK))
+        if 0 < AGENT.wake_ns < renewal.validity[0]:  # its poll does not count the time of a suspend
+            AGENT.wake()
         if AGENT.missing:
             raise RuntimeError(f"no lease can be looked after: {AGENT.missing}")
         for node in self._pool.nodes:
