@@ -46,6 +46,7 @@ cdef void conn_set_free_memory(ConnectionSet* cs) noexcept nogil:
         text_free(&cs.packed[i])
     free(cs.conn)
     free(cs.events)
+    text_free(&cs.messages)
     rb_close_waker(cs.waker)
     free(cs)
 

@@ -267,6 +267,7 @@ cdef struct ConnectionSet:
     int event_room
     int first_event
     int event_count
+    Text messages               # the texts of its MESSAGE events
     ConnectionSet* next_idle
     ConnectionSet* next
     Connection* conn

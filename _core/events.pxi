@@ -19,6 +19,8 @@ cdef int KEY_CHANGED = _engine.KEY_CHANGED
 cdef int TTL_REPORTED = _engine.TTL_REPORTED
 cdef int TRACKING_LOST = _engine.TRACKING_LOST
 cdef int NODE_READY = _engine.NODE_READY
+cdef int MESSAGE = _engine.MESSAGE
+cdef size_t MOST_MESSAGE_BYTES = _engine.MAX_REPLY
 
 
 cdef void notify(ConnectionSet* cs, int what, int node, uint64_t key_id, int64_t value) noexcept nogil:
@@ -32,6 +34,24 @@ cdef void notify(ConnectionSet* cs, int what, int node, uint64_t key_id, int64_t
     event.key_id = key_id
     event.value = value
     cs.event_count += 1
+
+
+cdef void notify_message(ConnectionSet* cs, int node, const rb_reply* reply) noexcept nogil:
+    """Store a message. The value of its event says where its text begins, and how long it is."""
+    cdef size_t at
+    if cs.event_count == 0:
+        cs.messages.length = 0
+    at = cs.messages.length
+    if reply.length and at < MOST_MESSAGE_BYTES and text_add(&cs.messages, reply.text, reply.length):
+        notify(cs, MESSAGE, node, reply.key_id, <int64_t>at << 32 | <int64_t>reply.length)
+    else:
+        notify(cs, KEY_CHANGED, node, reply.key_id, 0)
+
+
+cdef object value_of_event(ConnectionSet* cs, const Event* event):
+    if event.what == MESSAGE:
+        return (cs.messages.bytes + (event.value >> 32))[:<uint32_t>event.value]
+    return event.value
 
 
 cdef bint grow_events(ConnectionSet* cs) noexcept nogil:
@@ -60,7 +80,7 @@ cdef void merge_events(ConnectionSet* cs) noexcept nogil:
     memset(changed, 0, sizeof(changed))
     for i in range(cs.event_count):
         event = &cs.events[(cs.first_event + i) % cs.event_room]
-        if event.what == KEY_CHANGED or event.what == TTL_REPORTED:
+        if event.what == KEY_CHANGED or event.what == TTL_REPORTED or event.what == MESSAGE:
             changed[event.node] = 1
             continue
         if last[event.node] < 0:

@@ -507,7 +507,7 @@ cdef list take_events(ConnectionSet* cs):
     cdef Event* event
     while cs.event_count:
         event = &cs.events[cs.first_event]
-        events.append((event.what, event.node, event.key_id, event.value))
+        events.append((event.what, event.node, event.key_id, value_of_event(cs, event)))
         cs.first_event = (cs.first_event + 1) % cs.event_room
         cs.event_count -= 1
     return events

@@ -480,7 +480,7 @@ cdef class LoopConnections:
         cdef Event event = cs.events[cs.first_event]
         cs.first_event = (cs.first_event + 1) % cs.event_room
         cs.event_count -= 1
-        self.notify(event.what, event.node, event.key_id, event.value)
+        self.notify(event.what, event.node, event.key_id, value_of_event(cs, &event))
         return 0
 
 

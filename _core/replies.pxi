@@ -77,7 +77,9 @@ cdef void on_push(ConnectionSet* cs, Connection* conn) noexcept nogil:
         conn.has_replied = 1
         conn.silent = 0
     conn.replied_ns = rb_now_ns()
-    if cs != NULL and (reply.kind == RB_INVALIDATE or reply.kind == RB_MESSAGE):
+    if cs != NULL and reply.kind == RB_LETTER:
+        notify_message(cs, conn.node, reply)
+    elif cs != NULL and (reply.kind == RB_INVALIDATE or reply.kind == RB_MESSAGE):
         notify(cs, KEY_CHANGED, conn.node, reply.key_id, 0)
 
 

@@ -26,7 +26,8 @@ typedef struct {
 } rb_reply;
 
 /* Kinds of push messages. */
-enum { RB_OTHER, RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED };
+enum { RB_OTHER, RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_LETTER /* to a mailbox, with its text */ };
+#define RB_MAILBOX "redbolt_mailbox:" /* redbolt._engine.MAILBOX */
 
 static void *const rb_seen = (void *)1; /* any value but NULL tells the reader to continue */
 
@@ -45,6 +46,18 @@ static inline int rb_is(const char *text, size_t length, const char *word) {
     return length == strlen(word) && !memcmp(text, word, length);
 }
 
+static inline int rb_keep(rb_reply *reply, const char *text, size_t length, size_t kept) {
+    if (kept > reply->room) {
+        char *grown = realloc(reply->text, kept);
+        if (!grown) return 0;
+        reply->text = grown;
+        reply->room = kept;
+    }
+    if (kept) memcpy(reply->text, text, kept);
+    reply->length = length;
+    return 1;
+}
+
 /* For push messages: the first element is the kind, the second a channel or an array of keys. */
 static inline void rb_inside(const redisReadTask *task, const char *text, size_t length) {
     const redisReadTask *parent = task->parent, *above = parent->parent;
@@ -56,8 +69,11 @@ static inline void rb_inside(const redisReadTask *task, const char *text, size_t
                           : rb_is(text, length, "message")   ? RB_MESSAGE
                           : rb_is(text, length, "subscribe") ? RB_SUBSCRIBED
                                                              : RB_OTHER;
-        else if (task->idx == 1 && reply->kind == RB_MESSAGE)
+        else if (task->idx == 1 && reply->kind == RB_MESSAGE) {
             reply->key_id = rb_hash(text, length);
+            if (length >= strlen(RB_MAILBOX) && rb_is(text, strlen(RB_MAILBOX), RB_MAILBOX)) reply->kind = RB_LETTER;
+        } else if (task->idx == 2 && reply->kind == RB_LETTER)
+            rb_keep(reply, text, length, length);
     } else if (above && !above->parent && above->type == REDIS_REPLY_PUSH && parent->idx == 1) {
         if (reply->kind == RB_INVALIDATE && parent->elements == 1) reply->key_id = rb_hash(text, length);
     }
@@ -70,16 +86,7 @@ static void *rb_on_string(const redisReadTask *task, char *text, size_t length) 
         rb_inside(task, text, length);
         return rb_seen;
     }
-    size_t kept = length < reply->most ? length : reply->most;
-    if (kept > reply->room) {
-        char *grown = realloc(reply->text, kept);
-        if (!grown) return NULL;
-        reply->text = grown;
-        reply->room = kept;
-    }
-    if (kept) memcpy(reply->text, text, kept);
-    reply->length = length;
-    return rb_seen;
+    return rb_keep(reply, text, length, length < reply->most ? length : reply->most) ? rb_seen : NULL;
 }
 
 static void *rb_on_array(const redisReadTask *task, size_t elements) {

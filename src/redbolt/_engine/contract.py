@@ -101,8 +101,10 @@ __all__ = [
     "GONE",
     "HELD_TOO_LONG",
     "KEY_CHANGED",
+    "MAILBOX",
     "MAX_KEY",
     "MAX_REPLY",
+    "MESSAGE",
     "NODE_READY",
     "RAN_OUT",
     "READABLE",
@@ -140,6 +142,11 @@ does not know or permit this way of tracking. Keys that were tracked there have 
 """
 NODE_READY: Final = 3
 """The node is connected now, so that keys can be tracked there."""
+MESSAGE: Final = 4
+"""A message on a channel whose name begins with `MAILBOX`. The key id is that of the channel, and the value
+is the message as bytes. One of more than `MAX_KEY` bytes, or one that finds no room, is a KEY_CHANGED.
+"""
+MAILBOX: Final = b"redbolt_mailbox:"
 
 # What an event loop listens for; see `LoopAdapter.listen`.
 READABLE: Final = 1
@@ -157,7 +164,7 @@ HELD_TOO_LONG: Final = 3
 RAN_OUT: Final = 4
 """It ended without a renewal: there was to be none, or this process did not run in time."""
 
-Event: TypeAlias = tuple[int, int, int, int]
+Event: TypeAlias = tuple[int, int, int, Any]
 """The kind of event, the index of the node, the id of the key, and a value."""
 
 
@@ -237,7 +244,8 @@ class Renewal(Protocol):
     The agent renews in rounds; `redbolt._redis.quorum` says when. If a quorum says yes, the lease is valid
     for longer, unless it had ended before. If a quorum says no, the lease is lost (GONE), and the rest of the
     token is deleted. After any other result the agent tries again, until it is too late. A lease that is not
-    renewed, but only watched, is lost at the end of its validity.
+    renewed, but only watched, is lost at the end of its validity. If the first validity is less than a
+    sixteenth of the lease, the first renewal is timed as for a lease of that length.
     """
 
     @property

@@ -80,6 +80,7 @@ class LockSpec(NamedTuple):
     that somebody waits. ``retry_ns``: a waiter tries at least that often, although no change was reported; 0:
     it does not. ``methods`` are the ways of waiting, best first; empty for the usual ones. ``confirmation``
     is the packed command that waits for replicas, and how many have to confirm a write; empty for none.
+    ``has_queue``: its waiters join the queue on the server. ``is_renewed``: the agent renews its leases.
     """
 
     key: bytes
@@ -99,6 +100,8 @@ class LockSpec(NamedTuple):
     retry_ns: int = 0
     methods: tuple[str, ...] = ()
     confirmation: tuple[bytes, int] | tuple[()] = ()
+    has_queue: bool = False
+    is_renewed: bool = False
 
     def votes(self, engine: Sender, commands: bytes = b"", count: int = 0) -> Votes:
         """An empty result for an attempt, which sends further commands along; see `Engine.votes`."""
@@ -130,6 +133,10 @@ class Tracker(Protocol):
     """What a waiter receives notifications with; see `redbolt._engine.KeyTracker`. Where a thread blocks, a
     task has to await.
     """
+
+    @property
+    def may_rest(self) -> bool:
+        """Whether it can stay open without a waiter: no thread runs for it."""
 
     @property
     def attempt(self) -> Callable[..., bool | Awaitable[bool]]: ...

@@ -60,7 +60,7 @@ class Loop:
 
     __slots__ = (
         "__weakref__", "_alarms", "_cancelled", "_context", "_generator", "_numbers", "_rings", "_rings_ns",
-        "_sleepers", "engines", "generation", "ref", "waiting",
+        "_sleepers", "engines", "generation", "idle_mailboxes", "ref", "waiting",
     )  # fmt: skip
 
     def __init__(self, loop: AbstractEventLoop) -> None:
@@ -73,6 +73,7 @@ class Loop:
         self._rings: TimerHandle | None = None
         self._rings_ns = _NEVER
         self._sleepers: dict[Future[None], Callable[[], bool] | None] = {}
+        self.idle_mailboxes: list[Any] = []  # see `redbolt._waiting.mailbox`
         self.engines: dict[Engine, Any] = {}
         self.waiting: set[Future[Any]] = set()  # keeps futures and tasks that nothing else may refer to
 
@@ -204,6 +205,8 @@ class Loop:
         """Retire the loop's connections; later requests open new ones. Only in the loop's thread, or while
         the loop does not run.
         """
+        while self.idle_mailboxes:
+            self.idle_mailboxes.pop().close()
         for engine in list(self.engines.values()):
             engine.close()
 
@@ -223,6 +226,7 @@ class Loop:
         """Retire the connections for good: the loop does not run any more."""
         engines = list(self.engines.values())
         self.engines.clear()
+        self.idle_mailboxes.clear()
         for engine in engines:
             engine.end()
 
@@ -509,6 +513,7 @@ class Tracker(Listener):
     """The key tracker of one task; see `redbolt._engine.drivers.Tracker`."""
 
     __slots__ = ("_tried",)
+    may_rest = True
 
     def __init__(self, board: _Board, wake_event: WakeEvent) -> None:
         super().__init__(board, wake_event)

@@ -29,6 +29,7 @@ class _Own:
     """A key tracker that belongs to one waiter. The number in use is counted by weak references."""
 
     __slots__ = ("__weakref__", "attempt", "close", "track", "wait", "wake")
+    may_rest = True
 
     def __init__(self, tracker: KeyTracker) -> None:
         self.attempt = tracker.attempt
@@ -123,6 +124,7 @@ class _Shared(Listener):
     """
 
     __slots__ = ()
+    may_rest = False
 
     def attempt(
         self,

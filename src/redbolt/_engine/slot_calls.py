@@ -81,6 +81,10 @@ class SlotTracker:
             self._has_moved = True
         return self._tracker
 
+    @property
+    def may_rest(self) -> bool:
+        return self._tracker.may_rest
+
     def _changes(self) -> list[Event]:
         """That the server has changed, so that the key has to be tracked again."""
         has_moved, self._has_moved = self._has_moved, False

@@ -133,7 +133,8 @@ class AsyncLock(LockBase):
         made: list[Lease] = []
         try:
             # The lock is probably free.
-            if state.lease is None and token is None and not backend.queue.waiters and backend.has_shortcut:
+            is_wanted = backend.queue.waiters or backend.queue.hot_until_ns
+            if state.lease is None and token is None and not is_wanted and backend.has_shortcut:
                 votes = backend.spec.votes(engine)
                 try:
                     granted = await engine.attempt(votes, *backend.arguments(state))

@@ -89,6 +89,8 @@ class LockBackend:
             announce=layout.announce,
             retry_ns=layout.retry_ms * 1_000_000,
             confirmation=options.replicas.command() if options.replicas else (),
+            has_queue=layout.has_queue and options.local_queue and options.waiting is None,
+            is_renewed=terms.renewed,
         )  # fmt: skip
         self.queue = self._new_queue()
         if layout.patience_ms and options.waiting is None:
@@ -233,7 +235,8 @@ class LockBackend:
     def _may_try_at_once(self, engine: Sender, options: AcquireOptions) -> bool:
         """Whether to try before waiting. Earlier waiters have priority, unless the caller does not wait."""
         _, blocking, timeout, token = options
-        if (self.queue.waiters or self.queue.is_busy) and blocking and timeout != 0:
+        queue = self.queue
+        if (queue.waiters or queue.is_busy or queue.is_hot()) and blocking and timeout != 0:
             return False
         return token is None or not engine.pending(token)
 
@@ -491,6 +494,8 @@ class LockBackend:
         begun = votes is not None
         lease = given if begun and given is not None else self.required(given, "release")
         if lease.ended and lease.found_lost:
+            if self.queue.ticket and self.queue.lease is lease:
+                self.queue.ticket.leave(engine, self.queue)
             self.blocks.overrun.pop(lease.owner, None)
             raise LockLost(f"lock {self.key!r} was lost before it was released: {lease.found_lost}", self.key)
         if lease.count > 1:
@@ -520,11 +525,15 @@ class LockBackend:
                     until_ns = begun_ns + self.options.node_timeout_ns
                     yield from wait_for_renewal(lease, until_ns)
                     node_timeout_ns = max(1_000_000, until_ns - now_ns())
-                votes = engine.votes()
+                ticket = queue.ticket
+                leaving = None if ticket is None else ticket.leaving()
+                votes = engine.votes() if leaving is None else engine.votes(leaving.commands, 1)
                 command, args = call
                 yield Ask(
                     votes, command, self.key, args, self.options.quorum, node_timeout_ns, lease.maybe_written
                 )
+                if ticket is not None:
+                    ticket.leave(engine, queue, votes)
             if votes.verdict != GRANTED:
                 begun_ns = begun_ns or votes.started_ns
                 votes = yield from release(engine, self.spec, call, lease.maybe_written, votes, begun_ns)
@@ -540,7 +549,7 @@ class LockBackend:
             self.interrupt_release(state, lease)
             raise
         finally:
-            if queue.waiters and not lease.ended:
+            if (queue.waiters or queue.ticket) and not lease.ended:
                 queue.note_release(lease)
         self.finish_release(engine, lease, votes, first, lost)
 
@@ -550,7 +559,7 @@ class LockBackend:
         just being renewed.
         """
         queue = self.queue
-        if queue.waiters or lease.generation != process.generation:
+        if queue.waiters or queue.ticket or lease.generation != process.generation:
             return False
         if lease.special:
             if lease.count > 1 or lease.release_unknown or lease.in_transaction or lease.is_troubled():

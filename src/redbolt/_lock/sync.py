@@ -114,7 +114,8 @@ class SyncLock(LockBase):
         made: list[Lease] = []
         try:
             # The lock is probably free.
-            if state.lease is None and token is None and not backend.queue.waiters and backend.has_shortcut:
+            is_wanted = backend.queue.waiters or backend.queue.hot_until_ns
+            if state.lease is None and token is None and not is_wanted and backend.has_shortcut:
                 has_company, make = backend.has_company, backend.spec.new_token
                 votes = backend.spec.votes(engine) if has_company else engine.votes()
                 if backend.layout.labels_tokens:

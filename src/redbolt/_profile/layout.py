@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import ClassVar, TypeAlias
 
 from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, Command
+from redbolt._redis.keys import companion
 from redbolt.lease import Lease
 from redbolt.node import Node
 
@@ -38,6 +39,7 @@ class Layout:
             changes the key; 0: it does not.
         patience_ms: for how long the first one in the queue on the server may stay away; 0: there is no such
             queue.
+        has_queue: whether waiting processes join redbolt's queue on the server.
         has_transactions: whether data can be changed together with the release.
         fence: the purpose of the fence counter in its name.
         has_fence: whether the lock always counts its holders.
@@ -62,6 +64,7 @@ class Layout:
     is_shared: ClassVar[bool] = False
     retry_ms: ClassVar[int] = 0
     patience_ms: ClassVar[int] = 0
+    has_queue: ClassVar[bool] = False
     has_transactions: ClassVar[bool] = False
     fence: ClassVar[str] = "redbolt_fence"
     has_fence: ClassVar[bool] = False
@@ -115,6 +118,7 @@ class StringLayout(Layout):
     renew = EXTEND
     restore: ClassVar[Command | None] = ACQUIRE
     redis_type = "string"
+    has_queue = True
     has_transactions = True
     holder_query = b"GET", None
     labels_tokens = True
@@ -127,8 +131,3 @@ class StringLayout(Layout):
 
     def is_owner(self, lease: Lease) -> CommandCall:
         return IS_OWNER, (lease.value, b"%d" % len(lease.value))
-
-
-def companion(purpose: str, key: bytes) -> bytes:
-    """The name of another key or channel of a lock, in the same cluster slot as its key."""
-    return b"%b:%b" % (purpose.encode(), key) if b"{" in key else b"%b:{%b}" % (purpose.encode(), key)

@@ -95,6 +95,7 @@ class RedissonLayout(_OwnersLayout):
     hand_off: ClassVar[Command | None] = REENTRANT_HAND_OFF
     renew = REENTRANT_RENEW
     restore: ClassVar[Command | None] = REENTRANT_RESTORE
+    has_queue = True
     has_transactions = True
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
@@ -149,6 +150,7 @@ class FairLayout(RedissonLayout):
     delete_latch = None
     hand_off = None
     restore = None
+    has_queue = False  # it has Redisson's
     has_transactions = False  # they would not tell the next one
     retry_ms = 1000
     patience_ms = 3000
@@ -232,6 +234,7 @@ class PermitLayout(Layout):
     redis_type = "string"
     is_shared = True
     retry_ms = 400  # a permit whose holder is gone ends without a change
+    has_queue = True
     is_locked = PERMIT_NONE_FREE, ()
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...], permits: int) -> None:

@@ -45,6 +45,7 @@ from redbolt._pure.request import (
 )
 from redbolt._pure.resp import (
     ERROR,
+    LETTER,
     PREPARED,
     PUSH,
     STATUS,
@@ -426,6 +427,10 @@ class Connection(Opening):
             if self.unanswered and isinstance(self.unanswered[0][0], Subscription):
                 self.backlog -= self.unanswered[0][2]
                 self.unanswered.popleft()
+        elif kind == LETTER and isinstance(subject, bytes) and self.is_used():
+            channel, _, text = subject.partition(b" ")
+            self.fresh_until_ns = now_ns() + IDLE_NS
+            self.conn_set.notify(_engine.MESSAGE, self.node.index, key_id_of(channel), text)
         elif isinstance(subject, bytes) and self.is_used():
             key_id = key_id_of(subject) if subject else 0
             self.fresh_until_ns = now_ns() + IDLE_NS

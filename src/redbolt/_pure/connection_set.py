@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import KEY_CHANGED, TTL_REPORTED, Event
+from redbolt._engine import KEY_CHANGED, MESSAGE, TTL_REPORTED, Event
 from redbolt._pure.connection import (
     READY,
     Connection,
@@ -114,7 +114,7 @@ class ConnectionSet:
         """Whether a key tracker uses it. That use has no time limit."""
         return self.tracking is not None and self.owner is not None
 
-    def notify(self, what: int, index: int, key_id: int = 0, value: int = 0) -> None:
+    def notify(self, what: int, index: int, key_id: int = 0, value: int | bytes = 0) -> None:
         """Add an event for the key tracker that uses the set, if there is one."""
         events = self.events
         if events is None:
@@ -129,7 +129,7 @@ class ConnectionSet:
         changes: dict[int, Event] = {}
         for event in events:
             what, index, _, _ = event
-            if what in (KEY_CHANGED, TTL_REPORTED):
+            if what in (KEY_CHANGED, TTL_REPORTED, MESSAGE):
                 changes[index] = (KEY_CHANGED, index, 0, 0)
             else:
                 states[index] = event

@@ -13,14 +13,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
-from redbolt._engine import MAX_KEY, MAX_REPLY
+from redbolt._engine import MAILBOX, MAX_KEY, MAX_REPLY
 from redbolt._redis.commands import COMMANDS, Command, Decoder
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt._redis.server_errors import Meaning, meaning_of
 
 __all__ = [
-    "BULK", "COMMON", "ERROR", "INTEGER", "NIL", "OTHER", "PREPARED", "PUSH", "STATUS", "SUBSCRIBED",
+    "BULK", "COMMON", "ERROR", "INTEGER", "LETTER", "NIL", "OTHER", "PREPARED", "PUSH", "STATUS",
+    "SUBSCRIBED",
     "Answer", "PreparedCommand", "Reader", "Reply", "decode", "pack_command", "text_of",
 ]  # fmt: skip
 
@@ -33,6 +34,7 @@ OTHER: Final = 5  # a list, a map, a double ...: no lock needs these
 PUSH: Final = 6  # an out-of-band message or an attribute, not a reply to a command
 SUBSCRIBED: Final = 7  # the push that answers SUBSCRIBE
 _ATTRIBUTE: Final = 8
+LETTER: Final = 9  # a message to a mailbox: its channel, a space, and its text
 
 Reply: TypeAlias = tuple[int, bytes | int | None]
 """Kind and value: the text of a status, error or string, or an integer. Of a push: the key that has changed,
@@ -226,6 +228,9 @@ def _message(parts: list[bytes | int | None]) -> Reply:
         if parts[1:2] == [1] and len(parts) == 3:  # a list of one key
             subject = parts[2]
     elif parts[:1] == [b"message"]:
+        match parts:
+            case [_, bytes(channel), bytes(text)] if channel.startswith(MAILBOX):
+                return LETTER, b"%b %b" % (channel, text)
         if len(parts) > 1:
             subject = parts[1]
     else:

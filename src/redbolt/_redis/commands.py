@@ -37,6 +37,10 @@ __all__ = [
     "PERMIT_NONE_FREE",
     "PERMIT_RELEASE",
     "PERMIT_RENEW",
+    "QUEUE_CALL",
+    "QUEUE_JOIN",
+    "QUEUE_LEAVE",
+    "QUEUE_QUIT",
     "RAISE_FENCE",
     "READ_ACQUIRE",
     "READ_RELEASE",
@@ -429,6 +433,34 @@ REENTRANT_RESTORE = Command(
     undo=12,
 )
 
+# ---- the queue of waiting processes ----
+
+# Arguments: 1 ticket, 2 and 3 the keys of the queue, 4 arrival, 5 how to wake it, 6 TTL in ms.
+QUEUE_JOIN = Command(
+    53,
+    "queue join",
+    Decoder.TEXT,
+    script("queue", b"join", 1, 4, 5, 6, keys=(2, 3)),
+    native=0,
+    writes=True,
+    tries=True,
+    undo=54,
+)
+# Arguments: 1 ticket, 2 and 3 the keys of the queue. Like deletes, they do no harm at any time.
+QUEUE_QUIT, QUEUE_LEAVE, QUEUE_CALL = (
+    Command(
+        index,
+        f"queue {action}",
+        Decoder.GONE,
+        script("queue", action.encode(), 1, keys=(2, 3)),
+        native=0,
+        writes=True,
+        deletes=True,
+        undo=undo,
+    )
+    for index, action, undo in ((54, "quit", 54), (55, "leave", 55), (56, "call", 55))
+)
+
 _COMMANDS: tuple[Command, ...] = (
     ACQUIRE,
     RELEASE,
@@ -483,6 +515,10 @@ _COMMANDS: tuple[Command, ...] = (
     COUNT_UNDO,
     ONCE_RESTS,
     REENTRANT_RESTORE,
+    QUEUE_JOIN,
+    QUEUE_QUIT,
+    QUEUE_LEAVE,
+    QUEUE_CALL,
 )
 
 IN_CLUSTER: Final = in_cluster(_COMMANDS)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-__all__ = ["MAX_PACKED", "pack_arguments", "pack_command"]
+__all__ = ["MAX_PACKED", "pack_arguments", "pack_command", "unpack_commands"]
 
 MAX_PACKED = 250_000
 """Most bytes of the arguments that `pack_arguments` joins; it fits into a connection's backlog."""
@@ -24,3 +24,16 @@ def pack_arguments(words: Sequence[bytes]) -> bytes:
     are, in four bytes, and the arguments as they are sent.
     """
     return len(words).to_bytes(4, "little") + _joined(words)
+
+
+def unpack_commands(packed: bytes) -> list[list[bytes]]:
+    """Return the words of commands that `pack_command` has packed."""
+    commands: list[list[bytes]] = []
+    while packed:
+        line, _, packed = packed.partition(b"\r\n")
+        if line.startswith(b"*"):
+            commands.append([])
+        else:
+            commands[-1].append(packed[: int(line[1:])])
+            packed = packed[int(line[1:]) + 2 :]
+    return commands

@@ -88,7 +88,7 @@ class HeldLock:
         its holder has served the reader. ``first`` are the votes of an earlier attempt.
         """
         backend, state, queue = self.backend, self.state, self.backend.queue
-        if first is None and not queue.waiters and not queue.is_busy:
+        if first is None and not queue.waiters and not queue.is_busy and not queue.is_hot():
             first = self.votes = backend.spec.votes(engine, reader.commands, reader.count)
             try:
                 queue.is_busy = True

@@ -19,6 +19,7 @@ from redbolt._engine import KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED
 from redbolt._engine.drivers import Listen, LockSpec, OpenTracker, Sender, Step, Tracker
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import JUST_NS, RACE_NS, Queue, Waiter, Waiting
+from redbolt._waiting.server_queue import why_no_queue
 from redbolt.errors import SetupError, quoted
 from redbolt.retry import jitter
 
@@ -144,7 +145,9 @@ class Notifications:
             self._generation = process.generation
             tracker = self._tracker = self._open_tracker(method == "tracking", self._waiter.wake_event)
             self._waiter.tracker = tracker
-            if self._queue.method != method or self._queue.method.reason == "not waited yet":
+            if self._target.has_queue and (why := why_no_queue(self._queue, self._target.key)):
+                self._queue.method = Waiting(method, f"there is no queue on the server: {why}")
+            elif self._queue.method != method or self._queue.method.reason == "not waited yet":
                 reason = "it was asked for" if self._forced else "the best that there is"
                 self._queue.method = Waiting(method, reason)
         return tracker

@@ -15,7 +15,7 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.clock import now_ns, on_offset
 from redbolt._base.tokens import fresh_token, new_token
-from redbolt._engine import Engine, Votes, common_order
+from redbolt._engine import Engine, Votes, common_order, on_close
 from redbolt._engine.drivers import LockSpec, Sender, Tracker, WakeEvent
 from redbolt._waiting.outage import Outage
 from redbolt._waiting.schedule import State
@@ -210,7 +210,7 @@ class Waiter:
 
 
 class Waiting(str):
-    """The method of waiting: "tracking", "channel" or "polling"; ``reason`` says why."""
+    """The method of waiting: "queue", "tracking", "channel" or "polling"; ``reason`` says why."""
 
     __slots__ = ("reason",)
     reason: str
@@ -234,6 +234,9 @@ class Queue:
         lease: the valid lease held in this process, as far as is known.
         is_busy: whether a transaction waits for the reply to its first attempt or its commit. It wakes the
             first waiter afterwards, so others need not ask the servers meanwhile.
+        ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
+        arrival: when a waiter that has given up arrived there; the next one takes that place.
+        hot_until_ns: see `is_hot`; 0 if it is not.
         handoffs: how often the lock was handed off since it was last acquired from the servers.
         releases: how often the lock was released to the servers.
         released_ns: when it was last released to the servers.
@@ -258,10 +261,12 @@ class Queue:
     __slots__ = (
         "__weakref__",
         "_order",
+        "arrival",
         "engine",
         "grants",
         "handed_off_ns",
         "handoffs",
+        "hot_until_ns",
         "is_busy",
         "known_first",
         "last_votes",
@@ -276,6 +281,7 @@ class Queue:
         "renewing_ns",
         "stall_checker",
         "stuck_until_ns",
+        "ticket",
         "tries",
         "type_ns",
         "usual_wait_ns",
@@ -295,6 +301,9 @@ class Queue:
         self.waiters: deque[Waiter] = deque()
         self.lease: Lease | None = None
         self.is_busy = False
+        self.ticket: Any = None
+        self.arrival = b""
+        self.hot_until_ns = 0
         self.handoffs = self.releases = self.tries = self.grants = 0
         self.released_ns = self.handed_off_ns = self.renewing_ns = self.raced_ns = self.type_ns = -(1 << 62)
         self.known_first: Waiter | None = None
@@ -310,6 +319,26 @@ class Queue:
         """The order in which nodes are asked; see `redbolt._engine.common_order`."""
         self._order = self._order or common_order(self.engine.nodes)
         return self._order
+
+    def note_rivals(self) -> None:
+        """Note that other processes wait in the queue on the server."""
+        self.hot_until_ns = now_ns() + RACE_NS
+        if self not in _hot:
+            if len(_hot) >= _MOST_HOT:
+                _hot.clear()
+            _hot.add(self)
+
+    def forget_rivals(self) -> None:
+        """Note that the lock is not contended any more."""
+        self.hot_until_ns = 0
+        _hot.discard(self)
+
+    def is_hot(self) -> bool:
+        """Whether other processes have just waited for the lock, so that an attempt would jump their queue.
+        """
+        if self.hot_until_ns and now_ns() >= self.hot_until_ns:
+            self.forget_rivals()
+        return self.hot_until_ns != 0
 
     def is_held_here(self) -> bool:
         """Whether a valid lease is held in this process."""
@@ -384,6 +413,8 @@ class Queue:
         """Note that the lock was released to the servers."""
         if self.lease is lease:
             self.lease = None
+        if (ticket := self.ticket) is not None:
+            ticket.leave(self.engine, self)
         self.handoffs = 0
         self.handed_off_ns = -(1 << 62)
         self.releases += 1
@@ -480,6 +511,8 @@ class SharedQueue(Queue):
     renewing_ns = property(lambda self: -(1 << 62), lambda self, when_ns: None)
 
 
+_MOST_HOT: Final = 64
+_hot: set[Queue] = set()  # so that what they know outlives the lock object of a request
 _queues: weakref.WeakSet[Queue] = weakref.WeakSet()
 
 
@@ -497,5 +530,7 @@ def _after_fork() -> None:
             waiter.wake()
 
 
+on_close(_hot.clear)
+process.on_fork(_hot.clear)
 on_offset(_on_offset)
 process.on_fork(_after_fork)

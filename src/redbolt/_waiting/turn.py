@@ -34,6 +34,7 @@ from redbolt._waiting.notifications import Notifications
 from redbolt._waiting.outage import one_line, outage_of
 from redbolt._waiting.queue import PATIENCE_NS, Queue, Waiter
 from redbolt._waiting.schedule import NEVER, Facts, NextStep, Schedule, State, next_step
+from redbolt._waiting.server_queue import Ticket, why_no_queue
 from redbolt.errors import NodesUnavailable, SetupError, quoted
 from redbolt.lease import Lease
 from redbolt.retry import Retry, jitter
@@ -46,6 +47,9 @@ _PENDING_NS: Final = (
 )
 _SPREAD_S: Final = 0.1  # within which waiters make their last try at nodes that were unavailable for too long
 _STALLED_NS: Final = 1_000_000_000  # beyond the time of a hand-off: its holder's event loop has stopped
+_LAST_TRY_NS: Final = (
+    10_000_000  # so long before its deadline, a waiter tries whatever its place on the server
+)
 _TYPE_NS: Final = 60_000_000_000  # the type of the key is asked for no more often
 
 Granted: TypeAlias = Callable[[Votes | Lease], None]
@@ -96,6 +100,8 @@ def wait_for_turn(
     until_ns = NEVER if deadline_ns is None else deadline_ns
     # Most waiters of a hot lock are served before they are the first. They only sleep, and need no `_Turn`.
     only_sleeps = first is None and retry.count is None
+    may_join = spec.has_queue and token is None and retry.count is None
+    ticket: Ticket | None = None
     turn: _Turn | None = None
     generation, releases = process.generation, queue.releases
     try:
@@ -105,6 +111,7 @@ def wait_for_turn(
                 generation = process.generation
                 if turn is not None:
                     turn.notifications.close()
+                ticket = None
                 waiter.stay()
                 queue.join(waiter)
             if waiter.handed:
@@ -114,6 +121,27 @@ def wait_for_turn(
             if waiter.dismissed:
                 return False
             is_first = queue.is_first(waiter)
+            if is_first and may_join and now_ns() < until_ns - _LAST_TRY_NS:
+                if ticket is None and _has_rivals(
+                    queue, spec, first if turn is None else turn.votes, until_ns
+                ):
+                    ticket = Ticket(engine, queue, waiter)
+                if ticket is not None and ticket.is_first:
+                    yield from ticket.refresh(engine, queue)
+                elif ticket is not None:
+                    if turn is not None:
+                        turn.notifications.close()
+                    if (
+                        yield from ticket.wait(
+                            engine, queue, waiter, open_tracker, until_ns - _LAST_TRY_NS, granted
+                        )
+                    ):
+                        ticket.hold(queue)
+                        return True
+                    if ticket.tries_now:
+                        first = turn = None
+                        releases = queue.releases
+                    continue
             if turn is None:
                 now = now_ns()
                 if only_sleeps and not is_first and now < until_ns and not (queue.outage or waiter.reserved):
@@ -127,17 +155,34 @@ def wait_for_turn(
                 )
                 turn.releases_seen = releases
             outcome = yield from (turn.as_first() if is_first else turn.behind_others())
+            if outcome and ticket is not None:
+                ticket.hold(queue)
             if outcome is not None:
                 return outcome
     finally:
         try:
+            if ticket is not None:
+                ticket.give_up(engine, queue, waiter)
             queue.leave(waiter)
         except BaseException:  # an interrupt hits that, too
+            if ticket is not None:
+                ticket.give_up(engine, queue, waiter)
             queue.leave(waiter)
             raise
         finally:
             if turn is not None:
                 turn.notifications.close()
+
+
+def _has_rivals(queue: Queue, spec: LockSpec, votes: Votes | CombinedVotes | None, until_ns: int) -> bool:
+    """Whether the first waiter joins the queue on the server now. ``votes`` are those of its last attempt."""
+    if queue.is_busy or queue.is_held_here():
+        return False
+    if votes is None:  # it must have time left for an attempt
+        is_taken = queue.is_hot() and now_ns() + spec.node_timeout_ns // 2 < until_ns
+    else:
+        is_taken = votes.verdict == REFUSED
+    return is_taken and not why_no_queue(queue, spec.key)
 
 
 class _Turn:

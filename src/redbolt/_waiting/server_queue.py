@@ -1,0 +1,411 @@
+"""The queue of processes on the server, so that a release serves one of them and not all.
+
+The key decides, and the queue only advises: if it is lost or ignored, that costs time and order, never
+exclusion. ``queue.lua`` keeps it, on one node.
+
+1. The first waiter of a process joins with a ticket after a refusal; on a hot lock, without an attempt.
+2. The first in the queue watches the key and tries, as a waiter without a queue does. So it also follows
+   holders that know no queue. The others sleep at their mailboxes.
+3. A holder stays the first until it releases. The same request serves the next one: it reserves a plain key
+   for that ticket, with a short lease, and only wakes the waiter of any other lock.
+4. The waiter exchanges the reservation for a token with a full lease. Only a transaction on a hot lock begins
+   at once, with the data of the message: the server checks its commit, and the agent lengthens its lease.
+5. A sleeper checks its place after a while, and from then on after each change of the key. If the first is
+   still the same and the lock is free, it takes the lock and calls the roll: the queue is emptied, and those
+   who are alive join again with their old times of arrival. So any number of frozen waiters cost one delay.
+6. Now and then a release leaves a hot lock free for a moment, for clients that know no queue.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Generator
+from functools import lru_cache
+from hashlib import sha1
+from typing import Any, Final, NamedTuple
+
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import new_token
+from redbolt._engine import (
+    KEY_CHANGED,
+    MAX_KEY,
+    MESSAGE,
+    TRACKING_LOST,
+    TTL_REPORTED,
+    Engine,
+    Votes,
+)
+from redbolt._engine.drivers import OpenTracker, Sender, Step, Try, Wait
+from redbolt._redis.commands import ACQUIRE, HAND_OFF, QUEUE_CALL, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT
+from redbolt._redis.keys import companion
+from redbolt._redis.packing import pack_command, unpack_commands
+from redbolt._redis.quorum import GRANTED, drift_ns, validity_end_ns
+from redbolt._redis.server_errors import meaning_of, passes
+from redbolt._waiting.mailbox import Mailbox, idle_mailbox
+from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting
+from redbolt.lease import Lease
+from redbolt.retry import jitter
+
+__all__ = ["Ticket", "keys_of_queue", "why_no_queue"]
+
+_RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
+_FRESH_NS: Final = 100_000_000  # a transaction begins on a reservation that is at most this old
+_NEAR_NS: Final = (
+    10_000_000  # and only with such a round trip: the agent may have to connect before it renews
+)
+_LONG_LEASE_MS: Final = 10_000  # and only if the engine tells its lease from the reservation
+_CHECK_NS: Final = 250_000_000
+_STAGGER_NS: Final = 4_000_000  # for each place, so that the next in line checks first
+_STAGGERED: Final = 32
+_ENDLESS_NS: Final = 5_000_000_000  # between checks of a key without a TTL
+_LIFE_MS: Final = 60_000  # the queue outlives the key by so much
+_REFRESH_NS: Final = 30_000_000_000
+_MOST_CACHED: Final = 64
+_FREE_SHARE: Final = 0.06  # of the time; see rule 6
+_FREE_EVERY_NS: Final = 50_000_000
+_LONGEST_FREE_NS: Final = 20_000_000
+_REFUSED_NS: Final = 600_000_000_000  # a server without a queue is not asked again for so long
+_MOST_READ: Final = 2_000  # bytes of the commands whose replies come with a reservation
+
+_IN_QUEUE: Final = Waiting("queue", "other processes are ahead in the queue on the server")
+_refusals: weakref.WeakKeyDictionary[Engine, tuple[str, int]] = weakref.WeakKeyDictionary()
+
+
+@lru_cache(_MOST_CACHED)
+def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
+    """The keys of the tickets and of the sleepers."""
+    tickets = companion("redbolt_queue", key)
+    return tickets, tickets + b":sleepers"
+
+
+def why_no_queue(queue: Queue, key: bytes) -> str:
+    """Why the waiters of a lock cannot join a queue on the server; empty if they can."""
+    if len(key) > MAX_KEY // 8:
+        return "the name is too long"
+    reason, until_ns = _refusals.get(queue.engine, ("", 0))
+    return reason if reason and now_ns() < until_ns else ""
+
+
+class _Message(NamedTuple):
+    """A reservation with data, in the form of the votes of an attempt."""
+
+    token: bytes
+    started_ns: int
+    valid_until_ns: int
+    values: list[bytes | None]
+    maybe_written: int = 1
+
+    def replies(self) -> list[list[bytes | None]]:
+        return [self.values]
+
+
+class Ticket:
+    """The place of a process in the queue on the server, from its first waiter's wait to its release.
+
+    Attributes:
+        is_first: whether the waiter has to watch the key and try by itself.
+        tries_now: whether the lock was free when it became the first.
+        is_held: whether the process has the lock, and its release gives up the place.
+    """
+
+    is_first = tries_now = is_held = False
+    _is_listed = _has_tried = False
+    _mailbox: Mailbox | None = None
+    _joins = 0
+    _joined_ns = _round_trip_ns = _held_ns = 0
+    _check_ns = 0  # when it joins, or joins again to check its place
+    _delay_ns = 0  # from a change of the key to the check
+    _first_seen = ""
+    _reading: tuple[bytes, tuple[bytes, ...], tuple[bytes, ...]] = b"", (), ()
+
+    def __init__(self, engine: Sender, queue: Queue, waiter: Waiter) -> None:
+        spec = self._spec = waiter.target
+        self._engine, self._generation = queue.engine, process.generation
+        self._keys = keys_of_queue(spec.key)
+        self._value = new_token(waiter.label or b":::")
+        self._arrival, queue.arrival = queue.arrival, b""
+        self._was_hot = queue.is_hot()
+        self._node = self._reserved_ms = 0
+        nodes = engine.nodes
+        if len(nodes) > 1:
+            away = engine.unavailable()
+            self._node = next((index for index in queue.order if not away >> index & 1), 0)
+        elif spec.command is ACQUIRE and waiter.accepts_handoff and nodes[0].restart_grace is None:
+            self._reserved_ms = min(_RESERVED_MS, spec.lease_ms)
+            reader = waiter.reader
+            is_long = spec.is_renewed and spec.lease_ms >= _LONG_LEASE_MS
+            if reader is not None and is_long and len(reader.commands) <= _MOST_READ:
+                self._reading = _reading(reader.commands, nodes[0].username)
+
+    # ---- waiting ----
+
+    def wait(
+        self, engine: Sender, queue: Queue, waiter: Waiter, open_tracker: OpenTracker, until_ns: int,
+        granted: Callable[[Votes | Lease], None],
+    ) -> Generator[Step, Any, bool]:  # fmt: skip
+        """Take one step behind others. True if the lock was acquired; else the caller looks again."""
+        mailbox = self._mailbox = self._mailbox or idle_mailbox(engine)
+        if mailbox is None or mailbox.node != self._node:
+            if self._joins:  # it knows that others are ahead
+                yield from self._subscribe(engine, queue, open_tracker, until_ns)
+                return False
+            mailbox = None
+        if now_ns() >= self._check_ns:
+            return (yield from self._check(engine, queue, waiter, mailbox, granted))
+        assert mailbox is not None
+        waiter.tracker = mailbox.tracker
+        if (
+            waiter.handed or waiter.dismissed or not queue.is_first(waiter)
+        ):  # it was woken without the tracker
+            return False
+        for what, index, _, value in (yield from mailbox.listen(min(until_ns, self._check_ns))):
+            if what == MESSAGE and value.startswith(self._value):
+                _, subject, rest = value.split(b" ", 2)
+                if subject == b"reserved":
+                    return self._begin(waiter, rest, granted) or (
+                        yield from self._take(engine, waiter, granted)
+                    )
+                if subject == b"first":
+                    self._become_first(waiter, tries_now=True)
+                    if pause_ns := int(rest) * 1000:
+                        yield Wait(engine.wake_event(), min(until_ns, now_ns() + pause_ns))
+                    return False
+                self._check_ns = 0
+            elif what == TRACKING_LOST and index == self._node:
+                mailbox.node = -1
+            elif what == KEY_CHANGED or (what == TTL_REPORTED and value != -1):
+                ends_ns = value * 1_000_000 if value > 0 else 0
+                self._check_ns = min(self._check_ns, now_ns() + ends_ns + self._delay_ns)
+        return False
+
+    def _subscribe(
+        self, engine: Sender, queue: Queue, open_tracker: OpenTracker, until_ns: int
+    ) -> Generator[Step, Any, None]:
+        mailbox = self._mailbox = self._mailbox or Mailbox(engine, open_tracker)
+        if not (
+            yield from mailbox.subscribe(self._node, self._keys[0], self._spec.node_timeout_ns, until_ns)
+        ):
+            self._refuse("it does not know or permit SUBSCRIBE with CLIENT TRACKING")
+        self._check_ns = 0
+        if mailbox.node != self._node:
+            self._do_without(engine, queue)
+
+    def _join(self, engine: Sender, queue: Queue, mailbox: Mailbox | None) -> Generator[Step, Any, list[str]]:
+        """Join the queue, or confirm the place. Returns the words of the reply; none if there is no queue."""
+        self._joins += 1
+        sleeper, spec, votes = b"", self._spec, engine.votes()
+        if mailbox is not None:
+            sleeper = b"%b %d %d %b" % (mailbox.channel, self._joins, self._reserved_ms, self._reading[0])
+        extra = (*self._keys, self._arrival, sleeper)
+        self._is_listed = True
+        yield Try(
+            votes,
+            (spec.key, self._value, _LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN, extra),
+            1 << self._node,
+        )
+        self._joined_ns, self._round_trip_ns = votes.started_ns, votes.ended_ns - votes.started_ns
+        text = votes.outcomes()[self._node][1]
+        if votes.verdict == GRANTED:
+            return text.split()
+        self._is_listed = False  # the engine has undone it
+        if text.partition(" ")[0].isupper() and not passes(meaning_of(text.encode())):
+            self._refuse(text.removeprefix("NOQUEUE "))
+        elif len(engine.nodes) == 1:
+            queue.last_votes = votes  # if no time is left for an attempt, the lock is not known to be taken
+        self._do_without(engine, queue)
+        return []
+
+    def _check(
+        self,
+        engine: Sender,
+        queue: Queue,
+        waiter: Waiter,
+        mailbox: Mailbox | None,
+        granted: Callable[[Votes | Lease], None],
+    ) -> Generator[Step, Any, bool]:
+        """Find out the place, and when to check it again. True if the lock was acquired."""
+        is_due = self._check_ns != 0
+        reply = yield from self._join(engine, queue, mailbox)
+        if reply == ["reserved"]:  # the message is late or lost
+            return (yield from self._take(engine, waiter, granted))
+        if len(reply) != 4:
+            self._do_without(engine, queue)
+            return False
+        place, left_ms, now = int(reply[0]), int(reply[2]), now_ns()
+        is_shared = isinstance(queue, SharedQueue)
+        self._arrival = reply[1].encode()
+        if place == 0:
+            self._become_first(waiter, tries_now=left_ms == -2 or is_shared)
+            if self._joins == 1 and self.tries_now:
+                queue.forget_rivals()
+            return False
+        queue.note_rivals()
+        queue.method, queue.last_votes = _IN_QUEUE, None
+        stagger_ns = min(place, _STAGGERED) * _STAGGER_NS
+        is_same, self._first_seen = is_due and reply[3] == self._first_seen, reply[3]
+        self._delay_ns = _CHECK_NS + stagger_ns
+        self._check_ns = now + self._delay_ns
+        if not is_same or mailbox is None:
+            return False
+        if left_ms == -2 or is_shared:
+            return (yield from self._overtake(engine, waiter, granted))
+        mailbox.may_rest = False  # reports of the key would pile up
+        mailbox.tracker.track(self._spec.key, 1 << self._node, self._spec.node_timeout_ns)
+        self._check_ns = now + stagger_ns + (_ENDLESS_NS if left_ms < 0 else left_ms * 1_000_000)
+        return False
+
+    def refresh(self, engine: Sender, queue: Queue) -> Generator[Step, Any, None]:
+        """Keep the place of the first from expiring while it watches the key."""
+        if self._is_listed and now_ns() >= self._joined_ns + _REFRESH_NS:
+            yield from self._join(engine, queue, None)
+
+    def _become_first(self, waiter: Waiter, tries_now: bool) -> None:
+        self.is_first, self.tries_now, waiter.tracker = True, tries_now, None
+        self._put_back_mailbox()
+
+    def _do_without(self, engine: Sender, queue: Queue) -> None:
+        """Wait as if there were no queue."""
+        self.is_first = True
+        self.tries_now = self._joins > 1
+        self._quit(engine)
+        queue.forget_rivals()
+
+    def _refuse(self, reason: str) -> None:
+        address = self._engine.nodes[self._node].address
+        _refusals[self._engine] = f"{address}: {reason}", now_ns() + _REFUSED_NS
+
+    def _put_back_mailbox(self) -> None:
+        mailbox, self._mailbox = self._mailbox, None
+        if mailbox is not None:
+            mailbox.put_back()
+
+    # ---- getting the lock ----
+
+    def _begin(self, waiter: Waiter, message: bytes, granted: Callable[[Votes | Lease], None]) -> bool:
+        """Begin a transaction on its reservation, if rule 4 permits that."""
+        number, has_data, data = message.partition(b"=")
+        # The reservation has followed the join that it names, so its lease counts from that request.
+        if not (has_data and self._was_hot and int(number) == self._joins and waiter.reader is not None):
+            return False
+        if self._has_tried:  # the undo of an exchange may still delete the ticket
+            return False
+        if now_ns() > self._joined_ns + _FRESH_NS or self._round_trip_ns > _NEAR_NS:
+            return False
+        until_ns = validity_end_ns(self._joined_ns, _RESERVED_MS, drift_ns(_RESERVED_MS, 0.01))
+        votes: Any = _Message(self._value, self._joined_ns, until_ns, _values(data))
+        waiter.reader.receive(self._value, votes)
+        granted(Lease(self._spec.key, self._spec.lease_ms, votes, waiter.owner))
+        return True
+
+    def _take(
+        self, engine: Sender, waiter: Waiter, granted: Callable[[Votes | Lease], None]
+    ) -> Generator[Step, Any, bool]:
+        """Exchange the reservation for a token with a full lease."""
+        self._check_ns = 0  # if it has expired
+        spec = self._spec
+        return self._attempt(
+            engine, waiter, (spec.key, waiter.new_token(), *spec[1:5], HAND_OFF, (self._value,)), granted
+        )
+
+    def _overtake(
+        self, engine: Sender, waiter: Waiter, granted: Callable[[Votes | Lease], None]
+    ) -> Generator[Step, Any, bool]:
+        """Take a lock that the first does not take; see rule 5."""
+        if not (yield from self._attempt(engine, waiter, self._spec.arguments(waiter.new_token()), granted)):
+            return False
+        engine.undo(self._spec.key, self._value, 1 << self._node, QUEUE_CALL, self._keys)
+        return True
+
+    def _attempt(
+        self, engine: Sender, waiter: Waiter, arguments: Any, granted: Callable[[Votes | Lease], None]
+    ) -> Generator[Step, Any, bool]:
+        spec, reader = self._spec, waiter.reader
+        # Only once: data that is too long for a reply would fail every attempt.
+        reader, self._has_tried = None if self._has_tried else reader, True
+        votes = spec.votes(engine) if reader is None else spec.votes(engine, reader.commands, reader.count)
+        try:
+            if not (yield Try(votes, arguments)):
+                return False
+            if reader is not None:
+                reader.receive(votes.token, votes)
+            granted(votes)
+            return True
+        except BaseException:
+            if votes.verdict == GRANTED:
+                spec.undo(engine, votes.token, votes.maybe_written)
+            raise
+
+    # ---- leaving ----
+
+    def hold(self, queue: Queue) -> None:
+        """The waiter has acquired the lock. If several may hold it, the next one tries now."""
+        self._held_ns = now_ns()
+        if self._is_listed and not isinstance(queue, SharedQueue):
+            before, queue.ticket, self.is_held = queue.ticket, self, True
+            if before is not None:
+                before.leave(self._engine, queue)
+
+    def _quit(self, engine: Sender) -> None:
+        """Give up the place and its reservation, unless the lock is held. Never blocks; may be called again.
+        """
+        if self._is_listed and not self.is_held and self._generation == process.generation:
+            engine.undo(self._spec.key, self._value, 1 << self._node, QUEUE_QUIT, self._keys)
+            self._is_listed = False
+        self._put_back_mailbox()
+
+    def give_up(self, engine: Sender, queue: Queue, waiter: Waiter) -> None:
+        """The waiter leaves. If it has not got the lock, the next one of the process takes its place."""
+        waiter.tracker = None
+        if not self._held_ns and not waiter.accepted and len(queue.waiters) > 1:
+            queue.arrival = self._arrival
+        self._quit(engine)
+
+    def leaving(self) -> Reader | None:
+        """The command that gives up the place, to send behind the release. `leave` has to follow."""
+        if len(self._engine.nodes) > 1:
+            return None
+        pause_ns = 0
+        if self._reserved_ms and self._was_hot:
+            turn_ns = now_ns() - self._held_ns + self._round_trip_ns
+            every_ns = max(_FREE_EVERY_NS, 8 * turn_ns)
+            if jitter(every_ns) < turn_ns:
+                pause_ns = min(int(every_ns * _FREE_SHARE), _LONGEST_FREE_NS)
+        digest, keys, reads = self._reading
+        script: Any = QUEUE_LEAVE.variants[0][:2]
+        words = (*script, b"%d" % (3 + len(keys)), self._spec.key, *self._keys, *keys)
+        return Reader(
+            pack_command((*words, b"leave", self._value, b"%d" % (pause_ns // 1000), digest, *reads)), 1
+        )
+
+    def leave(self, engine: Sender, queue: Queue, votes: Votes | None = None) -> None:
+        """Give up the place after the release, unless the ``votes`` of a request with `leaving` confirm that.
+        """
+        if queue.ticket is self:
+            queue.ticket = None
+        reply = votes.replies()[0][-1:] if votes is not None and votes.verdict == GRANTED else []
+        if reply == [1]:
+            queue.note_rivals()
+        elif reply != [0]:
+            engine.undo(self._spec.key, self._value, 1 << self._node, QUEUE_LEAVE, self._keys)
+
+
+@lru_cache(_MOST_CACHED)
+def _reading(commands: bytes, user: str | None) -> tuple[bytes, tuple[bytes, ...], tuple[bytes, ...]]:
+    """The digest, keys and words with which a holder sends data to a waiter. It sends only what it reads
+    itself, and only to the same user: a script has to declare its keys, and has the rights of its caller.
+    """
+    reads = unpack_commands(commands)
+    digest = sha1(repr(user).encode() + commands, usedforsecurity=False).hexdigest().encode()
+    words = [word for name, _, *field in reads for word in (name, *(field or [b""]))]
+    return digest, tuple(read[1] for read in reads), tuple(words)
+
+
+def _values(data: bytes) -> list[bytes | None]:
+    """The values in a message; see ``queue.lua``."""
+    values: list[bytes | None] = []
+    while data:
+        length, _, data = data.partition(b":")
+        values.append(data[: int(length)] if length else None)
+        data = data[int(length or 0) :]
+    return values
