@@ -48,7 +48,7 @@ class CountDownLatch(Counted):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock = self._lock
-        return run(set_count(lock._backend, lock._engine, count), lock._engine)
+        return run(set_count(lock._backend, lock._engine, count), lock._engine, lock._client_error)
 
     def count_down(self) -> int:
         """Lower the count by one, and return what is left. At zero, all who wait go on.
@@ -58,7 +58,7 @@ class CountDownLatch(Counted):
                 known whether the count was lowered.
         """
         lock = self._lock
-        return run(count_down(lock._backend, lock._engine), lock._engine)
+        return run(count_down(lock._backend, lock._engine), lock._engine, lock._client_error)
 
     def count(self) -> int:
         """Ask the server for the count; 0 if the latch is open.
@@ -67,7 +67,7 @@ class CountDownLatch(Counted):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock = self._lock
-        return run(read_count(lock._backend, lock._engine), lock._engine)
+        return run(read_count(lock._backend, lock._engine), lock._engine, lock._client_error)
 
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the count is zero.
@@ -85,4 +85,4 @@ class CountDownLatch(Counted):
         lock = self._lock
         engine, options = lock._engine, lock._acquire_options(None, None, timeout, None, {})
         steps = wait_until_open(lock._backend, engine, partial(tracker_for, engine), options)
-        return run(steps, engine)
+        return run(steps, engine, lock._client_error)

@@ -81,6 +81,7 @@ class Lease:
         count: how many times its owner holds the lock; above 1 only if the lock is reentrant.
         holds: one `Hold` for each of these times, in order; None if the lock is not reentrant.
         blocks: the number of open ``with`` blocks that began with this lease.
+        acquired_ns: when the hold began, for observers.
         value: the token, for internal use.
         was_read: whether `token` was read.
         fence: the fencing number, if the lock was made with ``fence=True``; else None.
@@ -108,6 +109,7 @@ class Lease:
         "_lost",
         "_started_ns",
         "_valid_until_ns",
+        "acquired_ns",
         "blocks",
         "count",
         "engaged",
@@ -148,7 +150,7 @@ class Lease:
         self.in_transaction = False
         self.fence: int | None = None
         self._length_ms = length_ms
-        self._started_ns = votes.started_ns
+        self._started_ns = self.acquired_ns = votes.started_ns
         self._valid_until_ns = votes.valid_until_ns
         self.surely_ns: int | None = None
         self.owner = owner

@@ -16,7 +16,7 @@ from redbolt._base.arguments import (
     token_bytes,
 )
 from redbolt._clients.urls import several_servers
-from redbolt._clients.valkey_errors import speak_as_clients
+from redbolt._clients.valkey_errors import client_error_for
 from redbolt._engine import Votes, chosen
 from redbolt._engine.drivers import Sender, Step, run
 from redbolt._operations.by_key import ByKey
@@ -57,11 +57,13 @@ class Keys:
         self._prefix = prefix
         key_bytes(prefix, "key")
         self._odd_nodes = with_own_names(nodes)
-        speak_as_clients(self, nodes)
+        self._client_error = client_error_for(nodes)
         if restart_grace is not None:
             nodes = with_grace(nodes, restart_grace)
         self._engine, self.engine_choice = chosen(nodes, engine)
-        self._by_key = ByKey(self._engine, check_quorum(None, len(nodes)), node_timeout_ns, DRIFT_FACTOR)
+        self._by_key = ByKey(
+            self._engine, check_quorum(None, len(nodes)), node_timeout_ns, DRIFT_FACTOR, self._client_error
+        )
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} on {', '.join(node.address for node in self.nodes)}>"
@@ -151,7 +153,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is not valid; no command was sent.
         """
         engine = self._engine
-        return run(self._release(engine, key, token), engine)
+        return run(self._release(engine, key, token), engine, self._client_error)
 
     def extend(self, key: str | bytes, token: str | bytes, seconds: float) -> bool:
         """Set the remaining TTL of the lock on a key.
@@ -169,4 +171,4 @@ class Locker(Keys):
             ValueError, TypeError: an argument is not valid; no command was sent.
         """
         engine = self._engine
-        return run(self._extend(engine, key, token, seconds), engine)
+        return run(self._extend(engine, key, token, seconds), engine, self._client_error)

@@ -86,11 +86,11 @@ class MultiLock(MultiBase[SyncLock]):
 
         def at_once(group: Group) -> bool:
             engine = locks[group[0]]._engine
-            return run(take_at_once(engine, self._members(group)), engine)
+            return run(take_at_once(engine, self._members(group)), engine, self._client_error)
 
         def refreshed(index: int, age_ns: int) -> bool:
             engine = locks[index]._engine
-            return run(refresh(engine, every[index], age_ns), engine)
+            return run(refresh(engine, every[index], age_ns), engine, self._client_error)
 
         every = self._members(range(len(locks)))
         undos = [undo_of(lock._engine, member) for lock, member in zip(locks, every, strict=True)]
@@ -121,7 +121,7 @@ class MultiLock(MultiBase[SyncLock]):
 
         def at_once(group: Group) -> bool:
             engine = locks[group[0]]._engine
-            return run(release_at_once(engine, self._members(group)), engine)
+            return run(release_at_once(engine, self._members(group)), engine, self._client_error)
 
         make_calls(release_all(self.groups, at_once, lambda index: locks[index].release()))
 
@@ -176,7 +176,7 @@ class MultiLock(MultiBase[SyncLock]):
 
     def _acquire_or_raise(self, *limits: Any) -> None:
         if not self.acquire(*limits):
-            raise LockTimeout(self._timeout_text(), self.locks[0]._backend.key)
+            raise self._client_error(LockTimeout(self._timeout_text(), self.locks[0]._backend.key))
 
     def __enter__(self) -> Self:
         members = self._members(range(len(self.locks)))

@@ -66,7 +66,8 @@ def export(
             waited.record(event.seconds, values)
         elif event.what in ("released", "lost"):
             held.record(event.seconds, values)
-            renewed.add(event.renewals, values)
+            if event.renewals:
+                renewed.add(event.renewals, values)
         for node in event.faults:
             faults.add(1, {"node": node})
 

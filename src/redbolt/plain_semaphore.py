@@ -44,7 +44,7 @@ class PlainSemaphore(ReleasedAtEnd, Counted):
             ValueError, TypeError: there must be at least one; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(set_permits(lock._backend, engine, permits), engine)
+        return run(set_permits(lock._backend, engine, permits), engine, lock._client_error)
 
     def acquire(
         self, count: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -62,7 +62,11 @@ class PlainSemaphore(ReleasedAtEnd, Counted):
         """
         lock, engine = self._lock, self._lock._engine
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
-        return run(take_permits(lock._backend, engine, partial(tracker_for, engine), options, count), engine)
+        return run(
+            take_permits(lock._backend, engine, partial(tracker_for, engine), options, count),
+            engine,
+            lock._client_error,
+        )
 
     def release(self, count: int = 1) -> int:
         """Give permits back, or add new ones. Returns how many are free.
@@ -73,7 +77,7 @@ class PlainSemaphore(ReleasedAtEnd, Counted):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(add_permits(lock._backend, engine, count), engine)
+        return run(add_permits(lock._backend, engine, count), engine, lock._client_error)
 
     def available(self) -> int:
         """Ask the server how many permits are free.
@@ -82,9 +86,11 @@ class PlainSemaphore(ReleasedAtEnd, Counted):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(read_permits(lock._backend, engine), engine)
+        return run(read_permits(lock._backend, engine), engine, lock._client_error)
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._backend.key)
+            raise self._lock._client_error(
+                LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._backend.key)
+            )
         return self

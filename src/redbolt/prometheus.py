@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
 
@@ -48,23 +49,26 @@ def export(
     faults = counter("node_faults", "How often a server could not answer", ("node",))
     waited = times("wait", "How long callers have waited for a lock that they got")
     held = times("hold", "How long locks were held")
-    seen: set[tuple[str, str]] = set()
     label = label_for(group)
 
+    @cache
+    def series(*values: str) -> tuple[Histogram, Histogram]:
+        # Prometheus' increase() misses the first loss if the series begins with it, so each begins at 0.
+        for counted in (*counters.values(), renewed):
+            counted.labels(*values)
+        return waited.labels(*values), held.labels(*values)
+
     def note(event: Event) -> None:
-        values = label(event.name), event.type
-        if values not in seen:
-            # Prometheus' increase() misses the first loss if the series begins with it, so each begins at 0.
-            seen.add(values)
-            for counted in (*counters.values(), renewed):
-                counted.labels(*values)
-        if event.what in counters:
-            counters[event.what].labels(*values).inc()
-        if event.what == "acquired":
-            waited.labels(*values).observe(event.seconds)
-        elif event.what in ("released", "lost"):
-            held.labels(*values).observe(event.seconds)
-            renewed.labels(*values).inc(event.renewals)
+        what, values = event.what, (label(event.name), event.type)
+        waits, holds = series(*values)
+        if what in counters:
+            counters[what].labels(*values).inc()
+        if what == "acquired":
+            waits.observe(event.seconds)
+        elif what in ("released", "lost"):
+            holds.observe(event.seconds)
+            if event.renewals:
+                renewed.labels(*values).inc(event.renewals)
         for node in event.faults:
             faults.labels(node).inc()
 

@@ -39,7 +39,7 @@ class Semaphore(PermitLock, SyncLock):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         engine = self._engine
-        return run(count_permits(self._backend, engine, self._current()), engine)
+        return run(count_permits(self._backend, engine, self._current()), engine, self._client_error)
 
     def set_permits(self, permits: int) -> int:
         """Change how many permits there are. Those that are held stay held, even if there are fewer then.
@@ -52,4 +52,4 @@ class Semaphore(PermitLock, SyncLock):
             ValueError, TypeError: there must be at least one; nothing was sent.
         """
         engine = self._engine
-        return run(count_permits(self._backend, engine, self._current(), permits), engine)
+        return run(count_permits(self._backend, engine, self._current(), permits), engine, self._client_error)

@@ -18,9 +18,8 @@ import valkey.asyncio
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, RedboltError
-from redbolt._clients.valkey_errors import also_of_valkey, speak_as_clients
+from redbolt._clients.valkey_errors import also_of_valkey
 from redbolt.local import LocalNode, LocalNodes
-from redbolt.node import as_node, as_nodes
 from tests.compat.test_compat_redis_py_async import in_loop
 from tests.support.clients import raw
 
@@ -28,16 +27,8 @@ THEIRS = valkey.exceptions
 _Client, _AsyncClient = valkey.Valkey, valkey.asyncio.Valkey
 
 
-def made(kind: Any, client: Any, *arguments: Any, **options: Any) -> Any:
-    """Make a lock whose errors are also errors of the client's library."""
-    lock = kind(client, *arguments, **options)
-    nodes = as_nodes(client) if isinstance(client, list) else [as_node(client)]
-    speak_as_clients(lock, nodes)
-    return lock
-
-
 def test_each_error_is_one_of_valkey_pys(kind: str, valkey: LocalNode) -> None:
-    lock = made(redbolt.Lock, _Client.from_url(valkey.url), "name", 9, blocking=False, engine=kind)
+    lock = redbolt.Lock(_Client.from_url(valkey.url), "name", 9, blocking=False, engine=kind)
     with pytest.raises(THEIRS.LockNotOwnedError) as not_owned:
         lock.release()
     raw(valkey, "SET", "name", "somebody else's")
@@ -65,7 +56,7 @@ def test_each_error_is_one_of_valkey_pys(kind: str, valkey: LocalNode) -> None:
 @in_loop
 async def test_each_error_is_one_of_valkey_pys_for_tasks(kind: str, valkey: LocalNode) -> None:
     client = _AsyncClient.from_url(valkey.url)
-    lock = made(redbolt.asyncio.Lock, client, "name", 9, blocking=False, engine=kind)
+    lock = redbolt.asyncio.Lock(client, "name", 9, blocking=False, engine=kind)
     with pytest.raises(THEIRS.LockNotOwnedError):
         await lock.release()
     raw(valkey, "SET", "name", "somebody else's")
@@ -77,7 +68,7 @@ async def test_each_error_is_one_of_valkey_pys_for_tasks(kind: str, valkey: Loca
         async with lock:
             raw(valkey, "DEL", "name")
     with pytest.raises(THEIRS.LockNotOwnedError):
-        async with made(redbolt.asyncio.Lock, client, "name", 0.05, engine=kind).guard():
+        async with redbolt.asyncio.Lock(client, "name", 0.05, engine=kind).guard():
             await asyncio.sleep(60)
     valkey.kill()
     with pytest.raises(THEIRS.ConnectionError):
@@ -85,11 +76,42 @@ async def test_each_error_is_one_of_valkey_pys_for_tasks(kind: str, valkey: Loca
     await client.aclose()
 
 
+@pytest.mark.parametrize("module", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
+@in_loop
+async def test_errors_of_all_calls(kind: str, valkey: LocalNode, module: Any) -> None:
+    client = (_Client if module is redbolt else _AsyncClient).from_url(valkey.url)
+    lock = module.Lock(client, "name", blocking=False, engine=kind)
+    both = module.MultiLock(lock, module.Lock(client, "other", engine=kind), blocking=False)
+    enter = "__enter__" if module is redbolt else "__aenter__"
+
+    async def check(expected: type[Exception], *calls: Callable[[], Any]) -> None:
+        for call in calls:
+            with pytest.raises(expected):
+                await call()
+
+    raw(valkey, "SET", "name", "somebody else's")
+    blocks = both, lock.transaction("stock"), both.transaction("stock")
+    await check(THEIRS.LockError, *(getattr(block, enter) for block in blocks))
+    await check(THEIRS.LockError, lambda: lock.update(id, "stock"), lambda: both.update(id, "stock"))
+    await check(THEIRS.LockNotOwnedError, both.release, lock.reacquire)
+    valkey.kill()
+    await check(
+        THEIRS.ConnectionError,
+        both.acquire,
+        lock.locked,
+        lock.holder,
+        module.ReentrantLock(client, "name", engine=kind).force_unlock,
+        lambda: module.CountDownLatch(client, "name", engine=kind).wait(0),
+        lambda: module.PlainSemaphore(client, "name", engine=kind).acquire(blocking=False),
+        lambda: module.Locker(client, engine=kind).acquire("key", retry_times=1),
+    )
+
+
 def test_other_locks_speak_so_too(kind: str, valkeys: LocalNodes) -> None:
     clients = [_Client.from_url(valkeys[0].url), valkeys[1].url, redis.Redis.from_url(valkeys[2].url)]
     locks: list[Any] = [
-        made(redbolt.RedLock, clients, "name", engine=kind),
-        made(redbolt.ReentrantLock, clients[0], "name", engine=kind),
+        redbolt.RedLock(clients, "name", engine=kind),
+        redbolt.ReentrantLock(clients[0], "name", engine=kind),
     ]
     for lock in locks:
         with lock:
@@ -102,13 +124,13 @@ def test_other_locks_speak_so_too(kind: str, valkeys: LocalNodes) -> None:
     with pytest.raises(THEIRS.ConnectionError):
         locks[0].lock("resource", 1000)
     with pytest.raises(THEIRS.ConnectionError):
-        made(redbolt.Locker, clients, engine=kind).acquire("key", retry_times=1)
+        redbolt.Locker(clients, engine=kind).acquire("key", retry_times=1)
 
 
 def test_errors_of_other_locks_are_not_valkey_pys(kind: str, valkey: LocalNode) -> None:
-    made(redbolt.Lock, _Client.from_url(valkey.url), "name", engine=kind)
+    redbolt.Lock(_Client.from_url(valkey.url), "name", engine=kind)
     for client in (valkey.url, redis.Redis.from_url(valkey.url)):
-        lock = made(redbolt.Lock, client, "name", engine=kind)
+        lock = redbolt.Lock(client, "name", engine=kind)
         with pytest.raises(LockNotOwned) as caught:
             lock.release()
         assert caught.type is LockNotOwned
@@ -120,14 +142,13 @@ def test_a_derived_class_stays_what_it_is(kind: str, valkey: LocalNode) -> None:
             self.noted = True
             return super().acquire(*arguments, **options)
 
-    lock = made(Noting, _Client.from_url(valkey.url), "name", engine=kind)
+    lock = Noting(_Client.from_url(valkey.url), "name", engine=kind)
     assert isinstance(lock, Noting)
     assert type(lock).__qualname__ == Noting.__qualname__
     with lock:
         assert lock.noted
         assert lock.held
-    assert type(made(Noting, _Client.from_url(valkey.url), "other", engine=kind)) is type(lock)
-    assert pickle.loads(pickle.dumps(type(made(redbolt.Lock, _Client(), "name")))).__base__ is redbolt.Lock
+    assert type(lock) is Noting
 
 
 COPIES = {

@@ -21,11 +21,10 @@ import redbolt
 import redbolt.opentelemetry
 import redbolt.prometheus
 from redbolt import LockLost, monitoring
-from redbolt._lock.sync import SyncLock
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
 from tests.support.actors import WAYS, Actor, Actors
-from tests.support.clients import SLACK, raw
+from tests.support.clients import SLACK, eventually, raw
 from tests.support.docs import ROOT
 
 
@@ -42,7 +41,6 @@ def events() -> Iterator[list[Event]]:
     stop = observe(seen.append)
     yield seen
     stop()
-    assert SyncLock.acquire is monitoring._PLAIN[SyncLock, "acquire"]
 
 
 @pytest.mark.timing
@@ -161,6 +159,110 @@ def test_locks_that_are_acquired_together(actors: Actors, events: list[Event]) -
     assert [event.what for event in events[6:]] == ["lost", "lost"]
 
 
+def run_block(actors: Actors, actor: Actor, block: Any, body: Callable[[Any], Any] = id) -> None:
+    def in_thread() -> None:
+        with block as entered:
+            body(entered)
+
+    async def in_task() -> None:
+        async with block as entered:
+            body(entered)
+
+    actor.do(in_thread if actors.way == "threads" else in_task)
+
+
+FORMS = ("block", "transaction", "update", "multi transaction", "multi update")
+
+
+def run_form(actors: Actors, form: str, body: Callable[[], Any] = list) -> None:
+    """Run ``body`` under a new object for the lock "a", without waiting for it."""
+    lock, actor = actors.lock("Lock", name="a", blocking=False), actors.new()
+
+    def write(tx: Any) -> None:
+        body()
+        tx["stock"] = 1
+
+    if form.startswith("multi"):
+        module = redbolt if actors.way == "threads" else redbolt.asyncio
+        lock = module.MultiLock(lock, actors.lock("Lock", name="b"), blocking=False)
+    if form == "block":
+        run_block(actors, actor, lock, lambda _: body())
+    elif form.endswith("transaction"):
+        run_block(actors, actor, lock.transaction("stock"), write)
+    else:
+        actor.do(lambda: lock.update(write, "stock"))
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_each_form_reports_each_outcome_once(actors: Actors, events: list[Event], form: str) -> None:
+    run_form(actors, form)
+    assert len(events) == (4 if form.startswith("multi") else 2)
+    with pytest.raises(LockLost):
+        run_form(actors, form, lambda: actors.ask("SET", "a", "somebody else's"))
+    with pytest.raises(redbolt.LockTimeout):
+        run_form(actors, form)
+    seen = [event.what for event in events if event.name == "a"]
+    assert seen == ["acquired", "released", "acquired", "lost", "refused"]
+    assert all(0 < event.seconds < 600 for event in events)
+
+
+@pytest.mark.parametrize("form", FORMS[1:])
+def test_data_that_cannot_be_read(actors: Actors, events: list[Event], form: str) -> None:
+    actors.ask("LPUSH", "stock", "chair")
+    with pytest.raises(redbolt.TransactionError):
+        run_form(actors, form)
+    assert [event.what for event in events if event.name == "a"] == ["acquired", "released"]
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("what", ["acquired", "released"])
+def test_each_form_frees_the_lock_if_its_observer_is_interrupted(
+    actors: Actors, form: str, what: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("redbolt._base.events.is_interrupt", lambda error: True)
+    stop = observe(lambda event: event.what == what and 1 // 0)
+    try:
+        with pytest.raises(ZeroDivisionError):
+            run_form(actors, form)
+    finally:
+        stop()
+    eventually(lambda: not actors.ask("EXISTS", "a", "b"))
+
+
+def test_each_update_of_a_batch(kind: str, valkey: LocalNode, events: list[Event]) -> None:
+    locks = [redbolt.asyncio.Lock(valkey.url, "name", engine=kind) for _ in range(8)]
+
+    def write(tx: Any) -> object:
+        tx["stock"] = 1
+        return asyncio.current_task()
+
+    async def update_all() -> list[object]:
+        return await asyncio.gather(*(lock.update(write, "stock") for lock in locks))
+
+    assert len(set(asyncio.run(update_all()))) < len(locks)
+    for lock in locks:
+        assert [event.what for event in events if event.lock is lock] == ["acquired", "released"]
+
+
+def test_fast_blocks_stay_fast(actors: Actors, kind: str, events: list[Event]) -> None:
+    module, one = redbolt if actors.way == "threads" else redbolt.asyncio, actors.new()
+    lock = module.Lock(actors.server.url, "used by no other object", engine=kind)
+    run_block(actors, one, lock)
+    run_block(actors, one, lock.transaction("stock"), lambda tx: tx.set("stock", 1))
+    assert len(events) == 4
+    assert ("_backend" in vars(lock)) == (kind == "pure")
+
+
+def test_methods_that_were_bound_before(actors: Actors, counting: None) -> None:
+    lock, one = actors.lock("Lock"), actors.new()
+    acquire, release = lock.acquire, lock.release
+    redbolt.stats()
+    one.do(acquire)
+    one.do(release)
+    assert redbolt.stats().acquired == redbolt.stats().released == 1
+    assert lock.acquire == acquire
+
+
 def test_locks_of_valkey_clients(kind: str, valkey: LocalNode) -> None:
     """Also if they were used before somebody observes."""
     seen: list[str] = []
@@ -190,8 +292,6 @@ def test_renewals_and_faults_of_nodes(kind: str, valkeys: LocalNodes, events: li
     try:
         with lock:
             renewal = lock.lease.renewal  # type: ignore[union-attr]
-            from tests.support.clients import eventually
-
             eventually(lambda: renewal.renewed >= 2)
         with lock:
             pass
@@ -416,7 +516,7 @@ def test_two_first_calls_at_once(
 def test_groups_of_names() -> None:
     for name, group in {
         "order:17": "order:*", "lock:order:17:pay": "lock:order:*:pay", "report": "report",
-        "report:2026-12-21": "report:*", "user:5f3e9a": "user:*", "": "",
+        "report:2026-12-21": "report:*", "user:5f3e9a": "user:*", "": "", "größe:1": "größe:*",
     }.items():  # fmt: skip
         assert group_of(name) == group
     stats = monitoring.Stats()

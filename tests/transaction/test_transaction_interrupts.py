@@ -77,9 +77,9 @@ def some_of(places: list[Place]) -> list[Place]:
 
 
 def first(place: Place) -> bool:
-    """Whether it is the beginning of ``__exit__``, or of what takes its place for observers."""
+    """Whether it is the beginning of ``__exit__``."""
     code, offset, _ = place
-    return code.co_name in ("__exit__", "_exit") and offset < 4
+    return code.co_name == "__exit__" and offset < 4
 
 
 def whole(data: Data, key: str) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Generator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from redbolt._base.clock import sleep_until
+from redbolt._clients.valkey_errors import ClientError, unchanged
 from redbolt._engine import Attempt, Engine, Event, Votes
 from redbolt._redis.commands import ACQUIRE, COMMANDS, HAND_OFF, RELEASE, Command
 from redbolt.node import Node
@@ -200,10 +201,11 @@ class Sleep(NamedTuple):
 Step: TypeAlias = Try | Ask | Wait | Listen | Sleep
 
 
-def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
+def run(steps: Generator[Step, Any, T], engine: Engine, client_error: ClientError = unchanged) -> T:
     """Run ``steps`` to their end in this thread.
 
     An exception that interrupts a step is thrown into the algorithm, so that it can undo what was sent.
+    ``client_error`` converts what the algorithm raises.
     """
     try:
         step = next(steps)
@@ -221,8 +223,9 @@ def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
-    except BaseException:
+    except BaseException as error:
         steps.close()
+        client_error(error)
         raise
 
 
@@ -237,7 +240,9 @@ def _perform(step: Try | Wait | Listen | Sleep, engine: Engine) -> object:
     return sleep_until(step.until_ns)  # type: ignore[func-returns-value]
 
 
-async def drive(steps: Generator[Step, Any, T], engine: LoopEngine) -> T:
+async def drive(
+    steps: Generator[Step, Any, T], engine: LoopEngine, client_error: ClientError = unchanged
+) -> T:
     """Run ``steps`` to their end in the running task.
 
     A cancellation is thrown into the algorithm, as `run` does with an interrupt.
@@ -270,6 +275,7 @@ async def drive(steps: Generator[Step, Any, T], engine: LoopEngine) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
-    except BaseException:
+    except BaseException as error:
         steps.close()
+        client_error(error)
         raise

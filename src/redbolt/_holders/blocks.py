@@ -58,7 +58,7 @@ class Block:
 
 # Functions between a ``with`` statement and the lock: those of derived classes, wrappers and exit stacks.
 BETWEEN = frozenset((
-    "__enter__", "__exit__", "__aenter__", "__aexit__", "speak", "_awaited", "enter_context",
+    "__enter__", "__exit__", "__aenter__", "__aexit__", "enter_context",
     "enter_async_context",
 ))  # fmt: skip
 

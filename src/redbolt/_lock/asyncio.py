@@ -12,8 +12,9 @@ from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
-from redbolt._base import process
+from redbolt._base import events, process
 from redbolt._base.arguments import Seconds
+from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Step, drive
 from redbolt._engine.event_loop import LoopEngine, loop_engine
@@ -21,6 +22,7 @@ from redbolt._holders.blocks import Block, anchor_of_block, release_block
 from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import Guard
 from redbolt._holders.labels import Holder, find_holder
+from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
 from redbolt._holders.states import Holders, HolderState
 from redbolt._holders.tasks import Cell, Lost, holders_of_name, holders_of_object, running_task
 from redbolt._lock.attributes import Missing
@@ -131,6 +133,7 @@ class AsyncLock(LockBase):
         backend = self._backend
         votes: Votes | None = None
         made: list[Lease] = []
+        report = AcquireReport(self, state) if events.observers else None
         try:
             # The lock is probably free.
             is_wanted = backend.queue.waiters or backend.queue.hot_until_ns
@@ -145,11 +148,19 @@ class AsyncLock(LockBase):
                     backend.granted(state, owner, made, votes)
                     if backend.options.fence and not made[0].fence_agreed:
                         await drive(backend.agree(engine, made[0]), engine)
+                    if report is not None:
+                        report.returned(True)
                     return True
             steps = backend.acquire(engine, engine.tracker, state, owner, options, votes, made)
-            return await drive(steps, engine)
-        except BaseException:
+            acquired = await drive(steps, engine)
+            if report is not None:
+                report.returned(acquired)
+            return acquired
+        except BaseException as error:
             backend.undo(engine, state, votes, made)
+            if report is not None:
+                report.raised(error)
+            self._client_error(error)
             raise
 
     def adopt(self, lease: Lease) -> None:
@@ -165,7 +176,11 @@ class AsyncLock(LockBase):
             RuntimeError: the call is made outside of a task.
         """
         state, owner, _ = self._awaiting()
-        adopt(self._backend, state, owner, lease)
+        try:
+            adopt(self._backend, state, owner, lease)
+        except LockError as error:
+            self._client_error(error)
+            raise
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock; to be awaited. From then on the task does not hold it, even after an error.
@@ -193,6 +208,7 @@ class AsyncLock(LockBase):
         backend = self._backend
         votes: Votes | None = None
         begun = False
+        report = ReleaseReport([(self, lease)]) if events.observers else None
         if lease is not None:
             process.check_process()
             try:
@@ -212,9 +228,18 @@ class AsyncLock(LockBase):
                 if begun and backend.queue.waiters and not lease.ended:
                     backend.queue.note_release(lease)
             if votes is not None and votes.verdict == GRANTED:
-                backend.finish_release(engine, lease, votes.deleted > 0 or votes, True)
+                try:
+                    backend.finish_release(engine, lease, votes.deleted > 0 or votes, True)
+                except LockError as error:
+                    if report is not None:
+                        report.ended(error)
+                    self._client_error(error)
+                    raise
+                if report is not None:
+                    report.ended()
                 return
-        await drive(backend.release(engine, state, lease, votes, terms), engine)
+        steps = backend.release(engine, state, lease, votes, terms)
+        await drive(steps if report is None else report.after(steps), engine, self._client_error)
 
     def _do(self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any) -> Coroutine[Any, Any, T]:
         """Run an operation on the calling task's holder state."""
@@ -227,7 +252,7 @@ class AsyncLock(LockBase):
         if lost is not None:  # the task that awaits the result may be another one
             state = HolderState(0)
             state.lease = lost
-        return drive(steps(self._backend, engine, state, *arguments), engine)
+        return drive(steps(self._backend, engine, state, *arguments), engine, self._client_error)
 
     async def _do_later(self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any) -> T:
         """As `_do`, for the task that awaits a call which was made outside of a task."""
@@ -274,7 +299,7 @@ class AsyncLock(LockBase):
         """
         self._check_named()
         engine = loop_engine(self._engine)
-        return await drive(self._backend.is_locked(engine), engine)
+        return await drive(self._backend.is_locked(engine), engine, self._client_error)
 
     async def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; see `redbolt.Lock.holder`.
@@ -285,7 +310,7 @@ class AsyncLock(LockBase):
         """
         self._check_named()
         engine = loop_engine(self._engine)
-        return await drive(find_holder(self._backend, engine), engine)
+        return await drive(find_holder(self._backend, engine), engine, self._client_error)
 
     def owned(self) -> Coroutine[Any, Any, bool]:
         """Ask the servers whether a quorum of them still has the token of the current lease; to be awaited.
@@ -372,9 +397,12 @@ class AsyncLock(LockBase):
         if block is None:
             return await self._enter(anchor_of_block(), self._caller())
         engine, anchor = loop_engine(self._engine), block.anchor
+        began_ns = now_ns() if events.observers else 0
         try:
             await block.attempt(engine)
             if block.begin(self):
+                if began_ns:
+                    events.report("acquired", self, began_ns)
                 return self
         except BaseException:
             engine.cancel(block.votes)
@@ -385,14 +413,21 @@ class AsyncLock(LockBase):
     async def _continue_acquire(self, caller: Caller, first: Votes) -> bool:
         """Go on after the attempt of a block that could not be fast."""
         (state, owner, engine), backend = caller, self._backend
+        report = AcquireReport(self, state, first.started_ns) if events.observers else None
         made: list[Lease] = []
         try:
             steps = backend.acquire(
                 engine, engine.tracker, state, owner, self._acquire_options(), first, made
             )
-            return await drive(steps, engine)
-        except BaseException:
+            acquired = await drive(steps, engine)
+            if report is not None:
+                report.returned(acquired)
+            return acquired
+        except BaseException as error:
             backend.undo(engine, state, first, made)
+            if report is not None:
+                report.raised(error)
+            self._client_error(error)
             raise
 
     async def _enter(self, anchor: object, caller: Caller | None, first: Votes | None = None) -> Self:
@@ -400,7 +435,7 @@ class AsyncLock(LockBase):
         state, owner, engine = caller = caller or self._awaiting()
         backend = self._backend
         if not await (self._acquire(caller) if first is None else self._continue_acquire(caller, first)):
-            await drive(backend.raise_timeout(engine), engine)
+            await drive(backend.raise_timeout(engine), engine, self._client_error)
         lease = state.lease
         assert lease is not None
         backend.blocks.begin(Block(anchor, owner, state, lease, backend.options.terms))
@@ -426,7 +461,12 @@ class AsyncLock(LockBase):
             try:
                 await drive(continue_release(self._backend, engine, self._awaiting()[0], block), engine)
             except LockError as problem:
+                if events.observers:
+                    report_fast_release(self, block, problem)
                 self._not_clean(problem, error)
+                return
+        if events.observers:
+            report_fast_release(self, block)
 
     async def _exit(self, anchor: object, caller: Caller | None, error: BaseException | None) -> None:
         """End the block of this anchor."""

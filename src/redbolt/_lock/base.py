@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 
 from redbolt._base import process
 from redbolt._base.arguments import MAX_KEY, Seconds, check_bool, key_bytes, seconds, token_bytes
-from redbolt._clients.valkey_errors import speak_as_clients
+from redbolt._clients.valkey_errors import ClientError, unchanged
 from redbolt._engine import Engine, EngineChoice
 from redbolt._holders.fast_blocks import FastBlock, FastBlocks
 from redbolt._holders.loss_notifier import OnLost
@@ -73,6 +73,7 @@ class LockBase(ABC):
     _profile: Profile
     _key: bytes
     _engine: Engine
+    _client_error: ClientError = staticmethod(unchanged)
     _on_lost: OnLost | None = None
     _fast_blocks: FastBlocks | None = None
     _fast_block: FastBlock | None = None
@@ -125,7 +126,7 @@ class LockBase(ABC):
         profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
         attributes = vars(self)
         if "_profile" in attributes:  # the constructor runs again
-            for lazy in (*LAZY, "_on_lost"):
+            for lazy in (*LAZY, "_client_error", "_on_lost"):
                 attributes.pop(lazy, None)
         attributes.update(profile.attributes, _profile=profile, name=name, _key=key)
         if profile.needs_name:
@@ -153,7 +154,6 @@ class LockBase(ABC):
         profile = self._profile
         if self.name is not None:
             check_key(profile.nodes, self.name, self._key)
-        speak_as_clients(self, profile.nodes)
         vars(self)["_engine"] = profile.engine_for(self._key)
 
     def _set_own(self, blocking_timeout: Seconds | None, retry: Retry | None, on_lost: OnLost | None) -> None:
@@ -266,12 +266,19 @@ class LockBase(ABC):
         """
         lease, backend = self.lease, self._backend
         if lease is None and backend.lease_of_others() is not None:
-            raise LockNotOwned(
+            error = LockNotOwned(
                 f"lock {backend.key!r} is held by another {backend.holders.noun}: read lock.lost there, and"
                 " pass it on",
                 backend.key,
             )
+            raise self._client_error(error)
         return lease
+
+    def _node_faults(self) -> dict[str, str]:
+        away = self._engine.unavailable()
+        if not away:
+            return {}
+        return {node.address: "it does not answer" for bit, node in enumerate(self.nodes) if away >> bit & 1}
 
     # ---- helpers of the methods that send commands ----
 
@@ -313,17 +320,23 @@ class LockBase(ABC):
             raise TypeError(f"a {type(self).__name__} has no transactions: use a Lock or a ReentrantLock")
 
     def _hand_over(self, lease: Lease) -> None:
-        hand_over(self._backend, lease)
+        try:
+            hand_over(self._backend, lease)
+        except LockError as error:
+            self._client_error(error)
+            raise
 
     def _lost_meanwhile(self, reason: str) -> LockLost:
         key = self._key
-        return LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
+        error = LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
+        self._client_error(error)
+        return error
 
     def _not_clean(self, problem: LockError, error: BaseException | None) -> None:
         """Report a failed release after a ``with`` block. ``error``, the exception of the block, is kept."""
         if error is not None:
             error.add_note(f"and the lock was not released cleanly: {problem}")
         elif self.raise_on_release_error:
-            raise problem
+            raise self._client_error(problem)
         else:
             _log.warning("lock %s was not released cleanly: %s", quoted(self._key), problem)

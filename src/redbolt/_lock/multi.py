@@ -12,10 +12,12 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import groupby
 from typing import Any, NamedTuple, TypeVar
 
+from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._engine import Engine, is_of_slot
 from redbolt._engine.drivers import Ask, LockSpec, Sender, Step, Try
 from redbolt._holders.blocks import Block
+from redbolt._holders.reports import AcquireReport, ReleaseReport
 from redbolt._holders.states import HolderState
 from redbolt._holders.together import Together
 from redbolt._lock.backend import LockBackend
@@ -25,7 +27,7 @@ from redbolt._profile.layout import StringLayout
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
-from redbolt._transaction.call import Call
+from redbolt._transaction.call import Call, for_clients_of
 from redbolt.errors import LockLost, quoted
 from redbolt.lease import Lease
 
@@ -54,6 +56,13 @@ class Member(NamedTuple):
     backend: LockBackend
     state: HolderState
     owner: int
+
+    @property
+    def lock(self) -> LockBase:
+        """The lock object."""
+        lock = self.backend.lock()
+        assert lock is not None  # the MultiLock refers to it
+        return lock
 
     def valid_lease(self) -> Lease | None:
         """The caller's lease, if it is held according to the local clock."""
@@ -111,6 +120,9 @@ class MultiBase(Together[L]):
             if lock._backend.spec.confirmation != first._backend.spec.confirmation:
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
         return Call(self.locks, keys, None, decode, acquire_all)
+
+    def _client_error(self, error: BaseException) -> BaseException:
+        return for_clients_of(self.locks, error)
 
     def _timeout_text(self) -> str:
         names = ", ".join(quoted(lock._backend.key) for lock in self.locks)
@@ -205,6 +217,7 @@ def take_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step, A
     reads = [pack_command((b"GETRANGE", member.backend.key, b"0", _TOKEN_END)) for member in unsure]
     votes = spec.votes(engine, b"".join(reads), len(reads))
     made: list[list[Lease]] = [[] for _ in members]
+    reports = [AcquireReport(member.lock, member.state) for member in members] if events.observers else ()
     try:
         if not (yield Try(votes, spec.arguments(None))):
             return False
@@ -217,6 +230,8 @@ def take_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step, A
             return False
         for (backend, state, owner), lease in zip(members, made, strict=True):
             backend.granted(state, owner, lease, votes)
+        for report in reports:
+            report.returned(True)
         return True
     except BaseException:
         for (backend, state, _), lease in zip(members, made, strict=True):
@@ -240,6 +255,7 @@ def release_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step
         if lease is None or lease.value != first.value or lease.count > 1 or lease.blocks or not lease.held:
             return False
     begun: list[tuple[Member, Lease]] = []
+    report = ReleaseReport((one.lock, one.state.lease) for one in members) if events.observers else None
     try:
         for member, lease in zip(members, leases, strict=True):
             assert lease is not None
@@ -264,7 +280,14 @@ def release_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step
             member.backend.queue.note_release(lease)
         else:
             member.backend.interrupt_release(member.state, lease)
-    if votes.verdict == GRANTED and not votes.deleted:
+    if votes.verdict != GRANTED:
+        return False
+    error = None
+    if not votes.deleted:
         names = ", ".join(quoted(member.backend.key) for member in members)
-        raise LockLost(f"one of the locks {names} was lost before they were released", spec.key)
-    return votes.verdict == GRANTED
+        error = LockLost(f"one of the locks {names} was lost before they were released", spec.key)
+    if report is not None:
+        report.ended(error)
+    if error is not None:
+        raise error
+    return True

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, token_bytes, whole
 from redbolt._base.clock import now_ns
+from redbolt._clients.valkey_errors import client_error_for
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Sender, Step
 from redbolt._holders.loss_notifier import OnLost
@@ -111,7 +112,11 @@ class QuorumLock(LockBase):
             _odd_nodes=with_own_names(nodes),
             _manager_retry=Retry(tries, seconds(given["retry_delay"], "retry_delay", zero=True)),
             _by_key=ByKey(
-                profile.engine_for(key), checked.quorum, checked.node_timeout_ns, checked.drift_factor
+                profile.engine_for(key),
+                checked.quorum,
+                checked.node_timeout_ns,
+                checked.drift_factor,
+                client_error_for(profile.nodes),
             ),
         )
         return profile

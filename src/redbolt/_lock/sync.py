@@ -8,8 +8,9 @@ from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
-from redbolt._base import process
+from redbolt._base import events, process
 from redbolt._base.arguments import Seconds
+from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, FastPath, Votes
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
@@ -17,6 +18,7 @@ from redbolt._holders.blocks import Block, anchor_of_block, enter_context, leave
 from redbolt._holders.calls import make_calls
 from redbolt._holders.fast_blocks import FastBlock
 from redbolt._holders.labels import Holder, find_holder, label_of
+from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
 from redbolt._holders.states import Holders, HolderState
 from redbolt._holders.threads import holders_of_name, holders_of_object
 from redbolt._lock.attributes import Lazy, Missing
@@ -112,6 +114,7 @@ class SyncLock(LockBase):
         owner = state.owner or process.owner()
         votes: Votes | None = None
         made: list[Lease] = []
+        report = AcquireReport(self, state) if events.observers else None
         try:
             # The lock is probably free.
             is_wanted = backend.queue.waiters or backend.queue.hot_until_ns
@@ -126,15 +129,23 @@ class SyncLock(LockBase):
                     backend.granted(state, owner, made, votes)
                     if has_company and backend.options.fence and not made[0].fence_agreed:
                         run(backend.agree(engine, made[0]), engine)
+                    if report is not None:
+                        report.returned(True)
                     return True
                 if granted is None:
                     votes = None
             if options is None:
                 options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
             steps = backend.acquire(engine, partial(tracker_for, engine), state, owner, options, votes, made)
-            return run(steps, engine)
-        except BaseException:
+            acquired = run(steps, engine)
+            if report is not None:
+                report.returned(acquired)
+            return acquired
+        except BaseException as error:
             backend.undo(engine, state, votes, made)
+            if report is not None:
+                report.raised(error)
+            self._client_error(error)
             raise
 
     def adopt(self, lease: Lease) -> None:
@@ -148,7 +159,11 @@ class SyncLock(LockBase):
             LockLost: the lease was lost.
             ValueError: the lease belongs to another lock.
         """
-        adopt(self._backend, self._current(), self._backend.holders.number(), lease)
+        try:
+            adopt(self._backend, self._current(), self._backend.holders.number(), lease)
+        except LockError as error:
+            self._client_error(error)
+            raise
 
     def release(self) -> None:
         """Release the lock. It no longer counts as held from the moment of the call, whatever the outcome.
@@ -174,6 +189,7 @@ class SyncLock(LockBase):
         queue = backend.queue
         votes: Votes | Literal[True] | None = None
         begun = False
+        report = ReleaseReport([(self, lease)]) if events.observers else None
         if lease is not None:
             try:
                 begun = backend.begin_release(state, lease)
@@ -190,11 +206,14 @@ class SyncLock(LockBase):
                 lease.end()
                 if backend.watches:
                     backend.forget_loss(lease)
+                if report is not None:
+                    report.ended()
                 return
             if begun and votes is None:
                 backend.keep(state, lease)
         engine = self._engine
-        run(backend.release(engine, state, lease, None if votes is True else votes, terms), engine)
+        steps = backend.release(engine, state, lease, None if votes is True else votes, terms)
+        run(steps if report is None else report.after(steps), engine, self._client_error)
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease.
@@ -216,7 +235,11 @@ class SyncLock(LockBase):
             ValueError, TypeError: an argument cannot work; nothing was sent.
         """
         engine = self._engine
-        return run(extend(self._backend, engine, self._current(), additional_time, replace_ttl), engine)
+        return run(
+            extend(self._backend, engine, self._current(), additional_time, replace_ttl),
+            engine,
+            self._client_error,
+        )
 
     def reacquire(self) -> bool:
         """Set the remaining time of the lease to its full length again.
@@ -228,7 +251,7 @@ class SyncLock(LockBase):
             LockNotOwned, LockLost, NodesUnavailable: as in `extend`.
         """
         engine = self._engine
-        return run(reacquire(self._backend, engine, self._current()), engine)
+        return run(reacquire(self._backend, engine, self._current()), engine, self._client_error)
 
     def locked(self) -> bool:
         """Ask the servers whether the lock is held, so that an attempt to acquire it now would fail.
@@ -238,7 +261,7 @@ class SyncLock(LockBase):
         """
         self._check_named()
         engine = self._engine
-        return run(self._backend.is_locked(engine), engine)
+        return run(self._backend.is_locked(engine), engine, self._client_error)
 
     def holder(self) -> Holder | None:
         """Ask the servers who holds the lock: which process on which host, where in its code, since when and
@@ -250,7 +273,7 @@ class SyncLock(LockBase):
         """
         self._check_named()
         engine = self._engine
-        return run(find_holder(self._backend, engine), engine)
+        return run(find_holder(self._backend, engine), engine, self._client_error)
 
     def owned(self) -> bool:
         """Ask the servers whether a quorum of them still has the token of the current lease.
@@ -259,7 +282,7 @@ class SyncLock(LockBase):
             NodesUnavailable: too few nodes answered to decide.
         """
         engine = self._engine
-        return run(self._backend.is_owner(engine, self._current()), engine)
+        return run(self._backend.is_owner(engine, self._current()), engine, self._client_error)
 
     def transaction(
         self,
@@ -341,9 +364,12 @@ class SyncLock(LockBase):
         fast, engine = self._fast_blocks, self._engine
         begun: list[FastBlock] = []
         made: list[Lease] = []
-        state = before = block = None
+        state = before = block = report = None
+        began_ns = now_ns() if events.observers else 0
         try:
             if fast is not None and fast.enter(self, begun):
+                if began_ns:
+                    events.report("acquired", self, began_ns)
                 return self
             backend = self._backend
             current, owner = backend.holders.current(), backend.holders.number()
@@ -351,6 +377,7 @@ class SyncLock(LockBase):
             count = 0 if before is None else before.count
             state = current
             if begun:
+                report = AcquireReport(self, state, began_ns) if began_ns else None
                 options, tracker = self._acquire_options(), partial(tracker_for, engine)
                 acquired = run(
                     backend.acquire(engine, tracker, state, owner, options, begun[0].votes, made), engine
@@ -359,13 +386,15 @@ class SyncLock(LockBase):
                 acquired = self.acquire()
             if not acquired:
                 run(backend.raise_timeout(engine), engine)
+            if report is not None:
+                report.returned(True)
             lease = state.lease
             assert lease is not None
             block = Block(anchor_of_block(), owner, state, lease, backend.options.terms)
             backend.blocks.begin(block)
             enter_context(block)
             return self
-        except BaseException:  # undo what this call has acquired before it was interrupted
+        except BaseException as error:  # undo what this call has acquired before it was interrupted
             if block is not None:
                 backend.blocks.forget(block)
             if state is not None:
@@ -377,6 +406,9 @@ class SyncLock(LockBase):
                 backend.undo(engine, state, None, made)
             if begun and not made:
                 withdraw(self, engine, begun[0])
+            if report is not None:
+                report.raised(error)
+            self._client_error(error)
             raise
 
     def __exit__(
@@ -384,25 +416,29 @@ class SyncLock(LockBase):
     ) -> None:
         fast = self._fast_block
         try:
-            if fast is not None and fast.exit(self):
-                return
-            backend = self._backend
-            state = backend.holders.current()
-            if fast is not None and fast.has_ended:
+            if fast is None or not fast.exit(self):
+                backend = self._backend
+                state = backend.holders.current()
+                if fast is None or not fast.has_ended:
+                    block = backend.blocks.end(anchor_of_block(), backend.holders.number(), state)
+                    if block is None:
+                        self.release()
+                    else:
+                        leave_context(block)
+                        self._end(block)
+                    return
                 run(continue_release(backend, self._engine, state, fast), self._engine)
-                return
-            block = backend.blocks.end(anchor_of_block(), backend.holders.number(), state)
-            if block is None:
-                self.release()
-            else:
-                leave_context(block)
-                self._end(block)
         except LockError as problem:
+            if events.observers and fast is not None and fast.has_ended:
+                report_fast_release(self, fast, problem)
             self._not_clean(problem, error)
         except BaseException:
             if fast is not None and fast.has_ended:
                 interrupt_release(self._backend, self._current(), fast)
             raise
+        else:
+            if events.observers:
+                report_fast_release(self, fast)
 
     __aenter__ = Missing("this lock blocks its thread; for 'async with' take the one in redbolt.asyncio")
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from redbolt._base.clock import now_ns
+from redbolt._clients.valkey_errors import ClientError
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Ask, LockSpec, OpenTracker, Sender, Step, Try, run
 from redbolt._engine.outcomes import unavailable_error
@@ -27,7 +28,15 @@ T = TypeVar("T")
 class ByKey:
     """Acquires, extends and releases plain keys on the nodes of an engine. It keeps no state."""
 
-    def __init__(self, engine: Engine, quorum: int, node_timeout_ns: int, drift_factor: float) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        quorum: int,
+        node_timeout_ns: int,
+        drift_factor: float,
+        client_error: ClientError,
+    ) -> None:
+        self.client_error = client_error
         self._engine = engine
         self._quorum = quorum
         self._limit_ns = node_timeout_ns
@@ -52,8 +61,9 @@ class ByKey:
         try:
             got = run(self.taking(engine, partial(tracker_for, engine), key, lease_ms, retry, mine), engine)
             return result(mine[-1] if got else None)
-        except BaseException:
+        except BaseException as error:
             self.undo(engine, key, mine)
+            self.client_error(error)
             raise
 
     def taking(

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
+from redbolt._clients.valkey_errors import client_error_for, unchanged
 from redbolt._engine import Engine, chosen, is_of_slot, on_close
 from redbolt._profile.layout import Layout, StringLayout
 from redbolt._profile.options import DRIFT_FACTOR, LockOptions, polling
@@ -38,8 +39,8 @@ class Profile:
         options: the checked options.
         prefix: the beginning of each key.
         engine_kind: "native" or "pure".
-        needs_name: whether a lock needs more than `attributes`: a check of its name against the client, the
-            engine of its slot, or the errors of valkey-py.
+        needs_name: whether a lock needs more than `attributes`: a check of its name against the client, or
+            the engine of its slot.
         attributes: those with which each lock object begins.
 
     Raises:
@@ -62,9 +63,7 @@ class Profile:
         engine, choice = chosen(nodes, given["engine"], key)
         self.engine_kind = choice.name
         self._cluster = engine if is_of_slot(engine) else None
-        self.needs_name = bool(
-            self._cluster or with_own_names(nodes) or any(node.library == "valkey" for node in nodes)
-        )
+        self.needs_name = bool(self._cluster or with_own_names(nodes))
         self.attributes: dict[str, Any] = {
             "timeout": None if given["timeout"] is None else as_seconds(given["timeout"], "timeout"),
             "sleep": sleep,
@@ -76,6 +75,8 @@ class Profile:
             "engine_choice": choice,
             "_engine": engine,
         }
+        if (client_error := client_error_for(self.nodes)) is not unchanged:
+            self.attributes["_client_error"] = client_error
 
     def engine_for(self, key: bytes) -> Engine:
         """The engine of a lock. In a cluster it is that of the key's slot."""

@@ -8,7 +8,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from redbolt._engine import Engine
+from redbolt._base import events
 from redbolt._engine.drivers import Sender, Step, drive
 from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.labels import place_label
@@ -30,9 +30,9 @@ __all__ = ["AsyncTransaction", "Call", "update"]
 T = TypeVar("T")
 
 
-async def _perform(engine: Engine, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
-    of_loop = loop_engine(engine)
-    return await drive(steps(of_loop), of_loop)
+async def _perform(call: Call[AsyncLock], steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
+    of_loop = loop_engine(call.locks[0]._engine)
+    return await drive(steps(of_loop), of_loop, call.client_error)
 
 
 def _of_caller(call: Call[AsyncLock]) -> HeldLocks:
@@ -62,10 +62,10 @@ class AsyncTransaction(BlockTransaction):
             TransactionError: a key has another type.
             LockLost, NodesUnavailable: the server does not confirm the lock.
         """
-        return await _perform(self._lock._engine, partial(self._fetch, key=key, more=more))
+        return await _perform(self._call, partial(self._fetch, key=key, more=more))
 
     async def was_written(self) -> bool:
-        return await _perform(self._lock._engine, self._was_written)
+        return await _perform(self._call, self._was_written)
 
     async def __aenter__(self) -> Self:
         fast, call, task = self._fast_blocks(), self._call, running_task()
@@ -91,8 +91,9 @@ class AsyncTransaction(BlockTransaction):
                 locks.take_over()
             await drive(self._begin(engine, engine.tracker, locks), engine)
             return self
-        except BaseException:
+        except BaseException as problem:
             self._abort(engine)
+            self._call.client_error(problem)
             raise
 
     async def __aexit__(
@@ -105,15 +106,17 @@ class AsyncTransaction(BlockTransaction):
             return
         engine = loop_engine(self._lock._engine)
         try:
-            await drive(self._end(engine, error), engine)
-        except BaseException:
+            steps = self._end(engine, error)
+            await drive(self._release_report().after(steps) if events.observers else steps, engine)
+        except BaseException as problem:
             self._abort(engine)
+            self._call.client_error(problem)
             raise
 
 
 class _Update(Update):
     def perform(self, steps: Callable[[Sender], Generator[Step, Any, T]]) -> Coroutine[Any, Any, T]:
-        return _perform(self.call.locks[0]._engine, steps)
+        return _perform(self.call, steps)
 
     def _of_caller(self) -> HeldLocks:
         return _of_caller(self.call)
@@ -142,7 +145,8 @@ async def _update(pending: Update) -> Any:
                 problem = error
         if not pending.is_done():
             await drive(pending.steps(engine, engine.tracker, problem), engine)
-    except BaseException:
+    except BaseException as error:
         pending.abort(engine)
+        call.client_error(error)
         raise
     return pending.result()

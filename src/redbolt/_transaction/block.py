@@ -6,8 +6,11 @@ from abc import abstractmethod
 from collections.abc import Generator, Sequence
 from typing import Any
 
+from redbolt._base import events
+from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import LockSpec, OpenTracker, Sender, Step
 from redbolt._holders.fast_blocks import FastBlocks, lease_of
+from redbolt._holders.reports import AcquireReport, ReleaseReport
 from redbolt._holders.states import HolderState
 from redbolt._profile.layout import companion
 from redbolt._redis.quorum import GRANTED
@@ -33,6 +36,7 @@ class BlockTransaction(Transaction):
 
     _locks: HeldLocks | None = None
     _commit: Commit | None = None
+    _began_ns = 0  # set if it has to report its acquire; a MultiLock reports its own
 
     def __init__(self, call: Call[Any]) -> None:
         Transaction.__init__(self, call.keys, call.items, call.decode)
@@ -52,6 +56,8 @@ class BlockTransaction(Transaction):
         """What begins a fast block, if this may be one."""
         if self._locks is not None or self._begun:
             raise RuntimeError("a transaction can be used once: call lock.transaction() again")
+        if events.observers and self._call.acquire_all is None:
+            self._began_ns = now_ns()
         return self._lock._fast_blocks if self._call.acquire_all is None else None
 
     def _held(self) -> HeldLocks:
@@ -78,6 +84,8 @@ class BlockTransaction(Transaction):
             self._data = data_of(self._keys.lock_key, self._named, self._begun[0].votes)
         except (LockError, ValueError):
             return False
+        if self._began_ns:
+            events.report("acquired", self._lock, self._began_ns)
         return True
 
     def _begin(
@@ -86,15 +94,26 @@ class BlockTransaction(Transaction):
         """Acquire the lock, unless that is done, and read the data."""
         call, first = self._call, locks.first
         reader = Place(call)
+        report = AcquireReport(self._lock, first.state, self._began_ns) if self._began_ns else None
         if not first.made:
             options = call.options or self._lock._acquire_options()
-            if not (yield from first.acquire(engine, open_tracker, options, reader, 0, first.votes)):
-                yield from first.backend.raise_timeout(engine)
+            try:
+                if not (yield from first.acquire(engine, open_tracker, options, reader, 0, first.votes)):
+                    yield from first.backend.raise_timeout(engine)
+            except LockError as error:
+                if report is not None:
+                    report.raised(error)
+                raise
         locks.begin()
+        if report is not None:
+            report.returned(True)
         try:
             self._data = yield from locks.read(engine, call.items, reader)
         except (LockError, ValueError) as error:
+            ending = self._release_report() if events.observers else None
             yield from locks.release(engine, error)
+            if ending is not None:
+                ending.ended(error)
             raise
         for lock in locks.locks:
             lock.begin_block()
@@ -108,6 +127,11 @@ class BlockTransaction(Transaction):
         return [self[one] for one in (key, *more)] if more else self[key]
 
     # ---- the end ----
+
+    def _release_report(self) -> ReleaseReport:
+        if self._locks is None:
+            return ReleaseReport([(self._lock, fast.lease or fast) for fast in self._begun])
+        return self._locks.release_report(self._call.locks)
 
     def _end(self, engine: Sender, error: BaseException | None) -> Generator[Step, Any, None]:
         """End the block, which has raised ``error`` or nothing."""

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbolt._lock.base import LockBase
     from redbolt._transaction.update import Update
 
-__all__ = ["Call", "Place"]
+__all__ = ["Call", "Place", "for_clients_of"]
 
 
 L = TypeVar("L", bound="LockBase")
@@ -85,6 +85,10 @@ class Call(Generic[L]):
         if decode is None and lock._profile.nodes[0].key_form.decodes:
             _warn_of_bytes()
 
+    def client_error(self, error: BaseException) -> BaseException:
+        """See `for_clients_of`."""
+        return for_clients_of(self.locks, error)
+
     def _find_ahead(self, lock: L) -> Call[Any] | None:
         """The call of the last waiter, if that is a transaction on an equal lock. Notes where it waits."""
         for queue in queues_of(lock._key, lock._layout.acquire):
@@ -112,6 +116,13 @@ class Place(Reader):
         Reader.__init__(self, call.commands, len(call.items))
         self.call = call
         self.update = update
+
+
+def for_clients_of(locks: Sequence[LockBase], error: BaseException) -> BaseException:
+    """Give an error the classes that the client of each lock expects, and return it."""
+    for lock in locks:
+        lock._client_error(error)
+    return error
 
 
 @cache  # once in a process

@@ -10,11 +10,13 @@ from collections.abc import Callable, Collection, Generator, Sequence
 from typing import Any
 
 from redbolt._base import process
+from redbolt._base.events import Source
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, Sender, Step
 from redbolt._engine.outcomes import causes, unavailable_error
 from redbolt._holders.blocks import leave_context
+from redbolt._holders.reports import ReleaseReport
 from redbolt._profile.layout import companion
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._transaction.changes import Changes
@@ -89,6 +91,10 @@ class HeldLocks:
         ):  # the reads follow the check of the token, and another holder may have come between
             raise LockLost(f"lock {backend.key!r} was lost before its data could be read", backend.key)
         return data_of(backend.key, items, votes)
+
+    def release_report(self, sources: Sequence[Source]) -> ReleaseReport:
+        """What reports their release, as that of these lock objects."""
+        return ReleaseReport(zip(sources, [lock.lease for lock in self.locks], strict=True))
 
     def end_blocks(self) -> None:
         """Record that the user's ``with`` block has ended. May be called again."""

@@ -8,7 +8,7 @@ from threading import current_thread
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from redbolt._base import process
+from redbolt._base import events, process
 from redbolt._engine.drivers import Sender, Step, run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.labels import place_label
@@ -58,11 +58,11 @@ class SyncTransaction(BlockTransaction):
             LockLost, NodesUnavailable: the server does not confirm the lock.
         """
         engine = self._lock._engine
-        return run(self._fetch(engine, key, more), engine)
+        return run(self._fetch(engine, key, more), engine, self._call.client_error)
 
     def was_written(self) -> bool:
         engine = self._lock._engine
-        return run(self._was_written(engine), engine)
+        return run(self._was_written(engine), engine, self._call.client_error)
 
     def __enter__(self) -> Self:
         fast, call, engine = self._fast_blocks(), self._call, self._lock._engine
@@ -76,8 +76,9 @@ class SyncTransaction(BlockTransaction):
                 locks.take_over()
             run(self._begin(engine, partial(tracker_for, engine), locks), engine)
             return self
-        except BaseException:
+        except BaseException as problem:
             self._abort(engine)
+            self._call.client_error(problem)
             raise
 
     def __exit__(
@@ -85,16 +86,18 @@ class SyncTransaction(BlockTransaction):
     ) -> None:
         engine = self._lock._engine
         try:
-            run(self._end(engine, error), engine)
-        except BaseException:
+            steps = self._end(engine, error)
+            run(self._release_report().after(steps) if events.observers else steps, engine)
+        except BaseException as problem:
             self._abort(engine)
+            self._call.client_error(problem)
             raise
 
 
 class _Update(Update):
     def perform(self, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
         engine = self.call.locks[0]._engine
-        return run(steps(engine), engine)
+        return run(steps(engine), engine, self.call.client_error)
 
     def _of_caller(self) -> HeldLocks:
         return _of_caller(self.call)
@@ -125,8 +128,9 @@ def update(function: Callable[[Transaction], T], call: Call[SyncLock]) -> T:
                 problem = error
         if not pending.is_done():
             run(pending.steps(engine, open_tracker, problem), engine)
-    except BaseException:
+    except BaseException as error:
         pending.abort(engine)
+        call.client_error(error)
         raise
     result: T = pending.result()
     return result

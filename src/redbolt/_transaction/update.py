@@ -21,11 +21,12 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Final
 
-from redbolt._base import process
+from redbolt._base import events, process
 from redbolt._base.clock import now_ns
 from redbolt._base.interrupts import is_interrupt
 from redbolt._engine import Votes
 from redbolt._engine.drivers import OpenTracker, Sender, Step
+from redbolt._holders.reports import AcquireReport, outcome_of_release
 from redbolt._holders.states import leases_of
 from redbolt._transaction.call import Call, Place
 from redbolt._transaction.changes import Changes
@@ -64,6 +65,7 @@ class _Run(Transaction):
         Transaction.__init__(self, call.keys, call.items, call.decode)
         self._update = update
         self._commit = commit
+        self._began_ns = now_ns() if events.observers else 0
 
     def _execute(self, data: Data, earlier: Changes) -> None:
         """Run the function on the data of the server and the changes of the batch so far."""
@@ -173,10 +175,13 @@ class Update(ABC):
     ) -> Generator[Step, Any, None]:
         """Wait until the function has run and the server has confirmed that."""
         locks, waiter = self.held(), self._waiter
-        first, started_ns = locks.first, self._started_ns or now_ns()
+        first = locks.first
+        started_ns = self._started_ns = self._started_ns or now_ns()
         options = self.call.options or self.call.locks[0]._acquire_options()
         place = self._place = self._place or Place(self.call, self)
         has_waited = waiter is not None and (not waiter.dismissed or place.run is not None)
+        is_reported = events.observers and self.call.acquire_all is None  # a MultiLock reports its own
+        report = AcquireReport(self.call.locks[0], first.state, started_ns) if is_reported else None
         while has_waited or not first.made:
             if not has_waited:
                 try:
@@ -189,18 +194,35 @@ class Update(ABC):
                     locks.abort(engine)
                 return
             if problem is not None:
+                if report is not None:
+                    report.raised(problem)
                 raise problem
             if place.run is not None:
                 place = self._place = Place(self.call, self)
             elif not first.made:
+                if report is not None:
+                    report.returned(False)
                 yield from first.backend.raise_timeout(engine)
         locks.begin()
+        if report is not None:
+            report.returned(True)
+        ending = locks.release_report(self.call.locks) if events.observers else None
         try:
             yield from self._lead(engine, locks, place)
         except (LockError, ValueError) as error:
             self._dismiss()
             yield from locks.release(engine, error)
+            if ending is not None:
+                ending.ended(error)
             raise
+        if ending is not None:
+            ending.ended()
+
+    def _report_served(self, run: _Run) -> None:
+        """Report a caller whose function the holder has run: it has held the lock from then on."""
+        lock, ran_ns, error = self.call.locks[0], run._began_ns or now_ns(), run._commit.error
+        events.report("acquired", lock, self._started_ns, ended_ns=ran_ns)
+        events.report(outcome_of_release(error), lock, ran_ns, 0, getattr(error, "causes", None))
 
     @staticmethod
     def _was_served(engine: Sender, place: Place) -> Generator[Step, Any, bool]:
@@ -218,13 +240,19 @@ class Update(ABC):
         assert self._place is not None
         run = self._place.run
         assert run is not None
-        run._commit.check()
-        self._has_written = run._changes.size > 0
-        self._place = self._waiter = None  # so that no cycle of references stays
+        if events.observers and self._commit is None:
+            self._report_served(run)
+        try:
+            run._commit.check()
+            self._has_written = run._changes.size > 0
+            self._place = self._waiter = None  # so that no cycle of references stays
+            if run._asked:
+                run._take_results(run._commit.replies(), run._first_reply)
+        except LockError as error:
+            self.call.client_error(error)
+            raise
         if run._error is not None:
             raise run._error
-        if run._asked:
-            run._take_results(run._commit.replies(), run._first_reply)
         return run._result
 
     def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:

@@ -40,7 +40,7 @@ class CountDownLatch(Counted):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(set_count(lock._backend, engine, count), engine)
+        return await drive(set_count(lock._backend, engine, count), engine, lock._client_error)
 
     async def count_down(self) -> int:
         """Lower the count by one, and return what is left. At zero, all who wait go on.
@@ -50,7 +50,7 @@ class CountDownLatch(Counted):
                 known whether the count was lowered.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(count_down(lock._backend, engine), engine)
+        return await drive(count_down(lock._backend, engine), engine, lock._client_error)
 
     async def count(self) -> int:
         """Ask the server for the count; 0 if the latch is open.
@@ -59,7 +59,7 @@ class CountDownLatch(Counted):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(read_count(lock._backend, engine), engine)
+        return await drive(read_count(lock._backend, engine), engine, lock._client_error)
 
     async def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the count is zero.
@@ -76,4 +76,6 @@ class CountDownLatch(Counted):
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
         options = lock._acquire_options(None, None, timeout, None, {})
-        return await drive(wait_until_open(lock._backend, engine, engine.tracker, options), engine)
+        return await drive(
+            wait_until_open(lock._backend, engine, engine.tracker, options), engine, lock._client_error
+        )

@@ -85,7 +85,7 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await drive(self._unlock(engine, resource, token), engine)
+        return await drive(self._unlock(engine, resource, token), engine, self._client_error)
 
     @overload
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> Coroutine[Any, Any, bool]: ...
@@ -116,4 +116,4 @@ class RedLock(QuorumLock, Lock):
 
     async def _extend_by_token(self, resource: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
         engine = loop_engine(self._engine)
-        return await drive(self._extend_resource(engine, resource, token, ttl_ms), engine)
+        return await drive(self._extend_resource(engine, resource, token, ttl_ms), engine, self._client_error)

@@ -61,7 +61,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await drive(self._release(engine, key, token), engine)
+        return await drive(self._release(engine, key, token), engine, self._client_error)
 
     async def extend(self, key: str | bytes, token: str | bytes, seconds: float) -> bool:
         """Set the remaining time of the lease on a key.
@@ -79,4 +79,4 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await drive(self._extend(engine, key, token, seconds), engine)
+        return await drive(self._extend(engine, key, token, seconds), engine, self._client_error)

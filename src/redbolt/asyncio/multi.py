@@ -80,11 +80,11 @@ class MultiLock(MultiBase[AsyncLock]):
 
         def at_once(group: Group) -> Coroutine[Any, Any, bool]:
             engine, members = self._members(callers, group)
-            return drive(take_at_once(engine, members), engine)
+            return drive(take_at_once(engine, members), engine, self._client_error)
 
         def refreshed(index: int, age_ns: int) -> Coroutine[Any, Any, bool]:
             engine = callers[index][2]
-            return drive(refresh(engine, every[index], age_ns), engine)
+            return drive(refresh(engine, every[index], age_ns), engine, self._client_error)
 
         _, every = self._members(callers, range(len(locks)))
         operations = Operations(
@@ -107,7 +107,7 @@ class MultiLock(MultiBase[AsyncLock]):
 
         def at_once(group: Group) -> Coroutine[Any, Any, bool]:
             engine, members = self._members(callers, group)
-            return drive(release_at_once(engine, members), engine)
+            return drive(release_at_once(engine, members), engine, self._client_error)
 
         return await_calls(
             release_all(self.groups, at_once, lambda index: locks[index]._released(callers[index]))
@@ -164,7 +164,7 @@ class MultiLock(MultiBase[AsyncLock]):
 
     async def _acquire_or_raise(self, *limits: Any) -> None:
         if not await self.acquire(*limits):
-            raise LockTimeout(self._timeout_text(), self.locks[0]._backend.key)
+            raise self._client_error(LockTimeout(self._timeout_text(), self.locks[0]._backend.key))
 
     async def __aenter__(self) -> Self:
         anchor = anchor_of_block()

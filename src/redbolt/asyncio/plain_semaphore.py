@@ -43,7 +43,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, Counted):
             ValueError, TypeError: there must be at least one; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(set_permits(lock._backend, engine, permits), engine)
+        return await drive(set_permits(lock._backend, engine, permits), engine, lock._client_error)
 
     async def acquire(
         self, count: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -61,7 +61,9 @@ class PlainSemaphore(AsyncReleasedAtEnd, Counted):
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
-        return await drive(take_permits(lock._backend, engine, engine.tracker, options, count), engine)
+        return await drive(
+            take_permits(lock._backend, engine, engine.tracker, options, count), engine, lock._client_error
+        )
 
     async def release(self, count: int = 1) -> int:
         """Give permits back, or add new ones. Returns how many are free.
@@ -72,7 +74,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, Counted):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(add_permits(lock._backend, engine, count), engine)
+        return await drive(add_permits(lock._backend, engine, count), engine, lock._client_error)
 
     async def available(self) -> int:
         """Ask the server how many permits are free.
@@ -81,9 +83,11 @@ class PlainSemaphore(AsyncReleasedAtEnd, Counted):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(read_permits(lock._backend, engine), engine)
+        return await drive(read_permits(lock._backend, engine), engine, lock._client_error)
 
     async def __aenter__(self) -> Self:
         if not await self.acquire():
-            raise LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._backend.key)
+            raise self._lock._client_error(
+                LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._backend.key)
+            )
         return self
