@@ -85,18 +85,18 @@ class ThreadLocal(Generic[T]):
             self._kind = kind
         values = self._by_kind[kind]
         if not hasattr(values, "value"):
-            before = next((each for each in self._earlier() if hasattr(each, "value")), None)
+            before = self._earlier() if len(self._by_kind) > 1 else None
             values.value = self._make() if before is None else before.value
         value: T = values.value
         return value
 
-    def _earlier(self) -> list[threading.local]:
-        """Objects that may hold a value of the calling thread from before `threading` was patched. A greenlet
+    def _earlier(self) -> threading.local | None:
+        """The object that holds a value of the calling thread from before `threading` was patched. A greenlet
         that was started in the thread has none.
         """
         greenlet: Any = sys.modules.get("greenlet")
         is_thread = greenlet is None or greenlet.getcurrent().parent is None
-        return list(self._by_kind.values()) if is_thread and len(self._by_kind) > 1 else []
+        return next((each for each in list(self._by_kind.values()) if is_thread and hasattr(each, "value")), None)
 
 
 def patched_by() -> str:

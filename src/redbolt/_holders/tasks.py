@@ -156,7 +156,7 @@ class TaskHolders:
         """``cells``: the holder states of the tasks; None: all tasks share one state."""
         self._engine = engine
         self._cells = cells
-        self._all = Cell()
+        self._all = Cell() if cells is None else NOBODY
 
     def current(self) -> Cell:
         if self._cells is None:

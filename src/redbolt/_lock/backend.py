@@ -161,8 +161,13 @@ class LockBackend:
             True if the lock was acquired, False if another client still holds it.
         """
         steps = self._acquire(engine, open_tracker, state, owner, options, first, made, started_ns, reader)
+        return self._with_fence(engine, steps, made) if self.options.fence else steps
+
+    def _with_fence(
+        self, engine: Sender, steps: Generator[Step, Any, bool], made: list[Lease]
+    ) -> Generator[Step, Any, bool]:
         acquired = yield from steps
-        if acquired and self.options.fence and made and not made[-1].fence_agreed:
+        if acquired and made and not made[-1].fence_agreed:
             yield from self.agree(engine, made[-1])
         return acquired
 
@@ -211,8 +216,8 @@ class LockBackend:
             if first is not None and first.verdict == REFUSED:
                 return False
             raise unavailable_error(engine, first, self.spec, "cannot acquire")
-        if timeout is None and retry.count is None and self.holders.number() == owner:
-            self._refuse_wait_for_itself(owner)  # skipped if a task waits on behalf of another
+        if timeout is None and retry.count is None:
+            self._refuse_wait_for_itself(owner)
         deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
         if self.layout.patience_ms:
             got = partial(self.take, state, owner, made)
@@ -360,6 +365,8 @@ class LockBackend:
         if self.layout.is_shared:
             return
         for lease in leases_of(self.engine, self.key, self.layout.acquire):
+            if lease.owner != owner or self.holders.number() != owner:  # a task may wait for another
+                continue
             lock = lease.lock
             if lease.left() <= _SOON and not lease.renewed:
                 continue

@@ -148,6 +148,11 @@ class HeldLock:
         """The waiter that the commit hands the lock to."""
         return self._successor[0] if self._successor else None
 
+    @property
+    def was_handed_off(self) -> bool:
+        """Whether the commit has given the lock to the successor."""
+        return self._next_lease is not None
+
     def keep(self) -> None:
         """The server has refused the commit, and the lock is still held."""
         queue = self.backend.queue
@@ -174,7 +179,7 @@ class HeldLock:
                     reader.receive(self._next_token, votes)
                 grant = _Grant(self._next_token, votes.started_ns, until_ns)
                 self._next_lease = Lease(spec.key, spec.lease_ms, grant, waiter.owner)
-        if waiter is None:
+        if waiter is None or (self._next_lease is not None and waiter.generation == process.generation):
             self._finish()
         else:
             self.abort(engine)
