@@ -10,6 +10,7 @@ import os
 import random
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -184,3 +185,49 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
             pass
         stops += stopped
     assert stops > 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ahead", ["update", "block"])
+def test_an_interrupt_in_an_update_that_follows(threads, ahead):
+    """An update ahead of it runs its function; a block hands it the lock."""
+
+    def add(tx):
+        tx["n"] = int(tx["n"] or 0) + 1
+
+    def block(lock):
+        with lock.transaction("n") as tx:
+            add(tx)
+
+    def follow(name, call):
+        threads.ask("DEL", "n")
+        holder, other, over = threads.lock(name), threads.lock(name), threading.Event()
+        waiters = holder._queue.waiters
+
+        def hold():
+            with holder:
+                before = InBackground(lambda: block(other) if ahead == "block" else other.update(add, "n"))
+                eventually(lambda: len(waiters) == 2 or over.is_set(), 20)
+            before.result()
+
+        others = InBackground(hold)
+        eventually(lambda: waiters, 20)
+        stopped = call(lambda: threads.lock(name).update(add, "n"))
+        over.set()
+        others.result()
+        free(threads.server, name)
+        assert not waiters
+        assert threads.ask("GET", "n") in ((b"1", b"2") if stopped else (b"2",))
+        return stopped
+
+    seen = set()
+
+    def trace(use):
+        with Interrupt() as nowhere:
+            use()
+        seen.update(place for place in nowhere.seen if "_pure" not in place[0].co_filename)
+
+    follow("first", trace)
+    follow("second", trace)
+    assert any(place[0].co_name == "follow" for place in seen)
+    assert sum(follow(f"name {n}", partial(interrupted, at)) for n, at in enumerate(some_of(list(seen))))

@@ -1,9 +1,12 @@
 """Transactions that wait behind one on an equal lock, and share what it has prepared."""
 
+import asyncio
+
 import pytest
 
 from redbolt import Field, LockError, LockTimeout
 from redbolt._lock.base import LockBase
+from tests.support.transactions import in_both
 
 
 def count(tx):
@@ -62,3 +65,22 @@ def test_a_fetched_key_is_not_named_for_the_next_block(queue):
     for one in pending:
         one.result(30)
     assert queue.data.ask("GET", "n") == b"2"
+
+
+@pytest.mark.parametrize("way", ["tasks"])
+@in_both
+async def test_the_next_block_does_not_wait_for_the_code_behind_a_block(data):
+    order = []
+
+    async def buy(name):
+        async with data.block("n") as tx:
+            count(tx)
+            order.append(name)
+        order.append(f"after {name}")
+
+    async with data.block() as tx:
+        both = asyncio.gather(buy("a"), buy("b"))
+        while len(tx.lease.lock._queue.waiters) < 2:
+            await asyncio.sleep(0)
+    await both
+    assert order[2:] == [f"after {name}" for name in order[:2]]

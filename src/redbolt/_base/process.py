@@ -96,7 +96,9 @@ class ThreadLocal(Generic[T]):
         """
         greenlet: Any = sys.modules.get("greenlet")
         is_thread = greenlet is None or greenlet.getcurrent().parent is None
-        return next((each for each in list(self._by_kind.values()) if is_thread and hasattr(each, "value")), None)
+        return next(
+            (each for each in list(self._by_kind.values()) if is_thread and hasattr(each, "value")), None
+        )
 
 
 def patched_by() -> str:

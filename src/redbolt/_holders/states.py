@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from redbolt._base import process
@@ -152,13 +151,15 @@ def lease_of_side(engine: Engine, key: bytes, command: Command, owner: int) -> L
     return lease if lease is not None and lease.held and lease.owner == owner else None
 
 
-def leases_of(engine: Engine, key: bytes, command: Command) -> Iterator[Lease]:
+def leases_of(engine: Engine, key: bytes, command: Command) -> list[Lease]:
     """The leases by which this process holds a lock name on these servers, however the servers' addresses are
     written.
     """
+    found = []
     if _lone and (lease := _lone.get((_servers(engine), key, command.index))) is not None:
-        yield lease
+        found.append(lease)
     for queue in queues_of(key, command):
         lease = queue.lease
         if lease is not None and (queue.engine is engine or _servers(queue.engine) == _servers(engine)):
-            yield lease
+            found.append(lease)
+    return found

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from asyncio import _get_running_loop
+from asyncio import _get_running_loop, sleep
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from types import TracebackType
@@ -112,6 +112,8 @@ class AsyncTransaction(BlockTransaction):
             self._abort(engine)
             self._call.client_error(problem)
             raise
+        if self._locks is not None and self._locks.first.was_handed_off:
+            await sleep(0)  # the next holder runs first, and the code behind this block during its commit
 
 
 class _Update(Update):

@@ -50,14 +50,13 @@ class Commit:
         requests: how often the commit was sent.
     """
 
-    written: bool | None = None
-    error: LockError | None = None
-    requests = 0
-    _arguments: Words = ()
-    _receipt: bytes | int | str | None = None
-    _replies: list[Reply] | None = None
-
     def __init__(self, spec: LockSpec) -> None:
+        self.written: bool | None = None
+        self.error: LockError | None = None
+        self.requests = 0
+        self._arguments: Words = ()
+        self._receipt: bytes | int | str | None = None
+        self._replies: list[Reply] | None = None
         self._spec = spec
         self._thread = threading.get_ident()
 

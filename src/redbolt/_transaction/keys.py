@@ -46,6 +46,7 @@ class Member:
 
 
 Key: TypeAlias = "str | bytes | Field | Member"
+_STRINGS: Final = (str, bytes)
 _SINGLE: Final = (str, bytes, Field, Member)
 
 
@@ -66,10 +67,10 @@ class DataKeys:
 
     def item(self, key: object) -> Item:
         """The item that a key, a `Field` or a `Member` stands for."""
-        if isinstance(key, (str, bytes)):
+        if isinstance(key, _STRINGS):
             return self._checked.get(key) or self._check(key)
         if isinstance(key, (Field, Member)):
-            if isinstance(key.key, (str, bytes)):
+            if isinstance(key.key, _STRINGS):
                 return HGET if isinstance(key, Field) else SISMEMBER, self.item(key.key)[1], encoded(key.name)
             key = key.key
         raise TypeError(f"a key must be str or bytes, not {type(key).__name__}")

@@ -41,14 +41,14 @@ class Transaction(ABC):
     """
 
     results: Sequence[Any] = ()
-    _data: Data | None = None  # what the server has given; None while the transaction does not run
-    _earlier: Changes | None = None  # of the transactions before this one in its batch
-    _needs_server = False  # whether it has asked for a value that only the commit of those can tell
 
     def __init__(self, keys: DataKeys, named: dict[Item, None], decode: bool) -> None:
         self._keys = keys
         self._named = named
         self._decode = decode
+        self._data: Data | None = None  # what the server has given; None while the transaction does not run
+        self._earlier: Changes | None = None  # of the transactions before this one in its batch
+        self._needs_server = False  # whether it has asked for a value that only the commit of those can tell
         self._changes = Changes()
         self._seen: Data = {}  # the values of the server that it has used
         self._asked: list[int] = []  # which replies are results
@@ -76,8 +76,8 @@ class Transaction(ABC):
     @overload
     def __getitem__(self, key: Key) -> Any: ...
     def __getitem__(self, key: Key) -> Any:
-        data, item = self._running(), self._keys.item(key)
-        value = self._changes.effect_on(item)
+        data, item = self._data or self._running(), self._keys.item(key)
+        value = self._changes.effect_on(item) if self._changes.size else UNCHANGED
         if value is UNCHANGED or isinstance(value, int):
             if item not in self._named:
                 raise KeyError(
@@ -85,8 +85,10 @@ class Transaction(ABC):
                     f" it by tx.fetch({described(item)})"
                 )
             if self._earlier is not None:
-                value = combined(self._earlier.effect_on(item), value)
-                self._needs_server |= value is UNKNOWN
+                earlier = self._earlier.effect_on(item)
+                value = earlier if value is UNCHANGED else combined(earlier, value)
+                if value is UNKNOWN:
+                    self._needs_server = True
             if value is UNCHANGED or isinstance(value, int):
                 stored = self._seen[item] = data[item]
                 if item[0] is not GET and (kind := data[TYPE, item[1]]) != b"none":

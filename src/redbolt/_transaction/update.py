@@ -55,17 +55,16 @@ _PLAIN_ONLY: Final = (
 class _Run(Transaction):
     """One run of a function: what it reads and writes, and its result."""
 
-    _result: Any = None
-    _error: BaseException | None = None
-    _first_reply = 0
-    _is_in_batch = False
-
     def __init__(self, update: Update, commit: Commit) -> None:
         call = update.call
         Transaction.__init__(self, call.keys, call.items, call.decode)
         self._update = update
         self._commit = commit
         self._began_ns = now_ns() if events.observers else 0
+        self._result: Any = None
+        self._error: BaseException | None = None
+        self._first_reply = 0
+        self._is_in_batch = False
 
     def _execute(self, data: Data, earlier: Changes) -> None:
         """Run the function on the data of the server and the changes of the batch so far."""
@@ -100,13 +99,6 @@ class Update(ABC):
         call: the other arguments.
     """
 
-    locks: HeldLocks | None = None
-    _place: Place | None = None
-    _commit: Commit | None = None  # of the batch that it leads
-    _has_written = False
-    _started_ns = 0
-    _waiter: Waiter | None = None  # of `follow`
-
     def __init__(self, function: Callable[[Transaction], Any], call: Call[Any]) -> None:
         code = getattr(function.func if type(function) is partial else function, "__code__", None)
         if code is None and not callable(function):
@@ -118,6 +110,12 @@ class Update(ABC):
         self.function = function
         self.call = call
         self.context = copy_context()
+        self.locks: HeldLocks | None = None
+        self._place: Place | None = None
+        self._waiter: Waiter | None = None  # of `follow`
+        self._commit: Commit | None = None  # of the batch that it leads
+        self._has_written = False
+        self._started_ns = 0
         self._served: list[Waiter] = []
 
     @abstractmethod
@@ -317,7 +315,8 @@ class Update(ABC):
                 break
             if len(items) + place.count > MAX_KEYS:
                 break
-            items |= place.call.items
+            if place.call.items is not self.call.items:
+                items |= place.call.items
             found.append((waiter, place))
         return found, items
 
