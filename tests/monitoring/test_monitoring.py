@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
@@ -174,9 +175,15 @@ def run_block(actors: Actors, actor: Actor, block: Any, body: Callable[[Any], An
 FORMS = ("block", "transaction", "update", "multi transaction", "multi update")
 
 
-def run_form(actors: Actors, form: str, body: Callable[[], Any] = list) -> None:
-    """Run ``body`` under a new object for the lock "a", without waiting for it."""
-    lock, actor = actors.lock("Lock", name="a", blocking=False), actors.new()
+@pytest.fixture
+def name() -> str:
+    """One that no object of an earlier test uses, so that a block can be fast."""
+    return f"a:{uuid4()}"
+
+
+def run_form(actors: Actors, form: str, name: str, body: Callable[[], Any] = list) -> None:
+    """Run ``body`` under a new object for the lock, without waiting for it."""
+    lock, actor = actors.lock("Lock", name=name, blocking=False), actors.new()
 
     def write(tx: Any) -> None:
         body()
@@ -194,39 +201,42 @@ def run_form(actors: Actors, form: str, body: Callable[[], Any] = list) -> None:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_each_form_reports_each_outcome_once(actors: Actors, events: list[Event], form: str) -> None:
-    run_form(actors, form)
+def test_each_form_reports_each_outcome_once(
+    actors: Actors, events: list[Event], form: str, name: str
+) -> None:
+    run_form(actors, form, name)
     assert len(events) == (4 if form.startswith("multi") else 2)
     with pytest.raises(LockLost):
-        run_form(actors, form, lambda: actors.ask("SET", "a", "somebody else's"))
+        run_form(actors, form, name, lambda: actors.ask("SET", name, "somebody else's"))
     with pytest.raises(redbolt.LockTimeout):
-        run_form(actors, form)
-    seen = [event.what for event in events if event.name == "a"]
+        run_form(actors, form, name)
+    seen = [event.what for event in events if event.name == name]
     assert seen == ["acquired", "released", "acquired", "lost", "refused"]
     assert all(0 < event.seconds < 600 for event in events)
 
 
 @pytest.mark.parametrize("form", FORMS[1:])
-def test_data_that_cannot_be_read(actors: Actors, events: list[Event], form: str) -> None:
+def test_data_that_cannot_be_read(actors: Actors, events: list[Event], form: str, name: str) -> None:
     actors.ask("LPUSH", "stock", "chair")
     with pytest.raises(redbolt.TransactionError):
-        run_form(actors, form)
-    assert [event.what for event in events if event.name == "a"] == ["acquired", "released"]
+        run_form(actors, form, name)
+    assert [event.what for event in events if event.name == name] == ["acquired", "released"]
 
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("what", ["acquired", "released"])
 def test_each_form_frees_the_lock_if_its_observer_is_interrupted(
-    actors: Actors, form: str, what: str, monkeypatch: pytest.MonkeyPatch
+    actors: Actors, events: list[Event], form: str, name: str, what: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("redbolt._base.events.is_interrupt", lambda error: True)
     stop = observe(lambda event: event.what == what and 1 // 0)
     try:
         with pytest.raises(ZeroDivisionError):
-            run_form(actors, form)
+            run_form(actors, form, name)
     finally:
         stop()
-    eventually(lambda: not actors.ask("EXISTS", "a", "b"))
+    eventually(lambda: not actors.ask("EXISTS", name, "b"))
+    assert not events[0].lock._backend.is_held_by_anybody()
 
 
 def test_each_update_of_a_batch(kind: str, valkey: LocalNode, events: list[Event]) -> None:

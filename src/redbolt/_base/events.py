@@ -74,7 +74,8 @@ def report(
     if causes:
         faults.update(causes)
     name = lock._key.decode("utf-8", "backslashreplace")
-    event = Event(what, name, type(lock).__name__, seconds, renewals, faults, lock)
+    # Event(...) would be a further Python call.
+    event = tuple.__new__(Event, (what, name, type(lock).__name__, seconds, renewals, faults, lock))
     try:
         _notifying.set(True)
         for observer in observers:
