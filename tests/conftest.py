@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio.constants
 import gc
 import os
 import shutil
@@ -29,6 +30,9 @@ pytest_plugins = ["tests.support.selection", "tests.support.real_time"]
 
 KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()  # for wheels without the native engine
 SERVERS = {"valkey": None, "redis": "redis-server"}
+
+# In debug mode, asyncio records a traceback for each future and callback, which takes most of a test's time.
+asyncio.constants.DEBUG_STACK_DEPTH = 2
 
 
 def _engine_line(kind: str) -> str:

@@ -446,6 +446,7 @@ async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
 @pytest.mark.slow
 @in_tasks
 async def test_hundreds_listen_to_channels_on_one_connection(reentrant: Tasks) -> None:
+    asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
     server, names = reentrant.servers[0], [f"name {number}" for number in range(200)]
     async with reentrant.lock("warm up"):
         pass

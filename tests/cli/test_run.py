@@ -130,6 +130,7 @@ def test_a_lost_lock_ends_the_command(node: LocalNode, tmp_path: Path) -> None:
     assert raw(node, "GET", "job") == b"somebody else"
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_servers_that_go_away_end_the_command_before_its_lease_does(monkeypatch: pytest.MonkeyPatch) -> None:
     with LocalNodes(1) as nodes:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 import redbolt
 import redbolt.compat.redis_py
+from tests.support.clients import PATIENT
 
 
 @dataclass(frozen=True)
@@ -68,9 +69,9 @@ def compat(api, servers, name):
 
 TYPES = [
     LockType("Lock"),
-    LockType("RedLock", needs="quorum"),
+    LockType("RedLock", arguments={"node_timeout": PATIENT}, needs="quorum"),
     LockType("ReentrantLock", needs="redis"),
-    LockType("ReentrantRedLock", needs="quorum"),
+    LockType("ReentrantRedLock", arguments={"node_timeout": PATIENT}, needs="quorum"),
     LockType("FairLock", needs="redis"),
     LockType("FencedLock", needs="redis", permanent=(1, 1)),
     LockType("read", side("read"), holders=None, rival="write"),

@@ -14,8 +14,7 @@ import redbolt
 from redbolt import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError
 from redbolt.local import LocalNode
 from tests.support.actors import Actors
-from tests.support.clients import SLACK, eventually, raw
-from tests.support.faults import T
+from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 
 
@@ -266,7 +265,7 @@ def test_random_calls_of_a_plain_semaphore_as_in_a_model(actors: Actors, seed: i
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_a_lost_reply_costs_no_plain_permit(kind: str, valkey: LocalNode, then: Any) -> None:
     with FaultProxy(valkey) as proxy:
-        sem = redbolt.PlainSemaphore(proxy.url, "name", engine=kind, node_timeout=T)
+        sem = redbolt.PlainSemaphore(proxy.url, "name", engine=kind, node_timeout=BRIEF)
         sem.set_permits(5)
         assert sem.acquire()
         assert sem.release() == 5

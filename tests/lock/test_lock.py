@@ -23,7 +23,7 @@ import redbolt.retry
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import finish, program
-from tests.support.clients import PATIENT, SLACK, eventually, raw
+from tests.support.clients import BRIEF, PATIENT, SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
 from tests.support.resp import NIL, OK, reply
@@ -540,7 +540,7 @@ def test_an_unconfirmed_release_claims_nothing_and_can_be_repeated(place: Place,
 
 
 def test_an_acquire_after_an_unconfirmed_release(place: Place) -> None:
-    lock = place.lock(node_timeout=0.05)
+    lock = place.lock(node_timeout=BRIEF)
     lock.acquire()
     with paused(*place.nodes):
         with pytest.raises(ReleaseUnconfirmed):
@@ -844,9 +844,7 @@ def test_without_thread_local_a_failed_acquire_keeps_the_lease_of_another_thread
 ) -> None:
     place = Place([valkey], kind)
     retry = redbolt.Retry(delay=60)  # the waiter tries too late, and no thread hands it the lock
-    lock = place.lock(
-        thread_local=False, retry=retry, node_timeout=0.05, local_queue=False, waiting="polling"
-    )
+    lock = place.lock(thread_local=False, retry=retry, local_queue=False, waiting="polling")
     lock.acquire()
     raw(valkey, "CONFIG", "RESETSTAT")
 
@@ -880,7 +878,7 @@ def test_a_failed_acquire_keeps_the_lease_of_another_thread_without_thread_local
     place = Place([valkey], kind)
     retry = redbolt.Retry(delay=0.4 * SLACK)
     lock = place.lock(
-        thread_local=False, retry=retry, node_timeout=0.05, local_queue=False, waiting="polling"
+        thread_local=False, retry=retry, node_timeout=BRIEF, local_queue=False, waiting="polling"
     )
     lock.acquire()
     raw(valkey, "CONFIG", "RESETSTAT")

@@ -14,8 +14,7 @@ import redbolt.asyncio
 from redbolt import LockError, LockLost
 from redbolt.local import LocalNodes
 from tests.support.async_in_thread import LoopThread, LoopThreadLock
-from tests.support.clients import SLACK, eventually, raw
-from tests.support.faults import T
+from tests.support.clients import BRIEF, PATIENT, SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
@@ -38,7 +37,13 @@ class Wire:
     def lock(self, **options: Any) -> Any:
         faces: Any = redbolt if self._desk is None else redbolt.asyncio
         urls = [proxy.url for proxy in self.proxies]
-        options = {"engine": self._kind, "node_timeout": T, "thread_local": False, "sleep": 0.02, **options}
+        options = {
+            "engine": self._kind,
+            "node_timeout": BRIEF,
+            "thread_local": False,
+            "sleep": 0.02,
+            **options,
+        }
         made = (
             faces.Lock(urls[0], NAME, 20, **options)
             if len(urls) == 1
@@ -76,7 +81,7 @@ def way(request: pytest.FixtureRequest) -> str:
 def wire(request: pytest.FixtureRequest, kind: str, way: str, nodes: LocalNodes) -> Iterator[Wire]:
     made = Wire(nodes, request.param, kind, way)
     try:
-        with made.lock():
+        with made.lock(node_timeout=PATIENT):
             pass
         yield made
     finally:

@@ -27,7 +27,7 @@ from tests.lock.test_interrupts import Interrupt, Place, interrupted
 from tests.lock.test_reentrant import Ear, Spot, owner_of
 from tests.programs import main
 from tests.programs.forks import fork, result
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.faults import FAULTS, Bad, BadLink, T, paused, within
 from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
@@ -196,7 +196,7 @@ def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
     any_spot: Spot, any_ear: Ear
 ) -> None:
     """The undo publishes a message, so that clients which saw the lock as taken try again."""
-    lock = through(any_spot.node.url, any_spot.kind)
+    lock = through(any_spot.node.url, any_spot.kind, node_timeout=BRIEF)
     warm(lock)
     hears(any_ear, b"0")
     for _ in range(3):
@@ -234,7 +234,7 @@ def test_a_waiting_acquire_succeeds_after_the_server_recovers(
     spot: Spot, fault: str, background: ThreadPoolExecutor
 ) -> None:
     with struck(spot, fault) as bad:
-        lock = through(bad.url, spot.kind)
+        lock = through(bad.url, spot.kind, node_timeout=BRIEF)
         warm(lock)
         bad.strike()
 
@@ -299,14 +299,14 @@ def test_a_reentry_that_cannot_be_answered_changes_no_count(spot: Spot, fault: s
 @pytest.mark.parametrize("fault", KEEPING)
 def test_a_reentry_is_repeated_within_its_time(spot: Spot, fault: str) -> None:
     with struck(spot, fault) as bad, ThreadPoolExecutor(1) as pool:
-        lock = through(bad.url, spot.kind, 20)
+        lock = through(bad.url, spot.kind, 20, node_timeout=BRIEF)
         warm(lock)
         lock.acquire()
         owner = owner_of(lock)
         bad.strike()
 
         def heal_later() -> None:
-            time.sleep(0.1)
+            time.sleep(2 * BRIEF)
             bad.heal()
 
         healing = pool.submit(heal_later)
@@ -376,7 +376,7 @@ def test_a_partial_release_needs_no_answer(spot: Spot, fault: str) -> None:
 
 
 def test_the_block_of_a_partial_release_ends_well_without_a_server(spot: Spot) -> None:
-    lock = through(spot.node.url, spot.kind, 20)
+    lock = through(spot.node.url, spot.kind, 20, node_timeout=BRIEF)
     with pytest.raises(ReleaseUnconfirmed):
         with lock:
             with lock:
@@ -454,7 +454,7 @@ def test_a_release_whose_reply_was_lost_is_answered_by_its_latch(
 def test_without_its_latch_a_repeated_release_goes_by_the_lease(
     spot: Spot, proxy: FaultProxy, clock: Callable[[float], None], late: bool
 ) -> None:
-    lock = through(proxy.url, spot.kind)
+    lock = through(proxy.url, spot.kind, node_timeout=BRIEF)
     warm(lock)
     lock.acquire()
     proxy.drop_reply("EVALSHA", "reset")
@@ -485,7 +485,7 @@ def test_the_latch_of_one_release_does_not_answer_for_another(spot: Spot) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_a_reentry_whose_reply_was_lost(spot: Spot, proxy: FaultProxy, then: Any) -> None:
-    lock = through(proxy.url, spot.kind)
+    lock = through(proxy.url, spot.kind, node_timeout=BRIEF)
     warm(lock)
     lock.acquire()
     owner = owner_of(lock)
@@ -1021,7 +1021,7 @@ def test_an_acquire_that_follows_a_release_at_once_is_undone_if_a_reply_is_lost(
 ) -> None:
     """The delete of the latch goes out with the acquire, so that two replies are due."""
     with FaultProxy(valkey) as proxy:
-        lock = ReentrantLock(proxy.url, "name", 30, engine=kind, node_timeout=0.1 * SLACK)
+        lock = ReentrantLock(proxy.url, "name", 30, engine=kind, node_timeout=BRIEF)
         for _ in range(3):
             lock.acquire()
             lock.release()

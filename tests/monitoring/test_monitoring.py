@@ -25,7 +25,7 @@ from redbolt import LockLost, monitoring
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
 from tests.support.actors import WAYS, Actor, Actors
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.docs import ROOT
 
 
@@ -295,7 +295,7 @@ def test_renewals_and_faults_of_nodes(kind: str, valkeys: LocalNodes, events: li
         "name",
         0.4 * SLACK,
         engine=kind,
-        node_timeout=0.05 * SLACK,
+        node_timeout=BRIEF,
         renew=True,
     )
     valkeys[4].kill()

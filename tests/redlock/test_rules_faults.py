@@ -9,7 +9,7 @@ import pytest
 
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNodes
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.faults import FAULTS, E, Field, T, absent, values, within
 from tests.support.requests import InBackground
 
@@ -169,6 +169,7 @@ def test_a_waiting_acquire_uses_its_time_and_no_more(field: Field) -> None:
     eventually(absent(field.servers(), NAME), 1)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("field", ["all five"], indirect=True)
 @pytest.mark.parametrize("fault", ["lost"], indirect=True)
@@ -184,7 +185,7 @@ def test_a_waiting_acquire_outlives_a_lost_reply(field: Field) -> None:
 @pytest.mark.parametrize("field", ["lock", "all five"], indirect=True)
 @pytest.mark.parametrize("fault", ["paused", "refused", "partitioned", "killed"], indirect=True)
 def test_a_waiting_acquire_gets_the_lock_when_the_nodes_come_back(field: Field) -> None:
-    lock = field.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.01)
+    lock = field.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.01, node_timeout=BRIEF)
     field.strike()
 
     def use() -> bool:
@@ -193,7 +194,7 @@ def test_a_waiting_acquire_gets_the_lock_when_the_nodes_come_back(field: Field) 
         return got
 
     waiting = InBackground(use)
-    time.sleep(2 * T)  # so that it has met the fault
+    time.sleep(BRIEF + T)  # so that it has met the fault
     assert waiting.is_alive()
     field.heal()
     assert waiting.result(2)

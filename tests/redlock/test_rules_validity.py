@@ -10,7 +10,7 @@ import pytest
 
 from redbolt import Lock, LockError, LockLost, NodesUnavailable, ReentrantLock, ReleaseUnconfirmed
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.faults import FAULTS, BadLink, E, Field, T, absent, within
 from tests.support.proxy import FaultProxy
 
@@ -66,7 +66,7 @@ def test_held_ends_with_validity_whatever_the_nodes_do(field: Field, clock: Move
 
 def test_an_extension_that_is_not_confirmed_may_shorten_but_not_lengthen(field: Field, clock: Move) -> None:
     """It is unknown whether the nodes applied it, so the earlier end counts."""
-    lock = field.lock(NAME, timeout=10)
+    lock = field.lock(NAME, timeout=10, node_timeout=BRIEF)
     assert lock.acquire()
     field.strike()
     before = lock.left()
@@ -90,7 +90,7 @@ def test_a_release_whose_outcome_is_unknown(field: Field, clock: Move) -> None:
     """While the lease is valid, a missing token means that it was released; later, that the lock was lost."""
     for later, error in ((0.0, None), (60.0, LockLost)):
         name = f"name {later}"
-        lock = field.lock(name, timeout=10)
+        lock = field.lock(name, timeout=10, node_timeout=BRIEF)
         eventually(lock.acquire, what="the nodes are well again")
         field.strike()
         with pytest.raises(ReleaseUnconfirmed):
@@ -226,7 +226,10 @@ def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
     kind: str, valkeys: LocalNodes, clock: Move
 ) -> None:
     with Field(valkeys, 5, 0, "paused", kind) as field:
-        first, second = field.lock(NAME, timeout=0.1), field.lock(NAME, timeout=10, blocking=True, sleep=0.01)
+        first, second = (
+            field.lock(NAME, timeout=0.5, node_timeout=BRIEF),
+            field.lock(NAME, timeout=10, blocking=True, sleep=0.01, node_timeout=BRIEF),
+        )
         assert first.acquire()
         second.acquire()  # the key has expired on the servers
         clock(1)
@@ -246,7 +249,7 @@ def test_a_late_short_extension_is_reckoned_with(
 ) -> None:
     """It is delayed in the network while a longer one is confirmed on another connection."""
     with FaultProxy(valkey) as proxy:
-        lock = lock_class(proxy.url, NAME, 10, node_timeout=0.05 * SLACK, engine=kind)
+        lock = lock_class(proxy.url, NAME, 10, node_timeout=BRIEF, engine=kind)
         lock.acquire()
         proxy.delay(up=3600)
         with pytest.raises(NodesUnavailable):

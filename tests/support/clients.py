@@ -30,6 +30,8 @@ SLACK = float(os.environ.get("REDBOLT_SLACK", "1"))
 """Factor for all time limits of the tests; raise it on slow machines and in sanitizer runs."""
 PATIENT = 1.0 * SLACK
 """A node timeout for tests that are not about timeouts: a busy machine can miss the 50 ms of a `RedLock`."""
+BRIEF = 0.25 * SLACK
+"""A node timeout for tests that wait for it to pass, but also need other requests to succeed."""
 
 
 class HasAddress(Protocol):
