@@ -164,6 +164,16 @@ class Commands:
         self._change(key, old | {field: value})
         return int(field not in old)
 
+    def do_hdel(self, key: bytes, field: bytes) -> Reply:
+        rest = dict(self._value(key, dict))
+        if rest.pop(field, None) is None:
+            return 0
+        self._change(key, rest or None)
+        return 1
+
+    def do_hgetall(self, key: bytes) -> Reply:
+        return [word for pair in self._value(key, dict).items() for word in pair]
+
     def do_hincrby(self, key: bytes, field: bytes, amount: bytes) -> Reply:
         number = _sum(self._value(key, dict).get(field, b""), amount)
         self.do_hset(key, field, b"%d" % number)
@@ -176,3 +186,29 @@ class Commands:
         old = self._value(key, set)
         self._change(key, old | {member})
         return int(member not in old)
+
+    # ---- sorted sets, kept as hashes of scores ----
+
+    def _ranked(self, key: bytes) -> list[Any]:
+        scores = self._value(key, dict)
+        return sorted(scores, key=lambda member: (float(scores[member]), member))
+
+    def do_zadd(self, key: bytes, score: bytes, member: bytes) -> Reply:
+        return self.do_hset(key, member, score)
+
+    do_zrem = do_hdel
+
+    def do_zrank(self, key: bytes, member: bytes) -> Reply:
+        members = self._ranked(key)
+        return members.index(member) if member in members else None
+
+    def do_zrange(self, key: bytes, first: bytes, last: bytes) -> Reply:
+        return self._ranked(key)[int(first) : int(last) + 1 or None]
+
+    # ---- without a key ----
+
+    def do_time(self) -> Reply:
+        return [b"%d" % part for part in divmod(int(self.server.world.now * self.server.rate) // 1000, 10**6)]
+
+    def do_publish(self, channel: bytes, message: bytes) -> Reply:
+        return self.server.publish(channel, message)

@@ -33,6 +33,7 @@ from redbolt._pure import (
     pool,
 )
 from redbolt._transaction import lifecycle
+from redbolt._waiting import mailbox
 
 from .sockets import sockets
 from .world import Violation, World
@@ -252,7 +253,9 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             for module in (loop_connection, maintenance, connection_set, connection, engine, opening, pool):
                 if hasattr(module, name):
                     stack.enter_context(mock.patch.object(module, name, stand_in))
-        stack.enter_context(mock.patch.object(lifecycle, "_receipt_names", []))
+        for names in (lifecycle.receipt_names, mailbox._unused_channels):  # made of tokens
+            names.clear()
+            stack.callback(names.clear)
         world.wake_agent = mine.wake
         try:
             yield loop

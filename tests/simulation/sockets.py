@@ -21,6 +21,7 @@ class Socket:
         self.world, self.family = world, family
         self.fd = world.new_fd()
         self.tracks = False
+        self.channels: set[bytes] = set()
         self._server: Server | None = None
         self._open = False
         self._error = 0
@@ -119,6 +120,8 @@ class Socket:
         server = self._server
         if server is not None and self._inbox:
             server.connections.pop(self, None)
+        if server is not None and self.channels:
+            self.world.at(self.world.now + server.up_ns(), lambda: server.through(self.channels.clear))
         self.world.sockets.pop(self.fd, None)
 
     def detach(self) -> int:

@@ -20,6 +20,10 @@ MS: Final = 1_000_000
 _LATEST_PUSH_NS: Final = 100 * MS  # the longest delay of the notification that a key has expired
 
 
+def _push(*parts: Reply) -> bytes:
+    return b">" + packed(list(parts), True)[1:]
+
+
 class Violation(AssertionError):
     """A condition that must always hold does not hold."""
 
@@ -75,7 +79,7 @@ class World:
 
 
 class Server:
-    """A server that has only keys. Its clock may run at another rate; its process may be paused or dead.
+    """A server with keys and channels. Its clock may run at another rate; its process may be paused or dead.
 
     A value is bytes, a dict, a set or a list. Scripts run as they are sent.
 
@@ -84,6 +88,7 @@ class Server:
         grants_own: a deliberate mistake: SET NX succeeds if the key already holds the same token.
         up_ns, down_ns: return the delay of each message to the server, and from it.
         cut: the network holds all messages back until `mend` is called.
+        on_publish: called with each subscriber and message; returns whether the message is sent.
         forgot_ns: when it last lost its data.
     """
 
@@ -100,6 +105,7 @@ class Server:
         self.up_ns: Callable[[], int] = lambda: 0
         self.down_ns: Callable[[], int] = lambda: 0
         self.on_write: Callable[[bytes, int], object] = lambda token, sent_ns: None
+        self.on_publish: Callable[[Socket, bytes], bool] = lambda peer, message: True
         self._scripts: dict[bytes, bytes] = {}
         self._backlog: deque[tuple[Socket, bytes, int]] = deque()  # received, and not yet executed
         self._held: deque[Callable[[], object]] = deque()  # messages that the network holds back
@@ -208,7 +214,17 @@ class Server:
     def _tell(self, key: bytes, writer: Socket | None) -> None:
         for peer in self._readers.pop(key, ()):
             if peer is not writer:
-                peer.send_down(b">2\r\n$10\r\ninvalidate\r\n*1\r\n$%d\r\n%b\r\n" % (len(key), key))
+                peer.send_down(_push(b"invalidate", [key]))
+
+    # ---- channels ----
+
+    def publish(self, channel: bytes, message: bytes) -> int:
+        """Send a message to the subscribers of a channel, and return how many there are."""
+        peers = [peer for peer in self.connections if channel in peer.channels]
+        for peer in peers:
+            if self.on_publish(peer, message):
+                peer.send_down(_push(b"message", channel, message))
+        return len(peers)
 
     # ---- commands ----
 
@@ -232,6 +248,9 @@ class Server:
             return packed(self._run_script(commands, *argv), peer.tracks)
         if commands.knows(name):
             return packed(commands(*argv), peer.tracks)
+        if name == b"SUBSCRIBE":
+            peer.channels.add(argv[1])
+            return _push(b"subscribe", argv[1], len(peer.channels))
         if name == b"HELLO":
             return b"%1\r\n$5\r\nproto\r\n:3\r\n"
         if name == b"CLIENT":
