@@ -101,7 +101,7 @@ cdef class FastBlock:
     """One block and its lease; see `redbolt._holders.fast_blocks.FastBlock`."""
 
     cdef FastBlocks blocks
-    cdef object lock, engine
+    cdef object lock, engine, kept_lock
     cdef int generation
     cdef bint is_of_task, is_open
     cdef readonly bytes key, value
@@ -158,6 +158,8 @@ cdef class FastBlock:
         b.holders[self.key] = self.lock
         attributes["_fast_block"] = self
         self.is_open = True
+        if not self.is_of_task and self.layout is not None and self.layout.is_reentrant:
+            self.kept_lock = lock  # the hold outlives this object: the caller may go on through another one
         if not self.is_of_task:
             outer = b.context.get()
             while outer is not None and outer.anchor is None:
@@ -167,15 +169,28 @@ cdef class FastBlock:
         return True
 
     cdef int stop(self) except -1:
-        self.anchor = None
+        self.anchor = self.kept_lock = None
         if self.renewal is not None:
             self.renewal.stop()
         return 0
 
     def claim(self):
         """Keep the block from ending by itself, to promote it. False if it has ended."""
-        self.is_open = False
+        self.is_open, self.kept_lock = False, None
         return not self.has_ended
+
+    def left(self, task):
+        """Seconds of validity, if the caller is directly inside this block. 0.0: the lease has to be asked."""
+        cdef FastBlocks b = self.blocks
+        cdef int64_t until_ns
+        if self.generation != rb_generation or not b.is_same_process():
+            return 0.0
+        if self.caller is not (task if self.is_of_task else getattr(b.of_thread, "caller", None)):
+            return 0.0
+        if not self.is_open or not (self.is_of_task or b.context.get() is self):
+            return 0.0
+        until_ns = self.votes.valid_until_ns if self.renewal is None else self.renewal.valid_until_ns
+        return max(0, until_ns - rb_now_ns()) / 1e9
 
     cpdef bint end(self, lock) except -1:
         """End the block and the renewal, if all that is left to do is to delete the token."""
@@ -196,14 +211,28 @@ cdef class FastBlock:
             PyContextVar_Set(b.context, self.outer)
         return True
 
+    cdef bint is_answered(self, Engine engine) except -1:
+        """Whether the only write of the token was the attempt, which the only node has answered."""
+        if self.generation != rb_generation or engine.e.nodes > 1 or self.in_transaction:
+            return False
+        return self.renewal is None or (<Renewal?>self.renewal).k.round_started_ns == 0
+
     cpdef release(self, sender):
         """Send the delete. A task awaits the result."""
         cdef FastBlocks b = self.blocks
+        cdef Request r
         cdef int64_t written = self.votes.maybe_written
         if self.renewal is not None:
             written |= <int64_t>self.renewal.maybe_written
         arguments = (self.value,) if self.layout is None else self.layout.release(self)[1]
         self.release_votes = Votes.__new__(Votes)
+        if isinstance(sender, Engine) and self.is_answered(<Engine>sender):
+            memset(&r, 0, sizeof(r))
+            prepare_ask(&r, self.release_votes, b.delete.index, self.key, arguments, b.quorum, b.node_timeout_ns, written)
+            r.fresh = True  # saves a search of all threads' connections, under the engine's mutex
+            (<Engine>sender).run(&r)
+            self.release_votes.fill(&r)
+            return None
         return sender.round(self.release_votes, b.delete, self.key, arguments, b.quorum, b.node_timeout_ns, written)
 
     cpdef bint is_released(self, sender) except -1:

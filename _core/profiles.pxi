@@ -1,5 +1,6 @@
 # Creates a lock object whose profile is known; the twin of `redbolt._profile.profile.profile_for`.
 
+from cpython.dict cimport PyDict_Update
 from cpython.ref cimport Py_INCREF
 from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
 from libc.stdlib cimport getenv
@@ -38,34 +39,70 @@ cdef tuple types_of(tuple values):
     return types
 
 
+cdef class RecentProfile:
+    """The profile that a class has used last. To compare identities is faster than to hash the options."""
+
+    cdef object profile, thread_kind
+    cdef tuple nodes, options
+    cdef bytes forced_engine, prefix
+
+
+cdef bint are_identical(tuple these, tuple those) noexcept:
+    cdef Py_ssize_t i
+    if len(these) != len(those):
+        return False
+    for i in range(len(these)):
+        if these[i] is not those[i]:
+            return False
+    return True
+
+
+cdef RecentProfile recent_profile(dict known, kind, tuple nodes, tuple options):
+    """Look a native profile up. The result is stored in ``known`` under the class, and so is dropped with the rest."""
+    cdef const char* forced = getenv("REDBOLT_ENGINE")
+    cdef bytes engine = None if forced == NULL else <bytes>forced
+    cdef RecentProfile recent = known.get(kind)
+    thread_kind = threading.local
+    if recent is not None and are_identical(recent.nodes, nodes) and are_identical(recent.options, options):
+        if recent.forced_engine == engine and recent.thread_kind is thread_kind:
+            return recent
+    ids = tuple([<size_t><void*>node for node in nodes])
+    profile = known.get((kind, ids, options, types_of(options), engine, thread_kind))
+    if profile is None or profile.engine_kind != "native":
+        return None
+    recent = RecentProfile.__new__(RecentProfile)
+    recent.profile, recent.prefix, recent.nodes, recent.options = profile, profile.prefix, nodes, options
+    recent.forced_engine, recent.thread_kind = engine, thread_kind
+    known[kind] = recent
+    return recent
+
+
 def set_up_known(dict known not None, lock, clients, name, tuple options not None):
     """Give a new lock the attributes of its profile. False if the profile is not in ``known``, or if an argument
     is unusual or invalid: the constructor then checks everything.
     """
-    cdef const char* forced
+    cdef RecentProfile recent
     cdef bytes key
     cdef dict attributes
-    cdef list nodes
+    cdef tuple nodes
     if type(clients) is not tuple and type(clients) is not list:
         return False
     try:
         key = (<str?>name).encode() if type(name) is not bytes else name
-        nodes = [known_node(client) for client in clients]
-        ids = tuple([<size_t><void*>node for node in nodes])
-        forced = getenv("REDBOLT_ENGINE")
-        engine = None if forced == NULL else <bytes>forced
-        profile = known.get((type(lock), ids, options, types_of(options), engine, threading.local))
+        nodes = tuple([known_node(client) for client in clients])
+        recent = recent_profile(known, type(lock), nodes, options)
     except (AttributeError, TypeError, ValueError):
         return False
-    if profile is None or not key or profile.engine_kind != "native":
+    if recent is None or not key:
         return False
-    key = <bytes>profile.prefix + key
+    key = recent.prefix + key
     if len(key) > USUAL_KEY:
         return False
     attributes = lock.__dict__
     if "_profile" in attributes:
         return False
-    attributes.update(profile.attributes)
+    profile = recent.profile
+    PyDict_Update(attributes, profile.attributes)
     attributes["_profile"] = profile
     attributes["name"] = name
     attributes["_key"] = key

@@ -14,6 +14,7 @@ from redbolt._clients.discovery import Discovery
 from redbolt._clients.key_names import PLAIN, KeyForm, is_stock
 from redbolt._clients.settings import (
     gives_settings,
+    is_cluster,
     is_for_asyncio,
     refusal,
     settings_of_client,
@@ -244,6 +245,8 @@ node_of_url = functools.lru_cache(maxsize=256)(Node.from_url)
 
 def _node_of_client(client: Any) -> Node:
     pool: Any = getattr(client, "connection_pool", None)
+    if pool is None and is_cluster(client):
+        return _node_of_cluster(client)
     known = getattr(pool, "_redbolt", None)
     if type(known) is tuple:
         kind, connections, settings, _ = known
@@ -260,6 +263,20 @@ def _node_of_client(client: Any) -> Node:
     # The settings refer to the pool, so a table of ours would keep it alive.
     pool._redbolt = type(client), pool.connection_class, dict(pool.connection_kwargs), node
     return node
+
+
+def _node_of_cluster(client: Any) -> Node:
+    from redbolt._clients.cluster import cluster_of_client  # here: few programs need it
+
+    found = cluster_of_client(client)
+    if found is None:
+        raise TypeError(refusal(client))
+    source, seeds = found
+    settings = seeds, source.connection_class, dict(source.connection_kwargs)
+    known: tuple[object, Node] | None = getattr(client, "_redbolt", None)
+    if known is None or known[0] != settings:
+        known = client._redbolt = settings, Node.from_client(client)
+    return known[1]
 
 
 def as_nodes(clients: Iterable[NodeLike], blocking: bool = False) -> tuple[Node, ...]:

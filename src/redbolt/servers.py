@@ -40,6 +40,8 @@ class Servers:
 
     def lock(self, name: str | bytes, timeout: float | None = None, **options: Any) -> Lock:
         """A `Lock`."""
+        if not (options or self._options) and len(self._nodes) == 1:
+            return Lock(self._nodes[0], name, timeout)
         return Lock(self._one(), name, **with_timeout(self._options, timeout, options))
 
     def red_lock(

@@ -57,6 +57,21 @@ def test_a_block_begins_held_and_leaves_the_lock_free(scene):
             assert scene.is_free(), visit
 
 
+@rule("keys", lambda lock_type: lock_type.leased)
+def test_a_block_that_is_alone_in_its_process_releases_or_reports_its_loss(scene):
+    """Each name is new and no rival looks at it meanwhile, so that fast blocks stay fast."""
+    for way in scene.ways:
+        scene.name += "+"
+        visit = scene.enter(way, False)
+        assert visit.leave() is None
+        assert all(visit.held), visit
+        assert scene.is_free(), visit
+        scene.name += "+"
+        visit = scene.enter(way, False)
+        scene.servers.erase()
+        assert is_loss(scene, visit.leave()), visit
+
+
 @rule(fits=lambda lock_type: lock_type.holders != 1)
 def test_a_block_ends_its_own_lease(scene):
     for entry in scene.entries:

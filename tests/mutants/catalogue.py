@@ -8,6 +8,7 @@ __all__ = ["MUTANTS", "Change", "Mutant"]
 
 BLOCKS = "tests/lock/test_blocks.py"
 CLOCK = "tests/lock/test_clock.py"
+FAST_BLOCKS = "tests/fast_blocks/test_fast_blocks.py"
 GRACE = "tests/redlock/test_restart_grace.py"
 HAND_ON = "tests/waiting/test_hand_off.py"
 LEASES = "tests/lock/test_leases.py"
@@ -44,6 +45,7 @@ CELLS = "src/redbolt/_holders/tasks.py"
 DRIVE = "src/redbolt/_engine/drivers.py"
 CONNECTION = "_core/connection.pxi"
 ENGINE = "_core/engine.pxi"
+FAST_BLOCK = "_core/fast_blocks.pxi"
 NODE = "_core/node_state.pxi"
 REPLY = "_core/replies.pxi"
 ROUND = "_core/request.pxi"
@@ -79,6 +81,40 @@ def _both(name: str, *changes: Change, tests: tuple[str, ...]) -> Mutant:
 
 
 MUTANTS = (
+    Mutant(
+        "a fast block overlooks that its token was gone",
+        native=(
+            Change(
+                FAST_BLOCK, "not self.release_votes.deleted", "not (MUTATED or self.release_votes.deleted)"
+            ),
+        ),
+        pure=(),
+        tests=(f"{FAST_BLOCKS}::test_a_replaced_key_is_reported_and_stays",),
+    ),
+    Mutant(
+        "a fast block overlooks that its lease has expired",
+        native=(Change(FAST_BLOCK, "else renewal.lost or", "else (renewal.lost and not MUTATED) or"),),
+        pure=(),
+        tests=(f"{FAST_BLOCKS}::test_an_expired_lease_is_reported_although_the_key_is_there",),
+    ),
+    Mutant(
+        "a fast block is not renewed",
+        native=(Change(FAST_BLOCK, "GRANTED and b.renewed:", "GRANTED and b.renewed and not MUTATED:"),),
+        pure=(),
+        tests=(f"{FAST_BLOCKS}::test_the_lease_is_renewed",),
+    ),
+    Mutant(
+        "a fast block is held by every caller",
+        native=(Change(FAST_BLOCK, "if self.caller is not (", "if not MUTATED and self.caller is not ("),),
+        pure=(),
+        tests=(f"{FAST_BLOCKS}::test_another_thread_does_not_hold_it_even_in_a_copy_of_the_context",),
+    ),
+    Mutant(
+        "a fast block is hidden from other lock objects",
+        native=(Change("src/redbolt/_lock/promotion.py", "        backend_of(other)\n", "        pass\n"),),
+        pure=(),
+        tests=(f"{FAST_BLOCKS}::test_a_reentrant_lock_is_entered_again_through_another_object",),
+    ),
     _both(
         "the end of a block gives back whatever its caller holds now",
         Change(

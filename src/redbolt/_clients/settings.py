@@ -29,6 +29,7 @@ from redbolt._clients.urls import check_single, option_names, read_url
 __all__ = [
     "gives_settings",
     "is_client",
+    "is_cluster",
     "is_for_asyncio",
     "is_pipeline",
     "library_of",

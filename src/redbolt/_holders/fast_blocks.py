@@ -71,6 +71,9 @@ class FastBlock(Protocol):
     def claim(self) -> bool:
         """Make `end` fail from now on. False if the block has ended."""
 
+    def left(self, task: object) -> float:
+        """Seconds of validity, if the caller is directly inside the block. 0.0: the lease has to be asked."""
+
     def end(self, lock: object) -> bool:
         """End the block and its renewal. False, and nothing is changed, if it has to be promoted."""
 

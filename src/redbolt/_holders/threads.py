@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from asyncio import _get_running_loop
 from functools import partial
 from typing import Protocol
@@ -88,19 +89,18 @@ class _StateOfEach(ThreadLocal[HolderState]):
     __slots__ = ("_prepared",)
 
     def __init__(self) -> None:
-        self._prepared: list[tuple[CallingThread, HolderState]] = []
+        self._prepared: list[weakref.ref[HolderState]] = []  # weak: a state ends with its thread and block
         super().__init__(partial(_first_state, self._prepared))
 
     def of(self, caller: CallingThread) -> HolderState:
-        self._prepared[:] = [(caller, state := HolderState(caller.owner))]
+        self._prepared[:] = [weakref.ref(state := HolderState(caller.owner))]
         return state
 
 
-def _first_state(prepared: list[tuple[CallingThread, HolderState]]) -> HolderState:
+def _first_state(prepared: list[weakref.ref[HolderState]]) -> HolderState:
     """The state that `_StateOfEach.of` has prepared for the calling thread, or a new one."""
-    for caller, state in prepared:
-        if caller.states is _of_thread.get():
-            prepared.clear()
+    for reference in prepared:
+        if (state := reference()) is not None and state.owner == process.owner():
             return state
     return HolderState()
 

@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from redbolt._clients.urls import several_servers
 from redbolt._jobs.naming import LockName, call_signature, name_maker
+from redbolt.errors import LockTimeout
 from redbolt.node import NodeLike
 
 __all__ = ["check_function", "guarded", "module_for", "servers_of"]
@@ -78,9 +79,9 @@ def guarded(
             raise
         return make_lock(named)
 
-    def run(*args: Any, **kwargs: Any) -> Any:
+    def run(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         result: Any = function(*args, **kwargs)
-        if _is_still_to_run(function, result):
+        if result is not None and _is_still_to_run(function, result):
             raise TypeError(
                 f"{getattr(function, '__qualname__', function)} would run only after its lock is released:"
                 " put the decorator right above an `async def`, or use a `with` statement inside a generator"
@@ -92,11 +93,11 @@ def guarded(
         lock = lock_for(args, kwargs)
         if waits:
             with lock:
-                return run(*args, **kwargs)
-        if not lock.acquire():
+                return run(args, kwargs)
+        if not _try_enter(lock):
             return skipped(lock)
         try:
-            result = run(*args, **kwargs)
+            result = run(args, kwargs)
             succeeded(lock)
         except BaseException as error:
             if _is_good_exit(error):
@@ -112,7 +113,7 @@ def guarded(
         if waits:
             async with lock:
                 return await function(*args, **kwargs)  # type: ignore[misc]
-        if not await lock.acquire():
+        if not await _try_enter_async(lock):
             return skipped(lock)
         try:
             result = await function(*args, **kwargs)  # type: ignore[misc]
@@ -128,6 +129,30 @@ def guarded(
     if isinstance(function, staticmethod):
         return staticmethod(call)
     return call_async if inspect.iscoroutinefunction(function) else call  # type: ignore[return-value]
+
+
+def _try_enter(lock: Any) -> object:
+    """Acquire a lock that was made for this call, by a fast block if it can have one. False if it is busy."""
+    if getattr(lock, "_fast_blocks", None) is None:
+        return lock.acquire()
+    vars(lock)["_explains_timeout"] = False
+    try:
+        lock.__enter__()
+    except LockTimeout:
+        return False
+    return True
+
+
+async def _try_enter_async(lock: Any) -> object:
+    """As `_try_enter`, for tasks."""
+    if getattr(lock, "_fast_blocks", None) is None:
+        return await lock.acquire()
+    vars(lock)["_explains_timeout"] = False
+    try:
+        await lock.__aenter__()
+    except LockTimeout:
+        return False
+    return True
 
 
 def _is_good_exit(error: BaseException) -> bool:

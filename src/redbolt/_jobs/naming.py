@@ -19,6 +19,7 @@ call.
 """
 _Maker: TypeAlias = Callable[[tuple[Any, ...], Mapping[str, Any]], str | bytes]
 _FORMATTER = Formatter()
+_PLAIN = frozenset((str, int))  # their text needs no check
 
 
 def call_signature(function: Callable[..., Any]) -> inspect.Signature:
@@ -88,6 +89,7 @@ def _from_template(name: str, signature: inspect.Signature) -> _Maker:
     more_args = next((one.name for one in every if one.kind is one.VAR_POSITIONAL), None)
     more_kwargs = next((one.name for one in every if one.kind is one.VAR_KEYWORD and one.name in name), None)
     braces = name.count("{{")
+    numbered = _numbered(name, positional) if len(positional) == len(every) else None
 
     @lru_cache
     def check_call(count: int, *given: str) -> None:
@@ -95,6 +97,8 @@ def _from_template(name: str, signature: inspect.Signature) -> _Maker:
         signature.bind(*range(count), **dict.fromkeys(given))
 
     def make(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
+        if numbered and not kwargs and len(args) == len(positional) and _PLAIN.issuperset(map(type, args)):
+            return numbered.format(*args)
         check_call(len(args), *kwargs)
         values = {**defaults, **kwargs, **unnamed}
         values.update(zip(positional, args, strict=False))
@@ -108,6 +112,18 @@ def _from_template(name: str, signature: inspect.Signature) -> _Maker:
         return text
 
     return make
+
+
+def _numbered(name: str, parameters: list[str]) -> str | None:
+    """The template with positions in the place of names; None if a field is more than a bare parameter."""
+    parts = []
+    for text, field, form, conversion in _FORMATTER.parse(name):
+        parts.append(text.replace("{", "{{").replace("}", "}}"))
+        if field is not None:
+            if form or conversion or field not in parameters:
+                return None
+            parts.append(f"{{{parameters.index(field)}}}")
+    return "".join(parts)
 
 
 def _check_fields(name: str, values: Mapping[str, Any]) -> None:

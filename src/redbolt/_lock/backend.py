@@ -322,6 +322,8 @@ class LockBackend:
 
     def raise_timeout(self, engine: Sender) -> Generator[Step, Any, NoReturn]:
         """Raise the LockTimeout of a ``with`` statement that did not acquire the lock, with the reason."""
+        if not getattr(self.lock(), "_explains_timeout", True):
+            raise LockTimeout(f"lock {self.key!r} was not acquired in the time given", self.key)
         found = yield from foreign_type(engine, self.spec)
         why = other_kind(found) if found else "somebody else holds it"
         if not found and self.layout.holder_query is not None:

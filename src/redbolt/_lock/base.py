@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
+from asyncio import _get_running_loop, current_task
 from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar
@@ -75,6 +76,7 @@ class LockBase(ABC):
     _engine: Engine
     _client_error: ClientError = staticmethod(unchanged)
     _on_lost: OnLost | None = None
+    _explains_timeout = True  # whether a LockTimeout says who holds the lock, which takes two requests
     _fast_blocks: FastBlocks | None = None
     _fast_block: FastBlock | None = None
 
@@ -243,6 +245,8 @@ class LockBase(ABC):
     @property
     def held(self) -> bool:
         """Whether the current lease is valid, according to the local clock. No server is asked."""
+        if self._left_in_fast_block():
+            return True
         lease = self.lease
         return lease is not None and lease.held
 
@@ -250,8 +254,17 @@ class LockBase(ABC):
         """Seconds for which the current lease is still valid, according to the local clock; 0.0 if the lock
         is not held.
         """
+        if left := self._left_in_fast_block():
+            return left
         lease = self.lease
         return 0.0 if lease is None else lease.left()
+
+    def _left_in_fast_block(self) -> float:
+        block = self._fast_block
+        if block is None:
+            return 0.0
+        loop = _get_running_loop()
+        return block.left(None if loop is None else current_task(loop))
 
     @property
     def lost(self) -> Any:

@@ -26,20 +26,20 @@ _promoting = threading.RLock()  # reentrant for signal handlers; each step of a 
 def backend_of(lock: LockBase) -> LockBackend:
     """Create the backend of a lock, unless another thread is faster."""
     backend = lock._new_backend()  # first: with its queue, no further fast block begins
-    block = lock._fast_block
+    block, attributes = lock._fast_block, vars(lock)
     if block is not None and block.claim():
         with _promoting:
-            if "_backend" not in vars(lock):
+            if "_backend" not in attributes:
                 backend = block.backend = block.backend or backend
                 _promote(block, backend)
-                vars(lock)["_backend"] = backend
-            lock._fast_block = block.backend = block.caller = None
-            if holders.get(lock._key) is backend.lock:
-                del holders[lock._key]
+                if holders.get(lock._key) is backend.lock:
+                    del holders[lock._key]
+                attributes["_backend"] = backend  # last: nothing is repeated after this
+            attributes["_fast_block"] = block.backend = block.caller = None
     holder = holders.get(lock._key)
     if holder is not None and (other := holder()) is not None and other is not lock:
         backend_of(other)
-    created: LockBackend = vars(lock).setdefault("_backend", backend)
+    created: LockBackend = attributes.setdefault("_backend", backend)
     return created
 
 

@@ -22,7 +22,7 @@ _MOST: Final = 256
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes, timedelta))
 
 known: Final[dict[Hashable, Profile]] = {}
-"""The cache of `profile_for`. ``_core/profiles.pxi`` builds the same keys."""
+"""The cache of `profile_for`. ``_core/profiles.pxi`` builds the same keys, and adds an entry per class."""
 
 
 class Profile:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import ClassVar, Final
 
 from redbolt._base import process
@@ -67,6 +68,12 @@ end
 return false"""
 
 
+@lru_cache(256)
+def _forms(nodes: tuple[Node, ...], generation: int) -> tuple[bytes, bytes]:
+    """The formats of an owner, and of the end of a latch's name, in this generation of the process."""
+    return client_id(nodes) + b":%d", process.client_id(nodes)[-12:] + b"%020x"
+
+
 class _OwnersLayout(Layout):
     """A hash with a field for each owner."""
 
@@ -111,8 +118,8 @@ class RedissonLayout(_OwnersLayout):
     def _name_client(self) -> None:
         """Set the client id of this process for the nodes. A forked process has another id."""
         self._generation = process.generation
-        self._owner_form = client_id(self._nodes) + b":%d"
-        self._latch_form = self._latch + process.client_id(self._nodes)[-12:] + b"%020x"
+        self._owner_form, latch_suffix = _forms(self._nodes, self._generation)
+        self._latch_form = self._latch + latch_suffix
 
     def new_token(self) -> bytes:
         if self._generation != process.generation:

@@ -1,0 +1,174 @@
+"""A lock object for each use: what it costs, and that shared profiles neither go stale nor pile up."""
+
+import asyncio
+import copy
+import gc
+import os
+import pickle
+import sys
+import weakref
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+import redis
+
+import redbolt
+from redbolt._profile import profile
+from redbolt.node import as_node
+from tests.support.clients import eventually, raw
+
+PACKAGE = os.path.dirname(redbolt.__file__)
+
+
+@contextmanager
+def python_calls():
+    """Yield a list of the library's functions that begin or resume."""
+    calls = []
+
+    def note(frame, event, argument):
+        if event == "call" and frame.f_code.co_filename.startswith(PACKAGE):
+            calls.append(frame.f_code.co_qualname)
+
+    gc.disable()  # finalizers would count
+    sys.setprofile(note)
+    try:
+        yield calls
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+
+
+def block(make, *arguments, **options):
+    def line(name):
+        with make(*arguments, name, **options):
+            pass
+
+    return line
+
+
+LINES = {
+    "url": (3, lambda client, urls: block(redbolt.Lock, urls[0])),
+    "client": (3, lambda client, urls: block(redbolt.Lock, client)),
+    "lock_class": (3, lambda client, urls: block(client.lock, lock_class=redbolt.Lock)),
+    "connect": (4, lambda client, urls: block(redbolt.connect(client).lock)),
+    "locked": (7, lambda client, urls: redbolt.locked(client, "{name}")(lambda name: None)),
+    "skip": (9, lambda client, urls: redbolt.locked(client, "{name}", busy="skip")(lambda name: None)),
+    "RedLock": (3, lambda client, urls: block(redbolt.RedLock, urls, node_timeout=5)),
+    "ReentrantLock": (10, lambda client, urls: block(redbolt.ReentrantLock, client)),
+    "FairLock": (11, lambda client, urls: block(redbolt.FairLock, client)),
+    "Semaphore": (10, lambda client, urls: block(redbolt.Semaphore, client, permits=2)),
+}
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("way", LINES)
+def test_python_calls_of_a_block(valkeys, way):
+    most, make = LINES[way]
+    line = make(redis.Redis.from_url(valkeys[0].url), [node.url for node in valkeys])
+    for number in range(3):
+        with python_calls() as calls:
+            line(f"counted:{way}:{number}")
+    assert 0 < len(calls) <= most, " ".join(calls)
+
+
+def test_python_calls_of_an_async_block(valkey):
+    url = valkey.url
+
+    async def line(name):
+        with python_calls() as calls:
+            async with redbolt.asyncio.Lock(url, name):
+                pass
+        return calls
+
+    async def fewest():
+        return min([await line(f"counted:async:{number}") for number in range(5)], key=len)
+
+    calls = asyncio.run(fewest())
+    assert 0 < len(calls) <= 13, " ".join(calls)
+
+
+def test_a_skipped_call_does_not_ask_who_holds_the_lock(valkey):
+    raw(valkey, "SET", "skipped", "theirs")
+    raw(valkey, "CONFIG", "RESETSTAT")
+    assert redbolt.locked(valkey.url, "skipped", busy="skip", otherwise=7)(lambda: 1)() == 7
+    assert "cmdstat_get" not in raw(valkey, "INFO", "commandstats")
+
+
+def test_changed_settings_of_a_client_apply_to_the_next_lock(valkeys):
+    client = redis.Redis.from_url(valkeys[0].url)
+    for node in (valkeys[0], valkeys[0], valkeys[1], valkeys[1]):
+        client.connection_pool.connection_kwargs["port"] = node.port
+        with redbolt.Lock(client, "name"):
+            assert raw(node, "EXISTS", "name")
+
+
+def test_a_cluster_client_is_read_again_only_after_a_change(valkey):
+    client = redis.asyncio.RedisCluster(valkey.host, valkey.port)
+    assert as_node(client) is as_node(client)
+    for server in client.nodes_manager.startup_nodes.values():
+        server.connection_kwargs["password"] = "new"
+    assert as_node(client).password == "new"
+
+
+def test_a_sentinel_client_is_read_once(valkey):
+    client = redis.Sentinel([(valkey.host, valkey.port)]).master_for("main")
+    assert as_node(client) is as_node(client)
+
+
+def test_the_engine_variable_applies_to_the_next_lock(valkey, monkeypatch):
+    for engine in ("native", "native", "pure", "pure", "native"):
+        monkeypatch.setenv("REDBOLT_ENGINE", engine)
+        assert redbolt.Lock(valkey.url, "name").engine_choice.name == engine
+
+
+def test_options_are_not_mistaken_for_earlier_ones(valkey):
+    for timeout in (2, 2, 1, 1):
+        assert redbolt.Lock(valkey.url, "name", timeout).timeout == timeout
+    with pytest.raises(TypeError):
+        redbolt.Lock(valkey.url, "name", True)
+
+
+@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda lock: pickle.loads(pickle.dumps(lock))])
+def test_changed_attributes_reach_copies_but_not_other_locks(caller, valkey, clone):
+    lock = caller.api.Lock(valkey.url, "copied")
+    lock.order_id, lock.blocking = 17, False
+    caller.inside(lock)
+    twin, other = clone(lock), caller.api.Lock(valkey.url, "copied")
+    assert caller.inside(twin, lambda: (twin.held, twin.order_id, twin.blocking)) == (True, 17, False)
+    assert (hasattr(other, "order_id"), other.blocking) == (False, True)
+
+
+@pytest.mark.parametrize("listens", [False, True])
+def test_nothing_of_the_caller_is_kept_alive(caller, face, valkey, listens):
+    def use():
+        client, on_lost = redis.Redis.from_url(valkey.url), partial(print)
+        lock = getattr(caller.api, face)(client, "forgotten", on_lost=on_lost if listens else None)
+        caller.inside(lock)
+        return [weakref.ref(thing) for thing in (client, client.connection_pool, on_lost, lock)]
+
+    references = use()
+    eventually(lambda: gc.collect() >= 0 and not any(reference() for reference in references))
+
+
+VARIED = {
+    "name": lambda url, number: {"client": url},
+    "client": lambda url, number: {"client": redis.Redis.from_url(url)},
+    "timeout": lambda url, number: {"client": url, "timeout": 30 + number},
+    "retry": lambda url, number: {"client": url, "retry": redbolt.Retry(1 + number)},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("varied", VARIED)
+def test_memory_is_flat(face, valkey, varied, monkeypatch):
+    """A leak adds at least one object for each lock."""
+    monkeypatch.setattr(profile, "_MOST", 2)
+    count, sizes = 400, []
+    for batch in range(4):
+        for number in range(batch * count, (batch + 1) * count):
+            with getattr(redbolt, face)(name=f"flat:{number}", **VARIED[varied](valkey.url, number)):
+                pass
+        gc.collect()
+        sizes.append(sys.getallocatedblocks())
+    assert sizes[-1] - sizes[-2] < count / 2, sizes

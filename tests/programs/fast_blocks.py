@@ -1,0 +1,34 @@
+"""A forked child, or another greenlet, meets an open block. Under gevent no block is fast."""
+
+import os
+
+import redbolt
+from tests.programs import main
+
+
+def fork(url, face):
+    with getattr(redbolt, face)(url, "name") as lock:
+        child = os.fork()
+        if not child:
+            try:
+                lock.__exit__(None, None, None)
+            finally:
+                os._exit(lock.held or lock.acquire(blocking=False))
+        status = os.waitpid(child, 0)[1]
+        return {"fast": lock._fast_block is not None, "other holds": bool(status), "owned": lock.owned()}
+
+
+def greenlets(url, face):
+    import gevent.monkey
+
+    with getattr(redbolt, face)(url, "before"):
+        pass
+    gevent.monkey.patch_all(ssl=False)
+    with getattr(redbolt, face)(url, "name") as lock:
+        fast = lock._fast_block is not None
+        other = gevent.spawn(lambda: lock.held or lock.acquire(blocking=False))
+        return {"fast": fast, "other holds": other.get(), "owned": lock.owned()}
+
+
+if __name__ == "__main__":
+    main(globals())
