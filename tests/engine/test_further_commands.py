@@ -134,7 +134,7 @@ def test_any_number_of_arguments(kind: str, valkey: Any, count: int) -> None:
     engine, client = engine_of(kind, valkey.url), client_of(valkey)
     client.set(KEY.decode(), "me")
     keys = [b"key %d" % number for number in range(count)]
-    words = [b"receipt", *keys, b"me", b"1", b"1", b"", b"%d" % count, b"%d" % count, *keys]
+    words = [b"receipt", *keys, b"1", b"1", b"", b"me", b"", b"", b"", *keys]
     votes = engine.votes()
     engine.round(votes, COMMIT, KEY, (b"me", b"%d" % (2 + count), pack_arguments(words)), 1, SECOND)
     assert votes.verdict == GRANTED

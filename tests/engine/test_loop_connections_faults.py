@@ -584,7 +584,7 @@ async def test_tls(tmp_path: Path, valkey, loop_kind: str) -> None:
         async with Beat():
             assert (await asker.attempt()).verdict == GRANTED
             assert (await asker.ask(RELEASE, TOKEN)).deleted == 1
-        found = await asyncio.gather(*[asker.attempt(b"%d" % number) for number in range(300)])
+        found = await asyncio.gather(*[asker.attempt(b"%d" % number, limit=8) for number in range(300)])
         assert {votes.verdict for votes in found} == {GRANTED}
         given_up = asker.attempt()
         await turns(1)

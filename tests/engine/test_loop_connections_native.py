@@ -41,6 +41,7 @@ def memory() -> int:
 @on_loop
 async def test_it_needs_no_more_memory_after_many_rounds(valkey: LocalNode) -> None:
     """Also if attempts are refused, cancelled before or after their result, or not referred to."""
+    asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
     asker = Asker(engine_of(valkey.url))
     watch = Asker(engine_of(valkey.url), True)
 
@@ -94,8 +95,9 @@ async def test_a_dropped_future_is_kept_alive_only_until_its_result(valkey: Loca
 @on_loop
 async def test_many_tasks_ask_in_one_turn(valkey: LocalNode) -> None:
     """Together the commands are larger than what one thread may leave unanswered."""
+    asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
     asker = Asker(engine_of(valkey.url))
-    asked = [asker.attempt(b"%d" % number, token=None, limit=LONG) for number in range(6000)]
+    asked = [asker.attempt(b"%d" % number, token=None, lease=60, limit=LONG) for number in range(6000)]
     votes = [await one for one in asked]
     assert {one.verdict for one in votes} == {GRANTED}
     drops = [

@@ -409,6 +409,7 @@ def test_an_exception_in_acquire_was_swallowed(kind: str, blocking: bool) -> Non
 
 
 # brainix/pottery PR 272
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("end", "code"),
     [
