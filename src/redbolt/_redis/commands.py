@@ -456,9 +456,9 @@ QUEUE_QUIT, QUEUE_LEAVE, QUEUE_CALL = (
         native=0,
         writes=True,
         deletes=True,
-        undo=undo,
+        undo=index,
     )
-    for index, action, undo in ((54, "quit", 54), (55, "leave", 55), (56, "call", 55))
+    for index, action in ((54, "quit"), (55, "leave"), (56, "call"))
 )
 
 _COMMANDS: tuple[Command, ...] = (
