@@ -111,8 +111,8 @@ def test_others_go_on_when_a_lease_has_ended(data: Data, clock: Callable[[float]
     add.keys = ("number",)  # type: ignore[attr-defined]
     with pytest.raises(LockLost), queue.first("number") as tx:
         others = [queue.add(add) for _ in range(3)]
+        clock(31)  # first, or it might end the next holder's lease, too
         data.ask("DEL", NAME)
-        clock(31)
         for other in others:
             other.result()
         add(tx)

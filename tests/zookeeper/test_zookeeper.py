@@ -48,7 +48,8 @@ def test_one_at_a_time_in_the_order_of_arrival(people: People) -> None:
     lock, everybody = people.lock(), [people.new() for _ in range(4)]
     assert everybody[0].do(lock.acquire)
     assert everybody[0].do(lambda: lock.held)
-    assert SESSION / 2 < everybody[0].do(lock.left) < SESSION
+    assert 0 < everybody[0].do(lock.left) < SESSION
+    eventually(lambda: SESSION / 2 < everybody[0].do(lock.left) < SESSION)  # a slow acquire uses up time
     assert everybody[1].do(lock.locked)
     assert not everybody[1].do(lambda: lock.acquire(blocking=False))
     assert not everybody[1].do(lambda: lock.acquire(blocking_timeout=0.05))
@@ -133,7 +134,8 @@ def test_several_at_once(people: People) -> None:
     both, others = r.multi_lock("stock:2", "stock:1"), r.multi_lock("stock:3", "stock:2")
     assert one.do(both.acquire)
     assert (one.do(lambda: both.held), two.do(lambda: both.held)) == (True, False)
-    assert SESSION / 2 < one.do(both.left) < SESSION
+    assert 0 < one.do(both.left) < SESSION
+    eventually(lambda: SESSION / 2 < one.do(both.left) < SESSION)  # a slow acquire uses up time
     assert two.do(both.locked)
     assert not two.do(lambda: r.lock("stock:1").acquire(blocking=False))
     assert not two.do(lambda: others.acquire(blocking_timeout=0.05))
