@@ -4,6 +4,7 @@ import asyncio
 import gc
 import uuid
 import weakref
+from unittest import mock
 
 import pytest
 import redis
@@ -28,7 +29,7 @@ def test_a_block_takes_few_calls(client, monkeypatch):
         with python_calls() as calls, client.lock(f"order:{number}", 30, lock_class=Lock):
             pass
         runs.append(calls)
-    assert 0 < len(min(runs, key=len)) <= 19
+    assert 0 < len(min(runs, key=len)) <= 7
 
 
 def test_an_async_block_takes_few_calls(valkey):
@@ -44,12 +45,32 @@ def test_an_async_block_takes_few_calls(valkey):
         await close(client)
 
     asyncio.run(main())
-    assert 0 < len(min(runs, key=len)) <= 34
+    assert 0 < len(min(runs, key=len)) <= 31
 
 
 def test_the_token_is_a_random_uuid(client, kind):
-    with Lock(client, "name", engine=kind):
-        assert uuid.UUID(client.get("name").decode()).version == 4
+    tokens = set()
+    for _ in range(40):
+        with Lock(client, "name", engine=kind):
+            tokens.add(client.get("name").decode())
+    assert [uuid.UUID(token).version for token in tokens] == [4] * 40
+
+
+@pytest.mark.parametrize("method", ["do_acquire", "do_release"])
+def test_a_method_patched_on_the_class_is_called(client, kind, method):
+    patch = mock.patch.object(Lock, method, autospec=True, side_effect=getattr(Lock, method))
+    with patch as spy, Lock(client, "name", engine=kind) as lock:
+        token = lock.local.token
+    spy.assert_called_once_with(lock, token)
+
+
+@pytest.mark.parametrize("owner", ["client", "pool"])
+def test_a_replaced_encoder_makes_the_key(client, kind, owner):
+    encoder = client.get_encoder()
+    encoder.encoding = "latin-1"
+    (client if owner == "client" else client.connection_pool).get_encoder = lambda: encoder
+    with Lock(client, "é", engine=kind):
+        assert client.exists(b"\xe9")
 
 
 def test_changed_settings_count_for_the_next_lock(client, kind):

@@ -90,7 +90,7 @@ class AsyncLock(Common[Redis]):
         """
         if sleep is None:
             sleep = self.sleep
-        value = self._value(token)
+        value = self._shortcuts.token() if token is None else self._encode(token)
         if blocking is None:
             blocking = self.blocking
         if blocking_timeout is None:

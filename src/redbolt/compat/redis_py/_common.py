@@ -7,7 +7,6 @@ error they are repeated as often as the client's `Retry` says. A plan is a gener
 
 from __future__ import annotations
 
-import os
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
@@ -31,9 +30,9 @@ from redbolt._redis.commands import (
     Command,
 )
 from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt.compat.redis_py import _route
 from redbolt.compat.redis_py._errors import BEHIND, error_of
 from redbolt.compat.redis_py._library import REDIS, hand_to_own_lock, library_for
-from redbolt.compat.redis_py._route import route_for
 
 __all__ = ["Common", "Plan", "Question", "Steps"]
 
@@ -45,8 +44,6 @@ Question: TypeAlias = tuple[Command, tuple[bytes, ...]]
 """A command, and its arguments after the key."""
 Plan: TypeAlias = Generator[Question, Any, T]
 
-_UUID_RANDOM = 0xFFFFFFFF_FFFF_0FFF_3FFF_FFFFFFFFFFFF  # the random bits of a UUID of version 4
-_UUID_FIXED = 0x00000000_0000_4000_8000_000000000000
 _PAUSE_NS = 1_000_000
 _MOMENT_NS = 50_000_000  # time for a new connection, if the client retries without pauses
 _NO_KEY = (object(), b"")
@@ -91,7 +88,9 @@ class Common(ABC, Generic[C]):
         *,
         engine: str | None = None,
     ) -> None:
-        route = route_for(redis, self._for_asyncio, engine)
+        route = _route.known(redis, self._for_asyncio, engine)
+        if route is None:
+            route = _route.route_for(redis, self._for_asyncio, engine)
         if route is None:
             settings = {k: v for k, v in locals().items() if k not in ("self", "engine", "route")}
             library = library_for(redis, self._for_asyncio)
@@ -99,7 +98,7 @@ class Common(ABC, Generic[C]):
                 raise TypeError(f"this lock needs a {self._client_name}, not {type(redis).__name__}")
             hand_to_own_lock(self, library, self._ours(), settings)
             return
-        library, self._engine, self.engine_choice, self._limit_ns, _ = route
+        library, self._engine, self.engine_choice, self._limit_ns, self._shortcuts, _ = route
         self._library = library
         self._fault: Any = library.fault
         self.redis: Any = redis
@@ -152,12 +151,6 @@ class Common(ABC, Generic[C]):
         if last[0] is not self.name:
             self._last_key = last = (self.name, self._encode(self.name))
         return last[1]
-
-    def _value(self, token: Any) -> bytes:
-        """The value that an acquire sets."""
-        if token is not None:
-            return self._encode(token)
-        return b"%032x" % (int.from_bytes(os.urandom(16)) & _UUID_RANDOM | _UUID_FIXED)  # `uuid4` is slow
 
     def _forget(self, token: Any) -> None:
         """Clear a token that was released, unless another acquire has set its own by now."""
