@@ -78,7 +78,7 @@ def test_a_user_without_time_counts_and_is_warned_once(next_fence, face, valkeys
 @pytest.mark.slow
 def test_they_rise_in_turns_with_the_earlier_release(next_fence, face, valkeys):
     servers = [node.url for node in valkeys] if face == "RedLock" else valkeys[0].url
-    option = "" if face == "FencedLock" else "fence=True"
+    option = "" if face == "FencedLock" else "fence=True, node_timeout=1"
     program = f"import redbolt\nwith redbolt.{face}({servers!r}, 'lock', {option}) as lock: print(lock.fence)"
     seen = []
     for _ in range(2):

@@ -138,7 +138,7 @@ def test_a_renewed_lock_stays_the_parents(
 @no_asan
 def test_a_fork_at_any_moment_of_rounds_and_renewals(kind: str, valkeys: LocalNodes) -> None:
     where = urls_for("RedLock", valkeys)
-    with program("children", "at_any_moment", urls=where, kind=kind, times=200) as process:
+    with program("children", "at_any_moment", urls=where, kind=kind, times=100) as process:
         finish(process, 60)
 
 

@@ -100,7 +100,8 @@ def test_one_outage_after_the_other(cut: Cut) -> None:
     def looks() -> int:
         return sum(calls(server, "PTTL") for server in cut.servers)
 
-    waiting = Waiting(cut.thread_lock(timeout=LEASE))
+    lock = cut.thread_lock(timeout=LEASE)
+    waiting = Waiting(lock)
     quiet(cut, 0)
     for _ in range(4):
         cut.cut()
@@ -108,6 +109,7 @@ def test_one_outage_after_the_other(cut: Cut) -> None:
         before = looks()
         cut.heal()
         eventually(lambda before=before: looks() > before, what="it listens again")  # type: ignore[misc]
+        eventually(lambda: lock._queue.outage is None, what="the reply has arrived")
     cut.free()
     assert waiting.ended()[0]
 
