@@ -116,7 +116,9 @@ class LockBase(ABC):
             replica_timeout, replica_fsync,
         )  # fmt: skip
         if not fast.set_up_known(known, self, (client,), name, options):
-            self._set_up((as_node(client, self._blocks_threads),), name, options)
+            nodes = (as_node(client, self._blocks_threads),)  # only Python can read a cluster client
+            if not fast.set_up_known(known, self, nodes, name, options):
+                self._set_up(nodes, name, options)
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)
 
