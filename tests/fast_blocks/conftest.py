@@ -41,6 +41,5 @@ def face(request):
 
 
 @pytest.fixture(autouse=True)
-def _native_engine(monkeypatch):
-    """Only the default engine, the native one, has fast blocks."""
-    monkeypatch.delenv("REDBOLT_ENGINE", raising=False)
+def _each_engine(monkeypatch, kind):
+    monkeypatch.setenv("REDBOLT_ENGINE", kind)

@@ -11,6 +11,7 @@ import copy
 import os
 import sys
 from collections.abc import Mapping
+from functools import lru_cache
 from inspect import iscoroutine
 from typing import Any, NamedTuple
 
@@ -86,7 +87,12 @@ PLAIN = KeyForm()
 
 def is_for_asyncio(client: Any) -> bool:
     """Return whether a client is for asyncio."""
-    return any(".asyncio." in f"{base.__module__}." for base in type(client).__mro__)
+    return _is_of_asyncio(type(client))  # type: ignore[arg-type]
+
+
+@lru_cache
+def _is_of_asyncio(kind: type) -> bool:
+    return any(".asyncio." in f"{base.__module__}." for base in kind.__mro__)
 
 
 def is_stock(client: Any) -> bool:

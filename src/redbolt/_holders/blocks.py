@@ -63,9 +63,11 @@ BETWEEN = frozenset((
 ))  # fmt: skip
 
 
-def anchor_of_block() -> object:
-    """The anchor of the block that the caller, a method such as ``__enter__``, begins or ends."""
-    frame = sys._getframe(2)
+def anchor_of_block(depth: int = 2) -> object:
+    """The anchor of the block that the caller, a method such as ``__enter__``, begins or ends. ``depth``
+    counts the frames up to that method's caller.
+    """
+    frame = sys._getframe(depth)
     while frame.f_code.co_name in BETWEEN and frame.f_back is not None:
         if (stack := _exit_stack_of(frame)) is not None:
             return stack

@@ -8,7 +8,7 @@ token and the renewal itself. These rules keep it apart from the general algorit
    `Lease`, and is an ordinary block from then on.
 3. A request that does not simply succeed goes on in the general algorithm, with its votes.
 
-``_core/fast_blocks.pxi`` implements the protocols of this module.
+``_core/fast_blocks.pxi`` and `redbolt._profile.python_blocks` implement the protocols of this module.
 """
 
 from __future__ import annotations
@@ -30,7 +30,17 @@ __all__ = ["SHARED", "FastBlock", "FastBlocks", "holders", "lease_of"]
 
 holders: Final[dict[bytes, weakref.ref[Any]]] = {}
 """By key, the lock object that has a fast block."""
-process.on_fork(holders.clear)
+mutex = threading.RLock()
+"""Held during a promotion. It is reentrant for signal handlers: each step may be repeated."""
+
+
+def _after_fork() -> None:
+    global mutex
+    mutex = threading.RLock()
+    holders.clear()
+
+
+process.on_fork(_after_fork)
 
 
 class FastBlock(Protocol):

@@ -95,6 +95,7 @@ class LockBackend:
         self.queue = self._new_queue()
         if layout.patience_ms and options.waiting is None:
             self.queue.method = Waiting("channel", "not waited yet")
+        self._use = self.queue.name.use()
         self.blocks = Blocks()
         self.watches = terms.renewed or options.on_lost is not None
         self.is_plain = (
@@ -107,7 +108,7 @@ class LockBackend:
         self.has_company = options.fence or options.replicas is not None
         self.has_shortcut = not options.fence or options.quorum == 1
         # A reentrant lock stays held without its lock object, and no fast block may overlook that.
-        self.name_entry = self.queue.name if layout.is_reentrant else None
+        self.name_entry = self._use if layout.is_reentrant else None
         self.first_hold = [Hold.of(terms)] if layout.is_reentrant else None
 
     def _new_queue(self, alone: bool = False) -> Queue:

@@ -4,12 +4,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any
 
-from redbolt._base import process
 from redbolt._engine.drivers import Sender, Step
+from redbolt._holders import fast_blocks
 from redbolt._holders.fast_blocks import FastBlock, holders, lease_of
 from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend
@@ -20,15 +19,13 @@ if TYPE_CHECKING:
 
 __all__ = ["backend_of", "continue_release", "interrupt_release", "withdraw"]
 
-_promoting = threading.RLock()  # reentrant for signal handlers; each step of a promotion may be repeated
-
 
 def backend_of(lock: LockBase) -> LockBackend:
     """Create the backend of a lock, unless another thread is faster."""
     backend = lock._new_backend()  # first: with its queue, no further fast block begins
-    block, attributes = lock._fast_block, vars(lock)
-    if block is not None and block.claim():
-        with _promoting:
+    with fast_blocks.mutex:
+        block, attributes = lock._fast_block, vars(lock)
+        if block is not None and block.claim():
             if "_backend" not in attributes:
                 backend = block.backend = block.backend or backend
                 _promote(block, backend)
@@ -36,8 +33,11 @@ def backend_of(lock: LockBase) -> LockBackend:
                     del holders[lock._key]
                 attributes["_backend"] = backend  # last: nothing is repeated after this
             attributes["_fast_block"] = block.backend = block.caller = None
-    holder = holders.get(lock._key)
-    if holder is not None and (other := holder()) is not None and other is not lock:
+        holder = holders.get(lock._key)
+        other = None if holder is None else holder()
+        if other is None:  # the object of a block that never ended may be gone
+            holders.pop(lock._key, None)
+    if other is not None and other is not lock:
         backend_of(other)
     created: LockBackend = attributes.setdefault("_backend", backend)
     return created
@@ -64,9 +64,12 @@ def withdraw(lock: LockBase, engine: Sender, block: Any) -> None:
         backend.blocks.forget(block)
         backend.undo(engine, block.state, None, [block.lease])
         return
+    block.anchor = None
     if block.renewal is not None:
         block.renewal.stop()
     backend.undo(engine, backend.holders.current(), block.votes, [])
+    if backend.queue.ticket is not None and not backend.queue.is_held_here():
+        backend.queue.ticket.leave(engine, backend.queue)
 
 
 def _released_lease(backend: LockBackend, block: FastBlock) -> Lease:
@@ -86,13 +89,5 @@ def interrupt_release(backend: LockBackend, state: HolderState, block: FastBlock
     """Give the caller the lease of a fast block whose delete was interrupted, so that it can be repeated."""
     lease = _released_lease(backend, block)
     backend.interrupt_release(state, lease)
-    if backend.queue.waiters:
+    if backend.queue.waiters or backend.queue.ticket:
         backend.queue.note_release(lease)
-
-
-def _after_fork() -> None:
-    global _promoting
-    _promoting = threading.RLock()
-
-
-process.on_fork(_after_fork)

@@ -26,6 +26,7 @@ from redbolt._lock.base import LockBase
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
 from redbolt._lock.promotion import continue_release, interrupt_release, withdraw
+from redbolt._profile.hot_blocks import enter_hot
 from redbolt._profile.layout import Layout
 from redbolt._profile.options import LockOptions
 from redbolt.errors import LockError
@@ -367,7 +368,7 @@ class SyncLock(LockBase):
         state = before = block = report = None
         began_ns = now_ns() if events.observers else 0
         try:
-            if fast is not None and fast.enter(self, begun):
+            if fast is not None and (fast.enter(self, begun) or (not begun and enter_hot(self, begun))):
                 if began_ns:
                     events.report("acquired", self, began_ns)
                 return self

@@ -12,6 +12,7 @@ from redbolt._engine.drivers import LockSpec, OpenTracker, Sender, Step
 from redbolt._holders.fast_blocks import FastBlocks, lease_of
 from redbolt._holders.reports import AcquireReport, ReleaseReport
 from redbolt._holders.states import HolderState
+from redbolt._profile.hot_blocks import HotBlock
 from redbolt._profile.layout import companion
 from redbolt._redis.quorum import GRANTED
 from redbolt._transaction.call import Call, Place
@@ -145,10 +146,14 @@ class BlockTransaction(Transaction):
                 changes.check_size()
                 if self._locks is None and (receipt_name := self._prepare_fast_commit()):
                     commit: Any = self._commit
-                    yield from commit.resolve(engine)
+                    fast = self._begun[0]
+                    is_hot = isinstance(fast, HotBlock)
+                    yield from (
+                        commit.resolve_and_leave(engine, fast.queue) if is_hot else commit.resolve(engine)
+                    )
                     if commit.written:
                         receipt_names.append(receipt_name)
-                    if not commit.written or self._keys.lock_key in names:
+                    if not commit.written or (fast.is_wanted() if is_hot else fast.key in names):
                         self._held().conclude(engine, commit)
                 else:
                     locks = self._held()

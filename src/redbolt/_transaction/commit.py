@@ -21,7 +21,7 @@ from redbolt._redis.quorum import GRANTED, SHORTFALL, UNDECIDED
 from redbolt._redis.server_errors import is_setup_fault, meaning_of, passes
 from redbolt._transaction.commands import Reply, Words, results_of
 from redbolt._transaction.script import Script
-from redbolt._waiting.queue import Reader
+from redbolt._waiting.queue import Queue, Reader
 from redbolt.errors import (
     LockError,
     LockLost,
@@ -112,6 +112,16 @@ class Commit:
                 yield Sleep(now_ns() + pause_ns)
                 pause_ns = min(2 * pause_ns, _LONGEST_PAUSE_NS)
         return None
+
+    def resolve_and_leave(self, engine: Sender, queue: Queue) -> Generator[Step, Any, None]:
+        """As `resolve`. The same request serves the next process in the queue on the server."""
+        ticket = queue.ticket
+        leaving = None if ticket is None else ticket.leaving()
+        if leaving is not None and not self.fits(leaving):
+            leaving = None
+        votes = yield from self.resolve(engine, leaving)
+        if ticket is not None:
+            ticket.leave(engine, queue, votes if leaving is not None and self.requests == 1 else None)
 
     def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
         """Find out whether the data was written.

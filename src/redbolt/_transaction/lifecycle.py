@@ -153,14 +153,13 @@ class HeldLocks:
             self._keep()
             raise
         waiter = self.first.successor
-        queue = self.first.backend.queue
-        ticket = queue.ticket if waiter is None else None
-        reader = waiter.reader if waiter is not None else None if ticket is None else ticket.leaving()
-        if reader is not None and not commit.fits(reader):
-            reader = None
-        votes = yield from commit.resolve(engine, reader)
-        if ticket is not None:
-            ticket.leave(engine, queue, votes if reader is not None and commit.requests == 1 else None)
+        votes = reader = None
+        if waiter is None and len(self.locks) == 1:
+            yield from commit.resolve_and_leave(engine, self.first.backend.queue)
+        else:
+            if waiter is not None and waiter.reader is not None and commit.fits(waiter.reader):
+                reader = waiter.reader
+            votes = yield from commit.resolve(engine, reader)
         if commit.written:
             receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
             if on_written is not None:

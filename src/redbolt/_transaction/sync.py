@@ -12,6 +12,7 @@ from redbolt._base import events, process
 from redbolt._engine.drivers import Sender, Step, run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.labels import place_label
+from redbolt._profile.hot_blocks import enter_hot
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call
 from redbolt._transaction.held_lock import HeldLock
@@ -19,6 +20,7 @@ from redbolt._transaction.keys import Key
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Transaction
 from redbolt._transaction.update import Update
+from redbolt._waiting.queue import Reader
 from redbolt.errors import LockError
 
 if TYPE_CHECKING:
@@ -68,6 +70,9 @@ class SyncTransaction(BlockTransaction):
         fast, call, engine = self._fast_blocks(), self._call, self._lock._engine
         try:
             is_fast = fast is not None and fast.enter(self._lock, self._begun, call.commands, len(call.items))
+            if fast is not None and not self._begun and call.queue is None:
+                reader = Reader(call.commands, len(call.items))
+                is_fast = enter_hot(self._lock, self._begun, call.options, reader)
             if is_fast and self._take_data():
                 return self
             locks = self._held()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Final
 
 from redbolt._base import process
@@ -15,9 +16,24 @@ __all__ = ["names", "queue_for", "queues_of"]
 
 
 class _Name(list[tuple[Command, weakref.ref[Queue]]]):
-    """The shared queues of one key, each with the command that acquires its lock. There is mostly one."""
+    """The shared queues of one key, each with the command that acquires its lock. There is mostly one.
 
-    __slots__ = ("__weakref__",)
+    Attributes:
+        users: refers to what `use` has returned, for as long as anything keeps that.
+    """
+
+    users: Callable[[], object] = staticmethod(lambda: None)
+
+    def use(self) -> object:
+        """Return what a backend keeps, and a hold that outlives its backend."""
+        with _lock:
+            use = self.users() or _Use((self,))
+            self.users = weakref.ref(use)
+            return use
+
+
+class _Use(list[_Name]):
+    """Keeps the entry of a key."""
 
 
 _names: weakref.WeakValueDictionary[bytes, _Name] = weakref.WeakValueDictionary()

@@ -230,6 +230,7 @@ class Queue:
     Attributes:
         engine: the engine for the lock's nodes.
         name: keeps the entry of its key in `redbolt._waiting.names`.
+        last_spec: a profile, and the `LockSpec` of its locks with this key; for waiters without a backend.
         waiters: in order of arrival. The first one asks the servers.
         lease: the valid lease held in this process, as far as is known.
         is_busy: whether a transaction waits for the reply to its first attempt or its commit. It wakes the
@@ -269,6 +270,7 @@ class Queue:
         "hot_until_ns",
         "is_busy",
         "known_first",
+        "last_spec",
         "last_votes",
         "lease",
         "method",
@@ -290,7 +292,8 @@ class Queue:
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
-        self.name: object = None
+        self.name: Any = None
+        self.last_spec: tuple[Any, Any] = None, None
         self._order: tuple[int, ...] = ()
         self.method = _NOT_WAITED
         self.reset()

@@ -47,7 +47,7 @@ from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting
 from redbolt.lease import Lease
 from redbolt.retry import jitter
 
-__all__ = ["Ticket", "keys_of_queue", "why_no_queue"]
+__all__ = ["Outcome", "Ticket", "keys_of_queue", "why_no_queue"]
 
 _RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
 _FRESH_NS: Final = 100_000_000  # a transaction begins on a reservation that is at most this old
@@ -87,14 +87,20 @@ def why_no_queue(queue: Queue, key: bytes) -> str:
     return reason if reason and now_ns() < until_ns else ""
 
 
-class _Message(NamedTuple):
-    """A reservation with data, in the form of the votes of an attempt."""
+class Outcome(NamedTuple):
+    """The result of a wait that has ended without an attempt, in the form of the votes of one."""
 
     token: bytes
     started_ns: int
     valid_until_ns: int
     values: list[bytes | None]
     maybe_written: int = 1
+    verdict: int = GRANTED
+    yes: int = 0
+
+    @property
+    def ended_ns(self) -> int:
+        return self.started_ns
 
     def replies(self) -> list[list[bytes | None]]:
         return [self.values]
@@ -293,9 +299,9 @@ class Ticket:
         if now_ns() > self._joined_ns + _FRESH_NS or self._round_trip_ns > _NEAR_NS:
             return False
         until_ns = validity_end_ns(self._joined_ns, _RESERVED_MS, drift_ns(_RESERVED_MS, 0.01))
-        votes: Any = _Message(self._value, self._joined_ns, until_ns, _values(data))
+        votes: Any = Outcome(self._value, self._joined_ns, until_ns, _values(data))
         waiter.reader.receive(self._value, votes)
-        granted(Lease(self._spec.key, self._spec.lease_ms, votes, waiter.owner))
+        granted(votes)
         return True
 
     def _take(

@@ -1,0 +1,101 @@
+"""The fast block of a thread that waits only for other processes, as a worker of gunicorn does on a hot key.
+
+All workers wait while one of them runs Python between its wake-up and its release. So it waits by the general
+algorithm, but holds the lock as a fast block. Its key has a queue, and rule 1 of
+`redbolt._holders.fast_blocks` is that no backend and no other waiter uses that.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from redbolt._base import events
+from redbolt._base.clock import now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import run
+from redbolt._engine.shared_tracker import tracker_for
+from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.fast_blocks import holders
+from redbolt._profile.options import AcquireOptions
+from redbolt._profile.python_blocks import PythonBlock, has_plain_methods
+from redbolt._redis.quorum import REFUSED
+from redbolt._waiting.names import queues_of
+from redbolt._waiting.queue import Queue, Reader, Waiter
+from redbolt._waiting.server_queue import Outcome
+from redbolt._waiting.turn import wait_for_turn
+from redbolt.errors import LockError
+from redbolt.lease import Lease
+
+__all__ = ["HotBlock", "enter_hot"]
+
+
+class HotBlock(PythonBlock):
+    """See the module."""
+
+    queue: Queue
+
+    def is_wanted(self) -> bool:
+        return self.queue.name.users() is not None or bool(self.queue.waiters)
+
+    def take(self, got: Any) -> None:
+        """Keep the votes of the grant."""
+        if isinstance(got, Lease):  # a holder in the process has come between, and hands the lock off
+            lease, got = got, Outcome(got.value, got.started_ns, got.valid_until_ns, [], got.maybe_written)
+            lease.end()
+        self.votes = got
+
+    def release(self, sender: Any, votes: Votes | None = None) -> None:
+        ticket = self.queue.ticket
+        leaving = None if ticket is None else ticket.leaving()
+        super().release(sender, None if leaving is None else sender.votes(leaving.commands, 1))
+        if ticket is not None:
+            ticket.leave(sender, self.queue, self.release_votes)
+
+
+def enter_hot(
+    lock: Any, begun: list[Any], options: AcquireOptions | None = None, reader: Reader | None = None
+) -> bool:
+    """As `FastBlocks.enter`, after that has sent nothing. If the time is over, the votes are a refusal."""
+    engine, key = lock._engine, lock._key
+    for queue in queues_of(key, lock._layout.acquire):
+        if queue.engine is engine and queue.name.users() is None and not queue.waiters and queue.is_hot():
+            break
+    else:
+        return False
+    retry, blocking, timeout = options[:3] if options else (lock.retry, lock.blocking, lock.blocking_timeout)
+    if (
+        not blocking
+        or timeout == 0
+        or retry.count is not None
+        or key in holders
+        or not has_plain_methods(lock)
+    ):
+        return False
+    block = HotBlock(lock, None, anchor_of_block(3), reader is not None)
+    profile, spec = queue.last_spec
+    if profile is not lock._profile or (block.layout is not None and block.layout.extra != spec.extra):
+        spec = lock._new_backend().spec
+        queue.last_spec = lock._profile, spec
+    if not spec.has_queue:
+        return False
+    started_ns = now_ns()
+    block.queue = queue
+    block.take(Outcome(b"", started_ns, 0, [], 0, REFUSED))
+    begun.append(block)
+    waiter = Waiter(spec, engine, block.caller.owner, True, reader, block.label)
+    deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
+    steps = wait_for_turn(
+        engine, spec, queue, waiter, None, None, retry, None, started_ns, deadline_ns, block.take,
+        partial(tracker_for, engine),
+    )  # fmt: skip
+    try:
+        run(steps, engine)
+    except LockError as error:
+        if events.observers:
+            events.report("failed", lock, started_ns, 0, error.causes)
+        raise
+    if reader is None or reader.received_with(block.votes.token) is block.votes:
+        return block.begin(lock)
+    block.anchor = None  # the general algorithm reads the data
+    return False
