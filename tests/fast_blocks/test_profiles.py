@@ -63,6 +63,7 @@ LINES = {
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("way", LINES)
+@pytest.mark.parametrize("kind", ["native"])
 def test_python_calls_of_a_block(valkeys, way):
     most, make = LINES[way]
     line = make(redis.Redis.from_url(valkeys[0].url), [node.url for node in valkeys])
@@ -72,6 +73,7 @@ def test_python_calls_of_a_block(valkeys, way):
     assert 0 < len(calls) <= most, " ".join(calls)
 
 
+@pytest.mark.parametrize("kind", ["native"])
 def test_python_calls_of_an_async_block(valkey):
     url = valkey.url
 

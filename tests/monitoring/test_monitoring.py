@@ -260,7 +260,7 @@ def test_fast_blocks_stay_fast(actors: Actors, kind: str, events: list[Event]) -
     run_block(actors, one, lock)
     run_block(actors, one, lock.transaction("stock"), lambda tx: tx.set("stock", 1))
     assert len(events) == 4
-    assert ("_backend" in vars(lock)) == (kind == "pure")
+    assert "_backend" not in vars(lock)
 
 
 def test_methods_that_were_bound_before(actors: Actors, counting: None) -> None:

@@ -1,0 +1,94 @@
+"""Fast blocks of a thread that has waited behind other processes."""
+
+import threading
+
+import pytest
+
+import redbolt
+from redbolt import LockLost, LockTimeout
+from redbolt._profile.hot_blocks import HotBlock
+from redbolt._redis.commands import QUEUE_QUIT
+from redbolt._waiting.server_queue import keys_of_queue
+from tests.support.clients import eventually, raw
+from tests.support.requests import InBackground
+
+
+class Rival:
+    """Another process, played by hand: it holds the lock, and is the first in its queue."""
+
+    def __init__(self, server, name):
+        self.server, self.name, self.keys = server, name, keys_of_queue(name.encode())
+        raw(server, "SET", name, "rival", "PX", 60_000)
+        raw(server, "ZADD", self.keys[0], 1, "rival")
+        redbolt.Lock(server.url, name)._queue.note_rivals()
+
+    def release_when_waited_for(self):
+        def release():
+            eventually(lambda: raw(self.server, "HLEN", self.keys[1]), 20)
+            raw(self.server, "EVAL", QUEUE_QUIT.variants[1][1], 3, self.name, *self.keys, "quit", "rival")
+
+        return InBackground(release)
+
+    def nothing_is_left(self):
+        eventually(lambda: not raw(self.server, "EXISTS", self.name, *self.keys))
+
+
+@pytest.fixture
+def rival(valkey, request, monkeypatch):
+    monkeypatch.setattr("redbolt._waiting.queue.RACE_NS", 60_000_000_000)  # it stays hot on a slow machine
+    return Rival(valkey, request.node.name)
+
+
+def test_it_needs_no_backend_and_has_a_full_lease(valkey, rival):
+    rival.release_when_waited_for()
+    with redbolt.Lock(valkey.url, rival.name) as lock:
+        assert isinstance(lock._fast_block, HotBlock)
+        assert lock.left() > 15
+        assert raw(valkey, "PTTL", rival.name) > 15_000
+    assert "_backend" not in vars(lock)
+    rival.nothing_is_left()
+
+
+@pytest.mark.parametrize("writes", [True, False])
+def test_a_transaction(valkey, rival, writes):
+    raw(valkey, "SET", "stock", 5)
+    rival.release_when_waited_for()
+    lock = redbolt.Lock(valkey.url, rival.name)
+    with lock.transaction("stock") as tx:
+        assert isinstance(lock._fast_block, HotBlock)
+        if writes:
+            tx["stock"] = int(tx["stock"]) - 1
+    assert raw(valkey, "GET", "stock") == (b"4" if writes else b"5")
+    rival.nothing_is_left()
+
+
+def test_another_thread_waits_for_it(valkey, rival):
+    entered = threading.Event()
+
+    def follow():
+        with redbolt.Lock(valkey.url, rival.name):
+            entered.set()
+
+    rival.release_when_waited_for()
+    with redbolt.Lock(valkey.url, rival.name) as lock:
+        queue = lock._fast_block.queue
+        following = InBackground(follow)
+        eventually(lambda: queue.waiters)
+        assert lock.held
+        assert not entered.is_set()
+    following.result()
+    rival.nothing_is_left()
+
+
+def test_its_loss_is_reported(valkey, rival):
+    rival.release_when_waited_for()
+    with pytest.raises(LockLost), redbolt.Lock(valkey.url, rival.name):
+        raw(valkey, "DEL", rival.name)
+    rival.nothing_is_left()
+
+
+def test_its_time_is_limited(valkey, rival):
+    for block in (lambda lock: lock, lambda lock: lock.transaction("stock")):
+        with pytest.raises(LockTimeout), block(redbolt.Lock(valkey.url, rival.name, blocking_timeout=0.05)):
+            raise AssertionError("the block does not begin")
+    eventually(lambda: raw(valkey, "ZRANGE", rival.keys[0], 0, -1) == [b"rival"])
