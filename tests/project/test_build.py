@@ -23,6 +23,7 @@ import pytest
 import redbolt
 from redbolt._base.installed import how_to_compile
 
+pytestmark = pytest.mark.timeout(600)  # Cython alone can take minutes on a busy machine
 ROOT = Path(__file__).parents[2]
 HIREDIS = Path("_core/hiredis")
 NOT_COPIED = shutil.ignore_patterns("__pycache__", "*.so", "*.egg-info")

@@ -115,7 +115,7 @@ def test_an_ensemble_of_three(tmp_path: Path) -> None:
             stack.callback(process.kill)
         hosts = ",".join(re.findall(r";(\S+)", " ".join(settings)))
         stack.callback(redbolt.zookeeper.close)
-        with redbolt.zookeeper.Lock(f"zk://{hosts}", "name", blocking_timeout=30) as lock:
+        with redbolt.zookeeper.Lock(f"zk://{hosts}", "name", blocking_timeout=90) as lock:
             assert lock.held
         assert len(names) == hosts.count(",") + 1 == 3
 

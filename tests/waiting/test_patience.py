@@ -117,6 +117,7 @@ def test_one_outage_after_the_other(cut: Cut) -> None:
 # ---- the servers do not come back ----
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_all_waiters_give_up_together_after_an_outage_of_one_lease_length(cut: Cut) -> None:
     """All give up at the same time, not one after the other."""
@@ -145,6 +146,7 @@ def test_who_came_later_gives_up_later(cut: Cut) -> None:
         assert lease <= at - one.began < lease + LATE + LEASE / 2
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_waiter_gives_up_before_a_first_waiter_with_a_longer_timeout(cut: Cut) -> None:
     first = Waiting(cut.thread_lock(timeout=LEASE), blocking_timeout=LEASE + 2 * LATE)

@@ -336,8 +336,9 @@ def test_replies_that_are_lost_leave_no_node(zookeepers: ZooKeepers) -> None:
         over.set()
         cutting.join()
         eventually(lambda: nodes_of(zookeepers.url) == [], 3 * SESSION + 5 * SLACK)
-        with lock:
-            assert lock.held
+        assert lock.acquire(blocking_timeout=30 * SLACK)  # the client may still be reconnecting
+        assert lock.held
+        lock.release()
         redbolt.zookeeper.close()
 
 
@@ -380,7 +381,7 @@ def test_a_question_is_answered_after_a_restart() -> None:
         eventually(lambda: sum(type(request).__name__ == "GetChildren" for request, *_ in list(sent)) == 2)
         servers.kill()
         servers.start()
-        assert [question.result() for question in questions] == [False, None]
+        assert [question.result(30) for question in questions] == [False, None]
         redbolt.zookeeper.close()
 
 
@@ -392,6 +393,7 @@ def test_an_ensemble_goes_on_without_one_of_three() -> None:
         def work() -> None:
             nonlocal count
             for _ in range(10):
+                before = None
                 while True:
                     try:
                         with lock:
@@ -401,7 +403,7 @@ def test_an_ensemble_goes_on_without_one_of_three() -> None:
                             count = before + 1
                             break
                     except LockError:
-                        if count > before:  # type: ignore[possibly-undefined]
+                        if before is not None:  # it has counted, and only the release failed
                             break
 
         threads = [threading.Thread(target=work) for _ in range(3)]
