@@ -41,8 +41,8 @@ class Lock(SyncLock):
             Then it is released, so that other processes can acquire it. Default 16; 0: never hand off.
         local_queue: True (the default): the waiters of this process form one queue, and only the first of
             them contacts the servers. False: each waiter tries for itself, and the lock is not handed off.
-        waiting: ``"tracking"``, ``"channel"`` or ``"polling"`` forces a way of waiting. None (the default):
-            the first of them that the server supports. See the property `waiting`.
+        waiting: ``"queue"``, ``"tracking"``, ``"channel"`` or ``"polling"`` forces a way of waiting. None
+            (the default): the first of them that the server supports. See the property `waiting`.
         renew: whether the lease is renewed while it is held. None (the default): only without a ``timeout``.
             Renewal ends with the release, with the lock object, with the thread that holds the lock (if
             ``thread_local``), and with the process.

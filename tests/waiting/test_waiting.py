@@ -150,7 +150,7 @@ def test_a_way_that_does_not_exist(kind: str, valkey: LocalNode, way: Any) -> No
     ]
     for make in makers:
         with pytest.raises(
-            ValueError, match="waiting must be None or one of tracking, channel, polling, not"
+            ValueError, match="waiting must be None or one of queue, tracking, channel, polling, not"
         ):
             make(engine=kind, waiting=way)
 

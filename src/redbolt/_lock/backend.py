@@ -89,7 +89,7 @@ class LockBackend:
             announce=layout.announce,
             retry_ns=layout.retry_ms * 1_000_000,
             confirmation=options.replicas.command() if options.replicas else (),
-            has_queue=layout.has_queue and options.local_queue and options.waiting is None,
+            has_queue=layout.has_queue and options.local_queue and options.waiting in (None, "queue"),
             is_renewed=terms.renewed,
         )  # fmt: skip
         self.queue = self._new_queue()

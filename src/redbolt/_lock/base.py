@@ -239,8 +239,9 @@ class LockBase(ABC):
 
     @property
     def waiting(self) -> Waiting:
-        """How `acquire` waits while the lock is taken: "tracking" (the server reports changes of the key),
-        "channel" (the release publishes a message) or "polling". The attribute ``reason`` says why.
+        """How `acquire` waits while the lock is taken: "queue" (behind other processes, on the server),
+        "tracking" (the server reports changes of the key), "channel" (the release publishes a message) or
+        "polling". The attribute ``reason`` says why.
         """
         return self._queue.method
 

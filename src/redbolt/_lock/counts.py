@@ -85,7 +85,8 @@ def take_permits(
     taking = semaphore
     if count != 1:
         taking = copy(semaphore)
-        taking.spec = semaphore.spec._replace(extra=(b"%d" % check_permits(count),))
+        # In the queue on the server it would hold up those for whom there are enough.
+        taking.spec = semaphore.spec._replace(extra=(b"%d" % check_permits(count),), has_queue=False)
     state = HolderState(0)  # for this call alone: nobody knows afterwards who has them
     owner = semaphore.holders.number()
     try:

@@ -92,6 +92,10 @@ def _for_layout(options: LockOptions, layout: type[Layout]) -> LockOptions:
         raise ValueError("fence=True is for Lock and RedLock; a reentrant lock with a fence is FencedLock")
     if options.waiting == "channel" and issubclass(layout, StringLayout):
         raise ValueError("waiting must not be 'channel': nothing is published when this lock is released")
+    if options.waiting == "queue" and not (layout.has_queue and options.local_queue):
+        raise ValueError(
+            "waiting='queue' is for plain and reentrant locks and semaphores, with local_queue=True"
+        )
     if layout.has_fence or layout.hand_off is None:
         return options._replace(fence=layout.has_fence, max_handoffs=0)
     return options

@@ -268,6 +268,7 @@ class CountLayout(Layout):
     redis_type = "string"
     is_shared = True
     retry_ms = 400  # a change between an attempt and the request for news is not reported
+    has_queue = True
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         self.extra = (b"1",)

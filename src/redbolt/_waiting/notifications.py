@@ -25,7 +25,7 @@ from redbolt.retry import jitter
 
 __all__ = ["METHODS", "Notifications"]
 
-METHODS: Final = ("tracking", "channel", "polling")
+METHODS: Final = ("queue", "tracking", "channel", "polling")
 _NEVER: Final = (1 << 63) - 1
 _GAP_NS: Final = 2_000_000  # minimum gap between a fruitless notification and the response to the next one
 _GAPS: Final = 18  # with many competitors the gap is the usual wait divided by this
@@ -62,8 +62,9 @@ class Notifications:
         self._queue = queue
         self._waiter = waiter
         self._forced = waiting is not None
+        self._needs_queue = waiting == "queue"
         if waiting is not None:
-            self._methods = [waiting]
+            self._methods = ["tracking" if self._needs_queue else waiting]  # as the first in the queue does
             if waiting == "polling":  # the other methods set this when they start
                 queue.method = Waiting(waiting, "it was asked for")
         else:
@@ -101,7 +102,7 @@ class Notifications:
     def _best_ways(self) -> list[str]:
         if self._target.methods:
             return list(self._target.methods)
-        return [method for method in METHODS if method != "channel" or self._target.channel]
+        return [method for method in METHODS[1:] if method != "channel" or self._target.channel]
 
     def fails(self) -> bool:
         """Whether tracking fails repeatedly, or no node can report changes. The waiter then has to poll with
@@ -147,6 +148,9 @@ class Notifications:
             self._waiter.tracker = tracker
             if self._target.has_queue and (why := why_no_queue(self._queue, self._target.key)):
                 self._queue.method = Waiting(method, f"there is no queue on the server: {why}")
+                if self._needs_queue:
+                    key = self._target.key
+                    raise SetupError(f"cannot wait for {quoted(key)}: {self._queue.method.reason}", key, {})
             elif self._queue.method != method or self._queue.method.reason == "not waited yet":
                 reason = "it was asked for" if self._forced else "the best that there is"
                 self._queue.method = Waiting(method, reason)

@@ -13,6 +13,7 @@ exclusion. ``queue.lua`` keeps it, on one node.
 5. A sleeper checks its place after a while, and from then on after each change of the key. If the first is
    still the same and the lock is free, it takes the lock and calls the roll: the queue is emptied, and those
    who are alive join again with their old times of arrival. So any number of frozen waiters cost one delay.
+   If other clients keep the lock busy meanwhile, the sleeper watches the key as the first should.
 6. Now and then a release leaves a hot lock free for a moment, for clients that know no queue.
 """
 
@@ -58,6 +59,8 @@ _LONG_LEASE_MS: Final = 10_000  # and only if the engine tells its lease from th
 _CHECK_NS: Final = 250_000_000
 _STAGGER_NS: Final = 4_000_000  # for each place, so that the next in line checks first
 _STAGGERED: Final = 32
+_BUSY_NS: Final = 2_000_000_000  # a key that changes within this time is hardly just being renewed
+_MOST_BUSY: Final = 5  # so many such changes in a row end the sleep at any place
 _ENDLESS_NS: Final = 5_000_000_000  # between checks of a key without a TTL
 _LIFE_MS: Final = 60_000  # the queue outlives the key by so much
 _REFRESH_NS: Final = 30_000_000_000
@@ -76,6 +79,8 @@ _refusals: weakref.WeakKeyDictionary[Engine, tuple[str, int]] = weakref.WeakKeyD
 def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
     """The keys of the tickets and of the sleepers."""
     tickets = companion("redbolt_queue", key)
+    if b"{" in key:  # the locks "a" and "{a}" must not serve each other's waiters
+        tickets += b":tickets"
     return tickets, tickets + b":sleepers"
 
 
@@ -118,7 +123,9 @@ class Ticket:
     is_first = tries_now = is_held = False
     _is_listed = _has_tried = False
     _mailbox: Mailbox | None = None
-    _joins = 0
+    _is_behind = False  # whether it has others ahead, so that getting the lock overtakes them
+    _was_alone = False  # whether it found neither a queue nor a holder
+    _joins = _busy_checks = _tracked_ns = 0
     _joined_ns = _round_trip_ns = _held_ns = 0
     _check_ns = 0  # when it joins, or joins again to check its place
     _delay_ns = 0  # from a change of the key to the check
@@ -168,6 +175,7 @@ class Ticket:
         for what, index, _, value in (yield from mailbox.listen(min(until_ns, self._check_ns))):
             if what == MESSAGE and value.startswith(self._value):
                 _, subject, rest = value.split(b" ", 2)
+                self._is_behind = False
                 if subject == b"reserved":
                     return self._begin(waiter, rest, granted) or (
                         yield from self._take(engine, waiter, granted)
@@ -200,6 +208,7 @@ class Ticket:
     def _join(self, engine: Sender, queue: Queue, mailbox: Mailbox | None) -> Generator[Step, Any, list[str]]:
         """Join the queue, or confirm the place. Returns the words of the reply; none if there is no queue."""
         self._joins += 1
+        self._is_behind = False
         sleeper, spec, votes = b"", self._spec, engine.votes()
         if mailbox is not None:
             sleeper = b"%b %d %d %b" % (mailbox.channel, self._joins, self._reserved_ms, self._reading[0])
@@ -214,10 +223,10 @@ class Ticket:
         text = votes.outcomes()[self._node][1]
         if votes.verdict == GRANTED:
             return text.split()
-        self._is_listed = False  # the engine has undone it
+        self._is_listed = self._joins > 1  # the engine undoes this join if it was sent, but no earlier one
         if text.partition(" ")[0].isupper() and not passes(meaning_of(text.encode())):
             self._refuse(text.removeprefix("NOQUEUE "))
-        elif len(engine.nodes) == 1:
+        elif len(engine.nodes) == 1 and not self.is_first:
             queue.last_votes = votes  # if no time is left for an attempt, the lock is not known to be taken
         self._do_without(engine, queue)
         return []
@@ -240,10 +249,11 @@ class Ticket:
             return False
         place, left_ms, now = int(reply[0]), int(reply[2]), now_ns()
         is_shared = isinstance(queue, SharedQueue)
-        self._arrival = reply[1].encode()
+        self._arrival, self._is_behind = reply[1].encode(), place > 0
         if place == 0:
             self._become_first(waiter, tries_now=left_ms == -2 or is_shared)
-            if self._joins == 1 and self.tries_now:
+            if self._joins == 1 and self.tries_now and self._was_hot:
+                self._was_alone = True
                 queue.forget_rivals()
             return False
         queue.note_rivals()
@@ -253,9 +263,19 @@ class Ticket:
         self._delay_ns = _CHECK_NS + stagger_ns
         self._check_ns = now + self._delay_ns
         if not is_same or mailbox is None:
+            self._busy_checks = 0
             return False
         if left_ms == -2 or is_shared:
-            return (yield from self._overtake(engine, waiter, granted))
+            arguments = self._spec.arguments(waiter.new_token())
+            return (yield from self._attempt(engine, waiter, arguments, granted))
+        self._busy_checks = self._busy_checks + 1 if now < self._tracked_ns + _BUSY_NS else 1
+        self._tracked_ns = now
+        if self._busy_checks > min(place, _MOST_BUSY):
+            if (yield from self._join(engine, queue, None)) == ["reserved"]:
+                return (yield from self._take(engine, waiter, granted))
+            self._is_behind = True
+            self._become_first(waiter, tries_now=True)
+            return False
         mailbox.may_rest = False  # reports of the key would pile up
         mailbox.tracker.track(self._spec.key, 1 << self._node, self._spec.node_timeout_ns)
         self._check_ns = now + stagger_ns + (_ENDLESS_NS if left_ms < 0 else left_ms * 1_000_000)
@@ -314,15 +334,6 @@ class Ticket:
             engine, waiter, (spec.key, waiter.new_token(), *spec[1:5], HAND_OFF, (self._value,)), granted
         )
 
-    def _overtake(
-        self, engine: Sender, waiter: Waiter, granted: Callable[[Votes | Lease], None]
-    ) -> Generator[Step, Any, bool]:
-        """Take a lock that the first does not take; see rule 5."""
-        if not (yield from self._attempt(engine, waiter, self._spec.arguments(waiter.new_token()), granted)):
-            return False
-        engine.undo(self._spec.key, self._value, 1 << self._node, QUEUE_CALL, self._keys)
-        return True
-
     def _attempt(
         self, engine: Sender, waiter: Waiter, arguments: Any, granted: Callable[[Votes | Lease], None]
     ) -> Generator[Step, Any, bool]:
@@ -347,10 +358,14 @@ class Ticket:
     def hold(self, queue: Queue) -> None:
         """The waiter has acquired the lock. If several may hold it, the next one tries now."""
         self._held_ns = now_ns()
+        if self._is_listed and self._is_behind:  # see rule 5
+            self._engine.undo(self._spec.key, self._value, 1 << self._node, QUEUE_CALL, self._keys)
         if self._is_listed and not isinstance(queue, SharedQueue):
             before, queue.ticket, self.is_held = queue.ticket, self, True
             if before is not None:
                 before.leave(self._engine, queue)
+        elif self._is_listed and not self._was_alone:
+            queue.note_rivals()
 
     def _quit(self, engine: Sender) -> None:
         """Give up the place and its reservation, unless the lock is held. Never blocks; may be called again.
@@ -393,6 +408,8 @@ class Ticket:
         if reply == [1]:
             queue.note_rivals()
         elif reply != [0]:
+            if not self._was_alone:  # no reply tells whether others wait
+                queue.note_rivals()
             engine.undo(self._spec.key, self._value, 1 << self._node, QUEUE_LEAVE, self._keys)
 
 

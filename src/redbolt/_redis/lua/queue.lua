@@ -8,7 +8,7 @@
 --   leave: ARGV[3] microseconds for which the next one leaves the lock free   ARGV[4] the digest of the reads that
 --     follow: for each further key in KEYS a command, and its field or nothing   reply: 1 if others wait, else 0
 --   quit: as leave, and a reservation for the ticket is deleted
---   call: empty the queue, make the ticket its first, and tell the others to join again   reply: 1
+--   call: empty the queue, make the ticket its first unless it has left, and tell the others to join again   reply: 1
 local call, pcall = redis.call, redis.pcall
 local lock, tickets, sleepers, action, ticket = KEYS[1], KEYS[2], KEYS[3], ARGV[1], ARGV[2]
 
@@ -18,6 +18,8 @@ if action == 'join' then
   end
   local may = ARGV[4] == '' and redis.acl_check_cmd
   if may and not (may('zrem', tickets, 0) and may('hget', sleepers, 0) and may('hgetall', sleepers)
+      and may('zrank', tickets, 0) and may('zrange', tickets, 0, 0) and may('pexpire', tickets, 0)
+      and may('hdel', sleepers, 0) and may('type', lock)
       and may('hset', sleepers, 0, 0) and may('del', tickets) and may('publish', 'redbolt_mailbox:', 0)) then
     return redis.error_reply('NOQUEUE the user lacks rights for it')
   end
@@ -43,10 +45,12 @@ if action == 'join' then
 end
 
 if action == 'call' then
-  local all = call('hgetall', sleepers)
+  local all, is_listed = call('hgetall', sleepers), call('zrank', tickets, ticket)
   call('del', tickets, sleepers)
-  call('zadd', tickets, 0, ticket)
-  call('pexpire', tickets, 60000)
+  if is_listed then
+    call('zadd', tickets, 0, ticket)
+    call('pexpire', tickets, 60000)
+  end
   for i = 1, #all, 2 do
     pcall('publish', string.match(all[i + 1], '^redbolt_mailbox:%x+') or 'redbolt_mailbox:', all[i] .. ' again ')
   end
@@ -94,10 +98,12 @@ while true do
   local mailbox, number, lease, digest = string.match(sleeper, '^(redbolt_mailbox:%x+) (%d+) (%d+) (%x*)')
   local reserved = pause == '0' and lease ~= '0' and call('set', lock, first, 'NX', 'PX', lease)
   local message = ' first ' .. pause
+  local values = reserved and digest ~= '' and digest == ARGV[4] and data() or ''
   if reserved then
-    message = ' reserved ' .. number .. (digest ~= '' and digest == ARGV[4] and data() or '')
+    message = ' reserved ' .. number .. values
   end
-  if pcall('publish', mailbox, first .. message) ~= 0 then
+-- PUBLISH reaches subscribers on other nodes without counting them, and one that gets data relies on the reservation.
+  if pcall('publish', mailbox, first .. message) ~= 0 or values ~= '' then
     return 1
   end
 -- Nobody listens: its process is gone.

@@ -1,0 +1,192 @@
+"""A release serves one waiting process, in the order of arrival."""
+
+import pytest
+from redis.crc import key_slot
+
+from redbolt import LockLost
+from redbolt._waiting import server_queue
+from redbolt.local import LocalCluster, LocalSentinels
+from tests.servers.test_cluster import Move
+from tests.support.clients import eventually, raw
+from tests.support.monitor import Monitor
+from tests.support.rivals import LIMIT, SLEEPERS, TICKETS, TYPES
+
+pytestmark = pytest.mark.usefixtures("only_messages")
+STOCK = "{name}stock"
+
+
+@pytest.mark.parametrize("face", TYPES)
+def test_a_release_wakes_only_the_next(rivals, face):
+    rivals.face = face
+    line = [rivals.holder(), *(rivals.waiter() for _ in range(3))]
+    assert all(0 < rivals.ask("TTL", key) <= 90 for key in (TICKETS, SLEEPERS))
+    sleepers = rivals.ask("HLEN", SLEEPERS)
+    with Monitor(rivals.server) as monitor:
+        rivals.serve(*line)
+        seen = monitor.seen()
+    assert sum(words[0] == ".PUBLISH" and "mailbox" in words[1] for words in seen) == sleepers
+    assert not any("join" in words for words in seen)
+
+
+@pytest.mark.parametrize("face", TYPES)
+def test_a_holder_that_comes_again_goes_to_the_end(rivals, face):
+    rivals.face = face
+    holder, *others = rivals.holder(), rivals.waiter(), rivals.waiter()
+    holder.release()
+    assert getattr(holder.lock, "_lock", holder.lock)._queue.is_hot()
+    others[0].holds()
+    rivals.listed(1 if "Semaphore" in face else 2)
+    holder.acquire()
+    rivals.listed(2 if "Semaphore" in face else 3)
+    rivals.serve(*others, holder)
+
+
+def test_a_semaphore_serves_as_many_as_it_has_permits(rivals):
+    rivals.face = "Semaphore"
+    holders = [rivals.new(permits=2).acquire().holds() for _ in range(2)]
+    line = [rivals.waiter(permits=2) for _ in range(4)]
+    for pair in (line[:2], line[2:]):
+        assert not any(rival.got.done() for rival in pair)
+        for holder in holders:
+            holder.release()
+        holders = [rival.holds() for rival in pair]
+    for holder in holders:
+        holder.release()
+    rivals.listed(0)
+
+
+def test_names_that_differ_in_braces_have_separate_queues():
+    names = [b"a", b"{a}", b"{a}:sleepers", b"{a}:tickets"]
+    keys = {key for name in names for key in server_queue.keys_of_queue(name)}
+    assert len(keys) == 8
+    assert {key_slot(key) for key in keys} == {key_slot(b"a")}
+
+
+@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
+def test_a_multi_lock_gives_up_the_places_of_its_members(rivals, face):
+    rivals.face = face
+    holder, both = rivals.holder(), rivals.new()
+    other = getattr(both.api, face)(both.url, "other", engine=rivals.kind, node_timeout=2)
+    both.lock = both.api.MultiLock(both.lock, other)
+    both.acquire()
+    rivals.listed(2)
+    rivals.serve(holder, both, rivals.waiter())
+
+
+def test_a_holder_that_has_lost_its_lease_gives_up_its_place(rivals):
+    holder, waiter = rivals.holder(), rivals.waiter()
+    rivals.ask("DEL", "name")
+    with pytest.raises(LockLost):
+        holder.release()
+    rivals.serve(waiter)
+
+
+@pytest.fixture
+def sellers(rivals, monkeypatch):
+    """A transaction that has the hot lock, and one that waits for it."""
+    monkeypatch.setattr(server_queue, "_FRESH_NS", 400_000_000)
+    monkeypatch.setattr(server_queue, "_NEAR_NS", 400_000_000)
+    rivals.transaction(warm := rivals.new()).got.result(LIMIT)["{name}other"] = 1
+    warm.commit()  # the server knows the script now
+    second, first = rivals.holder(), rivals.transaction(rivals.new())
+    rivals.listed(2)
+    second.release()
+    first.got.result(LIMIT)
+    rivals.transaction(second)
+    rivals.listed(2)
+    return first, second
+
+
+@pytest.mark.parametrize("value", [b"", b"3:a =\r\n\0\xff:", None, b"x" * 20_000], ids=lambda v: repr(v)[:9])
+def test_a_transaction_sees_what_the_one_before_has_written(rivals, sellers, value):
+    first, second = sellers
+    if value is not None:
+        first.got.result()[STOCK] = value
+    first.commit()
+    assert second.got.result(LIMIT)[STOCK] == value
+    second.commit()
+    rivals.listed(0)
+
+
+@pytest.mark.timing
+def test_a_transaction_outlasts_the_reservation_on_which_it_began(rivals, sellers):
+    first, second = sellers
+    first.got.result()[STOCK] = 1
+    first.commit()
+    tx = second.got.result(LIMIT)
+    assert [rivals.ask("GET", "name")] == rivals.ask("ZRANGE", TICKETS, 0, -1)
+    eventually(lambda: 20_000 < rivals.ask("PTTL", "name") < 29_400)
+    assert second.do(second.lock.left) > 20
+    tx[STOCK] = int(tx[STOCK]) + 1
+    second.commit()
+    assert rivals.ask("GET", STOCK) == b"2"
+
+
+@pytest.mark.timing
+def test_a_reservation_with_data_stays_although_nobody_seems_to_listen(rivals, sellers):
+    """PUBLISH does not count subscribers on replicas and on other nodes of a cluster, but reaches them."""
+    first, second = sellers
+    [ticket] = rivals.ask("HKEYS", SLEEPERS)
+    mailbox, rest = rivals.ask("HGET", SLEEPERS, ticket).split(b" ", 1)
+    rivals.ask("HSET", SLEEPERS, ticket, b"redbolt_mailbox:0 " + rest)
+    first.got.result()["{name}other"] = 2
+    first.commit()
+    rivals.ask("PUBLISH", mailbox, b"%b reserved %b=:" % (ticket, rest.split()[0]))
+    second.got.result(LIMIT)
+    assert rivals.ask("GET", "name") == ticket
+    second.commit()
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster() as made:
+        yield made
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("face", ["Lock", "ReentrantLock", "Semaphore"])
+def test_in_a_cluster(cluster, rivals, face):
+    rivals.face = rivals.name = face
+    rivals.url, rivals.server = cluster.url, Move(cluster, face).source
+    rivals.serve(rivals.holder(), rivals.waiter(), rivals.waiter())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["a{b", "a}b", "a{}b"])
+def test_a_name_whose_queue_would_be_in_another_slot(cluster, rivals, name):
+    rivals.url, rivals.name = cluster.url, name
+    holder, waiter = rivals.new().acquire().holds(), rivals.new().acquire()
+    eventually(lambda: "no queue" in waiter.lock.waiting.reason)
+    rivals.serve(holder, waiter)
+
+
+def serve_in_any_order(line):
+    while line:
+        [holder] = eventually(lambda: [rival for rival in line if rival.got.done()], 5)
+        holder.holds().release()
+        line.remove(holder)
+
+
+@pytest.mark.slow
+def test_a_slot_moves(cluster, rivals, quick_checks):
+    move = Move(cluster, "name")
+    rivals.url, rivals.server = cluster.url, move.source
+    line = [rivals.new(timeout=30).acquire().holds(), *(rivals.waiter(timeout=30) for _ in range(3))]
+    move.begin()
+    move.keys()
+    move.end()
+    serve_in_any_order(line)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["valkey"], indirect=True)
+def test_with_sentinels_and_a_failover(rivals, monkeypatch):
+    with LocalSentinels(replicas=1) as group:
+        rivals.url, rivals.server = group.url, group.primary
+        rivals.serve(rivals.holder(), rivals.waiter(), rivals.waiter())
+        monkeypatch.undo()
+        line = [rivals.holder(), rivals.waiter(), rivals.waiter()]
+        [replica] = [node for node in group.servers if node is not rivals.server]
+        eventually(lambda: raw(replica, "ZCARD", TICKETS) == 3, 10)
+        group.fail_over()
+        serve_in_any_order(line)

@@ -1,0 +1,109 @@
+"""Where there can be no queue, waiters watch the key or poll."""
+
+import re
+from contextlib import suppress
+
+import pytest
+
+import redbolt
+from tests.family.test_permissions import COMMANDS, LOGIN, PAGE, PLACES, knows
+from tests.support.clients import eventually
+from tests.support.rivals import LIMIT
+from tests.support.twemproxy import sharding_proxy
+
+FACES = ["Lock", "ReentrantLock", "Semaphore", "PlainSemaphore"]
+
+
+@pytest.fixture
+def permit(rivals):
+    def permit(*rights):
+        known = [right for right in rights if right[0] != "+" or knows(rivals.server, right[1:])]
+        rivals.ask("ACL", "SETUSER", "clerk", "reset", "on", ">secret", *known)
+        rivals.url = rivals.url.replace("//", "//clerk:secret@")
+
+    yield permit
+    rivals.ask("ACL", "DELUSER", "clerk")
+
+
+def least(face):
+    return [*LOGIN, *(f"+{name}" for name in COMMANDS[face]), *PLACES[face]]
+
+
+def waits_without_queue(rivals, holder, way="tracking"):
+    waiter = rivals.new().acquire()
+    lock = getattr(waiter.lock, "_lock", waiter.lock)
+    eventually(lambda: lock.waiting == way and re.search("no queue|not know or permit", lock.waiting.reason))
+    rivals.serve(holder, waiter)
+
+
+@pytest.mark.parametrize("face", FACES)
+def test_the_least_rights(rivals, permit, face):
+    rivals.face = face
+    permit(*least(face))
+    waits_without_queue(rivals, rivals.new().acquire().holds())
+
+
+@pytest.mark.parametrize("face", FACES)
+def test_the_documented_rights_for_the_queue(rivals, permit, face, only_messages):
+    rivals.face = face
+    [row] = re.findall(r"^\| the queue .*", PAGE.read_text(), re.M)
+    permit(*least(face), *(word if word[0] in "~&" else f"+{word}" for word in re.findall("`(.*?)`", row)))
+    rivals.serve(rivals.holder(), rivals.waiter(), rivals.waiter())
+
+
+@pytest.mark.parametrize(
+    "lack",
+    [
+        "-zadd",
+        "-zrank",
+        "-zrange",
+        "-zrem",
+        "-hset",
+        "-hdel",
+        "-time",
+        "-publish",
+        "-subscribe",
+        "resetchannels",
+        "-client|tracking",
+    ],
+)
+def test_partial_rights(rivals, permit, lack):
+    holder = rivals.holder()
+    permit("allcommands", "~*", "&*", lack)
+    waits_without_queue(rivals, holder, "polling" if "tracking" in lack else "tracking")
+
+
+def test_a_sharding_proxy(rivals, tmp_path):
+    with sharding_proxy(rivals.nodes, tmp_path) as rivals.url:
+        holder, *waiters = everybody = [rivals.new() for _ in range(3)]
+        for number, rival in enumerate(everybody * 2):  # the proxy hangs up on deletes that it does not know
+            with (
+                suppress(redbolt.ReleaseUnconfirmed),
+                redbolt.Lock(rival.url, f"{number}", engine=rivals.kind),
+            ):
+                pass
+        holder.acquire().holds()
+        for waiter in waiters:
+            waiter.acquire()
+        eventually(lambda: all(waiter.lock.waiting == "polling" for waiter in waiters))
+        holder.release()
+        eventually(lambda: any(waiter.got.done() for waiter in waiters))
+        rivals.serve(*sorted(waiters, key=lambda waiter: not waiter.got.done()))
+
+
+def test_the_queue_can_be_demanded(rivals, permit):
+    holder, waiter = rivals.holder(), rivals.waiter(waiting="queue")
+    assert waiter.lock.waiting == "queue"
+    permit(*least("Lock"))
+    with pytest.raises(redbolt.SetupError, match=r"no queue on the server.*NOPERM"):
+        rivals.new(waiting="queue").acquire().got.result(LIMIT)
+    rivals.serve(holder, waiter)
+
+
+@pytest.mark.parametrize(
+    ("face", "options"),
+    [("ReadWriteLock", {}), ("Lock", {"local_queue": False})],
+)
+def test_the_queue_cannot_be_demanded_of_a_lock_without_one(valkey, face, options):
+    with pytest.raises(ValueError, match="waiting='queue' is for"):
+        getattr(redbolt, face)(valkey.url, "name", waiting="queue", **options)
