@@ -56,7 +56,7 @@ class Reader:
         self.commands = commands
         self.count = count
         self.run: Any = None
-        self._token = b""
+        self._token: bytes | None = None
 
     def receive(self, token: bytes, votes: Votes) -> None:
         """Keep the votes of the request that has written this token. Its last replies are the data."""
