@@ -21,7 +21,7 @@ def main() -> None:
                 with counting:
                     busy += 1
                     most = max(most, busy)
-                time.sleep(0.02)  # the bank works
+                time.sleep(0.2)  # the bank works
                 with counting:
                     busy -= 1
 
