@@ -90,7 +90,7 @@ def _ignored_change() -> _Patches:
 
 def _ignored_expiry() -> _Patches:
     """A commit brings back a key that has expired."""
-    yield from _commits(b"or digest ~=", b"or value and digest ~=")
+    yield from _commits(b"if value ~= (", b"if value and value ~= (")
 
 
 def _no_rollback() -> _Patches:

@@ -51,7 +51,11 @@ class Script:
         fields: list[bytes] = []
         for item, value in seen.items():
             if changes.touches(item[1]):
-                digest = b"" if value is None else sha1(value, usedforsecurity=False).hexdigest().encode()
+                digest = value or b""
+                if value is not None and not (
+                    len(value) < 16 and value.isdigit()
+                ):  # a count is its own digest
+                    digest = sha1(value, usedforsecurity=False).hexdigest().encode()
                 checks.append(b"%d:%.1b:%.16b" % (numbers[item[1]], item[0], digest))
                 fields += item[2:]
         self._checks = b" ".join(checks)

@@ -1,7 +1,8 @@
 -- How transaction_commit and transaction_run begin: nothing is written twice, without the locks, or over a change.
 -- KEYS the keys of the locks, the receipt, then the keys to write
 -- ARGV[1] the number of this commit under its token, from 1   ARGV[2] how many locks there are
--- ARGV[3] the checks, each as "3:G:digest ": the number of a key, what reads it, and the digest of the expected reply
+-- ARGV[3] the checks, each as "3:G:digest ": the number of a key, what reads it, and the expected reply, which is
+-- nothing, a number of up to 15 digits, or 16 digits of its SHA-1
 -- then for each lock: its token, the channel of a reentrant lock or nothing, the next holder's token or nothing, and
 -- the next holder's lease in milliseconds   then the fields and members of the checks
 -- reply: the status DONE, LOST, "CHANGED number of the key" or "FAILED number of the command, error"
@@ -44,7 +45,11 @@ for number, reader, digest in string.gmatch(ARGV[3], '(%d+):(%a):(%x*)') do
   else
     value, at = pcall(reader == 'H' and 'hget' or 'sismember', key, ARGV[at]), at + 1
   end
-  if type(value) == 'table' or digest ~= (value and string.sub(redis.sha1hex(tostring(value)), 1, 16) or '') then
+  value = value and tostring(value)
+  if value and #digest == 16 then
+    value = string.sub(redis.sha1hex(value), 1, 16)
+  end
+  if value ~= (digest ~= '' and digest) then
     return refuse('CHANGED ' .. number)
   end
 end
