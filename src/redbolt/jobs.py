@@ -193,7 +193,7 @@ class Leader(LeaderBase):
     def _work(self) -> None:
         while not self._closed:
             try:
-                if not self.lock.acquire(blocking_timeout=_TURN):
+                if not self._stand():
                     continue
             except LockError as error:
                 _log.warning("cannot stand for the lead: %s", error)
@@ -204,6 +204,20 @@ class Leader(LeaderBase):
             self._holds = True
             self._lead()
             self._holds = False
+
+    def _stand(self) -> bool:
+        """Wait for the lead for a while. Pauses of polling may be longer than that, and `close` ends them."""
+        if self.lock.acquire(blocking_timeout=_TURN):
+            return True
+        retry, tries = self.lock.retry, 0
+        while self.lock.waiting == "polling":
+            tries += 1
+            self._changed.clear()
+            if self._closed or self._changed.wait(retry.pause(tries)):
+                break
+            if self.lock.acquire(blocking=False):
+                return True
+        return False
 
     def _lead(self) -> None:
         """Lead until the lock is lost, or until this object is closed."""

@@ -135,6 +135,20 @@ def test_a_fair_lock_has_one_order_for_both(ours: Actors, java: JavaRedisson) ->
     eventually(lambda: ours.ask("EXISTS", "name", QUEUE) == 0)
 
 
+def test_a_dead_waiter_of_ours_does_not_stall_theirs(ours: Actors, java: JavaRedisson) -> None:
+    lock, holder, theirs = ours.lock("FairLock", 600), ours.new(), java.lock("name", "1", "fair")
+    places, dead = "redisson_lock_timeout:{name}", "1@host:1"
+    holder.do(lock.acquire)
+    ours.ask("RPUSH", QUEUE, dead)
+    ours.ask("ZADD", places, int(time.time() * 1000) + 60_000, dead)
+    waiting = theirs.start_lock()
+    eventually(theirs.has_sleeper)
+    ours.ask("ZADD", places, int(time.time() * 1000) + 300, dead)
+    holder.do(lock.release)
+    waiting.result(10)
+    theirs.unlock()
+
+
 @pytest.mark.timing
 def test_a_fair_lock_wakes_the_first_one_of_the_other_side(ours: Actors, java: JavaRedisson) -> None:
     lock, actor, theirs = ours.lock("FairLock", sleep=60), ours.new(), java.lock("name", "1", "fair")

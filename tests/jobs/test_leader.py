@@ -317,3 +317,16 @@ def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(kind: str, valk
 
     run(main)
     assert news == [True, False, "started", False]
+
+
+@pytest.mark.parametrize(("options", "grows"), [({}, True), ({"sleep": 0.1}, False)])
+def test_the_pauses_of_a_polling_standby_grow(kind, valkey, monkeypatch, options, grows):
+    pauses, pause = [], redbolt.Retry.pause
+    monkeypatch.setattr("redbolt.jobs._TURN", 0.005)
+    monkeypatch.setattr(redbolt.Retry, "pause", lambda *args: pauses.append(pause(*args)) or 0.002)
+    raw(valkey, "SET", "worker", "the leader")
+    with redbolt.leader(valkey.url, "worker", engine=kind, waiting="polling", **options) as me:
+        eventually(lambda: len(pauses) > 50)
+        raw(valkey, "DEL", "worker")
+        assert me.wait(5 * SLACK)
+    assert 1 < max(pauses) <= 3 if grows else max(pauses) <= 0.1

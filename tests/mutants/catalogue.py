@@ -308,7 +308,7 @@ MUTANTS = (
     ),
     _both(
         "last come, first served",
-        Change(LINE, "        self.waiters.append(waiter)\n", "        self.waiters.appendleft(waiter)\n"),
+        Change(LINE, "        self.waiters.append(waiter)\n", "        self.waiters.extendleft([waiter])\n"),
         tests=(f"{QUEUE}::test_first_come_first_served",),
     ),
     _both(

@@ -45,20 +45,19 @@ class Members:
     __slots__ = ("_by_mark",)
 
     def __init__(self) -> None:
-        self._by_mark: dict[int, list[Listener]] = {}
+        self._by_mark: dict[int, dict[Listener, None]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._by_mark)
 
     def enter(self, key_id: int, member: Listener) -> None:
         """Pass the events of a key to a listener from now on."""
-        self._by_mark.setdefault(key_id, []).append(member)
+        self._by_mark.setdefault(key_id, {})[member] = None
 
     def exit(self, key_id: int, member: Listener) -> None:
         """Stop passing the events of a key to a listener."""
-        members = self._by_mark.get(key_id, [])
-        if member in members:
-            members.remove(member)
+        members = self._by_mark.get(key_id, {})
+        members.pop(member, None)
         if not members:
             self._by_mark.pop(key_id, None)
 
@@ -72,7 +71,7 @@ class Members:
         if key_id:
             members = list(self._by_mark.get(key_id, ()))
         else:
-            members = list({member for several in list(self._by_mark.values()) for member in several})
+            members = list({member for several in list(self._by_mark.values()) for member in list(several)})
         for member in members:
             member.notify(event)
 

@@ -11,6 +11,7 @@ from redbolt._jobs.decorated import servers_of
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
+from redbolt.retry import Retry
 
 __all__ = ["GRACE", "LeaderBase"]
 
@@ -18,6 +19,7 @@ GRACE: Final = 0.5
 """Seconds that ``on_change(True)`` gets to return: before ``on_change(False)`` may overlap it, and again
 after that call. If it takes longer then, it may have started work since, so the call is repeated.
 """
+_STANDBY: Final = Retry(backoff=1.5, max_delay=3.0)  # where it has to poll, a standby may do so for months
 
 
 class LeaderBase:
@@ -40,6 +42,8 @@ class LeaderBase:
             raise TypeError(f"on_change must be callable or None, not {type(on_change).__name__}")
         # Any thread or task may ask the lock for its fence. A candidate waits for as long as it takes.
         options = {**options, "thread_local": False, "blocking": True, "blocking_timeout": None}
+        if "sleep" not in options and options.get("retry") is None:
+            options["retry"] = _STANDBY
         servers, plain = servers_of(client)
         self.lock: Any = getattr(self._module, plain)(servers, name, **options)
         # `holder` shows this call, and not a line of redbolt's thread or task.

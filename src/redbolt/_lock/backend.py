@@ -40,6 +40,7 @@ from redbolt._redis.commands import DELETE_LATCH
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.names import queue_for
 from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting
+from redbolt._waiting.readers import ReaderQueue
 from redbolt._waiting.turn import wait_for_turn
 from redbolt.errors import LockError, LockLost, LockNotOwned, LockTimeout, ReleaseUnconfirmed
 from redbolt.lease import Hold, Lease, Terms
@@ -114,6 +115,8 @@ class LockBackend:
     def _new_queue(self, alone: bool = False) -> Queue:
         """The queue for the waiters of this lock object, that of its name; or one for a waiter ``alone``."""
         kind = SharedQueue if self.layout.is_shared else Queue
+        if self.layout.is_shared and self.layout.other_side is not None:
+            kind = ReaderQueue
         return queue_for(
             self.engine, self.key, self.layout.acquire, kind, self.options.local_queue and not alone
         )

@@ -1,14 +1,26 @@
-"""Waiting for a lock whose order is kept by the server."""
+"""Waiting for a lock whose order is kept by the server.
+
+Each waiter takes its own place there. Only the first few of a process or event loop are awake: they listen
+and try. The others sleep, and the first sleeper confirms all their places. So a grant costs the same however
+many wait.
+"""
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
 
-from redbolt._engine import Votes
-from redbolt._engine.drivers import OpenTracker, Sender, Step
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._engine import MAX_KEY, Engine, Votes
+from redbolt._engine.drivers import Ask, LockSpec, OpenTracker, Sender, Step, Try, Wait
 from redbolt._profile.options import AcquireOptions
+from redbolt._redis.commands import FAIR_KEEP
+from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue, Waiter
+from redbolt._waiting.schedule import NEVER, Schedule
 from redbolt._waiting.turn import wait_for_turn
 from redbolt.lease import Lease
 
@@ -16,6 +28,93 @@ if TYPE_CHECKING:
     from redbolt._lock.backend import LockBackend
 
 __all__ = ["wait_in_server_queue"]
+
+_AWAKE: Final = 2  # the second one listens already when its turn comes
+_ARRIVAL_NS: Final = 1_000_000_000  # the longest that a thread waits for earlier ones to take their places
+
+
+class _Crowd:
+    """The threads of a process, or the tasks of a loop, that wait for one lock.
+
+    Attributes:
+        arriving: threads that are about to take a place. They do so one at a time, since they use different
+            connections, and the order here has to be that on the server.
+        sleeping: the sleepers, in that order.
+        tokens: those of the sleepers.
+        awake: the waiters that listen and try.
+        most_awake: how many may. It grows if a fault has put a sleeper before them on the server.
+        kept_ns: when the places of the sleepers were last confirmed.
+        fault: the votes on that, if the server did not answer.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self.arriving, self.sleeping = Queue(engine), Queue(engine)
+        self.tokens: set[bytes] = set()
+        self.awake: set[Waiter] = set()
+        self.most_awake = _AWAKE
+        self.kept_ns = now_ns()
+        self.fault: Votes | None = None
+        self._generation = process.generation
+
+    def arrive(self, waiter: Waiter, until_ns: int) -> Generator[Step, Any, None]:
+        """Wait until earlier threads have their places."""
+        self.arriving.join(waiter)
+        until_ns = min(until_ns, now_ns() + _ARRIVAL_NS)
+        while not self.arriving.is_first(waiter) and now_ns() < until_ns:
+            yield Wait(waiter.wake_event, until_ns)
+
+    def sleep(
+        self, engine: Sender, waiter: Waiter, schedule: Schedule, until_ns: int
+    ) -> Generator[Step, Any, bool]:
+        """Sleep until few are ahead, the time is over, or no try is left. Returns whether it has slept."""
+        has_slept = False
+        if schedule.counts_tries:
+            schedule.tries = 1
+            schedule.pause(now_ns())
+        while (now := now_ns()) < until_ns and self._generation == process.generation:
+            if now >= schedule.pause_until_ns:  # a pause counts as a try
+                schedule.tries += 1
+                schedule.pause(now)
+            is_first = self.sleeping.is_first(waiter)
+            keep_ns = self.kept_ns + waiter.target.retry_ns if is_first else NEVER
+            may_wake = schedule.tries_used_up or (is_first and len(self.awake) < self.most_awake)
+            if now >= keep_ns and (len(self.tokens) > 1 or not may_wake):
+                yield from self._keep_places(engine, waiter.target, until_ns)
+            elif may_wake:
+                break
+            else:
+                yield Wait(waiter.wake_event, min(until_ns, keep_ns, schedule.pause_until_ns))
+            has_slept = True
+        return has_slept
+
+    def _keep_places(self, engine: Sender, spec: LockSpec, until_ns: int) -> Generator[Step, Any, None]:
+        tokens = list(self.tokens)
+        at_once = MAX_KEY // (max(map(len, tokens)) + 1)
+        for start in range(0, len(tokens), at_once):
+            if now_ns() >= until_ns:
+                return  # the next sleeper does it
+            votes, owners = engine.votes(), b"\n".join(tokens[start : start + at_once])
+            yield Ask(votes, FAIR_KEEP, spec.key, (owners, *spec.extra), 1, spec.node_timeout_ns)
+            self.fault = None if votes.verdict in (GRANTED, REFUSED) else votes
+            if self.fault is not None:
+                break
+            if votes.verdict == REFUSED and len(self.awake) >= self.most_awake:
+                self.most_awake *= 2
+        self.kept_ns = now_ns()
+
+    def leave(self, waiter: Waiter, token: bytes) -> None:
+        """Remove a waiter, wherever it is. May be called again."""
+        self.awake.discard(waiter)
+        self.tokens.discard(token)
+        for queue in (self.arriving, self.sleeping):
+            queue.leave(waiter)
+            queue.wake_first()
+
+
+_crowds: weakref.WeakValueDictionary[tuple[weakref.ref[Sender], bytes], _Crowd] = (
+    weakref.WeakValueDictionary()
+)
+process.on_fork(_crowds.clear)
 
 
 def wait_in_server_queue(
@@ -40,15 +139,47 @@ def wait_in_server_queue(
     )
     queue = Queue(lock.engine)
     queue.last_votes = first  # they count if no time is left for another attempt
-    waiter = Waiter(spec, engine, owner, accepts_handoff=False)
+    member = Waiter(spec, engine, owner, accepts_handoff=False)
+    name = weakref.ref(engine), spec.key
+    crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock.engine))
+    retry, until_ns = options.retry, NEVER if deadline_ns is None else deadline_ns
+    votes: Votes | None = None
     acquired = False
     try:
+        if engine is lock.engine:
+            yield from crowd.arrive(member, until_ns)
+        crowd.tokens.add(token)
+        crowd.sleeping.join(member)
+        if now_ns() < until_ns:
+            votes = queue.last_votes = spec.votes(engine)
+            if (yield Try(votes, spec.arguments(token))):
+                got(votes)
+                acquired = True
+                return True
+        crowd.arriving.leave(member)
+        schedule = Schedule(retry)
+        if (yield from crowd.sleep(engine, member, schedule, until_ns)):
+            votes, queue.last_votes = None, crowd.fault or queue.last_votes
+            if retry.count is not None:
+                retry, votes = (
+                    replace(retry, count=max(1, retry.count - schedule.tries + 1)),
+                    queue.last_votes,
+                )
+        crowd.awake.add(member)
+        crowd.tokens.discard(token)
+        crowd.sleeping.leave(member)
         acquired = yield from wait_for_turn(
-            engine, spec, queue, waiter, None, token, options.retry, lock.options.waiting,
-            started_ns, deadline_ns, got, open_tracker,
+            engine, spec, queue, Waiter(spec, engine, owner, accepts_handoff=False), votes, token, retry,
+            lock.options.waiting, started_ns, deadline_ns, got, open_tracker,
         )  # fmt: skip
         return acquired
     finally:
-        lock.queue.method = queue.method
-        if not acquired:
-            spec.undo(engine, token, -1)  # that also leaves the queue
+        try:
+            crowd.leave(member, token)
+        except BaseException:  # an interrupt hits that, too
+            crowd.leave(member, token)
+            raise
+        finally:
+            lock.queue.method = queue.method
+            if not acquired:
+                spec.undo(engine, token, -1)  # that also leaves the queue

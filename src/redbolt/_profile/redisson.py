@@ -203,6 +203,7 @@ class ReadLayout(_ReadWriteLayout):
     acquire = READ_ACQUIRE
     delete = READ_RELEASE
     renew = READ_RENEW
+    extra = (b"",)  # no group of waiting readers
     side = b"read"
     other_side = WRITE_ACQUIRE
     is_shared = True

@@ -116,10 +116,11 @@ def _of_text(text: bytes, *words: Part) -> tuple[tuple[Part, ...], tuple[Part, .
 _PUBLISH = b"redis.pcall('publish',"
 _PUBLISH_TWICE = b"""\
 local function publish(channel, message)
-  redis.pcall('publish', channel, message)
+  local receivers = redis.pcall('publish', channel, message)
   if redis.acl_check_cmd and redis.acl_check_cmd('spublish', channel, message) then
     redis.pcall('spublish', channel, message)
   end
+  return receivers
 end
 """
 

@@ -20,6 +20,7 @@ __all__ = [
     "EXTEND",
     "FAIR_ACQUIRE",
     "FAIR_FORCE_UNLOCK",
+    "FAIR_KEEP",
     "FAIR_RELEASE",
     "HAND_OFF",
     "IN_CLUSTER",
@@ -228,12 +229,12 @@ RAISE_FENCE = Command(24, "raise fence", Decoder.FLAG, script("raise_fence", 1, 
 
 # ---- a hash with the mode "read" or "write", and the owners: the layout of Redisson's RReadWriteLock ----
 
-# Arguments: 1 owner, 2 TTL in ms.
+# Arguments: 1 owner, 2 its group of waiting readers or empty, 3 TTL in ms.
 READ_ACQUIRE = Command(
     25,
     "read acquire",
     Decoder.FLAG,
-    script("read_acquire", 1, 2),
+    script("read_acquire", 1, 2, 3),
     native=0,
     writes=True,
     tries=True,
@@ -336,6 +337,8 @@ FAIR_RELEASE = Command(
 )
 # Arguments: 1 empty.
 FAIR_FORCE_UNLOCK = Command(43, "fair force unlock", Decoder.FLAG, script("fair_release", 1), native=0)
+# Arguments: 1 owners, a line each, 2 for how many ms they keep their places.
+FAIR_KEEP = Command(57, "fair keep", Decoder.FLAG, script("fair_keep", 1, 2), native=0)
 
 # ---- several plain keys at once ----
 
@@ -519,6 +522,7 @@ _COMMANDS: tuple[Command, ...] = (
     QUEUE_QUIT,
     QUEUE_LEAVE,
     QUEUE_CALL,
+    FAIR_KEEP,
 )
 
 IN_CLUSTER: Final = in_cluster(_COMMANDS)

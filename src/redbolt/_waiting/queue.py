@@ -17,6 +17,7 @@ from redbolt._base.clock import now_ns, on_offset
 from redbolt._base.tokens import fresh_token, new_token
 from redbolt._engine import Engine, Votes, common_order, on_close
 from redbolt._engine.drivers import LockSpec, Sender, Tracker, WakeEvent
+from redbolt._waiting.line import new_line
 from redbolt._waiting.outage import Outage
 from redbolt._waiting.schedule import State
 from redbolt.lease import Lease
@@ -39,6 +40,7 @@ RACE_NS: Final = 1_000_000_000
 PATIENCE_NS: Final = 20_000_000
 """How long the first waiter relies on a holder in this process to hand off the lock."""
 _RECONNECT_NS: Final = 500_000_000  # reconnecting to a node that was unreachable may take this much longer
+_SWEEP_NS: Final = 50_000_000
 _NEVER: Final = (1 << 63) - 1
 
 
@@ -262,6 +264,7 @@ class Queue:
     __slots__ = (
         "__weakref__",
         "_order",
+        "_swept_ns",
         "arrival",
         "engine",
         "grants",
@@ -289,6 +292,7 @@ class Queue:
         "usual_wait_ns",
         "waiters",
     )  # fmt: skip
+    registers = False  # whether attempts tell the server who waits; see `for_attempt`
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
@@ -301,7 +305,7 @@ class Queue:
 
     def reset(self) -> None:
         """Reset all state, as in a forked child: the waiters belong to another process."""
-        self.waiters: deque[Waiter] = deque()
+        self.waiters: deque[Waiter] = new_line()
         self.lease: Lease | None = None
         self.is_busy = False
         self.ticket: Any = None
@@ -313,6 +317,7 @@ class Queue:
         self.stall_checker: Waiter | None = None
         self.last_votes: Votes | None = None
         self.outage: Outage | None = None
+        self._swept_ns = -(1 << 62)
         self.usual_wait_ns = 15_000_000
         self.missed_handoffs = [0] * len(self.engine.nodes)
         self.stuck_until_ns: dict[int, int] = {}
@@ -337,8 +342,7 @@ class Queue:
         _hot.discard(self)
 
     def is_hot(self) -> bool:
-        """Whether other processes have just waited for the lock, so that an attempt would jump their queue.
-        """
+        """Whether other processes have just waited for the lock, so an attempt would jump their queue."""
         if self.hot_until_ns and now_ns() >= self.hot_until_ns:
             self.forget_rivals()
         return self.hot_until_ns != 0
@@ -361,6 +365,20 @@ class Queue:
         except IndexError:
             return False
 
+    def for_attempt(self, spec: LockSpec) -> LockSpec:
+        """What the first waiter sends in its next attempt."""
+        return spec
+
+    def wake_overdue(self, outage: Outage, now: int) -> None:
+        """Wake those behind the first for whom an outage has lasted too long. Many faults that are reported
+        together cost one pass.
+        """
+        if now >= self._swept_ns + _SWEEP_NS:
+            for waiter in list(self.waiters)[1:]:
+                if outage.tried_ns >= waiter.gives_up_ns(outage.since_ns):
+                    waiter.wake()
+            self._swept_ns = now_ns()
+
     def check_for_stall(self, waiter: Waiter, now: int) -> int:
         """One waiter behind the first sees to it that the queue goes on. Returns when it looks again."""
         if self.stall_checker is None:
@@ -382,7 +400,7 @@ class Queue:
         """
         waiter.gone = True  # first: a holder that is about to hand off sees this, or is seen here
         first = self.is_first(waiter)
-        # One that a holder has served is not in the queue, and the search for it would pass all others.
+        # One that a holder has served is not in the queue.
         if waiter.claim() or not (waiter.accepted or waiter.dismissed):
             self._remove(waiter)
         if waiter.handed and not waiter.accepted:
@@ -499,7 +517,7 @@ class Queue:
     def _remove(self, waiter: Waiter) -> None:
         try:
             self.waiters.remove(waiter)
-        except ValueError:
+        except (KeyError, ValueError):
             pass  # another thread has removed it
 
 

@@ -227,6 +227,8 @@ class _Turn:
         if first is not None:
             self.schedule.tries = 1
             self.plan_next(first)
+            if queue.registers and first.verdict == REFUSED:
+                self.schedule.retry_by(now_ns())
         elif retry.count is not None:
             self.schedule.pause(now_ns())
 
@@ -386,7 +388,7 @@ class _Turn:
 
     def _try(self, now: int) -> Generator[Step, Any, bool | None]:
         """Try to acquire the lock; True if that was granted."""
-        spec, schedule = self.spec, self.schedule
+        spec, schedule = self.queue.for_attempt(self.spec), self.schedule
         schedule.last_try_made = now >= self._last_try_ns()
         if self.token is not None and self.engine.pending(self.token):
             schedule.retry_at_ns = now + _PENDING_NS
@@ -524,9 +526,8 @@ class _Turn:
                 (now - outage.since_ns) / 1e9,
                 one_line("; ".join(faults) or "they answer too late"),
             )
-        for waiter in list(queue.waiters):  # some may give up earlier, and do not ask the servers
-            if waiter is not self.waiter and outage.tried_ns >= waiter.gives_up_ns(outage.since_ns):
-                waiter.wake()
+        if queue.is_first(self.waiter):
+            queue.wake_overdue(outage, now)
         return self.waiter.gives_up_ns(outage.since_ns)
 
     def _end_outage(self) -> None:

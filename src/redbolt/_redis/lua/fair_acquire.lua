@@ -1,4 +1,5 @@
 -- include now.lua
+-- include fair_places.lua
 -- Take a free reentrant lock for an owner, once, if he is the first in the queue of Redisson's RFairLock. Else he gets
 -- a place there, which is his as long as he comes back.
 -- KEYS[1] the lock's key   ARGV[1] the owner   ARGV[2] for how many milliseconds the first one may stay away, or 0 for no
@@ -33,18 +34,7 @@ if free and (not first or first == owner) then
   return 1
 end
 if patience > 0 then
-  local ends = now + patience
-  if tonumber(redis.call('zrange', places, -1, -1, 'WITHSCORES')[2] or 0) > ends then
-    -- A client of Redisson has a long patience, usually 5 minutes. It takes that off all other places when it gets the
-    -- lock or gives up. Owners of redbolt have an "@".
-    for _, other in ipairs(redis.call('lrange', queue, 0, -1)) do
-      if other == owner then
-        break
-      elseif not string.find(other, '@', 1, true) then
-        ends = math.max(ends + 300000, tonumber(redis.call('zscore', places, other) or 0) + patience)
-      end
-    end
-  end
+  local _, ends = ends_of_places(queue, places, patience, owner)
   if redis.call('zadd', places, ends, owner) == 1 then
     redis.call('rpush', queue, owner)
   end

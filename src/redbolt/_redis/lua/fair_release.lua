@@ -21,8 +21,18 @@ if redis.call('exists', KEYS[1]) == 0 then
     redis.call('lpop', queue)
     first = redis.call('lindex', queue, 0)
   end
-  if first then
-    redis.pcall('publish', 'redisson_lock__channel:' .. name .. ':' .. first, 0)
+  local channel = 'redisson_lock__channel:' .. name .. ':'
+  if first and redis.pcall('publish', channel .. first, 0) == 0 and string.find(first, '@', 1, true) then
+    -- This waiter of redbolt may be dead. One of Redisson behind it would sleep until the end of the released lease.
+    local latest = redis.call('zrange', places, -1, -1, 'WITHSCORES')[2]
+    if tonumber(latest) > now + 3000 then  -- no place of redbolt lasts so long by itself
+      for _, other in ipairs(redis.call('lrange', queue, 1, 1000)) do
+        if not string.find(other, '@', 1, true) then
+          redis.pcall('publish', channel .. other, 0)
+          break
+        end
+      end
+    end
   end
 end
 return released

@@ -1,9 +1,11 @@
 -- Have an owner read no longer. The last one wakes those who wait.
--- KEYS[1] the lock's key   ARGV[1] the owner   reply: 1 released, 0 absent or somebody else's
+-- KEYS[1] the lock's key   ARGV[1] the owner, or a group that gives up   reply: 1 released, 0 absent or somebody else's
 -- What is written stays, also if this user may not publish: hence pcall.
 local key, owner = KEYS[1], ARGV[1]
-local name = string.find(key, '{', 1, true) and key or '{' .. key .. '}'
+-- include reader_groups.lua
 if redis.call('hdel', key, owner) == 0 then
+  redis.call('hdel', waiting, owner)
+  redis.call('hdel', admitted, owner)
   return 0
 end
 local left = redis.call('pttl', name .. ':' .. owner .. ':rwlock_timeout:1')
@@ -11,6 +13,10 @@ redis.call('del', name .. ':' .. owner .. ':rwlock_timeout:1')
 if redis.call('hlen', key) > 1 then
   -- Up to Redis 7.0, time goes on in a script, so the two that were set together may differ.
   if left + 100 < redis.call('pttl', key) or redis.call('hget', key, 'mode') == 'write' then
+    return 1
+  end
+  -- A crowd that leaves together is not searched once for each of its readers.
+  if redis.call('hlen', key) > 16 and not redis.call('set', name .. ':redbolt_searched', 1, 'NX', 'PX', 250) then
     return 1
   end
   -- This one had the longest lease: the lock lives as long as the longest of the others.

@@ -3,7 +3,7 @@
 -- KEYS[1] the lock's key   ARGV[1] the owner   reply: 1 released, 0 absent or somebody else's
 -- What is written stays, also if this user may not publish: hence pcall.
 local key = KEYS[1]
-local name = string.find(key, '{', 1, true) and key or '{' .. key .. '}'
+-- include reader_groups.lua
 if redis.call('hdel', key, ARGV[1]) == 0 then
   return 0
 end
@@ -20,6 +20,10 @@ if redis.call('hlen', key) > 1 then
   end
 else
   redis.call('del', key)
+end
+for _, group in ipairs(redis.call('hkeys', waiting)) do
+  admit(group)
+  redis.call('hdel', waiting, group)
 end
 redis.pcall('publish', 'redisson_rwlock:' .. name, 1)
 return 1

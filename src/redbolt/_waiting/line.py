@@ -1,0 +1,46 @@
+"""The container of a queue's waiters, which they can leave from any place in constant time."""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+__all__ = ["new_line"]
+
+
+class _Line(OrderedDict[Any, None]):
+    """The methods of a deque that a queue needs. `remove` raises KeyError for an item that is absent."""
+
+    __slots__ = ()
+    remove = OrderedDict.__delitem__
+
+    def __repr__(self) -> str:
+        return repr(list(self))
+
+    def __getitem__(self, end: int) -> Any:
+        """The first item (0) or the last (-1)."""
+        while True:
+            try:
+                for item in reversed(self) if end else self:
+                    return item
+                raise IndexError(end)
+            except RecursionError:
+                raise
+            except RuntimeError:
+                pass  # another thread has changed the line
+
+    def append(self, item: Any) -> None:
+        self[item] = None
+
+    def extendleft(self, items: Iterable[Any]) -> None:
+        for item in items:
+            self[item] = None
+            with suppress(KeyError):  # another thread has removed it
+                self.move_to_end(item, last=False)
+
+
+# Only the GIL makes the calls of an OrderedDict atomic.
+new_line: Final[Callable[[], Any]] = _Line if getattr(sys, "_is_gil_enabled", lambda: True)() else deque

@@ -1,0 +1,45 @@
+"""The waiting readers of a read-write lock, which enter as a group between two writers.
+
+A refused attempt registers the group on the server, and the release of a writer admits all such groups.
+Writers are refused until the last reader of each has entered, or none has for half a second. This decides
+only the order, never exclusion.
+"""
+
+from __future__ import annotations
+
+from redbolt._base.tokens import fresh_token
+from redbolt._engine.drivers import LockSpec
+from redbolt._waiting.queue import SharedQueue, Waiter
+
+__all__ = ["ReaderQueue"]
+
+
+class ReaderQueue(SharedQueue):
+    """A group consists of those who wait when its first reader enters."""
+
+    __slots__ = ("_behind", "_group", "_left")
+    registers = True
+
+    def reset(self) -> None:
+        super().reset()
+        self._group = b""  # its name, while the server may know it
+        self._left = 0  # how many of a group that is entering still wait
+        self._behind = 0  # the same, if the current attempt is granted
+
+    def for_attempt(self, spec: LockSpec) -> LockSpec:
+        group = self._group = self._group or fresh_token()
+        waiting = len(self.waiters)
+        self._behind = min(self._left or waiting, waiting) - 1
+        return spec._replace(extra=((b"+" if self._behind else b"-") + group,))
+
+    def note_grant(self) -> None:
+        super().note_grant()
+        self._left = self._behind
+        if not self._left:
+            self._group = b""
+
+    def leave(self, waiter: Waiter) -> None:
+        super().leave(waiter)
+        if (group := self._group) and not self.waiters:
+            self._group, self._left = b"", 0
+            waiter.target.undo(waiter.engine or self.engine, group, -1)

@@ -1,0 +1,187 @@
+"""Ten times the waiters cost about ten times the work, counted in calls, comparisons and server commands."""
+
+import asyncio
+import random
+import sys
+import time
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+
+import redbolt.asyncio
+from redbolt._waiting.queue import Waiter
+from tests.support.clients import raw
+from tests.support.event_loops import soon
+
+TYPES = [
+    "Lock", "RedLock", "ReentrantLock", "FencedLock", "FairLock", "read", "write", "Semaphore",
+    "PlainSemaphore", "CountDownLatch",
+]  # fmt: skip
+
+
+def run(main):
+    """Without the debug mode of asyncio, whose work would be counted."""
+    return asyncio.run(asyncio.wait_for(main(), 100), debug=False)
+
+
+@contextmanager
+def counting(node):
+    """Yields a list that ends up with the Python calls of this thread and the commands of the server."""
+    work = [0, -raw(node, "INFO", "stats")["total_commands_processed"]]
+
+    def count(frame, event, argument):
+        work[0] += 1
+
+    before = sys.gettrace()
+    sys.settrace(count)
+    try:
+        yield work
+    finally:
+        sys.settrace(before)
+    work[1] += raw(node, "INFO", "stats")["total_commands_processed"]
+
+
+@pytest.fixture(autouse=True)
+def searches_count(monkeypatch):
+    if getattr(sys, "_is_gil_enabled", lambda: True)():
+        monkeypatch.setattr(Waiter, "__eq__", lambda self, other: self is other)
+
+
+async def taken(face, node, name, kind):
+    """A taken lock, as two functions: one waits for it and passes it on, the other frees it."""
+    options = {"engine": kind, "node_timeout": 20}
+    if face == "CountDownLatch":
+        latch = redbolt.asyncio.CountDownLatch(node.url, name, **options)
+        raw(node, "SET", name, 1)
+        return latch.wait, latch.count_down
+    if face == "PlainSemaphore":
+        lock = held = redbolt.asyncio.PlainSemaphore(node.url, name, **options)
+        raw(node, "SET", name, 1)
+    elif face in ("read", "write"):
+        both = redbolt.asyncio.ReadWriteLock(node.url, name, timeout=300, **options)
+        lock, held = getattr(both, face), both.write
+    else:
+        options |= {"permits": 1} if face == "Semaphore" else {}
+        servers = [node.url] if face == "RedLock" else node.url
+        lock = held = getattr(redbolt.asyncio, face)(servers, name, timeout=300, **options)
+
+    async def use(timeout=None):
+        if acquired := await lock.acquire(blocking_timeout=timeout):
+            await lock.release()
+        return acquired
+
+    await held.acquire()
+    return use, held.release
+
+
+async def work_of(face, node, kind, size):
+    """A third of the waiters time out and a third are cancelled, in random order. The others are served."""
+    use, free = await taken(face, node, f"name:{size}", kind)
+    chance = random.Random(size)
+    with counting(node) as work:
+        limits = [None if place % 3 else chance.uniform(0.02, 0.05) for place in range(size)]
+        tasks = [asyncio.create_task(use(limit)) for limit in limits]
+        assert not any(await asyncio.gather(*tasks[::3]))
+        for task in chance.sample(tasks[1::3], len(tasks[1::3])):
+            task.cancel()
+        await asyncio.wait(tasks[1::3])
+        await free()
+        assert all(await asyncio.gather(*tasks[2::3]))
+    return work
+
+
+@pytest.mark.parametrize("size", [1000, pytest.param(10_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("face", TYPES)
+def test_work_is_linear(face, size, kind, valkey):
+    few, many = (run(partial(work_of, face, valkey, kind, each)) for each in (size // 10, size))
+    assert many[0] < 15 * few[0]
+    assert many[1] < 15 * few[1]
+
+
+def test_readers_that_leave_together_cost_linear_work(kind, valkey):
+    async def commands(size):
+        lock = redbolt.asyncio.ReadWriteLock(valkey.url, f"name:{size}", engine=kind, node_timeout=5)
+        inside, full = [], asyncio.Event()
+
+        async def read():
+            async with lock.read:
+                inside.append(1)
+                if len(inside) == size:
+                    full.set()
+                await full.wait()
+
+        with counting(valkey) as work:
+            await asyncio.gather(*[read() for _ in range(size)])
+        return work[1]
+
+    assert run(partial(commands, 1000)) < 15 * run(partial(commands, 100))
+
+
+def test_a_burst_in_an_outage_is_not_searched_for_each_fault(kind, valkey, monkeypatch):
+    looks, gives_up_ns = [], Waiter.gives_up_ns
+    monkeypatch.setattr(Waiter, "gives_up_ns", lambda *args: looks.append(1) or gives_up_ns(*args))
+
+    async def main():
+        lock = redbolt.asyncio.Lock(valkey.url, "name", engine=kind, node_timeout=0.2)
+
+        async def use():
+            async with lock:
+                pass
+
+        await use()
+        valkey.pause()
+        try:
+            everybody = asyncio.gather(*[use() for _ in range(300)])
+            await soon(lambda: len(lock._queue.waiters) == 300 and looks)
+        finally:
+            valkey.resume()
+        await everybody
+
+    run(main)
+    assert len(looks) < 30 * 300
+
+
+@pytest.mark.parametrize("local_queue", [True, False])
+def test_waiting_readers_enter_between_two_writers(kind, valkey, local_queue):
+    async def main():
+        lock = redbolt.asyncio.ReadWriteLock(valkey.url, "name", engine=kind, local_queue=local_queue)
+        order = []
+
+        async def use(side):
+            async with getattr(lock, side):
+                order.append(side)
+
+        async with lock.write:
+            everybody = asyncio.gather(use("write"), *[use("read") for _ in range(20)])
+            groups = 1 if local_queue else 20
+            await soon(lambda: raw(valkey, "HLEN", "{name}:redbolt_readers_wait") == groups)
+        await everybody
+        return order
+
+    assert run(main) == ["read"] * 20 + ["write"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_reordered", [False, True])
+def test_sleeping_waiters_keep_their_places_in_a_fair_lock(kind, valkey, is_reordered):
+    queue, places = "redisson_lock_queue:{name}", "redisson_lock_timeout:{name}"
+
+    async def main():
+        lock, order = redbolt.asyncio.FairLock(valkey.url, "name", engine=kind), []
+
+        async def use(place):
+            async with lock:
+                order.append(place)
+
+        async with lock:
+            everybody = asyncio.gather(*map(use, range(4)))
+            await soon(lambda: raw(valkey, "LLEN", queue) == 4)
+            if is_reordered:
+                raw(valkey, "RPOPLPUSH", queue, queue)
+            unconfirmed_ms = int(time.time() * 1000) + 3100
+            await soon(lambda: raw(valkey, "ZCOUNT", places, unconfirmed_ms, "+inf") == 4)
+        await everybody
+        return order
+
+    assert run(main) == ([3, 0, 1, 2] if is_reordered else [0, 1, 2, 3])
