@@ -4,6 +4,7 @@ python -m tests.history --seconds 60
 python -m tests.history --mutants                # deliberate mistakes, each of which must be detected
 python -m tests.history --mutants drift quorum
 python -m tests.history --on cluster sentinel    # while slots move, and replicas become primaries
+python -m tests.history --on queue               # processes that wait in the queue on the server
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from tests.history.books import Books
 from tests.history.claims import falling_fences, overlaps
 from tests.history.found import Found
 from tests.history.groups import GROUPS, play_group
-from tests.history.mistakes import MISTAKES, REMOVAL_MISTAKES
+from tests.history.hot_lock import play_hot_lock
+from tests.history.mistakes import MISTAKES, QUEUE_MISTAKES, REMOVAL_MISTAKES
 from tests.history.removals import play_removals
 from tests.history.trouble import Trouble
 from tests.history.worker import NAMES
@@ -45,12 +47,15 @@ NO_GRACE = "no-grace"  # not a mistake of the library: servers lose their data, 
 LEAST = {"acquired": 500, "contended": 20, "lost": 5}
 LEAST_OF_EACH_FAULT = 10
 MOST_HISTORIES = 4
+QUEUE = "queue"
 
 
 def play(seconds: float, mistake: str | None = None) -> list[Found]:
     """Record and check one history: of locks with transactions beside them, then of locks whose keys are
     removed. Only one of the three can detect a mistake.
     """
+    if mistake in QUEUE_MISTAKES:
+        return play_on(QUEUE, seconds / 3, mistake)
     with ExitStack() as stack:
         books = None
         found = []
@@ -86,9 +91,9 @@ def play_enough(play_one: Callable[[], list[Found]]) -> bool:
     return not few and not any(one.wrong for one in found)
 
 
-def play_on(group: str, seconds: float) -> list[Found]:
-    """Record and check a history on a group of servers that change among themselves."""
-    found = play_group(group, seconds)
+def play_on(group: str, seconds: float, mistake: str | None = None) -> list[Found]:
+    """Record and check a history on a group of servers that change among themselves, or on the queue."""
+    found = play_hot_lock(seconds, mistake) if group == QUEUE else play_group(group, seconds)
     found.tell()
     return [found]
 
@@ -141,8 +146,8 @@ def main() -> int:
     parser.add_argument(
         "--on",
         nargs="*",
-        choices=GROUPS,
-        help="servers that change among themselves, in place of the usual ones",
+        choices=(*GROUPS, QUEUE),
+        help="servers that change among themselves, or one hot lock, in place of the usual history",
     )
     wanted = parser.parse_args()
     if wanted.on:

@@ -42,6 +42,9 @@ LEAST = {
 class Books:
     """The transactions of one history, from the beginning of the ``with`` block on."""
 
+    title, module = "transactions", "clerk"
+    trouble, least = Trouble, LEAST
+
     def __init__(self, seconds: float, mistake: str | None) -> None:
         self._seconds, self._mistake = seconds, mistake
         self._stack = ExitStack()
@@ -70,7 +73,7 @@ class Books:
             self._clerks.append(self._start(at))
         eventually(self._have_begun, 60, "every process writes")
         self._until = time.monotonic() + self._seconds
-        self._trouble = Trouble([self._node], [(proxies[0], proxies[1])], self._clerks, self._start)
+        self._trouble = self.trouble([self._node], [(proxies[0], proxies[1])], self._clerks, self._start)
 
     def _have_begun(self) -> bool:
         told = self._log.read_text()
@@ -89,7 +92,7 @@ class Books:
             "url": self._url, "kind": kind if self._mistake is None else "pure",
             "renew": at % 2 == 1, "mistake": self._mistake,
         }  # fmt: skip
-        argv = [sys.executable, "-m", "tests.history.clerk", json.dumps(settings)]
+        argv = [sys.executable, "-m", f"tests.history.{self.module}", json.dumps(settings)]
         return subprocess.Popen(argv, stderr=subprocess.PIPE, text=True)
 
     def end(self) -> Found:
@@ -126,5 +129,4 @@ class Books:
                 wrong.append(f"the last name is {last!r}, and not that of the last entry")
         seen = Counter(one.what for one in told.values())
         seen["unconfirmed or killed"] = seen.pop("unconfirmed", 0) + seen.pop("begun", 0)
-        seen["worker killed"] = self._trouble.seen["worker killed"]
-        return Found("transactions", wrong, seen, LEAST)
+        return Found(self.title, wrong, seen + self._trouble.seen, self.least)

@@ -30,13 +30,24 @@ from redbolt import LockError, ReleaseUnconfirmed
 from tests.history.mistakes import MISTAKES
 from tests.simulation.mutants import mutated
 
-__all__ = ["LAST", "LATE", "LIST", "NUMBER", "OFFER", "STOCK", "SUPPLIED", "entry_key"]
+__all__ = [
+    "LAST",
+    "LATE",
+    "LIST",
+    "LOCK",
+    "NUMBER",
+    "OFFER",
+    "STOCK",
+    "SUPPLIED",
+    "Clerk",
+    "entry_key",
+    "main",
+]
 
 NUMBER, LAST, LIST = "number", "last", "list"
 STOCK, SUPPLIED, OFFER = "stock", "supplied", "offer"
 LOCK, LATE = "ledger", "late"
 KEYS = NUMBER, LAST, STOCK, OFFER
-CALLERS = 4
 LEASE = 0.5
 PAUSE = 0.002  # seconds between the transactions of a caller, on average
 FORMS = {"update": 12, "block": 6, "plain block": 1}
@@ -100,13 +111,17 @@ class Sale:
 class Clerk:
     """One process; ``settings`` come from `tests.history.books`."""
 
+    callers = 4
+    has_default_lease = False
+
     def __init__(self, settings: dict[str, Any]) -> None:
         self.name: str = settings["name"]
         self.end: str = settings["end"]  # a file: there are no more transactions once it exists
         self.log = os.open(settings["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         kind = redbolt.asyncio.Lock if settings["way"] == "tasks" else redbolt.Lock
-        options = {"engine": settings["kind"], "renew": settings["renew"], "node_timeout": 0.1}
-        self.lock: Any = kind(settings["url"], LOCK, LEASE, **options)
+        options = {"timeout": LEASE, "renew": settings["renew"], "node_timeout": 0.1}
+        options = {} if self.has_default_lease else options
+        self.lock: Any = kind(settings["url"], LOCK, engine=settings["kind"], **options)
         self.client = redis.Redis.from_url(settings["url"], socket_timeout=0.1, retry=Retry(NoBackoff(), 0))
 
     def tell(self, name: str, what: str, number: int = 0, last: str = "") -> None:
@@ -204,7 +219,7 @@ class Clerk:
             sale(held)
 
     async def run_tasks(self) -> None:
-        await asyncio.gather(*[self.work_in_task(caller) for caller in range(CALLERS)])
+        await asyncio.gather(*[self.work_in_task(caller) for caller in range(self.callers)])
         await redbolt.asyncio.close()
 
     def run(self) -> None:
@@ -212,7 +227,7 @@ class Clerk:
         if isinstance(self.lock, redbolt.asyncio.Lock):
             asyncio.run(self.run_tasks())
         else:
-            threads = [threading.Thread(target=self.work, args=(caller,)) for caller in range(CALLERS)]
+            threads = [threading.Thread(target=self.work, args=(caller,)) for caller in range(self.callers)]
             for thread in threads:
                 thread.start()
             for thread in threads:
@@ -220,8 +235,12 @@ class Clerk:
         redbolt.close()
 
 
-if __name__ == "__main__":
+def main(kind: type[Clerk]) -> None:
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # an unreachable server is expected
     given = json.loads(sys.argv[1])
     with mutated(given["mistake"], MISTAKES):
-        Clerk(given).run()
+        kind(given).run()
+
+
+if __name__ == "__main__":
+    main(Clerk)

@@ -11,9 +11,9 @@ from unittest import mock
 from redbolt._operations import fence
 from redbolt._pure import engine, loop_connections
 from redbolt._redis.commands import ACQUIRE, HAND_OFF, MULTI_ACQUIRE, Command
-from tests.simulation.mutants import MUTANTS, sent_as
+from tests.simulation.mutants import MUTANTS, QUEUE_MUTANTS, sent_as
 
-__all__ = ["MISTAKES", "REMOVAL_MISTAKES"]
+__all__ = ["MISTAKES", "QUEUE_MISTAKES", "REMOVAL_MISTAKES"]
 
 _TAKE_MINE = b"""
 if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.status_reply('OK') end
@@ -64,9 +64,11 @@ REMOVAL_MISTAKES = {
     "fence-without-clock": _fence_without_clock,
 }
 """Those that `tests.history.removals` detects."""
+QUEUE_MISTAKES = "blind-quit", "blind-reservation"
+"""Those that `tests.history.hot_lock` detects. The queue's others need the exact times of the simulation."""
 
 MISTAKES = {
-    **MUTANTS,
+    **{name: one for name, one in MUTANTS.items() if name not in QUEUE_MUTANTS or name in QUEUE_MISTAKES},
     **REMOVAL_MISTAKES,
     "own-key": _own_key,
 }

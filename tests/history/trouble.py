@@ -51,7 +51,11 @@ class Trouble(threading.Thread):
         for _, far in proxies:
             far.delay(down=FAR)
         self.seen: Counter[str] = Counter()
-        self.faults: dict[str, Callable[[int, float], object]] = {
+        self.faults = self._faults()
+        self.start()
+
+    def _faults(self) -> dict[str, Callable[[int, float], object]]:
+        faults: dict[str, Callable[[int, float], object]] = {
             "stopped": self._stop_node,
             "restarted": self._restart,
             "cut": self._cut,
@@ -62,9 +66,9 @@ class Trouble(threading.Thread):
             "clients killed": self._kill_clients,
             "worker stopped": self._stop_worker,
         }
-        if replace is not None:
-            self.faults |= {"worker killed": self._kill_worker, "scripts unanswered": self._lose_scripts}
-        self.start()
+        if self._replace is not None:
+            faults |= {"worker killed": self._kill_worker, "scripts unanswered": self._lose_scripts}
+        return faults
 
     def run(self) -> None:
         threads: list[threading.Thread] = []
@@ -149,11 +153,14 @@ class Trouble(threading.Thread):
             time.sleep(3 * seconds)
             os.kill(worker.pid, signal.SIGCONT)
 
+    def _may_kill(self, worker: Popen[str]) -> bool:
+        return True
+
     def _kill_worker(self, at: int, seconds: float) -> None:
         assert self._replace is not None
         place = self._rng.randrange(len(self._workers))
         worker = self._workers[place]
-        if worker.poll() is None:
+        if worker.poll() is None and self._may_kill(worker):
             worker.kill()
             worker.communicate()
             time.sleep(seconds)

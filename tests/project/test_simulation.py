@@ -6,11 +6,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections import Counter
 
 import pytest
 
 from tests.programs import finish
-from tests.simulation import MUTANTS, play, play_transactions
+from tests.simulation import MUTANTS, play, play_hot_lock, play_transactions
 
 FOUND = {
     0: "a waiting acquire kept the loop busy until its last try was due",
@@ -46,13 +47,22 @@ def test_transactions() -> None:
 
 
 @pytest.mark.slow
+def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
+    seen = sum((play_hot_lock(seed).seen for seed in range(4)), Counter[str]())
+    assert seen["begun on a reservation"] >= 20
+    faults = {"messages late", "messages lost", "frozen", "evicted", "foreign holders"}
+    assert faults | {"told 'first'", "told 'again'"} <= set(seen)
+
+
+@pytest.mark.slow
 def test_a_simulation_depends_only_on_its_seed() -> None:
     """The result depends only on the seed, not on earlier runs or on the process."""
-    first, second = play(3), play_transactions(3)
+    scenes = play, play_transactions, play_hot_lock
+    outcomes = [scene(3) for scene in scenes]
     play(4)
-    assert (play(3), play_transactions(3)) == (first, second)
+    assert [scene(3) for scene in scenes] == outcomes
     with simulate("--first", "3", "--seeds", "1", "--processes", "1") as process:
-        assert f" {first.events + second.events} events" in finish(process)
+        assert f" {sum(one.events for one in outcomes)} events" in finish(process)
 
 
 @pytest.mark.slow

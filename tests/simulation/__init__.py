@@ -1,5 +1,5 @@
-"""The library on simulated servers, in virtual time. `tests.simulation.play` and
-`tests.simulation.transactions` say what is run and checked.
+"""The library on simulated servers, in virtual time. The modules `play`, `transactions` and `hot_lock`
+say what is run and checked.
 
     python -m tests.simulation --seeds 1500 --events 2000
 
@@ -9,10 +9,11 @@ share one clock. The clock stands still while code runs. So a run depends only o
 at once, and every delay is exact.
 """
 
+from .hot_lock import play_hot_lock
 from .mutants import MUTANTS
 from .play import play
 from .scene import Outcome
 from .transactions import play_transactions
 from .world import Violation
 
-__all__ = ["MUTANTS", "Outcome", "Violation", "play", "play_transactions"]
+__all__ = ["MUTANTS", "Outcome", "Violation", "play", "play_hot_lock", "play_transactions"]

@@ -15,8 +15,8 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
-from . import MUTANTS, Violation, play, play_transactions
-from .mutants import TRANSACTION_MUTANTS
+from . import MUTANTS, Violation, play, play_hot_lock, play_transactions
+from .mutants import QUEUE_MUTANTS, TRANSACTION_MUTANTS
 
 MOST_TOLD = 10
 
@@ -31,9 +31,11 @@ class Result(NamedTuple):
 
 
 def one(seed: int, events: int, mutant: str | None) -> Result:
-    """Play one seed: first locks, then transactions. Only one of them can find a mutant."""
-    scenes = [play, play_transactions]
-    if mutant is not None:
+    """Play one seed: locks, transactions, and a hot lock. Only one of them can find a mutant."""
+    scenes = [play, play_transactions, play_hot_lock]
+    if mutant in QUEUE_MUTANTS:
+        scenes = [play_hot_lock]
+    elif mutant is not None:
         scenes = [play_transactions if mutant in TRANSACTION_MUTANTS else play]
     result = Result(seed, [], 0, Counter())
     for scene in scenes:

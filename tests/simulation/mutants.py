@@ -5,19 +5,31 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest import mock
 
 from redbolt._base.clock import now_ns
 from redbolt._profile import options
 from redbolt._pure import engine, loop_connections, maintenance, renewals, request, resp
-from redbolt._redis.commands import COMMIT, RELEASE, RUN_AND_COMMIT, Command, Part
+from redbolt._redis.commands import (
+    COMMIT,
+    QUEUE_CALL,
+    QUEUE_JOIN,
+    QUEUE_LEAVE,
+    QUEUE_QUIT,
+    RELEASE,
+    RUN_AND_COMMIT,
+    Command,
+    Part,
+)
 from redbolt._redis.quorum import verdict
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.update import Update, _Run
+from redbolt._waiting import server_queue
 
-__all__ = ["MUTANTS", "TRANSACTION_MUTANTS", "mutated", "sent_as"]
+__all__ = ["MUTANTS", "QUEUE_MUTANTS", "TRANSACTION_MUTANTS", "mutated", "sent_as"]
 
 _Patches = Iterator[contextlib.AbstractContextManager[object]]
 
@@ -40,13 +52,14 @@ def _quorum() -> _Patches:
         yield mock.patch.object(module, "verdict", less)
 
 
+def _valid_from_now(started_ns: int, lease_ms: int, drift_ns: int) -> int:
+    return now_ns() + lease_ms * 1_000_000 - drift_ns
+
+
 def _validity() -> _Patches:
     """Validity is counted from the reply instead of the request."""
-    late: Callable[[int, int, int], int] = lambda started_ns, lease_ms, drift: (  # noqa: E731
-        now_ns() + lease_ms * 1_000_000 - drift
-    )
     for module in (engine, loop_connections):
-        yield mock.patch.object(module, "validity_end_ns", late)
+        yield mock.patch.object(module, "validity_end_ns", _valid_from_now)
 
 
 def _drift() -> _Patches:
@@ -64,13 +77,17 @@ def _blind_delete() -> _Patches:
     yield from sent_as(RELEASE, b"DEL", 0, 1)
 
 
-def _commits(old: bytes, new: bytes) -> _Patches:
-    """Send the scripts of transactions with this change."""
-    commands = [command for command in (COMMIT, RUN_AND_COMMIT) if old in command.variants[-1][1]]
+def _changed(scripts: tuple[Command, ...], old: bytes, new: bytes) -> _Patches:
+    """Send the scripts with this change."""
+    commands = [command for command in scripts if old in command.variants[-1][1]]
     assert commands, old
     for command in commands:
         name, body, *words = command.variants[-1]
         yield from sent_as(command, name, body.replace(old, new), *words)
+
+
+_commits = partial(_changed, (COMMIT, RUN_AND_COMMIT))
+_queue = partial(_changed, (QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT, QUEUE_CALL))
 
 
 def _unchecked_commit() -> _Patches:
@@ -138,6 +155,50 @@ def _guessed_outcome() -> _Patches:
     yield mock.patch.object(Commit, "was_written", guess)
 
 
+def _validity_from_message() -> _Patches:
+    """The validity of a reservation is counted from its message."""
+    yield mock.patch.object(server_queue, "validity_end_ns", _valid_from_now)
+
+
+def _stale_reservation() -> _Patches:
+    """A transaction begins on a reservation that was made before its last join."""
+    begin = server_queue.Ticket._begin
+
+    def renumbered(self: server_queue.Ticket, waiter: Any, message: bytes, granted: Any) -> bool:
+        return begin(self, waiter, b"%d" % self._joins + message.lstrip(b"0123456789"), granted)
+
+    yield mock.patch.object(server_queue.Ticket, "_begin", renumbered)
+
+
+def _blind_reservation() -> _Patches:
+    """The key is reserved for the next waiter although somebody holds it."""
+    yield from _queue(b"'NX', ", b"")
+
+
+def _blind_quit() -> _Patches:
+    """A waiter that gives up deletes the key, whoever holds it."""
+    yield from _queue(b"if action == 'quit' then", b"if action == 'quit' then call('del', lock)")
+
+
+def _no_roll_call() -> _Patches:
+    """Frozen waiters stay in the queue when they are overtaken."""
+    yield from _queue(b"if action == 'call' then", b"if action == 'call' then do return 1 end")
+
+
+def _endless_queue() -> _Patches:
+    """A key of the queue does not expire."""
+    yield from _queue(b"call('pexpire', sleepers, life)", b"")
+
+
+QUEUE_MUTANTS: dict[str, Callable[[], _Patches]] = {
+    "validity-from-message": _validity_from_message,
+    "stale-reservation": _stale_reservation,
+    "blind-reservation": _blind_reservation,
+    "blind-quit": _blind_quit,
+    "no-roll-call": _no_roll_call,
+    "endless-queue": _endless_queue,
+}
+"""Those of the queue on the server."""
 TRANSACTION_MUTANTS: dict[str, Callable[[], _Patches]] = {
     "unchecked-commit": _unchecked_commit,
     "repeated-commit": _repeated_commit,
@@ -156,6 +217,7 @@ MUTANTS: dict[str, Callable[[], _Patches]] = {
     "own-key": _own_key,
     "blind-delete": _blind_delete,
     **TRANSACTION_MUTANTS,
+    **QUEUE_MUTANTS,
 }
 
 

@@ -21,6 +21,7 @@ class Socket:
         self.world, self.family = world, family
         self.fd = world.new_fd()
         self.tracks = False
+        self.port = 0
         self.channels: set[bytes] = set()
         self._server: Server | None = None
         self._open = False
@@ -52,7 +53,8 @@ class Socket:
         return error
 
     def connect_ex(self, address: tuple[str, int]) -> int:
-        server = self._server = self.world.servers[address[1]]
+        self.port = address[1]
+        server = self._server = self.world.servers[self.port]
         self.world.at(self.world.now + server.up_ns(), lambda: server.through(self._knock))
         return errno.EINPROGRESS
 

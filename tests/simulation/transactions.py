@@ -105,6 +105,9 @@ class Sale:
 class Ledger(Scene):
     """The state of one run."""
 
+    clients, tasks = (2, 3), (1, 7)  # at least and at most; the tasks are those of each client
+    lost_replies = 0.05  # of the commits
+
     def __init__(self, seed: int, events: int) -> None:
         super().__init__(seed, events)
         rng = self.rng
@@ -145,7 +148,7 @@ class Ledger(Scene):
             self.lurks = False
             self.server.reset_connections()
             self.leap()
-        elif not self.over and self.rng.random() < 0.05:
+        elif not self.over and self.rng.random() < self.lost_replies:
             self.seen["lost reply"] += 1
             self.server.reset_connections()
             self.lurks = self.rng.random() < 0.1
@@ -252,7 +255,7 @@ class Ledger(Scene):
         later = sale.keys[4:] if self.rng.random() < 0.5 else []
         sale.tx = lock.transaction([key for key in sale.keys if key not in later], **options)
         async with sale.tx as tx:
-            await self.hold()
+            await self.hold(tx.lease)
             if later:
                 await tx.fetch(*later)
             if tx.lease.held and tx[RECORD] != self.client(b"GET", RECORD):
@@ -264,7 +267,7 @@ class Ledger(Scene):
         with contextlib.suppress(LockError):
             async with lock:
                 record = self.record
-                await self.hold()
+                await self.hold(lock.lease)
                 if lock.held and self.supplied > len(self.written):
                     self.client(b"SET", RECORD, record + b" " + sale.name)
                     self.client(b"INCR", NUMBER)
@@ -278,7 +281,7 @@ class Ledger(Scene):
         self.client(b"INCRBY", STOCK, b"%d" % amount)
         self.client(b"SET", OFFER, b"new", b"NX", b"PX", b"%d" % self.rng.randint(1, 10))
 
-    async def hold(self) -> None:
+    async def hold(self, lease: Any) -> None:
         """Most blocks await nothing, some take a while, and a few last longer than the lease."""
         chance = self.rng.random()
         if chance < 0.02:
@@ -304,11 +307,11 @@ class Ledger(Scene):
 
     async def run(self) -> None:
         rng, world = self.rng, self.world
-        clients = rng.randint(2, 3)
+        clients = rng.randint(*self.clients)
         tasks = [
             asyncio.ensure_future(self.use(client, task))
             for client in range(clients)
-            for task in range(rng.randint(1, 7))
+            for task in range(rng.randint(*self.tasks))
         ]
         faults = [asyncio.ensure_future(self.trouble()), asyncio.ensure_future(self.stand_still())]
         done: set[asyncio.Future[None]] = set()

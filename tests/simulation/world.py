@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from heapq import heappop, heappush
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
@@ -88,7 +89,7 @@ class Server:
         grants_own: a deliberate mistake: SET NX succeeds if the key already holds the same token.
         up_ns, down_ns: return the delay of each message to the server, and from it.
         cut: the network holds all messages back until `mend` is called.
-        on_publish: called with each subscriber and message; returns whether the message is sent.
+        on_publish: called with each subscriber, the message, and a function that sends it.
         forgot_ns: when it last lost its data.
     """
 
@@ -105,7 +106,7 @@ class Server:
         self.up_ns: Callable[[], int] = lambda: 0
         self.down_ns: Callable[[], int] = lambda: 0
         self.on_write: Callable[[bytes, int], object] = lambda token, sent_ns: None
-        self.on_publish: Callable[[Socket, bytes], bool] = lambda peer, message: True
+        self.on_publish: Callable[..., object] = lambda peer, message, send: send()
         self._scripts: dict[bytes, bytes] = {}
         self._backlog: deque[tuple[Socket, bytes, int]] = deque()  # received, and not yet executed
         self._held: deque[Callable[[], object]] = deque()  # messages that the network holds back
@@ -222,8 +223,7 @@ class Server:
         """Send a message to the subscribers of a channel, and return how many there are."""
         peers = [peer for peer in self.connections if channel in peer.channels]
         for peer in peers:
-            if self.on_publish(peer, message):
-                peer.send_down(_push(b"message", channel, message))
+            self.on_publish(peer, message, partial(peer.send_down, _push(b"message", channel, message)))
         return len(peers)
 
     # ---- commands ----

@@ -1,0 +1,86 @@
+"""The sales of `tests.history.books` by processes with one caller each and default settings.
+
+They wait in the queue on the server, and their transactions begin on reservations. Meanwhile the queue is
+evicted, subscriptions end, messages are late, and processes are stopped and killed.
+"""
+
+from __future__ import annotations
+
+import random
+import signal
+import time
+from collections.abc import Callable
+from subprocess import Popen
+from typing import Any
+from unittest import mock
+
+from redbolt._waiting.server_queue import Ticket, keys_of_queue
+from tests.history.books import Books
+from tests.history.clerk import LOCK, Clerk, main
+from tests.history.found import Found
+from tests.history.trouble import Trouble
+from tests.support.clients import raw
+
+__all__ = ["play_hot_lock"]
+
+LEAST = {"written": 100, "reservation-used": 10, "reservation-exchanged": 10, "evicted": 1}
+
+
+class _Trouble(Trouble):
+    def _faults(self) -> dict[str, Callable[[int, float], object]]:
+        usual = super()._faults()
+        kept = {
+            name: usual[name] for name in ("slowed", "scripts flushed", "worker stopped", "worker killed")
+        }
+        return kept | {"evicted": self._evict, "subscribers killed": self._kill_subscribers}
+
+    def _evict(self, at: int, seconds: float) -> None:
+        for _ in range(5):
+            raw(self._nodes[at], "DEL", random.choice(keys_of_queue(LOCK.encode())))
+            time.sleep(seconds / 5)
+
+    def _kill_subscribers(self, at: int, seconds: float) -> None:
+        raw(self._nodes[at], "CLIENT", "KILL", "TYPE", "pubsub")
+
+    def _may_kill(self, worker: Popen[str]) -> bool:
+        """Spare the holder, which would stop the others for a whole lease."""
+        worker.send_signal(signal.SIGSTOP)
+        time.sleep(0.1)  # what it has sent arrives
+        node = self._nodes[0]
+        may_hold = f":{worker.pid}:" in str(raw(node, "GET", LOCK)) and raw(node, "PTTL", LOCK) > 1000
+        if may_hold:
+            worker.send_signal(signal.SIGCONT)
+        return not may_hold
+
+
+class _Books(Books):
+    title, module = "transactions on a hot lock", "hot_lock"
+    trouble, least = _Trouble, LEAST
+
+
+class _Clerk(Clerk):
+    callers = 1
+    has_default_lease = True
+
+    def run(self) -> None:
+        """Sell, and tell what comes of each reservation."""
+        begin = Ticket._begin
+
+        def told(*arguments: Any) -> bool:
+            has_begun = begin(*arguments)
+            what = "reservation-used" if has_begun else "reservation-exchanged"
+            self.tell(f"{self.name}.{time.monotonic_ns()}", what)
+            return has_begun
+
+        with mock.patch.object(Ticket, "_begin", told):
+            super().run()
+
+
+def play_hot_lock(seconds: float, mistake: str | None) -> Found:
+    """Record and check one history."""
+    with _Books(seconds, mistake) as books:
+        return books.end()
+
+
+if __name__ == "__main__":
+    main(_Clerk)

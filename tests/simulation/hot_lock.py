@@ -1,0 +1,212 @@
+"""One run: processes that wait for one lock in the queue on the server, most with default leases.
+
+The sales, conditions and faults are those of `tests.simulation.transactions`. In addition, messages to
+waiters are late or lost, processes freeze, the queue is evicted, and a client without a queue takes the lock.
+
+-   While the lease of a block is valid, the key has its token, and does not expire before the lease does.
+-   Nobody removes the key of the client without a queue.
+-   The keys of the queue always have a time to live.
+-   After the faults, waiters that freeze or die together delay the others once, by at most a second, and a
+    transaction that has begun on a reservation can outlast it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import types
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any
+
+from redbolt._waiting.server_queue import keys_of_queue
+from redbolt.asyncio import Lock
+from redbolt.lease import Lease
+from redbolt.node import Node
+
+from .scene import LIMIT, Outcome
+from .sockets import Socket
+from .transactions import NAME, NUMBER, Ledger, Sale
+from .world import MS, Violation
+
+__all__ = ["play_hot_lock"]
+
+QUEUE = keys_of_queue(NAME)
+FOREIGN = b"foreign"
+FATES = {"sent": 90, "late": 5, "lost": 2, "overslept": 3}
+"""What happens to a message, and how often."""
+LONGEST_DELAY_NS = 1000 * MS
+
+
+@types.coroutine
+def only_while(awake: asyncio.Event, work: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:
+    """Run a coroutine, and hold it up while the event is not set."""
+    error = None
+    while True:
+        try:
+            awaited = work.send(None) if error is None else work.throw(error)
+        except StopIteration:
+            return
+        error = None
+        try:
+            yield awaited
+            yield from awake.wait().__await__()
+        except BaseException as thrown:
+            error = thrown
+
+
+def _set_event() -> asyncio.Event:
+    event = asyncio.Event()
+    event.set()
+    return event
+
+
+class HotLock(Ledger):
+    """The state of one run. Each client reaches the server by a port of its own."""
+
+    clients, tasks = (4, 6), (1, 1)
+    lost_replies = 0.005
+
+    def __init__(self, seed: int, events: int) -> None:
+        super().__init__(seed, events)
+        self.lease_ms = 1000  # also the scale of faults and long blocks, which outlast a reservation
+        self.has_default_leases = seed % 4 != 3
+        if seed % 3 == 2:
+            self.tasks = 1, 2
+        self.forms = [self.in_block] * 4 + [self.in_update, self.in_plain_block]
+        self.server.native, self.server.on_publish = True, self.deliver
+        self.awake: defaultdict[int, asyncio.Event] = defaultdict(_set_event)
+        self.leases: list[Lease] = []
+        self.reserved: set[bytes] = set()
+        self.overslept: list[tuple[int, Callable[[], object]]] = []
+        self.foreign_until_ns = 0
+
+    # ---- conditions ----
+
+    def look(self) -> None:
+        super().look()
+        server, now = self.server, self.world.now
+        token = server.get(NAME)
+        for lease in [lease for lease in self.leases if lease.held]:
+            if token != lease.token:
+                raise Violation(f"{lease} is valid, and the key has {token!r}")
+            if (excess := lease.left() - (server.ends_ns(NAME) - now) / 1e9) > 0:
+                raise Violation(f"{lease} is valid for {excess:.4f} s longer than its key")
+        if now < self.foreign_until_ns and token != FOREIGN:
+            raise Violation(f"a client without a queue holds the lock, and the key has {token!r}")
+        if any(self.client(b"PTTL", key) == -1 for key in QUEUE):
+            raise Violation("a key of the queue does not expire")
+
+    # ---- clients ----
+
+    def lock(self, client: int, **options: Any) -> Lock:
+        port = self.server.port + client
+        self.world.servers[port] = self.server
+        options = {} if self.has_default_leases else {"timeout": self.lease_ms / 1000, **options}
+        return Lock(Node("127.0.0.1", port), NAME, engine="pure", node_timeout=LIMIT, **options)
+
+    async def run_in(self, client: int, work: Coroutine[Any, Any, None]) -> None:
+        await only_while(self.awake[client], work)
+
+    async def sell(self, lock: Lock, sale: Sale) -> None:
+        await self.run_in(int(sale.name.split(b".")[0]), super().sell(lock, sale))
+
+    async def hold(self, lease: Any) -> None:
+        self.leases.append(lease)
+        self.seen["begun on a reservation"] += lease.token in self.reserved
+        self.look()
+        try:
+            await super().hold(lease)
+        finally:
+            self.leases.remove(lease)
+
+    # ---- faults ----
+
+    def deliver(self, peer: Socket, message: bytes, send: Callable[[], object]) -> None:
+        """Decide what happens to a message to a waiter."""
+        rng, world = self.rng, self.world
+        ticket, subject, _ = message.split(b" ", 2)
+        self.seen[f"told {subject.decode()!r}"] += 1
+        if subject == b"reserved":
+            self.reserved.add(ticket)
+        while subject == b"again" and self.overslept:  # they join again, and then get their old messages
+            client, send_old = self.overslept.pop()
+            self.awake[client].set()
+            world.at(world.now + MS, send_old)
+        fate = "sent" if self.over else rng.choices(list(FATES), list(FATES.values()))[0]
+        self.seen[f"messages {fate}"] += 1
+        if fate == "sent":
+            send()
+        elif fate == "late":
+            world.at(world.now + int(rng.random() * rng.choice((90, 1000)) * MS), send)
+        elif fate == "overslept":
+            self.freeze(peer.port - self.server.port, 2.0)
+            self.overslept.append((peer.port - self.server.port, send))
+        if not self.over and rng.random() < 0.1:
+            fault = rng.choice((self.evict, self.intrude, self.freeze_any))
+            world.at(world.now + int(rng.random() * 2 * MS), fault)
+
+    def freeze(self, client: int, seconds: float) -> None:
+        """Stop the tasks of a client. Its connections stay open."""
+        self.seen["frozen"] += 1
+        self.awake[client].clear()
+        self.world.at(self.world.now + int(seconds * 1e9), self.awake[client].set)
+
+    def freeze_any(self) -> None:
+        self.freeze(self.rng.choice(list(self.awake)), self.rng.random() ** 2)
+
+    def evict(self) -> None:
+        self.seen["evicted"] += self.client(b"DEL", *self.rng.sample(QUEUE, self.rng.randint(1, 2)))
+
+    def intrude(self, tries: int = 20) -> None:
+        """Poll for the lock as a client without a queue does, and let it expire."""
+        if self.client(b"SET", NAME, FOREIGN, b"NX", b"PX", b"50"):
+            self.seen["foreign holders"] += 1
+            self.foreign_until_ns = self.world.now + 45 * MS
+        elif tries and not self.over:
+            self.world.at(self.world.now + 20 * MS, lambda: self.intrude(tries - 1))
+
+    # ---- after the faults ----
+
+    async def finish(self, clients: int) -> None:
+        await asyncio.sleep(3)  # the last faults end
+        living = range(clients, clients + 3)
+        await self.pass_absent_waiters(range(self.rng.choice((1, clients))), living)
+        if self.has_default_leases:
+            await asyncio.gather(*[self.take_turns(client, 4, 1.0) for client in living])
+        await super().finish(clients)
+
+    async def take_turns(self, client: int, turns: int, last_seconds: float = 0.001) -> None:
+        for seconds in [0.001] * (turns - 1) + [last_seconds]:
+            async with self.lock(client).transaction(NUMBER) as tx:
+                self.leases.append(tx.lease)
+                await asyncio.sleep(seconds)
+                self.leases.remove(tx.lease)
+                if not tx.lease.held:
+                    raise Violation(f"nothing fails any more, and a lock is lost within {seconds} s")
+
+    async def pass_absent_waiters(self, absent: range, living: range) -> None:
+        """The first waiters freeze or die; those behind them must not wait for each of them."""
+        tasks, die = {}, self.rng.random() < 0.3
+        async with self.lock(living.stop):
+            for client in (*absent, *living):
+                turns = self.take_turns(client, 4 if client in living else 1)
+                tasks[client] = asyncio.ensure_future(self.run_in(client, turns))
+                await asyncio.sleep(0.01)
+            if len(self.server.get(QUEUE[0]) or ()) < len(tasks):
+                raise Violation(f"{len(tasks)} processes wait, and the queue is {self.server.get(QUEUE[0])}")
+            for client in absent:
+                self.freeze(client, 5.0)
+            for peer in list(self.server.connections):
+                if die and peer.port - self.server.port in absent:
+                    peer.reset_by_server()
+                    del self.server.connections[peer]
+        began_ns = self.world.now
+        await asyncio.gather(*[tasks[client] for client in living])
+        if (took_ns := self.world.now - began_ns) > LONGEST_DELAY_NS:
+            raise Violation(f"{len(absent)} absent waiters have cost the others {took_ns / 1e9:.3f} s")
+        await asyncio.gather(*tasks.values())
+
+
+def play_hot_lock(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """Play one seed; see `tests.simulation.play.play`."""
+    return HotLock(seed, events).result(seed, mutant)
