@@ -8,6 +8,7 @@ import resource
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 
 import redis
@@ -41,10 +42,12 @@ from bench.harness.runner import Plan
 from bench.peers import PEERS
 from bench.usage import blocks, sales
 from bench.usage.table import Table
+from bench.workers import tables as workers
 from redbolt.local import LocalNodes
 
 FULL = Plan(passes=30, seconds=0.25)
 QUICK = Plan(passes=12, seconds=0.09)
+FULL_WORKERS, QUICK_WORKERS = Plan(passes=3, seconds=1.0), Plan(passes=1, seconds=0.5)
 EMBEDDED = 5
 OPEN_FILES = 4096
 
@@ -61,18 +64,19 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     add(
         "tables",
         nargs="?",
-        choices=("usage", "sales"),
+        choices=("usage", "sales", "workers"),
         help="run only these tables, in half a minute. usage: a new lock and name each time, as applications "
         "write it; sales: transactions of 100 contenders beside a Lua script. Their passes and slices are "
-        "multiples of --passes and --seconds",
+        "multiples of --passes and --seconds. workers: processes sell one article, also behind gunicorn; "
+        "three passes of a second, over two minutes in all, --quick a few seconds",
     )
     add(
         "--rows",
         type=pattern,
         metavar="REGEX",
-        help='with usage or sales: only the rows of redbolt whose "table: row" matches, and their peers',
+        help='with a table: only the rows of redbolt whose "table: row" matches, and their peers',
     )
-    add("--quick", action="store_true", help="about a minute in all; without it about four")
+    add("--quick", action="store_true", help="about a minute in all; without it about seven")
     add(
         "--peers",
         action="store_true",
@@ -114,7 +118,12 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     )
     add("--passes", type=int, metavar="N", help=f"default: {FULL.passes}; quick: {QUICK.passes}")
     add("--seconds", type=float, metavar="S", help=f"a slice; {FULL.seconds}; quick: {QUICK.seconds}")
-    add("--cycles", type=int, metavar="N", help="most cycles in a slice; default: as many as fit")
+    add(
+        "--cycles",
+        type=int,
+        metavar="N",
+        help="most cycles in a slice, and no workers; default: as many as fit",
+    )
     add(
         "--json",
         type=json_file,
@@ -122,13 +131,22 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         help="write all figures; - for stdout, the table then goes to stderr",
     )
     add("--targets", action="store_true", help="also show the project's own targets, and the slowest cycles")
-    add("--plot", metavar="FILE.svg", type=Path, help="draw how the durations of the cycles are distributed")
+    add(
+        "--plot",
+        metavar="FILE.svg",
+        type=Path,
+        help="draw how the durations of the cycles are distributed; with workers: sales against workers",
+    )
     args = parser.parse_args(argv)
     if args.rows and not args.tables:
-        parser.error("--rows is for `python -m bench usage` and `python -m bench sales`")
-    others = args.peers, args.plot, args.types, args.zookeeper, args.ways, args.asyncio is not None
+        parser.error("--rows is for `python -m bench usage`, `sales` and `workers`")
+    others = args.peers, args.types, args.zookeeper, args.ways, args.asyncio is not None
     if args.tables and any(others):
-        parser.error(f"{args.tables} takes none of --peers, --plot, --types, --zookeeper, --ways, --asyncio")
+        parser.error(f"{args.tables} takes none of --peers, --types, --zookeeper, --ways, --asyncio")
+    if args.plot and args.tables in ("usage", "sales"):
+        parser.error(f"{args.tables} has no --plot")
+    if args.cycles and args.tables == "workers":
+        parser.error("workers sell for a time: give --seconds instead of --cycles")
     if args.unix and args.nodes:
         parser.error("--unix is for the throwaway servers; give --nodes unix:// URLs")
     if args.types + args.zookeeper + args.ways + (args.asyncio is not None) > 1:
@@ -172,9 +190,17 @@ def check(urls: Sequence[str]) -> None:
             raise environments.Unavailable(f"--nodes {without_credentials(url)}: {error}") from error
 
 
-def plan(args: argparse.Namespace) -> Plan:
-    base = QUICK if args.quick or args.tables else FULL
+def plan(args: argparse.Namespace, base: Plan | None = None) -> Plan:
+    base = base or (QUICK if args.quick or args.tables else FULL)
     return Plan(args.passes or base.passes, args.seconds or base.seconds, args.cycles or base.limit)
+
+
+def worker_tables(args: argparse.Namespace, setup: Setup) -> list[workers.Workers]:
+    """Return the tables of worker processes, which have a plan of their own."""
+    setup = replace(setup, plan=plan(args, QUICK_WORKERS if args.quick else FULL_WORKERS))
+    return workers.tables(
+        setup, args.quick, plotted=bool(args.tables and args.plot), can_delay=not (args.nodes or args.unix)
+    )
 
 
 def choose(
@@ -205,6 +231,9 @@ def choose(
         if len(setup.urls) > 1:
             yield closed(LockTypesOnNodes(setup))
         return
+    if args.tables == "workers":
+        yield from worker_tables(args, setup)
+        return
     tables = [sales.Sales(setup)] if args.tables == "sales" else blocks.tables(setup)
     yield from (table for table in map(closed, tables) if table.rows)
     if args.tables:
@@ -215,6 +244,8 @@ def choose(
     if nodes:
         yield closed(OneStopped(setup, nodes))
     yield closed(ThreadsOnKeys(setup))
+    if not args.cycles:
+        yield from worker_tables(args, setup)
     yield closed(Imports(setup))
 
 
@@ -259,11 +290,13 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         progress.end()
 
         notes = [] if args.asyncio is None else [aio.NOTE]
-        notes += dict.fromkeys(each.note for each in scenarios if isinstance(each, Table))
+        notes += dict.fromkeys(each.note for each in scenarios if isinstance(each, (Table, workers.Workers)))
         publish(top, results, args.json, *notes, targets=args.targets)
         if stopped:
             return 130
-        if plotter:
+        if plotter and args.tables:
+            draw(plotter, {**top, "curves": workers.curves(scenarios)}, args.plot)
+        elif plotter:
             each = zip(results, scenarios, strict=True)
             panels = [(result, scenario.slices) for result, scenario in each if scenario.drawn]
             draw(plotter, picture(top, panels), args.plot)

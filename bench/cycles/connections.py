@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
-import sys
-from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -13,6 +10,7 @@ import redis
 
 import redbolt
 from bench.cycles.scenarios import Result, Scenario, Setup, at_least, at_most
+from bench.harness.delay import delayed
 from bench.harness.runner import LEASE, Slice, figures, ratios, summary
 from bench.peers import RedisPy
 from bench.peers.in_process import Python
@@ -89,19 +87,10 @@ class FarAway(Scenario):
         nodes = self._stack.enter_context(LocalNodes(5))
         ports = [str(node.port) for node in nodes]
         for title, seconds in (("near", 0.0), ("far away", LATENCY)):
-            urls = self._network(seconds, ports)
+            urls = delayed(self._stack, seconds, ports)
             self.rows.append(Python(f"Lock, {title}", redbolt.Lock(urls[0], setup.key(), LEASE)))
             self.rows.append(Python(f"RedLock on 5, {title}", redbolt.RedLock(urls, setup.key(), LEASE)))
         self._stack.callback(redbolt.close)
-
-    def _network(self, seconds: float, ports: Sequence[str]) -> list[str]:
-        """The URLs of the servers, behind a process that delays what is sent to them."""
-        argv = [sys.executable, "-m", "bench.harness.delay", str(seconds), *ports]
-        process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        self._stack.callback(process.wait)
-        self._stack.callback(process.communicate)
-        assert process.stdout is not None
-        return [f"redis://127.0.0.1:{int(process.stdout.readline())}" for _ in ports]
 
     def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
         mine, near = slices[name], slices.get(name.replace("far away", "near"))

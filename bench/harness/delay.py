@@ -8,9 +8,12 @@ Prints the port that stands for each one given, and ends with its standard input
 from __future__ import annotations
 
 import socket
+import subprocess
 import sys
 import threading
 import time
+from collections.abc import Sequence
+from contextlib import ExitStack
 
 
 def forward(source: socket.socket, target: socket.socket, seconds: float) -> None:
@@ -34,6 +37,16 @@ def serve(listener: socket.socket, port: int, seconds: float) -> None:
             one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for ends in ((client, server, seconds), (server, client, 0.0)):
             threading.Thread(target=forward, args=ends, daemon=True).start()
+
+
+def delayed(stack: ExitStack, seconds: float, ports: Sequence[str]) -> list[str]:
+    """The URLs of the servers, behind a process that delays what is sent to them."""
+    argv = [sys.executable, "-m", "bench.harness.delay", str(seconds), *ports]
+    process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    stack.callback(process.wait)
+    stack.callback(process.communicate)
+    assert process.stdout is not None
+    return [f"redis://127.0.0.1:{int(process.stdout.readline())}" for _ in ports]
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""Draws cycle times: ``python draw.py FILE <data.json``, in an environment with pins/matplotlib.txt."""
+"""Draws a plot: ``python draw.py FILE <data.json``, in an environment with pins/matplotlib.txt."""
 
 from __future__ import annotations
 
@@ -130,10 +130,34 @@ def figure(data: dict[str, Any]) -> Any:
     return drawn
 
 
+def sales_figure(data: dict[str, Any]) -> Any:
+    """Draw one line per row: sales per second against the number of workers."""
+    drawn = Figure(figsize=(9, 5), layout="constrained")
+    axes = drawn.subplots()
+    curves = sorted(data["curves"].items(), key=lambda curve: -curve[1][-1][1])
+    for (row, points), marker in zip(curves, "os^Dv*PX", strict=False):
+        tint = BASELINE if "no lock" in row else colour(row)
+        axes.plot(*zip(*points, strict=True), marker=marker, color=tint, lw=1.3, label=row)
+    axes.set(xscale="log", yscale="log", xlabel="worker processes", ylabel="sales per second")
+    axes.set_xticks(sorted({workers for _, points in curves for workers, _ in points}))
+    axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    for axis in (axes.xaxis, axes.yaxis):
+        axis.set_major_formatter("{x:,.0f}")
+    axes.minorticks_off()
+    axes.grid(color=GRID, lw=0.8)
+    axes.spines[["right", "top"]].set_visible(False)
+    axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
+    versions = f"redbolt {data['redbolt']}  |  {data['python']}  |  {data['servers'].partition(';')[0]}"
+    axes.set_title(f"{data['machine']}\n{versions}", loc="left", size=9, color=FAINT)
+    drawn.suptitle("Many workers sell one article", x=0.01, ha="left", size=14, weight="bold")
+    return drawn
+
+
 def main(file: str) -> None:
     data = json.load(sys.stdin)
     with rc_context(STYLE):
-        figure(data).savefig(file, metadata={"Date": None} if file.endswith(".svg") else None, dpi=110)
+        drawn = sales_figure(data) if "curves" in data else figure(data)
+        drawn.savefig(file, metadata={"Date": None} if file.endswith(".svg") else None, dpi=110)
 
 
 if __name__ == "__main__":

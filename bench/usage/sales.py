@@ -15,7 +15,7 @@ from bench.harness.runner import Slice
 from bench.usage.callers import Call, Caller, TaskCallers, ThreadCallers
 from bench.usage.table import Form, Table
 
-__all__ = ["Sales"]
+__all__ = ["SCRIPT", "STOCK", "Sales", "audit", "deduct"]
 
 CONTENDERS = 100
 STOCK = 10**9
@@ -39,6 +39,13 @@ def deduct(stock: str, tx: Any) -> int:
         raise LookupError("sold out")
     tx[stock] = left - 1
     return left - 1
+
+
+def audit(remainders: list[int], left: int) -> None:
+    """Raise an error unless each sale has seen another remainder, and has taken one from the stock."""
+    sales, pieces = len(remainders), len(set(remainders))
+    if not sales == pieces == STOCK - left:
+        raise RuntimeError(f"the stock fell by {STOCK - left:,} in {sales:,} sales of {pieces:,} pieces")
 
 
 class Sales(Table):
@@ -123,9 +130,7 @@ class Sales(Table):
             left = int(self._auditor.get(self._stock) or 0)
         finally:
             self._auditor.delete(self._stock)
-        sales, pieces = len(self._remainders), len(set(self._remainders))
-        if not sales == pieces == STOCK - left:
-            raise RuntimeError(f"the stock fell by {STOCK - left:,} in {sales:,} sales of {pieces:,} pieces")
+        audit(self._remainders, left)
 
     def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
         row = super().judge(name, slices)

@@ -1,0 +1,94 @@
+"""Starts the workers: plain processes, or those of gunicorn with HTTP clients on the loopback interface."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from pathlib import Path
+from urllib.parse import quote
+
+from bench.workers.shop import LUA, Sale, Shop, work
+
+__all__ = ["Sell", "gunicorn", "processes"]
+
+PATIENCE = 60.0  # seconds for which workers may be late
+Sell = Callable[[str, float], list[Sale]]
+"""Lets all workers sell in the way of a row until a time of the monotonic clock, and at least once."""
+
+
+def processes(stack: ExitStack, shop: Shop, count: int) -> Sell:
+    """Start workers that sell without a pause. They end with the stack."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload([Shop.__module__])
+    pipes = []
+    for _ in range(count):
+        mine, theirs = context.Pipe()
+        pipes.append(stack.enter_context(mine))
+        with theirs:
+            worker = context.Process(target=work, args=(shop, theirs), daemon=True)
+            worker.start()
+        stack.callback(worker.join)
+        stack.callback(worker.kill)
+
+    def sell(row: str, until: float) -> list[Sale]:
+        for pipe in pipes:
+            pipe.send((row, until))
+        if not all(pipe.poll(max(0, until - time.monotonic()) + PATIENCE) for pipe in pipes):
+            raise TimeoutError(f"{row}: a worker has not answered for {PATIENCE:.0f} s")
+        replies = [pipe.recv() for pipe in pipes]
+        if errors := [reply for reply in replies if isinstance(reply, str)]:
+            raise RuntimeError(errors[0])
+        return [Sale(*sale) for reply in replies for sale in reply]
+
+    return sell
+
+
+def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
+    """Start sync workers of gunicorn, which end with the stack. Twice as many HTTP clients keep them busy."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address, fd = listener.getsockname(), listener.fileno()
+        options = f"--bind=fd://{fd}", f"--workers={count}", "--preload", "--log-level=error"
+        argv = [
+            sys.executable,
+            "-m",
+            "gunicorn",
+            *options,
+            "--no-control-socket",
+            f"{Shop.__module__}:{shop!r}",
+        ]
+        server = stack.enter_context(subprocess.Popen(argv, pass_fds=[fd], cwd=Path(__file__).parents[2]))
+    stack.callback(server.terminate)
+
+    async def buy(row: str) -> Sale:
+        reader, writer = await asyncio.open_connection(*address)
+        with closing(writer):
+            writer.write(f"POST /?{quote(row)} HTTP/1.0\r\nContent-Length: 0\r\n\r\n".encode())
+            head, _, body = (await reader.read()).partition(b"\r\n\r\n")
+        if head.split()[1:2] != [b"200"]:
+            raise RuntimeError(f"gunicorn has answered {head[:40]!r}")
+        pid, left = map(int, body.split())
+        return Sale(pid, left, time.monotonic())
+
+    async def client(row: str, until: float) -> list[Sale]:
+        sales = [await buy(row)]
+        while sales[-1].at < until:
+            sales.append(await buy(row))
+        return sales
+
+    async def load(row: str, until: float) -> list[Sale]:
+        async with asyncio.timeout(max(0, until - time.monotonic()) + PATIENCE):
+            bought = await asyncio.gather(*[client(row, until) for _ in range(2 * count)])
+        return [sale for sales in bought for sale in sales]
+
+    started, deadline = set[int](), time.monotonic() + PATIENCE
+    while len(started) < count:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"only {len(started)} of {count} workers of gunicorn have answered")
+        started |= {sale.pid for sale in asyncio.run(load(LUA, 0))}
+    return lambda row, until: asyncio.run(load(row, until))

@@ -1,0 +1,206 @@
+"""``python -m bench workers``: worker processes of one thread sell the same article."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+from importlib.metadata import distributions
+from importlib.util import find_spec
+from statistics import median
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import redis
+
+from bench.cycles.scenarios import Result, Scenario, Setup, at_least
+from bench.harness import environments
+from bench.harness.delay import delayed
+from bench.harness.runner import summary
+from bench.usage.sales import STOCK, audit
+from bench.workers.pools import Sell, gunicorn, processes
+from bench.workers.shop import LUA, OURS, PEER, REDIS_PY, Sale, Shop
+
+__all__ = ["Workers", "curves", "tables"]
+
+FEW, MANY, DISTANT = 8, 32, 16
+PLOTTED = 1, 2, 4, FEW, 16, MANY
+DELAY = 0.0005
+WARM_UP = 0.15  # seconds of contention before each slice
+OVER_PEER, OVER_DISTANT_PEER = {"transaction": 4.0, "Lock": 1.7}, {"transaction": 3.0}
+MOST_REQUESTS = {"transaction": 3, "Lock": 5}
+OVER_FEW, LEAST_SHARE = 0.8, 0.9
+NOTE = """\
+Workers make a new lock object for each sale; a plain lock surrounds a GET and a SET of redis-py. Requests are
+the socket reads of all servers. Least/most compares the sales of the workers. A slice begins when all workers
+are selling. Afterwards the stock must be exact, and no two sales may have seen the same remainder."""
+
+
+class Measured(NamedTuple):
+    """Of one slice: sales per second, requests per sale, and the least sales of a worker over the most."""
+
+    sales: float
+    requests: float
+    share: float
+
+
+def measured(sales: Sequence[Sale], workers: int, begin: float, end: float, requests: int) -> Measured:
+    """Return the figures of the sales from ``begin`` to ``end``."""
+    shares = Counter(sale.pid for sale in sales if begin <= sale.at < end)
+    share = min(shares.values()) / max(shares.values()) if len(shares) == workers else 0.0
+    return Measured(shares.total() / (end - begin), requests / max(1, shares.total()), share)
+
+
+class Workers(Scenario):
+    """One number of workers: beside the servers, ``delay`` seconds away from them, or behind HTTP."""
+
+    note = NOTE
+    fastest = "free"
+
+    def __init__(
+        self, setup: Setup, count: int, ours: Sequence[str] = OURS, delay: float = 0.0, http: bool = False
+    ) -> None:
+        kind = "gunicorn workers under HTTP load" if http else "workers" if count > 1 else "worker"
+        super().__init__(setup, f"{count} {kind}" + (f", {delay * 1000:g} ms away" if delay else ""))
+        self.count, self.delay, self.http = count, delay, http
+        self.few: Workers | None = None
+        self.passes: dict[str, list[Measured]] = {}
+        self.names = [name for name in ours if setup.rows.search(f"{self.title}: {name}")]
+        self.names += [REDIS_PY, LUA] if self.names else []
+        self._shop = Shop(setup.urls, setup.key(), {"engine": setup.engines[0]} if setup.forced else {})
+
+    def add_peer(self, packages: str) -> None:
+        """Add the row of python-redis-lock, which is installed in this folder."""
+        self._shop.packages = packages
+        self.names.insert(-1, PEER)
+
+    @property
+    def steps(self) -> int:
+        return len(self.names) * self.plan.passes
+
+    @property
+    def versions(self) -> list[str]:
+        return [f"{PEER} {found.version}" for found in distributions(name=PEER, path=[self._shop.packages])]
+
+    def run(self, step: Callable[[], None]) -> Result:
+        failed: dict[str, Result] = {}
+        with ExitStack() as stack:
+            shop = self._shop
+            servers = [stack.enter_context(redis.Redis.from_url(url)) for url in shop.urls]
+            servers[0].set(shop.stock, STOCK)
+            stack.callback(servers[0].delete, shop.stock)
+            if self.delay:
+                ports = [str(urlsplit(url).port) for url in shop.urls]
+                shop = replace(shop, urls=delayed(stack, self.delay, ports))
+            sell = (gunicorn if self.http else processes)(stack, shop, self.count)
+            for number in range(self.plan.passes):
+                for name in self.names[:: -1 if number % 2 else 1]:
+                    try:
+                        if number == 0:
+                            sell(name, 0)  # imports and connections
+                        if name not in failed:
+                            self.passes.setdefault(name, []).append(self._slice(sell, name, servers))
+                    except RuntimeError as error:
+                        failed[name] = {
+                            "row": name,
+                            "missing": f"failed: {error}",
+                            "targets": [],
+                            "wrong": True,
+                        }
+                        self.passes.pop(name, None)
+                    step()
+        rows = [failed.get(name) or self.figures(name) for name in self.names]
+        return {"title": self.title, "workers": self.count, "rows": rows + self.missing}
+
+    def _slice(self, sell: Sell, name: str, servers: Sequence[Any]) -> Measured:
+        used = servers if name == "RedLock" else servers[:1]
+
+        def reads_at(when: float) -> int:
+            time.sleep(max(0, when - time.monotonic()))
+            return sum(server.info("stats").get("total_reads_processed", 0) for server in used)
+
+        servers[0].set(self._shop.stock, STOCK)
+        begin = time.monotonic() + WARM_UP
+        end = begin + self.plan.seconds
+        with ThreadPoolExecutor(1) as thread:
+            reads = thread.map(reads_at, (begin, end))
+            sales = sell(name, end)
+            before, after = reads
+        audit([sale.left for sale in sales], int(servers[0].get(self._shop.stock)))
+        return measured(sales, self.count, begin, end, max(0, after - before - len(used)))
+
+    def rate(self, name: str) -> float:
+        """Return the sales per second of a row; 0 if it was not measured."""
+        return median([one.sales for one in self.passes.get(name, ())] or [0.0])
+
+    def figures(self, name: str) -> Result:
+        """Return the result of one row, with its targets."""
+        mine = self.passes[name]
+        row: Result = {"row": name, **Measured(*map(median, zip(*mine, strict=True)))._asdict()}
+        for key, other in (("speed_peer", PEER), ("speed_redis_py", REDIS_PY), ("speed_script", LUA)):
+            pairs = zip(mine, self.passes.get(other, ()), strict=False)
+            if speeds := [one.sales / theirs.sales for one, theirs in pairs if theirs.sales]:
+                row[key] = summary(speeds)
+        if self.few and self.few.rate(name):
+            row["of_few"] = row["sales"] / self.few.rate(name)
+        has_targets = name in OURS and not self.http and "native" in self.setup.engines
+        return row | {"targets": [*self._targets(name, row)] if has_targets else []}
+
+    def _targets(self, name: str, row: Result) -> Iterator[Result]:
+        if not self.delay and self.count not in (FEW, MANY):
+            return
+        if (bound := (OVER_DISTANT_PEER if self.delay else OVER_PEER).get(name)) and "speed_peer" in row:
+            yield at_least(bound, PEER, row["speed_peer"]["median"])
+        if self.delay:
+            return
+        if name == "Lock" and "speed_redis_py" in row:
+            yield at_least(1, "redis-py", row["speed_redis_py"]["median"])
+        if most := MOST_REQUESTS.get(name):
+            yield {
+                "target": f"<= {most} requests",
+                "measured": row["requests"],
+                "met": row["requests"] <= most,
+            }
+        if "of_few" in row:
+            yield at_least(OVER_FEW, f"{FEW} workers", row["of_few"])
+        yield at_least(LEAST_SHARE, "the largest share", row["share"])
+
+
+def tables(setup: Setup, short: bool, plotted: bool = False, can_delay: bool = False) -> list[Workers]:
+    """Return the tables that have selected rows. Installs python-redis-lock, or notes why it is left out."""
+    ours = [name for name in (OVER_PEER if short else OURS) if name != "RedLock" or len(setup.urls) > 1]
+    counts = PLOTTED if plotted else (MANY,) if short else (FEW, MANY)
+    near = {count: Workers(setup, count, ours) for count in counts}
+    near[MANY].few = near.get(FEW)
+    chosen = [*near.values()]
+    if not short and can_delay:
+        chosen.append(Workers(setup, DISTANT, ours, DELAY))
+    if not short and find_spec("gunicorn"):
+        chosen.append(Workers(setup, MANY, ours, http=True))
+    elif not short:
+        near[MANY].leave_out("gunicorn", "it is not installed")
+    if not (chosen := [table for table in chosen if table.names]):
+        return []
+    try:
+        packages = next(environments.python(PEER).parents[1].glob("lib/*/site-packages"))
+    except environments.Unavailable as error:
+        for table in chosen:
+            table.leave_out(PEER, str(error))
+    else:
+        for table in chosen:
+            table.add_peer(str(packages))
+    return chosen
+
+
+def curves(scenarios: Sequence[Scenario]) -> dict[str, list[tuple[int, float]]]:
+    """Return the points of the plot by row: workers, and sales per second."""
+    points: dict[str, list[tuple[int, float]]] = {}
+    for table in scenarios:
+        if isinstance(table, Workers) and not table.delay and not table.http:
+            for name in table.passes:
+                label = f"redbolt {name}" if name in OURS else name
+                points.setdefault(label, []).append((table.count, table.rate(name)))
+    return points
