@@ -393,7 +393,7 @@ class Notifications:
             first = self.first_node()
             if self._nodes > 1 and self._queue.is_held_here():  # the node has probably lost the key
                 self.doubts_first_node = True
-                if index != first:
+                if first not in (-1, index):
                     self._ttl_ends_ns[index] = now  # `differs`: the others may lose it, too
                 return _NEVER
             if self._listens_to_all or first in (-1, index):
