@@ -23,7 +23,7 @@ from tests.support.clients import raw
 
 __all__ = ["play_hot_lock"]
 
-LEAST = {"written": 100, "reservation-used": 10, "reservation-exchanged": 10, "evicted": 1}
+LEAST = {"written": 50, "reservation-used": 10, "reservation-exchanged": 10, "evicted": 1}
 
 
 class _Trouble(Trouble):

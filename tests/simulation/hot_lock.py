@@ -115,6 +115,8 @@ class HotLock(Ledger):
         self.seen["begun on a reservation"] += lease.token in self.reserved
         self.look()
         try:
+            if self.overslept:  # hold the lock when their messages arrive
+                await asyncio.sleep(0.003)
             await super().hold(lease)
         finally:
             self.leases.remove(lease)
@@ -169,8 +171,10 @@ class HotLock(Ledger):
 
     async def finish(self, clients: int) -> None:
         await asyncio.sleep(3)  # the last faults end
-        living = range(clients, clients + 3)
-        await self.pass_absent_waiters(range(self.rng.choice((1, clients))), living)
+        # New clients: one whose handshake was cut takes the server for a proxy, and polls for some minutes.
+        absent = range(clients, clients + self.rng.choice((1, 6)))
+        living = range(absent.stop, absent.stop + 3)
+        await self.pass_absent_waiters(absent, living)
         if self.has_default_leases:
             await asyncio.gather(*[self.take_turns(client, 4, 1.0) for client in living])
         await super().finish(clients)
@@ -189,7 +193,7 @@ class HotLock(Ledger):
         tasks, die = {}, self.rng.random() < 0.3
         async with self.lock(living.stop):
             for client in (*absent, *living):
-                turns = self.take_turns(client, 4 if client in living else 1)
+                turns = self.take_turns(client, 6 if client in living else 1)
                 tasks[client] = asyncio.ensure_future(self.run_in(client, turns))
                 await asyncio.sleep(0.01)
             if len(self.server.get(QUEUE[0]) or ()) < len(tasks):
