@@ -6,14 +6,18 @@ evicted, subscriptions end, messages are late, and processes are stopped and kil
 
 from __future__ import annotations
 
+import os
 import random
 import signal
+import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from subprocess import Popen
 from typing import Any
 from unittest import mock
 
+from redbolt import Lock, LockError
 from redbolt._waiting.server_queue import Ticket, keys_of_queue
 from tests.history.books import Books
 from tests.history.clerk import LOCK, Clerk, main
@@ -62,6 +66,19 @@ class _Clerk(Clerk):
     callers = 1
     has_default_lease = True
 
+    def __init__(self, settings: dict[str, Any]) -> None:
+        super().__init__(settings)
+        # Another setting gives it an engine, and a place in the queue, of its own.
+        url = f"{settings['url']}?socket_connect_timeout=9"
+        self.impatient = Lock(url, LOCK, engine=settings["kind"], blocking_timeout=0.05)
+
+    def give_up_waiting(self) -> None:
+        """Join the queue now and then, and quit it if a block takes long."""
+        while not os.path.exists(self.end):
+            with suppress(LockError), self.impatient:
+                pass
+            time.sleep(random.uniform(0, 0.8))
+
     def run(self) -> None:
         """Sell, and tell what comes of each reservation."""
         begin = Ticket._begin
@@ -73,6 +90,7 @@ class _Clerk(Clerk):
             return has_begun
 
         with mock.patch.object(Ticket, "_begin", told):
+            threading.Thread(target=self.give_up_waiting).start()
             super().run()
 
 

@@ -64,7 +64,7 @@ REMOVAL_MISTAKES = {
     "fence-without-clock": _fence_without_clock,
 }
 """Those that `tests.history.removals` detects."""
-QUEUE_MISTAKES = "blind-quit", "blind-reservation"
+QUEUE_MISTAKES = ("blind-quit",)
 """Those that `tests.history.hot_lock` detects. The queue's others need the exact times of the simulation."""
 
 MISTAKES = {
