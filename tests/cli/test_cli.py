@@ -19,6 +19,7 @@ import redbolt
 from redbolt._cli.commands import _Url, cli
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
 from tests.support.clients import PATIENT, SLACK, eventually, raw
+from tests.support.rivals import Rivals
 
 UUID = "3f2b8c1e-5a47-4d09-9b6e-0c1d2e3f4a5b"
 
@@ -42,6 +43,25 @@ def test_who(call, valkey: LocalNode) -> None:
         found = json.loads(call("who", "order:17", "--json").output)
     assert (found["kind"], found["pid"], found["name"]) == ("lock", os.getpid(), "order:17")
     assert found["place"].startswith("test_cli.py:")
+
+
+@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
+def test_who_counts_waiters_and_ls_omits_their_queue(call, valkey: LocalNode, face) -> None:
+    with Rivals("threads", None, [valkey]) as rivals:
+        rivals.face = face
+        line = [rivals.holder(), rivals.waiter(), rivals.waiter()]
+        assert ", 2 waiting" in call("who", "name").output
+        assert json.loads(call("ls", "--json").output)["name"] == "name"
+        rivals.serve(*line)
+
+
+def test_who_counts_the_first_waiter_behind_another_library(call, valkey: LocalNode) -> None:
+    with Rivals("threads", None, [valkey]) as rivals:
+        raw(valkey, "SET", "name", UUID)
+        waiter = rivals.waiter()
+        assert json.loads(call("who", "name", "--json").output)["waiting"] == 1
+        raw(valkey, "DEL", "name")
+        rivals.serve(waiter)
 
 
 def test_who_holds_other_types(call, valkey: LocalNode) -> None:

@@ -184,7 +184,7 @@ def run(
 @_nodes
 @_json
 def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
-    """Show who holds the lock NAME.
+    """Show who holds the lock NAME, and how many wait for it.
 
     The exit code is 1 if nobody does, and 69 if too few servers answer.
     """

@@ -13,6 +13,7 @@ import redis
 from redbolt._base.tokens import read_client_id, read_label
 from redbolt._cli.servers import address, reason, servers
 from redbolt._profile.layout import companion
+from redbolt._waiting.server_queue import keys_of_queue
 from redbolt.errors import quoted
 
 __all__ = ["Held", "find", "matching", "read", "shown", "whole_token"]
@@ -43,7 +44,7 @@ class Held:
         holds: how often it holds the lock.
         others: how many hold it as well; only a read lock has several holders.
         left: seconds until the lock ends if it is not renewed; None if it has no end.
-        waiting: how many wait for it; known only of fair locks.
+        waiting: how many processes are in its queue on the server; of a fair lock, how many callers.
         other: the type of the key, if it is no lock.
         error: why the server could not say.
         guess: the key blocks a lock of this name, but has no label of redbolt, so it may be data.
@@ -74,7 +75,8 @@ class Held:
         if self.error is not None:
             return f"error: {self.error}"
         if self.kind is None:
-            return "free" if self.other is None else f"no lock: the key holds a {self.other}"
+            free = f"free, {self.waiting} waiting" if self.waiting else "free"
+            return free if self.other is None else f"no lock: the key holds a {self.other}"
         who = f"process {self.pid} on {self.host}" if self.host else f"{quoted(self.token or '')}"
         details = ", ".join(filter(None, (self.caller, self.place)))
         parts = [f"{who} ({details})" if details else who]
@@ -101,9 +103,22 @@ def find(url: str, name: str | bytes) -> Held:
             if server is None:
                 raise redis.ConnectionError("no server of the cluster has its slot")
             node = server.address
-            return read(server.client, node, [key])[0]
+            [held] = read(server.client, node, [key])
+            held.waiting = held.waiting or _count_waiting(server.client, key, held) or None
+            return held
     except redis.RedisError as error:
         return Held(shown(key), node, error=reason(url, error))
+
+
+def _count_waiting(client: Any, name: bytes, held: Held) -> int:
+    """How many tickets the queue of a lock has, without that of its holder."""
+    tickets = keys_of_queue(name)[0]
+    try:
+        count, first = _ask(client, [("ZCARD", tickets), ("ZRANGE", tickets, 0, 0)])
+    except redis.ResponseError:  # the user may not read the queue
+        return 0
+    label = read_label(first[0]) if first else None
+    return (count or 0) - (label is not None and (label.host, label.pid) == (held.host, held.pid))
 
 
 def read(client: Any, node: str, names: list[bytes]) -> list[Held]:

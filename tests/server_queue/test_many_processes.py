@@ -1,0 +1,126 @@
+"""Real processes on one hot lock: their shares and requests, their deaths, and clients that know no queue."""
+
+import os
+import signal
+import time
+from collections import Counter
+
+import pytest
+
+import redbolt
+from tests.interop.conftest import java_peer, java_redisson  # noqa: F401
+from tests.programs import finish, program
+from tests.support import old_release
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.monitor import Monitor
+from tests.support.rivals import SLEEPERS, TICKETS, TYPES, Rivals
+
+pytestmark = pytest.mark.slow
+WORKERS = 6
+
+
+class Shop(Rivals):
+    def sellers(self, face, workers=WORKERS, environment=None, **more):
+        environment = environment or {"REDBOLT_ENGINE": self.kind}
+        urls = [node.url for node in self.nodes]
+        return self.enter_context(
+            program("sellers", "sell", (), environment, face=face, urls=urls, workers=workers, **more)
+        )
+
+    def busy(self, face):
+        """Start sellers, and wait until each has sold."""
+        if face == "PlainSemaphore":
+            redbolt.PlainSemaphore(self.url, "name").set_permits(1)
+        sellers = self.sellers(face)
+        eventually(lambda: len(set(self.ask("LRANGE", "sellers", -200, -1))) == WORKERS, 20)
+        return sellers
+
+    def next_sales(self, count):
+        start = self.ask("LLEN", "sellers")
+        eventually(lambda: self.ask("LLEN", "sellers") >= start + count, 20)
+        return self.ask("LRANGE", "sellers", start, start + count - 1)
+
+    def end(self, sellers, unlogged=0):
+        finish(sellers)
+        assert int(self.ask("GET", "sold")) == self.ask("LLEN", "sellers") + unlogged
+        assert not any(raw(node, "EXISTS", TICKETS, SLEEPERS) for node in self.nodes)
+
+
+@pytest.fixture
+def shop(kind, valkeys):
+    with Shop("threads", kind, valkeys) as made:
+        yield made
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("face", [*TYPES, "transaction", "update"])
+def test_fair_shares_at_few_requests(shop, face):
+    sellers = shop.busy(face)
+    with Monitor(shop.server) as monitor:
+        shares = Counter(shop.next_sales(300))
+        seen = Counter(
+            words[0]
+            for words in monitor.seen()
+            if "name" in words or (words[1:2] == ("sellers",) and "RPUSH" in words[0])
+        )
+    shop.end(sellers)
+    sales = seen.pop("RPUSH", 0) + seen.pop(".RPUSH", 0)
+    commands = sum(count for name, count in seen.items() if name[0] != ".") / sales
+    assert len(shares) == WORKERS
+    assert min(shares.values()) >= 0.7 * max(shares.values())
+    # A release and the command that leaves the queue are one request.
+    assert commands < (10 if "Semaphore" in face else 5 if face in TYPES else 3.8)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("death", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.parametrize(
+    ("face", "dead", "limit"), [("Lock", 1, 1), ("Lock", 30, 3), ("RedLock", 3, 1), ("Semaphore", 3, 1)]
+)
+def test_what_dead_waiters_cost(shop, face, death, dead, limit):
+    shop.face = face
+    holder = shop.holder()
+    listed = shop.ask("ZCARD", TICKETS) + dead
+    victims = shop.sellers(face, dead, sales=1)
+    eventually(lambda: shop.ask("ZCARD", TICKETS) == listed, 20)
+    waiter = shop.waiter()
+    os.killpg(victims.pid, death)
+    holder.release()
+    started = time.monotonic()
+    waiter.holds()
+    assert time.monotonic() - started < limit * SLACK
+    if death == signal.SIGSTOP:
+        eventually(lambda: shop.ask("ZCARD", TICKETS) <= 1)
+        os.killpg(victims.pid, signal.SIGCONT)
+        eventually(lambda: shop.ask("ZCARD", TICKETS) >= listed - 1)
+    assert shop.ask("GET", "sold") is None
+    waiter.release()
+    if death == signal.SIGSTOP:
+        shop.end(victims)
+    shop.listed(0)
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs"),
+    [
+        ("Lock", "redis-py"),
+        ("transaction", "redis-py"),
+        ("transaction", "Lock"),
+        ("RedLock", "RedLock"),
+        ("ReentrantLock", "ReentrantLock"),
+    ],
+)
+def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
+    sellers = shop.busy(ours)
+    finish(shop.sellers(theirs, 3, old_release.environment(), sales=1), 15)
+    shop.next_sales(50)
+    shop.end(sellers)
+
+
+@pytest.mark.peers
+def test_redisson_gets_turns(shop, java_redisson):  # noqa: F811
+    lock, sellers = java_redisson(shop.server).lock("name"), shop.busy("ReentrantLock")
+    for _ in range(5):
+        lock.start_count("sold", 1).result(10)
+        shop.next_sales(20)
+    shop.end(sellers, unlogged=5)
