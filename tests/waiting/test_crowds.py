@@ -85,7 +85,7 @@ async def work_of(face, node, kind, size):
         assert not any(await asyncio.gather(*tasks[::3]))
         for task in chance.sample(tasks[1::3], len(tasks[1::3])):
             task.cancel()
-        await asyncio.wait(tasks[1::3])
+            await asyncio.wait([task])  # a loop that is blocked for seconds loses its places in a fair lock
         await free()
         assert all(await asyncio.gather(*tasks[2::3]))
     return work
