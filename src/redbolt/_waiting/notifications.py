@@ -322,7 +322,9 @@ class Notifications:
         if attempt is not None and attempt[0].started_ns and self._nodes == 1:  # the TTL reply may come later
             nodes = attempt[9] & (1 << self._nodes) - 1
             for what, index, key_id, value in events:
-                if what == TTL_REPORTED and key_id == self._mark:
+                if what == TRACKING_LOST:  # no reply will come
+                    nodes &= ~(1 << index)
+                elif what == TTL_REPORTED and key_id == self._mark:
                     nodes &= ~(1 << index)
                     if value == -2:  # the key expired just after the refused attempt: another one follows
                         self._ttl_ends_ns[index] = now_ns()
