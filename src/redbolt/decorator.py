@@ -7,8 +7,9 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Literal, ParamSpec, TypeVar
 
+from redbolt._backends import backend_of, module_for, servers_of
 from redbolt._base.arguments import Seconds
-from redbolt._jobs.decorated import check_function, guarded, module_for, servers_of
+from redbolt._jobs.decorated import check_function, guarded
 from redbolt._jobs.naming import LockName
 from redbolt.node import NodeLike
 
@@ -63,7 +64,11 @@ def locked(
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         check_function(function, "redbolt.locked")
-        make = getattr(module_for(function), plain) if lock_class is None else _type_for(function, lock_class)
+        make = (
+            getattr(module_for(function, servers), plain)
+            if lock_class is None
+            else _type_for(function, lock_class, servers)
+        )
         make(servers, "name", **options)  # wrong arguments are an error now, not with the first call
         lock_of = partial(make, servers, **options)
         return guarded(function, name, lock_of, busy != "skip", lambda lock: otherwise)
@@ -71,13 +76,19 @@ def locked(
     return decorate
 
 
-def _type_for(function: Callable[..., Any], lock_class: type[Any]) -> Any:
+def _type_for(function: Callable[..., Any], lock_class: type[Any], servers: object) -> Any:
     """The type of lock for a function. A class of `redbolt` stands for that of `redbolt.asyncio` as well."""
     import redbolt.asyncio
 
     name = getattr(lock_class, "__name__", "")
-    if lock_class in (getattr(redbolt, name, None), getattr(redbolt.asyncio, name, None)):
-        lock_class = getattr(module_for(function), name)
+    module = module_for(function, servers)
+    if any(
+        lock_class is getattr(one, name, None)
+        for one in (redbolt, redbolt.asyncio, backend_of(servers).module())
+    ):
+        if not hasattr(module, name):
+            raise TypeError(f"lock_class must be a lock of {module.__name__}, which has no {name}")
+        lock_class = getattr(module, name)
     is_async = iscoroutinefunction(function)
     if not hasattr(lock_class, "__aenter__" if is_async else "__enter__"):
         need = "`async with`, such as redbolt.asyncio.Lock" if is_async else "`with`, such as redbolt.Lock"

@@ -9,17 +9,16 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, ParamSpec, Self, TypeVar
 
-from redbolt import lock
+from redbolt._backends import backend_of, module_for, servers_of
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.durations import duration
-from redbolt._jobs.decorated import check_function, guarded, module_for, servers_of
+from redbolt._jobs.decorated import check_function, guarded
 from redbolt._jobs.leader import GRACE, LeaderBase
 from redbolt._jobs.naming import LockName
-from redbolt._lock.once import OnceBackend, OnceLayout, Period
-from redbolt._profile.layout import Layout
+from redbolt._lock.once import Period
 from redbolt.errors import LockError, quoted
 from redbolt.lease import Lease
-from redbolt.node import Node, NodeLike
+from redbolt.node import NodeLike
 
 __all__ = ["Leader", "job_lock", "leader", "once"]
 
@@ -71,16 +70,18 @@ def once(
         NodesUnavailable, SetupError: by the call: the job was not run.
         ValueError, TypeError: when the function is decorated: an argument cannot work.
     """
-    period = _period(every, at_least)
+    period, backend = _period(every, at_least), backend_of(client)
     options |= {"blocking": False}
     if at_most is not None:
         longest = duration(at_most, "at_most")
-        options |= {"timeout": longest} if longest < _SHORT_HOLD else {"max_hold": longest}
+        options |= (
+            {"timeout": longest} if backend.has_leases and longest < _SHORT_HOLD else {"max_hold": longest}
+        )
     servers, plain = servers_of(client)
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         check_function(function, "redbolt.once")
-        make = _lock_type(getattr(module_for(function), plain), period)
+        make = backend.once_type(getattr(module_for(function, servers), plain), period)
         make(servers, "name", **options)  # wrong arguments are an error now, not with the first call
 
         def lock_of(named: str | bytes) -> Any:
@@ -90,7 +91,7 @@ def once(
             _log.info("job %s was not run: it is running, or has run in this period", quoted(lock.name))
             return otherwise
 
-        return guarded(function, name, lock_of, False, skipped, _succeeded)
+        return guarded(function, name, lock_of, False, skipped, backend.note_success)
 
     return decorate
 
@@ -104,36 +105,17 @@ def _period(every: Seconds | str, at_least: Seconds | str) -> Period:
     )
 
 
-def _lock_type(base: Any, period: Period) -> Any:
-    """A class of locks that can be acquired once in a period."""
-
-    class JobLock(base):  # type: ignore[misc]
-        _backend_type = OnceBackend
-        _layout = OnceLayout
-
-        def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
-            return OnceLayout(key, nodes, period)
-
-    return JobLock
-
-
-def _succeeded(lock: Any) -> None:
-    """Have the release remember the run."""
-    lock._backend.layout.done = True
-
-
 def job_lock(
     base: Any, servers: Any, name: str | bytes, every: Seconds | str, options: dict[str, Any]
 ) -> tuple[Any, Callable[[], object]]:
     """The lock for one run of a job, and what to call when the job has succeeded."""
-    lock = _lock_type(base, _period(every, 0))(servers, name, **options)
-    return lock, partial(_succeeded, lock)
+    backend = backend_of(servers)
+    lock = backend.once_type(base, _period(every, 0))(servers, name, **options)
+    return lock, partial(backend.note_success, lock)
 
 
 class Leader(LeaderBase):
     """A candidate for the lead among all processes that use the same name; see `leader`."""
-
-    _module = lock
 
     def __init__(
         self,
@@ -209,6 +191,8 @@ class Leader(LeaderBase):
         """Wait for the lead for a while. Pauses of polling may be longer than that, and `close` ends them."""
         if self.lock.acquire(blocking_timeout=_TURN):
             return True
+        if not self._backend.has_leases:
+            return False
         retry, tries = self.lock.retry, 0
         while self.lock.waiting == "polling":
             tries += 1
@@ -230,7 +214,7 @@ class Leader(LeaderBase):
             )
             with self._leading:  # the watcher must not find the lease missing
                 self._watcher.start()
-                self._lease = self.lock.lease
+                self._lease = self._state.lease
             self._notify(True)
             returned.set()
             self._watcher.join()

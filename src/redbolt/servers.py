@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from redbolt._backends import is_zookeeper
 from redbolt._clients.urls import several_servers
 from redbolt._profile.options import waiting_of_several, with_timeout, without_lease
 from redbolt.latch import CountDownLatch
@@ -115,7 +116,7 @@ def connect(servers: NodeLike | Iterable[NodeLike], **options: Any) -> Servers:
             ``zk://host:2181`` the locks are those of `redbolt.zookeeper`.
         options: arguments for each lock that is made, for example ``prefix="shop:"``.
     """
-    if isinstance(servers, str) and servers.startswith(("zk://", "zookeeper://")):
+    if is_zookeeper(servers):
         from redbolt import zookeeper
 
         return zookeeper.connect(servers, **options)  # type: ignore[return-value]

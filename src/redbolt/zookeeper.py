@@ -14,22 +14,34 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from types import TracebackType
 from typing import Any, ClassVar, Self
 
-from redbolt._base import process
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
-from redbolt._holders.calls import make_calls
+from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
-from redbolt._holders.released_at_end import ReleasedAtEnd
+from redbolt._holders.threads import holders_of_name, holders_of_object
 from redbolt._profile.options import waiting_of_several, with_timeout
-from redbolt._zookeeper import recipe
-from redbolt._zookeeper.base import PermitsBase, ReadWriteBase, ZooKeeperBase, read_url
+from redbolt._zookeeper.address import ServersLike, read_address
+from redbolt._zookeeper.base import PermitsBase, ReadWriteBase
+from redbolt._zookeeper.holding import SessionLock
 from redbolt._zookeeper.multi import MultiBase
 from redbolt._zookeeper.recipe import Contender
 from redbolt._zookeeper.session import close_sessions as close
 
-__all__ = ["Lock", "Lost", "MultiLock", "ReadWriteLock", "Semaphore", "Servers", "close", "connect"]
+__all__ = [
+    "Lock",
+    "Lost",
+    "MultiLock",
+    "ReadWriteLock",
+    "ReentrantLock",
+    "Semaphore",
+    "Servers",
+    "close",
+    "connect",
+]
 
 
 class Lost:
@@ -50,7 +62,7 @@ class Lost:
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the lock is lost (True), or released or the time over (False)."""
         for contender, pause in self._pauses(timeout):
-            if contender.released.wait(pause):
+            if contender.over.wait(pause):
                 break
         return self.is_set()
 
@@ -65,31 +77,59 @@ class Lost:
             yield contender, min(0.2, max(0.001, left_ns / 1e9))
 
 
-class Lock(ReleasedAtEnd, ZooKeeperBase):
+class _WithBlocks:
+    __slots__ = ()
+
+    _entering: Callable[..., Calls]
+
+    def __enter__(self) -> Self:
+        make_calls(self._entering(anchor_of_block()))
+        return self
+
+    def __exit__(
+        self: Any,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        make_calls(self._exiting(anchor_of_block(), error))
+
+
+class Lock(SessionLock, _WithBlocks):
     """A mutual exclusion lock on ZooKeeper.
 
     Args:
         servers: ``zk://host:2181,other:2181``, with ``/folder`` behind it for a folder of their own, and
             ``user:password@`` before it where the servers want a login (the scheme ``digest``).
+            ``zks://`` uses TLS. Or a ``KazooClient``, whose settings are used for a session of redbolt's own.
         name: the name of the lock.
         timeout: the length of the session in seconds: for so long the lock stays held if the process dies.
             None (the default): 10. All locks with the same servers and timeout share a session.
-        blocking, blocking_timeout: as for `redbolt.Lock`.
+        blocking, blocking_timeout, thread_local, max_hold, on_lost: as for `redbolt.Lock`.
         prefix: put before the name.
+        path: the lock's folder in place of ``/redbolt/<name>``, to share it with kazoo or Curator.
 
     Raises:
         ValueError, TypeError: an argument cannot work; nothing is sent.
     """
 
-    _noun = "thread"
+    def _new_holders(self) -> Any:
+        return (
+            holders_of_name(*self._shared_name())
+            if self._is_reentrant
+            else holders_of_object(self._thread_local)
+        )
 
-    def _owner(self) -> int:
-        return process.owner()
+    def _caller(self) -> tuple[int, Any, str]:
+        return self._holders.number(), self._holders.current(), threading.current_thread().name
+
+    def _run(self, calls: Calls) -> Any:
+        return make_calls(calls)
 
     @property
     def lost(self) -> Lost:
         """Whether the current lock was lost; see `Lost`."""
-        return Lost(self._mine())
+        return Lost(self._contender())
 
     def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
         """Acquire the lock.
@@ -106,15 +146,7 @@ class Lock(ReleasedAtEnd, ZooKeeperBase):
                 lasts.
             SetupError: the servers refuse it.
         """
-        deadline_ns = self._deadline_ns(blocking, blocking_timeout)
-        if self._refuses_holder(deadline_ns):
-            return False
-        data = self._data(threading.current_thread().name)
-        got = recipe.acquire(self._session, self._folder, self._rule, data, deadline_ns, threading.Event())
-        if got is None:
-            return False
-        self._keep(got)
-        return True
+        return bool(make_calls(self._acquiring(blocking, blocking_timeout)))
 
     def release(self) -> None:
         """Release the lock.
@@ -124,7 +156,7 @@ class Lock(ReleasedAtEnd, ZooKeeperBase):
             LockLost: it was lost before.
             ReleaseUnconfirmed: the servers did not answer. The lock is released as soon as they do.
         """
-        recipe.release(self._give())
+        make_calls(self._releasing())
 
     def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire the lock would fail.
@@ -140,8 +172,7 @@ class Lock(ReleasedAtEnd, ZooKeeperBase):
         Raises:
             NodesUnavailable: they did not answer.
         """
-        mine = self._mine()
-        return mine is not None and self._has_node(mine)
+        return self._has_node(self._contender())
 
     def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; None if it is free.
@@ -151,10 +182,11 @@ class Lock(ReleasedAtEnd, ZooKeeperBase):
         """
         return self._find_holder()
 
-    def __enter__(self) -> Self:
-        if not self.acquire():
-            raise self._timeout(self.holder())
-        return self
+
+class ReentrantLock(Lock):
+    """A `Lock` that the thread that holds it may acquire again, through any object with the same name."""
+
+    _is_reentrant = True
 
 
 class Semaphore(PermitsBase, Lock):
@@ -182,7 +214,7 @@ class ReadWriteLock(ReadWriteBase[Lock]):
     _side = Lock
 
 
-class MultiLock(ReleasedAtEnd, MultiBase[Lock]):
+class MultiLock(MultiBase[Lock], _WithBlocks):
     """Several locks at once, or none of them. They are acquired in the order of their names, so that two
     never wait for each other.
     """
@@ -203,22 +235,17 @@ class MultiLock(ReleasedAtEnd, MultiBase[Lock]):
         """Ask the servers whether an attempt to acquire all locks would fail."""
         return any(lock.locked() for lock in self.locks)
 
-    def __enter__(self) -> Self:
-        if not self.acquire():
-            raise self._timeout()
-        return self
-
 
 class Servers:
     """Makes locks on the same servers; see `redbolt.connect`. Methods take the arguments of their class."""
 
     _types: ClassVar[dict[str, Any]] = {}
 
-    def __init__(self, url: str, options: dict[str, Any]) -> None:
+    def __init__(self, url: ServersLike, options: dict[str, Any]) -> None:
         self._url, self._options = url, options
 
     def __repr__(self) -> str:
-        return f"<Servers {read_url(self._url).hosts}>"
+        return f"<Servers {read_address(self._url).hosts}>"
 
     def _make(self, type_name: str, timeout: Seconds | None, options: dict[str, Any], *arguments: Any) -> Any:
         options = with_timeout(self._options, timeout, options)
@@ -230,6 +257,10 @@ class Servers:
 
     fair_lock = lock
     """A `Lock`, which is fair on ZooKeeper."""
+
+    def reentrant_lock(self, name: str | bytes, timeout: Seconds | None = None, **options: Any) -> Any:
+        """A `ReentrantLock`."""
+        return self._make("ReentrantLock", timeout, options, name)
 
     def read_write_lock(self, name: str | bytes, timeout: Seconds | None = None, **options: Any) -> Any:
         """A `ReadWriteLock`."""
@@ -257,22 +288,26 @@ class Servers:
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name in (
-            "red_lock", "reentrant_lock", "reentrant_red_lock", "fenced_lock", "plain_semaphore",
+            "red_lock", "reentrant_red_lock", "fenced_lock", "plain_semaphore",
             "count_down_latch",
         ):  # fmt: skip
             raise TypeError(
-                f"{name} is for Redis and Valkey; on ZooKeeper there are lock, read_write_lock, semaphore and"
-                " multi_lock. Each lock has a fence there"
+                f"{name} is for Redis and Valkey; on ZooKeeper there are lock, reentrant_lock,"
+                " read_write_lock, semaphore and multi_lock. Each lock has a fence there"
             )
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
 
 Servers._types = {
-    "Lock": Lock, "ReadWriteLock": ReadWriteLock, "Semaphore": Semaphore, "MultiLock": MultiLock,
-}  # fmt: skip
+    "Lock": Lock,
+    "ReadWriteLock": ReadWriteLock,
+    "Semaphore": Semaphore,
+    "MultiLock": MultiLock,
+    "ReentrantLock": ReentrantLock,
+}
 
 
-def connect(url: str, **options: Any) -> Servers:
+def connect(url: ServersLike, **options: Any) -> Servers:
     """Return an object that makes all types of locks on these servers. `redbolt.connect` calls this for ``zk://``."""
     Lock(url, "name", **options)  # wrong arguments are an error now
     return Servers(url, options)

@@ -70,7 +70,7 @@ def compat(api, servers, name):
 TYPES = [
     LockType("Lock"),
     LockType("RedLock", arguments={"node_timeout": PATIENT}, needs="quorum"),
-    LockType("ReentrantLock", needs="redis"),
+    LockType("ReentrantLock"),
     LockType("ReentrantRedLock", arguments={"node_timeout": PATIENT}, needs="quorum"),
     LockType("FairLock", needs="redis"),
     LockType("FencedLock", needs="redis", permanent=(1, 1)),

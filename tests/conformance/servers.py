@@ -1,10 +1,12 @@
 """The servers on which the rules are checked. A new deployment is one more line in `DEPLOYMENTS`."""
 
+import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 
 import redis
 import redis.asyncio
+from kazoo.client import KazooClient
 
 import redbolt
 import redbolt.asyncio
@@ -50,9 +52,36 @@ class ZooKeeperServers:
     threads, tasks = redbolt.zookeeper, redbolt.asyncio.zookeeper
 
     def __init__(self, ensemble):
-        self.urls = [ensemble.url]
+        folder = uuid.uuid4().hex
+        self.urls, self._root = [f"{ensemble.url}/{folder}"], f"/{folder}/redbolt"
+        self._client = KazooClient(ensemble.url.removeprefix("zk://"))
+        self._client.start()
+        self._client.ensure_path(self._root)
+
+    def _nodes(self):
+        folders = [f"{self._root}/{name}" for name in self._client.get_children(self._root)]
+        return [f"{folder}/{name}" for folder in folders for name in self._client.get_children(folder)]
+
+    def permanent_keys(self):
+        return [node for node in self._nodes() if not self._client.exists(node).ephemeralOwner]
+
+    def snapshot(self):
+        return [{node: self._client.get(node)[0] for node in self._nodes()}]
+
+    def restore(self, snapshot):
+        steps = self._client.transaction()
+        for node in self._nodes():
+            steps.delete(node)
+        for node, data in snapshot[0].items():
+            steps.create(node, data, ephemeral=True)
+        assert not any(isinstance(result, Exception) for result in steps.commit())
+
+    def erase(self):
+        self.restore([{}])
 
     def close(self):
+        self._client.stop()
+        self._client.close()
         redbolt.zookeeper.close()
 
 
@@ -77,5 +106,5 @@ class Deployment:
 REDIS = {"locks", "redis", "keys", "moved blocks", "decorator", "flat memory"}
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
-    Deployment("zookeepers", ZooKeeperServers, {"locks"}, markers=("peers",)),
+    Deployment("zookeepers", ZooKeeperServers, REDIS - {"redis"}, markers=("peers",)),
 ]

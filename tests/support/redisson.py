@@ -33,12 +33,14 @@ def missing() -> str | None:
     return None
 
 
-def built(store: Path = ROOT / "build" / "redisson", limit: float = INSTALL_LIMIT) -> Path:
+def built(
+    store: Path = ROOT / "build" / "redisson", limit: float = INSTALL_LIMIT, sources: Path = SOURCES
+) -> Path:
     """Return the folder with the compiled driver and its libraries in ``target``, and build it if necessary;
     see `made`.
     """
-    paths = [SOURCES / "pom.xml", *sorted((SOURCES / "src").glob("*.java"))]
-    files = {str(path.relative_to(SOURCES)): path.read_bytes() for path in paths}
+    paths = [sources / "pom.xml", *sorted((sources / "src").glob("*.java"))]
+    files = {str(path.relative_to(sources)): path.read_bytes() for path in paths}
     options = f"MAVEN_OPTS={os.environ.get('MAVEN_OPTS', '')} {' '.join(SHORT_LIVED)}"
     maven = ["mvn", "--batch-mode", "--quiet", "compile", "dependency:copy-dependencies"]
     return made(store, files, ["env", options, *maven], limit)

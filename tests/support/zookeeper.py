@@ -50,6 +50,7 @@ def start_server(home: Path, settings: list[str]) -> subprocess.Popen[bytes]:
         "-XX:TieredStopAtLevel=1",
         "-XX:-UsePerfData",
         "-Dzookeeper.forceSync=no",
+        "-Dznode.container.checkIntervalMs=3600000",  # no folder vanishes while a test reads it
         "-Dzookeeper.preAllocSize=1024",
         "-Dzookeeper.admin.enableServer=false",
     ]

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
+from kazoo.client import KazooClient
 
 import redbolt.asyncio.zookeeper
 import redbolt.zookeeper
@@ -52,3 +54,11 @@ def people(request: pytest.FixtureRequest, zookeepers: ZooKeepers) -> Iterator[P
     yield made
     made.close()
     redbolt.zookeeper.close()
+
+
+@pytest.fixture
+def operator(zookeepers):
+    with closing(KazooClient(zookeepers.url.removeprefix("zk://"))) as client:
+        client.start(10)
+        yield client
+        client.stop()

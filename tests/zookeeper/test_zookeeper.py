@@ -203,8 +203,8 @@ def test_what_zookeeper_lacks(people: People) -> None:
         ("zk://", "cannot be read"),
         ("zk://a,,b", "cannot be read"),
         ("zk://secret@a", "a user and a password"),
-        ("zks://user:secret@a", "has no TLS"),
-        ("zk://user:secret@a/shop?timeout=5", "has no options in the URL, such as 'timeout'"),
+        ("zk://user:secret@a?ca=file", "with zks://"),
+        ("zk://user:secret@a/shop?timeout=5", "has no option 'timeout'"),
     ):
         with pytest.raises(ValueError, match=problem) as caught:
             people.module.Lock(url, "name")
@@ -378,7 +378,7 @@ def test_a_question_is_answered_after_a_restart() -> None:
         servers.pause()
         questions = [InBackground(question) for question in (lock.locked, lock.holder)]
         sent = lock._session._client._pending
-        eventually(lambda: sum(type(request).__name__ == "GetChildren" for request, *_ in list(sent)) == 2)
+        eventually(lambda: sum(type(request).__name__ == "GetChildren" for request, *_ in list(sent)) >= 2)
         servers.kill()
         servers.start()
         assert [question.result(30) for question in questions] == [False, None]

@@ -3,7 +3,6 @@
 from contextlib import ExitStack, closing
 
 import pytest
-from kazoo.client import KazooClient
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 import redbolt.zookeeper
@@ -15,14 +14,6 @@ from tests.support.zookeeper import ZooKeepers, require
 from tests.zookeeper.conftest import SESSION, People
 
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
-
-
-@pytest.fixture
-def operator(zookeepers):
-    with closing(KazooClient(zookeepers.url.removeprefix("zk://"))) as client:
-        client.start(10)
-        yield client
-        client.stop()
 
 
 def hold_each_type(people):

@@ -15,6 +15,7 @@ import click
 import redis
 
 import redbolt
+from redbolt._backends import backend_of, is_zookeeper
 from redbolt._base.durations import duration
 from redbolt._cli.held import Held, find, matching, whole_token
 from redbolt._cli.run import TAKEN, UNAVAILABLE
@@ -57,7 +58,7 @@ class _Url(click.ParamType):  # type: ignore[type-arg]
                     "several servers need a --node each, or spaces between them in $REDBOLT_NODE"
                 )
             address(text)
-        except (ValueError, RedboltError) as error:
+        except (ValueError, RedboltError, ModuleNotFoundError) as error:
             self.fail(str(error), param, ctx)
         return text
 
@@ -103,7 +104,7 @@ def _say(text: str, err: bool = False) -> None:
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(redbolt.__version__, prog_name="redbolt")
 def cli() -> None:
-    """Distributed locks on Redis and Valkey."""
+    """Distributed locks on Redis, Valkey and ZooKeeper."""
 
 
 class _Run(click.Command):
@@ -163,20 +164,25 @@ def run(
         raise click.UsageError("--wait and --no-wait exclude each other")
     if every is not None and wait is not None:
         raise click.UsageError("--wait has no effect with --every: whoever comes later has nothing to do")
-    options: dict[str, Any] = {"timeout": ttl, "renew": True, "max_hold": max_hold, "blocking": not no_wait}
+    options: dict[str, Any] = {"timeout": ttl, "max_hold": max_hold, "blocking": not no_wait}
     options |= {"blocking_timeout": wait} if wait is not None else {}
     servers: Any = nodes if len(nodes) > 1 else nodes[0]
-    lock_type: Any = redbolt.RedLock if len(nodes) > 1 else redbolt.Lock
+    if len(nodes) > 1 and any(map(is_zookeeper, nodes)):
+        raise click.UsageError("ZooKeeper needs one --node with all servers, as in zk://one:2181,two:2181")
+    backend = backend_of(servers)
+    if backend.has_leases:
+        options |= {"renew": True, "fence": every is None}
+    lock_type: Any = redbolt.RedLock if len(nodes) > 1 else backend.module().Lock
     succeeded: Callable[[], object] = bool  # there is nothing to do
     try:
         if every is None:
-            lock = lock_type(servers, name, fence=True, **options)
+            lock = lock_type(servers, name, **options)
         else:
             lock, succeeded = job_lock(lock_type, servers, name, every, options | {"blocking": False})
     except (ValueError, TypeError) as error:
         argument, _, problem = str(error).partition(" ")
         raise click.UsageError(f"{_OPTIONS.get(argument, argument)} {problem}") from None
-    sys.exit(run_command(lock, command, ttl, TAKEN if every is None else 0, succeeded))
+    sys.exit(run_command(backend, lock, command, ttl, TAKEN if every is None else 0, succeeded))
 
 
 @cli.command()
@@ -221,7 +227,7 @@ def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
         try:
             rows = (held.as_dict() for held in matching(url, pattern))
             _show(as_json, rows, line)
-        except redis.RedisError as error:
+        except (RedboltError, redis.RedisError) as error:
             _say(f"redbolt: {address(url)}: {reason(url, error)}", err=True)
             failed += 1
     sys.exit(UNAVAILABLE if failed == len(nodes) else 0)
@@ -295,6 +301,10 @@ def _released(row: dict[str, Any]) -> str:
 
 def _release(url: str, name: str | bytes, held: Held) -> bool:
     """Release a lock, if it still has this holder."""
+    if is_zookeeper(url):
+        from redbolt._cli import zookeeper
+
+        return zookeeper.evict(url, name, held)
     if held.kind == "lock":
         token = whole_token(url, name, held) if held.guess else held.token
         return token is not None and bool(redbolt.RedLock([url], node_timeout=2).unlock(name, token))

@@ -11,6 +11,7 @@ from typing import Any
 import redis
 
 import redbolt
+from redbolt._backends import is_zookeeper
 from redbolt._cli.servers import Server, address, reason, servers
 from redbolt.errors import RedboltError
 
@@ -35,6 +36,10 @@ def examine(urls: tuple[str, ...]) -> dict[str, Any]:
 
 def examine_nodes(url: str) -> list[dict[str, Any]]:
     """Examine the servers behind a URL."""
+    if is_zookeeper(url):
+        from redbolt._cli import zookeeper
+
+        return [zookeeper.examine(url)]
     try:
         with servers(url) as found:
             return [examine_server(url, server) for server in found]

@@ -10,13 +10,14 @@ from typing import Any
 
 import redis
 
+from redbolt._backends import is_zookeeper
 from redbolt._base.tokens import read_client_id, read_label
 from redbolt._cli.servers import address, reason, servers
 from redbolt._profile.layout import companion
 from redbolt._waiting.server_queue import keys_of_queue
 from redbolt.errors import quoted
 
-__all__ = ["Held", "find", "matching", "read", "shown", "whole_token"]
+__all__ = ["Held", "find", "matching", "read", "set_holder", "shown", "whole_token"]
 
 _RANDOM = re.compile(
     rb"[0-9a-f]{32}|[0-9a-f]{40}|[0-9A-Za-z]{22}|[0-9A-Za-z+/]{22}==|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
@@ -96,6 +97,10 @@ def shown(name: bytes) -> str:
 
 def find(url: str, name: str | bytes) -> Held:
     """Ask the server behind a URL who holds a lock."""
+    if is_zookeeper(url):
+        from redbolt._cli import zookeeper
+
+        return zookeeper.find(url, name)
     key, node = name.encode() if isinstance(name, str) else name, address(url)
     try:
         with servers(url) as found:
@@ -141,7 +146,7 @@ def read(client: Any, node: str, names: list[bytes]) -> list[Held]:
             held.other = None
         elif isinstance(value, bytes):
             held.kind, held.guess = "lock", read_label(value) is None
-            _set_holder(held, value)
+            set_holder(held, value)
         elif isinstance(value, tuple):
             _read_owner(client, held, names[at], value[1])
         if held.kind is not None:
@@ -172,14 +177,14 @@ def _read_owner(client: Any, held: Held, name: bytes, fields: dict[bytes, bytes]
     if not size or mode not in (None, b"read", b"write"):
         return
     held.kind = "reentrant" if mode is None else mode.decode()
-    _set_holder(held, owner)
+    set_holder(held, owner)
     has_other_fields = any(field != b"mode" and not _OWNER.fullmatch(field) for field in fields)
     held.guess = held.host is None or has_other_fields
     held.holds, held.waiting = int(fields[owner]), waiting or None
     held.others = size - 2 if held.kind == "read" and size > 2 else None  # without the mode and this one
 
 
-def _set_holder(held: Held, token: bytes) -> None:
+def set_holder(held: Held, token: bytes) -> None:
     held.token = token.decode(errors="backslashreplace")
     label = read_label(token)
     if label is None:
@@ -191,6 +196,11 @@ def _set_holder(held: Held, token: bytes) -> None:
 
 def matching(url: str, pattern: str | bytes) -> Iterator[Held]:
     """The locks on the servers behind a URL whose keys match a pattern."""
+    if is_zookeeper(url):
+        from redbolt._cli import zookeeper
+
+        yield from zookeeper.matching(url, pattern)
+        return
     with servers(url) as found:
         for node, client, _ in found:
             cursor = None

@@ -14,6 +14,7 @@ from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any, Final
 
+from redbolt._backends import Backend
 from redbolt._cli.process_tree import ProcessTree
 from redbolt._cli.terminal import Terminal
 from redbolt.errors import LockError, LockNotOwned, quoted
@@ -39,10 +40,18 @@ def report(text: str) -> None:
             os.write(sys.stderr.fileno(), f"redbolt: {text}\n".encode(errors="backslashreplace"))
 
 
-def run(lock: Any, command: Sequence[str], ttl: float, skipped: int, succeeded: Callable[[], object]) -> int:
+def run(
+    backend: Backend,
+    lock: Any,
+    command: Sequence[str],
+    ttl: float,
+    skipped: int,
+    succeeded: Callable[[], object],
+) -> int:
     """Acquire a lock, and run a command while it is held.
 
     Args:
+        backend: that of the lock.
         lock: the lock; its lease is renewed.
         command: the command and its arguments.
         ttl: the length of a lease in seconds.
@@ -53,7 +62,7 @@ def run(lock: Any, command: Sequence[str], ttl: float, skipped: int, succeeded: 
         The exit code: that of the command, or one of this module.
     """
     try:
-        return _run_locked(lock, command, ttl, skipped, succeeded)
+        return _run_locked(backend, lock, command, ttl, skipped, succeeded)
     except KeyboardInterrupt:
         # Only a shell whose child ends by this signal ends its script, too.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -62,7 +71,12 @@ def run(lock: Any, command: Sequence[str], ttl: float, skipped: int, succeeded: 
 
 
 def _run_locked(
-    lock: Any, command: Sequence[str], ttl: float, skipped: int, succeeded: Callable[[], object]
+    backend: Backend,
+    lock: Any,
+    command: Sequence[str],
+    ttl: float,
+    skipped: int,
+    succeeded: Callable[[], object],
 ) -> int:
     for number in _caught(signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupted)
@@ -73,7 +87,7 @@ def _run_locked(
             if skipped:
                 report(f"{quoted(lock.name)} is taken: {_holder(lock)}")
             return skipped
-        code = _run(lock, command, ttl)
+        code = _run(backend, lock, command, ttl)
         if code == 0:
             succeeded()
     except LockError as error:
@@ -88,10 +102,10 @@ def _run_locked(
     return code
 
 
-def _run(lock: Any, command: Sequence[str], ttl: float) -> int:
+def _run(backend: Backend, lock: Any, command: Sequence[str], ttl: float) -> int:
     try:
-        with _Command(command, _environment(lock)) as process:
-            return process.watch(lock, ttl)
+        with _Command(command, _environment(lock, backend.fence(lock))) as process:
+            return process.watch(lock, *backend.time_limits(lock, ttl))
     except FileNotFoundError:
         report(f"there is no command {quoted(command[0])}, or not the interpreter that it names")
         return _NOT_FOUND
@@ -128,14 +142,14 @@ def _holder(lock: Any) -> str:
         return "somebody else holds it"
 
 
-def _environment(lock: Any) -> dict[str, str]:
+def _environment(lock: Any, fence: int | None) -> dict[str, str]:
     """That of this process, with the name of the lock and its fence."""
     environment = dict(os.environ)
     environment.pop("REDBOLT_FENCE", None)  # of another lock, around this one
     name = lock.name if isinstance(lock.name, str) else os.fsdecode(lock.name)
     environment["REDBOLT_LOCK"] = name
-    if lock._backend.options.fence:
-        environment["REDBOLT_FENCE"] = str(lock.fence)
+    if fence is not None:
+        environment["REDBOLT_FENCE"] = str(fence)
     return environment
 
 
@@ -235,7 +249,7 @@ class _Command:
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
         os.kill(os.getpid(), signal.SIGTSTP)  # until the shell continues it
         signal.signal(signal.SIGTSTP, self._note)
-        with suppress(LockError):
+        with suppress(LockError, TypeError):  # TypeError: a session renews itself
             lock.reacquire()
         if lock.held:  # otherwise it is ended without another step
             if had_terminal:
@@ -256,13 +270,13 @@ class _Command:
         for _ in self._tree.events():  # until the guard has done it
             pass
 
-    def watch(self, lock: Any, ttl: float) -> int:
+    def watch(self, lock: Any, ttl: float, max_hold: float) -> int:
         """Wait until the command has ended, and return its exit code. If the lock is lost, end it while the
         lease is still valid, and return `LOST`.
         """
         lost = lock.lost
         # The last lease before the end of --max-hold is not renewed.
-        last = time.monotonic() + lock._backend.options.terms.hold_ns / 1e9 - ttl
+        last = time.monotonic() + max_hold - ttl
         while True:
             with suppress(Empty):
                 if self._events.get(timeout=min(1.0, ttl / 30)) == 0:

@@ -3,27 +3,19 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import lru_cache, wraps
-from types import AsyncGeneratorType, GeneratorType, ModuleType
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, ParamSpec, TypeVar
 
-from redbolt._clients.urls import several_servers
 from redbolt._jobs.naming import LockName, call_signature, name_maker
 from redbolt.errors import LockTimeout
-from redbolt.node import NodeLike
 
-__all__ = ["check_function", "guarded", "module_for", "servers_of"]
+__all__ = ["check_function", "guarded"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-
-def servers_of(client: NodeLike | Iterable[NodeLike]) -> tuple[Any, str]:
-    """The server or servers, for any number of locks, and the name of the class of plain locks there."""
-    several = several_servers(client)
-    return (client, "Lock") if several is None else (several, "RedLock")
 
 
 def check_function(function: Callable[..., Any], decorator: str) -> None:
@@ -37,17 +29,6 @@ def check_function(function: Callable[..., Any], decorator: str) -> None:
             f"@{decorator} cannot hold a lock for a generator, whose body runs after the call: use a `with`"
             " statement inside it"
         )
-
-
-def module_for(function: Callable[..., Any]) -> ModuleType:
-    """The module whose locks the function needs."""
-    if inspect.iscoroutinefunction(function):
-        import redbolt.asyncio
-
-        return redbolt.asyncio
-    import redbolt
-
-    return redbolt
 
 
 def guarded(

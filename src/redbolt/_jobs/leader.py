@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from types import ModuleType
 from typing import Any, Final
 
+from redbolt._backends import backend_of, servers_of
 from redbolt._holders.labels import place_label
-from redbolt._jobs.decorated import servers_of
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
@@ -29,7 +28,7 @@ class LeaderBase:
         lock: the lock that the leader holds.
     """
 
-    _module: ModuleType  # whose locks are used
+    _for_tasks = False
 
     def __init__(
         self,
@@ -42,12 +41,14 @@ class LeaderBase:
             raise TypeError(f"on_change must be callable or None, not {type(on_change).__name__}")
         # Any thread or task may ask the lock for its fence. A candidate waits for as long as it takes.
         options = {**options, "thread_local": False, "blocking": True, "blocking_timeout": None}
-        if "sleep" not in options and options.get("retry") is None:
+        self._backend = backend_of(client)
+        if self._backend.has_leases and "sleep" not in options and options.get("retry") is None:
             options["retry"] = _STANDBY
         servers, plain = servers_of(client)
-        self.lock: Any = getattr(self._module, plain)(servers, name, **options)
+        self.lock: Any = getattr(self._backend.module(self._for_tasks), plain)(servers, name, **options)
+        self._state = self._backend.holder_state(self.lock)
         # `holder` shows this call, and not a line of redbolt's thread or task.
-        self.lock._backend.holders.current().label = place_label("leader")
+        self._state.label = place_label("leader")
         self._on_change = on_change
         self._lease: Lease | None = None
 

@@ -2,35 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+import re
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
-from urllib.parse import unquote
+from typing import Any, ClassVar, Final, Generic, TypeVar
+from urllib.parse import unquote_to_bytes
 
-from kazoo.exceptions import NoNodeError
+from kazoo.client import KazooClient
+from kazoo.protocol.serialization import Exists
 
-from redbolt._base import process
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds
 from redbolt._base.clock import now_ns
-from redbolt._base.tokens import new_token, read_label
-from redbolt._clients.host_lists import listed, read_host_list
-from redbolt._holders.labels import Holder, place_label
+from redbolt._base.tokens import read_label
+from redbolt._holders.blocks import Blocks
+from redbolt._holders.labels import Holder
 from redbolt._lock.permits import check_permits
-from redbolt._zookeeper.recipe import Contender, Rule, contenders, folder_of
-from redbolt._zookeeper.session import Session, Unavailable, session_for
-from redbolt.errors import LockError, LockNotOwned, LockTimeout, NodesUnavailable, quoted
+from redbolt._zookeeper.address import Settings, read_address
+from redbolt._zookeeper.claims import Claim
+from redbolt._zookeeper.connection import Unavailable
+from redbolt._zookeeper.recipe import Contender, Rule, contenders, folder_of, queue_of
+from redbolt._zookeeper.session import Session, session_for
+from redbolt.errors import LockTimeout, NodesUnavailable, quoted
 
-__all__ = ["SESSION", "PermitsBase", "ReadWriteBase", "ZooKeeperBase", "read_url"]
+__all__ = ["PermitsBase", "ReadWriteBase", "ZooKeeperBase"]
 
 L = TypeVar("L", bound="ZooKeeperBase")
 T = TypeVar("T")
 
-SESSION: Final = 10.0
-"""The default length of a session in seconds."""
 ROOT: Final = "/redbolt"
-_PAUSE_NS: Final = 20_000_000  # until a question is asked again
-_FORM: Final = "zk://host:2181"
 _LACKS = (
     "a lock on ZooKeeper lasts as long as the session of its process, so it has no {what}: timeout is the"
     " length of the session"
@@ -38,39 +38,13 @@ _LACKS = (
 _ELSEWHERE = {"adopt", "lease", "nodes", "set_permits", "waiting"}
 
 
-class Address(NamedTuple):
-    """What a URL such as ``zk://user:password@host:2181,other:2181/folder`` says.
-
-    Attributes:
-        hosts: the servers, as kazoo names them.
-        folder: where the nodes are; empty for the top.
-        login: ``user:password``, or empty.
-    """
-
-    hosts: str
-    folder: str
-    login: str
-
-
-def read_url(url: str) -> Address:
-    """Read the URL of ZooKeeper servers.
-
-    Raises:
-        TypeError, ValueError: it is none. The message shows no password.
-    """
-    if not isinstance(url, str):
-        raise TypeError(f"the servers must be a URL such as {_FORM!r}, not {type(url).__name__}")
-    found = read_host_list(url, "(?:zk|zookeeper)", 2181, _FORM)
-    if found is None:
-        raise ValueError(f"the URL of ZooKeeper begins with zk:// and has a server, as in {_FORM}")
-    if found.tls or found.options:
-        what = "TLS" if found.tls else f"options in the URL, such as {next(iter(found.options))!r}"
-        raise ValueError(f"a lock on ZooKeeper has no {what}")
-    folder = "".join(f"/{part}" for part in found.path)
-    login = unquote(found.login.removesuffix("@"))
-    if login and not all(login.partition(":")):
-        raise ValueError("a login to ZooKeeper has a user and a password, as in zk://user:password@host")
-    return Address(listed(found.addresses), folder, login)
+def _check_path(path: str) -> str:
+    if not isinstance(path, str):
+        raise TypeError(f"path must be a str, not {type(path).__name__}")
+    parts = [part for part in path.split("/") if part]
+    if not parts or {".", ".."} & set(parts) or re.search(r"[^ -~\xa0-\ud7ff\uf900-\uffef]", path):
+        raise ValueError(f"path must be that of a ZooKeeper node, such as '/locks/job', not {quoted(path)}")
+    return "/" + "/".join(parts)
 
 
 class ZooKeeperBase:
@@ -82,33 +56,59 @@ class ZooKeeperBase:
     """
 
     _rule: Rule = Rule("lock", frozenset({"lock"}))
-    _noun: ClassVar[str]
+    _is_reentrant: ClassVar[bool] = False
+    # Pickles of earlier versions lack these.
+    _settings: Settings = ()
+    _keeps_folder = False
+    _thread_local = True
+    _max_hold: float | None = None
+    _on_lost: Callable[[Any, str], object] | None = None
 
     def __init__(
         self,
-        servers: str,
+        servers: str | KazooClient,
         name: str | bytes,
         timeout: Seconds | None = None,
         *,
         blocking: bool = True,
         blocking_timeout: Seconds | None = None,
         prefix: str = "",
+        path: str | None = None,
+        thread_local: bool = True,
+        max_hold: Seconds | None = None,
+        on_lost: Callable[[Any, str], object] | None = None,
         **unknown: Any,
     ) -> None:
         if unknown:
             raise TypeError(
                 f"a lock on ZooKeeper has no option {', '.join(unknown)}; it has timeout, blocking,"
-                " blocking_timeout and prefix"
+                " blocking_timeout, prefix, path, thread_local, max_hold and on_lost"
             )
+        if on_lost is not None and not callable(on_lost):
+            raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
+        if not check_bool(thread_local, "thread_local") and self._is_reentrant:
+            raise ValueError("thread_local must be True for a reentrant lock, which belongs to its caller")
+        self._hosts, above, self._login, self._settings, default_timeout = read_address(servers)
         self.name = name
-        self.timeout = SESSION if timeout is None else seconds(timeout, "timeout")
+        self.timeout = default_timeout if timeout is None else seconds(timeout, "timeout")
         self.blocking = check_bool(blocking, "blocking")
         self.blocking_timeout = (
             None if blocking_timeout is None else seconds(blocking_timeout, "blocking_timeout", zero=True)
         )
-        self._hosts, above, self._login = read_url(servers)
-        self._folder = folder_of(above + ROOT, key_bytes(prefix, name))
-        self._held: dict[Hashable, Contender] = {}
+        self._key = key_bytes(prefix, name)
+        self._folder = folder_of(above + ROOT, self._key) if path is None else above + _check_path(path)
+        self._keeps_folder = path is not None
+        self._thread_local, self._on_lost = thread_local, on_lost
+        self._max_hold = None if max_hold is None else seconds(max_hold, "max_hold")
+        self._holders, self._blocks = self._new_holders(), Blocks()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name not in ("_holders", "_blocks")}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self._key = unquote_to_bytes(state["_folder"].rpartition("/")[2])
+        vars(self).update(state)
+        self._holders, self._blocks = self._new_holders(), Blocks()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {quoted(self.name)} on {self._hosts}>"
@@ -120,16 +120,33 @@ class ZooKeeperBase:
 
     @property
     def _session(self) -> Session:
-        return session_for(self._hosts, self.timeout, self._login)
+        return session_for(self._hosts, self.timeout, self._login, self._settings)
 
-    def _owner(self) -> int:
-        """The number of the calling thread or task."""
+    def _node_faults(self) -> dict[str, str]:
+        fault = self._session.fault
+        return {self._hosts: fault} if fault else {}
+
+    def _new_holders(self) -> Any:
+        """The threads or tasks that may hold it; see `redbolt._holders.states.Holders`."""
+        raise NotImplementedError
+
+    def _shared_name(self) -> tuple[Any, bytes]:
+        """The namespace and key under which all objects of a reentrant lock find their holder states."""
+        return ZooKeeperBase, (self._hosts + self._folder).encode()
+
+    def _caller(self) -> tuple[int, Any, str]:
+        """The number, holder state and name of the calling thread or task."""
         raise NotImplementedError
 
     # ---- local state ----
 
-    def _mine(self) -> Contender | None:
-        return self._held.get((process.generation, self._owner()))
+    def _mine(self) -> Claim | None:
+        claim: Claim | None = self._caller()[1].lease
+        return None if claim is None or claim.contender.session.is_inherited else claim
+
+    def _contender(self) -> Contender | None:
+        mine = self._mine()
+        return None if mine is None else mine.contender
 
     @property
     def held(self) -> bool:
@@ -142,7 +159,7 @@ class ZooKeeperBase:
         held.
         """
         mine = self._mine()
-        return 0.0 if mine is None else max(0.0, (mine.valid_until_ns() - now_ns()) / 1e9)
+        return 0.0 if mine is None else max(0.0, (mine.contender.valid_until_ns() - now_ns()) / 1e9)
 
     @property
     def fence(self) -> int | None:
@@ -188,41 +205,6 @@ class ZooKeeperBase:
             limit = 0.0
         return None if limit is None else now_ns() + int(limit * 1e9)
 
-    def _refuses_holder(self, deadline_ns: int | None) -> bool:
-        """Whether the caller holds the lock already.
-
-        Raises:
-            LockError: it would wait for itself.
-        """
-        mine = self._mine()
-        if mine is None or not mine.held:
-            return False
-        if deadline_ns is None or deadline_ns > now_ns():
-            raise LockError(
-                f"lock {quoted(self.name)} is held by this caller already: it would wait for itself"
-            )
-        return True
-
-    def _keep(self, contender: Contender) -> None:
-        self._held[process.generation, self._owner()] = contender
-
-    def _give(self) -> Contender:
-        """The caller's lock, which it does not have any more.
-
-        Raises:
-            LockNotOwned: it has none.
-        """
-        mine = self._held.pop((process.generation, self._owner()), None)
-        if mine is None:
-            raise LockNotOwned(
-                f"cannot release lock {quoted(self.name)}: it is not held by this {self._noun}"
-            )
-        return mine
-
-    def _data(self, caller: str) -> bytes:
-        """What the node tells of its holder."""
-        return new_token(place_label(caller))
-
     def _timeout(self, holder: Holder | None) -> LockTimeout:
         """The error of a ``with`` statement that did not get the lock."""
         return LockTimeout(
@@ -235,41 +217,32 @@ class ZooKeeperBase:
         """The answer to a question, which is asked again if the connection is lost meanwhile, or is not there
         yet.
         """
-        session, until_ns = self._session, now_ns() + int(self.timeout * 1e9)
-        while True:
-            try:
-                return question(until_ns)
-            except Unavailable as error:
-                if now_ns() + _PAUSE_NS >= until_ns:
-                    raise NodesUnavailable(f"cannot tell who holds {quoted(self.name)}: {error}") from error
-            session.wait(now_ns() + _PAUSE_NS, unless=lambda: False)
+        try:
+            return self._session.persist(question)
+        except Unavailable as error:
+            raise NodesUnavailable(f"cannot tell who holds {quoted(self.name)}: {error}") from error
 
     def _free(self) -> int:
         """How many may still have the lock; at least 0."""
         places = self._answer(partial(contenders, self._session, self._folder))
-        return max(0, self._rule.permits - sum(one.kind in self._rule.behind for one in places))
+        return self._rule.free(places)
 
     def _find_holder(self) -> Holder | None:
-        return self._answer(self._first_holder)
+        places, data, created_ms = self._answer(partial(queue_of, self._session, self._folder))
+        if not places:
+            return None
+        label = read_label(data)
+        if label is None:
+            return Holder(
+                data or places[0].name.encode(), since=datetime.fromtimestamp(created_ms / 1000, UTC)
+            )
+        since = datetime.fromtimestamp(label.since, UTC)
+        return Holder(data, label.host, label.pid, label.caller, label.place, since, self.timeout)
 
-    def _first_holder(self, until_ns: int) -> Holder | None:
-        session = self._session
-        for place in contenders(session, self._folder, until_ns):
-            try:
-                data, stat = session.ask("get", f"{self._folder}/{place.name}", until_ns=until_ns)
-            except NoNodeError:
-                continue  # it was released just now
-            label = read_label(data)
-            if label is None:
-                return Holder(data, since=datetime.fromtimestamp(stat.ctime / 1000, UTC))
-            since = datetime.fromtimestamp(label.since, UTC)
-            return Holder(data, label.host, label.pid, label.caller, label.place, since, self.timeout)
-        return None
-
-    def _has_node(self, mine: Contender) -> bool:
-        if not mine.held:
+    def _has_node(self, mine: Contender | None) -> bool:
+        if mine is None or not mine.held:
             return False
-        if self._answer(lambda until_ns: self._session.ask("exists", mine.path, until_ns=until_ns)) is None:
+        if self._answer(partial(self._session.ask, Exists(mine.path, None))) is None:
             mine.note_gone()
         return mine.held
 
@@ -282,7 +255,12 @@ class PermitsBase(ZooKeeperBase):
     """
 
     def __init__(
-        self, servers: str, name: str | bytes, permits: int, timeout: Seconds | None = None, **options: Any
+        self,
+        servers: str | KazooClient,
+        name: str | bytes,
+        permits: int,
+        timeout: Seconds | None = None,
+        **options: Any,
     ) -> None:
         super().__init__(servers, name, timeout, **options)
         self.permits = check_permits(permits)
@@ -299,7 +277,7 @@ class ReadWriteBase(Generic[L]):
     _side: type[L]
 
     def __init__(
-        self, servers: str, name: str | bytes, timeout: Seconds | None = None, **options: Any
+        self, servers: str | KazooClient, name: str | bytes, timeout: Seconds | None = None, **options: Any
     ) -> None:
         self.read = self._side(servers, name, timeout, **options)
         self.write = self._side(servers, name, timeout, **options)

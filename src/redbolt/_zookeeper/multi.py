@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 from redbolt._base.arguments import Seconds
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Operations, acquire_all, release_all
+from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.together import Together
-from redbolt._zookeeper.base import ZooKeeperBase
-from redbolt.errors import LockTimeout, quoted
+from redbolt._zookeeper.holding import SessionLock
+from redbolt.errors import LockError, LockTimeout, quoted
 
 __all__ = ["MultiBase"]
 
-L = TypeVar("L", bound=ZooKeeperBase)
+L = TypeVar("L", bound=SessionLock)
 
 
 class MultiBase(Together[L]):
@@ -21,8 +23,10 @@ class MultiBase(Together[L]):
 
     __slots__ = ()
 
+    acquire: Callable[..., Any]
+
     @staticmethod
-    def _place(lock: ZooKeeperBase) -> tuple[str, str]:
+    def _place(lock: SessionLock) -> tuple[str, str]:
         return lock._hosts, lock._folder
 
     def _acquiring(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
@@ -37,6 +41,23 @@ class MultiBase(Together[L]):
     def _releasing(self) -> Calls:
         locks: tuple[Any, ...] = self.locks
         return release_all([tuple(range(len(locks)))], None, lambda index: locks[index].release())
+
+    def _entering(self, anchor: object) -> Calls:
+        if not (yield self.acquire):
+            raise self._timeout()
+        for lock in self.locks:
+            lock._begin_block(anchor)
+        return self
+
+    def _exiting(self, anchor: object, error: BaseException | None) -> Calls:
+        def end_block(index: int) -> Any:
+            lock = self.locks[index]
+            return lock._run(lock._exiting(anchor, None))
+
+        try:
+            yield from release_all([tuple(range(len(self.locks)))], None, end_block)
+        except LockError as problem:
+            report_release_error(problem, error)
 
     def _timeout(self) -> LockTimeout:
         names = ", ".join(quoted(lock.name) for lock in self.locks)

@@ -6,24 +6,47 @@ mark of its own, so that it is found again if the reply to its creation was lost
 
 from __future__ import annotations
 
+import os
+import re
 import threading
-import uuid
+import time
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from kazoo.exceptions import NoNodeError
+from kazoo.exceptions import NodeExistsError, NoNodeError
+from kazoo.protocol.serialization import Create, Create2, Delete, GetChildren, GetData
 
 from redbolt._base.clock import now_ns
-from redbolt._zookeeper.session import Session, Unavailable
+from redbolt._zookeeper.connection import Unavailable
+from redbolt._zookeeper.session import PAUSE, Session
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed
 
-__all__ = ["Contender", "Place", "Rule", "acquire", "contenders", "folder_of", "release"]
+__all__ = [
+    "Contender",
+    "Place",
+    "Rule",
+    "Waiter",
+    "acquire",
+    "contenders",
+    "folder_of",
+    "queue_of",
+    "release",
+]
 
 _GONE: Final = "its node is gone from the servers"
-_PAUSE: Final = 0.05  # seconds, while the servers do not answer
+_NODE: Final = re.compile(r"(?:-(lock|read|write|permit)-|__(lock|rlock|READ|WRIT)__)(-?\d+)$")
+_FOREIGN: Final = {"lock": "lock", "rlock": "read", "READ": "read", "WRIT": "write"}  # kazoo's and Curator's
+_EPHEMERAL_SEQUENTIAL, _CONTAINER = 3, 4
 _LEAST_NS: Final = 1_000_000_000  # for which the servers may answer, also if nobody waits for the lock
 _CHECK_NS: Final = 5_000_000_000  # how often a waiter looks although nothing was reported
+
+
+class _CreateContainer(Create2):  # type: ignore[misc]
+    """Creates a folder that the servers delete some time after its last node."""
+
+    type = 19
 
 
 class Place(NamedTuple):
@@ -39,7 +62,7 @@ class Rule(NamedTuple):
 
     Attributes:
         kind: of this contender.
-        behind: the kinds that it waits for.
+        behind: the kinds that use up its permits. All other kinds but its own exclude it.
         permits: how many of them may be before it.
     """
 
@@ -47,8 +70,17 @@ class Rule(NamedTuple):
     behind: frozenset[str]
     permits: int = 1
 
+    def rivals(self, places: list[Place]) -> list[Place]:
+        """Those that it may have to wait for."""
+        return [one for one in places if one.kind != self.kind or one.kind in self.behind]
 
-@dataclass
+    def free(self, places: list[Place]) -> int:
+        """How many permits these contenders leave."""
+        rivals = self.rivals(places)
+        return 0 if any(one.kind != self.kind for one in rivals) else max(0, self.permits - len(rivals))
+
+
+@dataclass(eq=False)
 class Contender:
     """An acquired lock.
 
@@ -57,6 +89,11 @@ class Contender:
         session_id: the session that the node belongs to.
         fence: the number of the transaction that has created it; later ones have higher numbers.
         ended: whether it was released.
+        over: set when it is released or its node is gone.
+        created_ms: when the node was created, by the leader's clock.
+        hold_until_ns: the end of ``max_hold``.
+        claims: how many claims share it.
+        folder_changed: the watch on its folder has fired.
     """
 
     session: Session
@@ -67,11 +104,16 @@ class Contender:
     fence: int
     ended: bool = False
     lost: str = ""
-    released: threading.Event = field(default_factory=threading.Event)
+    over: threading.Event = field(default_factory=threading.Event)
+    created_ms: int = 0
+    hold_until_ns: int | None = None
+    claims: int = 0
+    folder_changed: bool = False
 
     def valid_until_ns(self) -> int:
         """Until when the lock is surely held; 0 after it has ended."""
-        return 0 if self.ended or self.lost else self.session.valid_until_ns(self.session_id)
+        until_ns = 0 if self.ended or self.lost else self.session.valid_until_ns(self.session_id)
+        return until_ns if self.hold_until_ns is None else min(until_ns, self.hold_until_ns)
 
     @property
     def held(self) -> bool:
@@ -81,7 +123,10 @@ class Contender:
         if now_ns() < self.valid_until_ns():
             return True
         if not self.ended and not self.lost:
-            self.lost = "the servers have not answered for so long that its session may have ended"
+            if self.hold_until_ns is not None and now_ns() >= self.hold_until_ns:
+                self.lost = "the time of max_hold is over"
+            else:
+                self.lost = "the servers have not answered for so long that its session may have ended"
         return False
 
     @property
@@ -93,12 +138,47 @@ class Contender:
         """Its node was deleted. That is a loss, unless the lock was released."""
         if not self.ended and not self.lost:
             self.lost = _GONE
+            self.over.set()
+
+    def note_folder_change(self, event: object) -> None:
+        """Its folder has changed, so from now on the node needs a watch of its own."""
+        self.folder_changed = True
+        self.session.watch_again(self.path)
+
+    def end(self) -> None:
+        """Note that it is not held any more."""
+        self.ended = True
+        self.over.set()
+        self.session.forget(self.path)
 
     def abandon(self) -> None:
         """Give the lock up without waiting for the servers. They remove the node as soon as they answer."""
-        self.ended = True
-        self.released.set()
+        self.end()
         self.session.remove_later(self.folder, self.mark)
+
+    def withdraw(self) -> None:
+        """Remove the node of an attempt that was refused."""
+        self.end()
+        try:
+            self.session.ask(Delete(self.path, -1), now_ns() + _LEAST_NS)
+        except (Unavailable, NoNodeError):
+            self.abandon()
+
+
+class Waiter:
+    """One acquire, which another thread may cancel. ``granted`` is its result."""
+
+    def __init__(self) -> None:
+        self.granted: Contender | None = None
+        self.cancelled = False
+        self.wake = threading.Event()
+
+    def cancel(self) -> None:
+        """Stop waiting, and give up what was granted."""
+        self.cancelled = True
+        self.wake.set()
+        if (granted := self.granted) is not None:
+            granted.abandon()
 
 
 def folder_of(root: str, name: str | bytes) -> str:
@@ -108,20 +188,33 @@ def folder_of(root: str, name: str | bytes) -> str:
 
 def contenders(session: Session, folder: str, until_ns: int) -> list[Place]:
     """All nodes of a lock, in the order in which they came."""
-    try:
-        children = session.ask("get_children", folder, until_ns=until_ns)
-    except NoNodeError:
-        return []
-    places = []
-    for child in children:
-        _, kind, number = child.rsplit("-", 2)
-        places.append(Place(int(number), kind, child))
-    return sorted(places)
+    return _places(session.children(folder, until_ns))
+
+
+def _places(children: list[str]) -> list[Place]:
+    nodes = filter(None, map(_NODE.search, children))
+    return sorted([Place(int(node[3]), node[1] or _FOREIGN[node[2]], node.string) for node in nodes])
+
+
+def queue_of(session: Session, folder: str, until_ns: int) -> tuple[list[Place], bytes, int]:
+    """The contenders, and the data and time of creation of the first."""
+    places = contenders(session, folder, until_ns)
+    for at, place in enumerate(places):
+        with suppress(NoNodeError):  # it was released just now
+            data, stat = session.ask(GetData(f"{folder}/{place.name}", None), until_ns)
+            return places[at:], data or b"", stat.ctime
+    return [], b"", 0
 
 
 def acquire(
-    session: Session, folder: str, rule: Rule, data: bytes, deadline_ns: int | None, stop: threading.Event
-) -> Contender | None:
+    session: Session,
+    folder: str,
+    rule: Rule,
+    data: bytes,
+    deadline_ns: int | None,
+    waiter: Waiter,
+    keep_folder: bool,
+) -> None:
     """Acquire a lock.
 
     Args:
@@ -130,104 +223,122 @@ def acquire(
         rule: who goes first.
         data: what the node tells of its holder.
         deadline_ns: when the waiting ends; None for never. In the past: there is one attempt.
-        stop: set when nobody wants the lock any more.
-
-    Returns:
-        The contender; None if the time is over and somebody else has the lock.
+        waiter: gets the contender, unless the time is over and somebody else has the lock.
+        keep_folder: never delete the folder, since other libraries count on it.
 
     Raises:
         NodesUnavailable: the servers did not answer until the deadline; without one, for as long as a session
             lasts.
         SetupError: the servers refuse the request.
     """
-    mark = uuid.uuid4().hex
+    mark = os.urandom(16).hex()
     replied_ns = now_ns()
-    mine: Place | None = None
-    in_doubt = False  # whether there may be a node that is not known
+    sent = in_doubt = False  # whether there may be a node, and one that this server has not seen yet
+    me = None
     try:
-        while not stop.is_set():
-            limit_ns = replied_ns + int(session.timeout * 1e9)
+        while not waiter.cancelled:
+            limit_ns = replied_ns + session.timeout_ns
             if deadline_ns is not None:
-                limit_ns = max(deadline_ns, replied_ns + _LEAST_NS)
+                limit_ns = max(deadline_ns, min(replied_ns, deadline_ns) + _LEAST_NS)
             try:
-                places = contenders(session, folder, limit_ns) if mine is not None or in_doubt else []
-                mine = next((one for one in places if one.name.startswith(mark)), None)
-                if mine is None:  # there was none, or its session has ended
-                    in_doubt = True
-                    mine = _enter(session, folder, f"{mark}-{rule.kind}-", data, limit_ns)
-                    in_doubt = False
-                    places = contenders(session, folder, limit_ns)
-                before = [one for one in places if one < mine and one.kind in rule.behind]
-                if len(before) < rule.permits and mine in places:
-                    return _acquired(session, folder, mark, mine, limit_ns)
+                session.wait_until_ready(limit_ns)
+                me = Contender(session, folder, mark, "", session.id, 0)
+                children = session.children(folder, limit_ns, sync=in_doubt) if sent else []
+                stat, sent, in_doubt = None, True, False
+                if not any(
+                    child.startswith(mark) for child in children
+                ):  # none yet, or its session has ended
+                    stat, children = _enter(me, rule.kind, data, keep_folder, limit_ns)
+                before = _before(me, _places(children))
+                if rule.free(before):
+                    _confirm(me, stat, limit_ns)
+                    waiter.granted = me
+                    if waiter.cancelled:
+                        me.abandon()
+                    return
                 replied_ns = now_ns()
-                if deadline_ns is not None and now_ns() >= deadline_ns:
-                    session.remove(folder, mine.name, limit_ns)
-                    return None
-                if mine in places:
-                    _wait(session, folder, before, rule, deadline_ns, stop)
-                    replied_ns = now_ns()  # no reply was due in the meantime
+                if deadline_ns is not None and replied_ns >= deadline_ns:
+                    me.withdraw()
+                    return
+                _wait(me, rule.rivals(before), rule, deadline_ns, waiter)
+                replied_ns = now_ns()  # no reply was due in the meantime
             except Unavailable as error:
                 in_doubt = True
                 if now_ns() >= limit_ns:
                     raise NodesUnavailable(f"cannot acquire {folder!r}: {error}", folder) from error
-                session.wait(now_ns() + int(_PAUSE * 1e9), stop.is_set)
-    except BaseException:
-        session.remove_later(folder, mark)
-        raise
-    session.remove_later(folder, mark)
-    return None
+                time.sleep(PAUSE)
+    finally:
+        if me is not None and me is not waiter.granted and not me.ended:
+            me.abandon()
 
 
-def _enter(session: Session, folder: str, prefix: str, data: bytes, until_ns: int) -> Place:
-    """Create the node of a contender."""
+def _enter(me: Contender, kind: str, data: bytes, keep_folder: bool, until_ns: int) -> tuple[Any, list[str]]:
+    """Create a node, and list and watch its folder, in one round trip. Return its stat and the list."""
+    session, folder = me.session, me.folder
+    create = Create if session.is_legacy else Create2
+    node = create(f"{folder}/{me.mark}-{kind}-", data, session.acl, _EPHEMERAL_SEQUENTIAL)
+    if not keep_folder:
+        session.used(folder)
     while True:
         try:
-            path = session.ask(
-                "create", f"{folder}/{prefix}", data, ephemeral=True, sequence=True, until_ns=until_ns
-            )
+            created, children = session.ask_all([node, GetChildren(folder, me.note_folder_change)], until_ns)
+            return created[1] if create is Create2 else None, children
         except NoNodeError:
-            session.ask("ensure_path", folder, until_ns=until_ns)
-            continue
-        name = path.rpartition("/")[2]
-        _, kind, number = name.rsplit("-", 2)
-        return Place(int(number), kind, name)
+            _make_folder(session, folder, keep_folder or session.is_legacy, until_ns)
 
 
-def _acquired(session: Session, folder: str, mark: str, mine: Place, until_ns: int) -> Contender:
-    contender = Contender(session, folder, mark, f"{folder}/{mine.name}", session.id, fence=0)
+def _make_folder(session: Session, folder: str, permanent: bool, until_ns: int) -> None:
+    """Create a folder, or the topmost one that is missing above it."""
+    create, flags = (Create, 0) if permanent else (_CreateContainer, _CONTAINER)
+    try:
+        session.ask(create(folder, b"", session.acl, flags), until_ns)
+    except NoNodeError:
+        _make_folder(session, folder.rpartition("/")[0], True, until_ns)
+    except NodeExistsError:
+        pass
+
+
+def _before(me: Contender, places: list[Place]) -> list[Place]:
+    """Find the path of a contender, and return those before it."""
+    for at, place in enumerate(places):
+        if place.name.startswith(me.mark):
+            me.path = f"{me.folder}/{place.name}"
+            return places[:at]
+    raise Unavailable(_GONE)
+
+
+def _confirm(me: Contender, stat: Any, until_ns: int) -> None:
+    """Make sure that a new holder is valid and watched. ``stat`` is known if `_enter` watches its folder."""
+    session = me.session
     session.refresh(until_ns)
-    stat = session.watch(contender.path, contender.note_gone, until_ns)
-    if stat is None or stat.ephemeralOwner != contender.session_id or not contender.held:
-        raise Unavailable("the session has just ended")
-    contender.fence = stat.czxid
-    session.used(folder)
-    return contender
-
-
-def _wait(
-    session: Session,
-    folder: str,
-    before: list[Place],
-    rule: Rule,
-    deadline_ns: int | None,
-    stop: threading.Event,
-) -> None:
-    """Wait until the contenders before have changed."""
-    change = threading.Event()
-    until_ns = now_ns() + _CHECK_NS if deadline_ns is None else min(deadline_ns, now_ns() + _CHECK_NS)
-    if rule.permits == 1:  # only the one before is of interest, so that a release wakes only one waiter
-        spot = f"{folder}/{before[-1].name}"
-        if session.ask("exists", spot, lambda event: change.set(), until_ns=until_ns + 1_000_000_000) is None:
-            return
+    if stat is None:
+        stat = session.watch(me.path, me.note_gone, until_ns)
     else:
-        children = session.ask(
-            "get_children", folder, lambda event: change.set(), until_ns=until_ns + 1_000_000_000
-        )
-        if not {one.name for one in before} <= set(children):
+        session.keep(me.path, me.note_gone)
+        if me.folder_changed:
+            session.watch_again(me.path)
+    if stat is None or stat.ephemeralOwner != me.session_id or not me.held:
+        session.forget(me.path)
+        raise Unavailable("the session has just ended")
+    me.fence, me.created_ms = stat.czxid, stat.ctime
+
+
+def _wait(me: Contender, rivals: list[Place], rule: Rule, deadline_ns: int | None, waiter: Waiter) -> None:
+    """Wait until the contenders before have changed."""
+    session = me.session
+    until_ns = now_ns() + _CHECK_NS if deadline_ns is None else min(deadline_ns, now_ns() + _CHECK_NS)
+    # With one permit only the last of them is of interest, so that a release wakes only one waiter.
+    path = f"{me.folder}/{rivals[-1].name}" if rule.permits == 1 else me.folder
+    waiter.wake.clear()
+    with session.waking(path, waiter.wake) as watcher, suppress(NoNodeError):
+        if rule.permits == 1:
+            session.ask(GetData(path, watcher), until_ns + _LEAST_NS)
+        elif {one.name for one in rivals}.difference(
+            session.ask(GetChildren(path, watcher), until_ns + _LEAST_NS)
+        ):
             return
-    while not change.is_set() and not stop.is_set() and now_ns() < until_ns:
-        change.wait(min(0.5, max(0.0, (until_ns - now_ns()) / 1e9)))
+        if not waiter.cancelled:
+            waiter.wake.wait((until_ns - now_ns()) / 1e9)
 
 
 def release(contender: Contender) -> None:
@@ -239,15 +350,25 @@ def release(contender: Contender) -> None:
     """
     session, folder = contender.session, contender.folder
     reason = contender.reason
-    contender.ended = True
-    contender.released.set()
+    tries = 0
+
+    def delete(until_ns: int) -> bool:
+        nonlocal tries
+        session.wait_until_ready(until_ns)
+        tries += 1
+        try:
+            session.ask(Delete(contender.path, -1), until_ns)
+        except NoNodeError:
+            return tries > 1  # the reply to an earlier try was lost
+        return True
+
     try:
-        session.ask("delete", contender.path, until_ns=now_ns() + int(session.timeout * 1e9))
-        found = True
-    except NoNodeError:
-        found = False
-    except Unavailable as error:
-        session.remove_later(folder, contender.mark)
+        contender.end()
+        found = session.persist(delete, _LEAST_NS if reason else max(_LEAST_NS, session.timeout_ns // 3))
+    except BaseException as error:
+        contender.abandon()
+        if not isinstance(error, Unavailable):
+            raise
         if not reason:
             raise ReleaseUnconfirmed(f"cannot release {folder!r}: {error}", folder) from error
         found = False

@@ -12,7 +12,6 @@ from typing import Any, Final, Self
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
 from redbolt._jobs.leader import GRACE, LeaderBase
-from redbolt.asyncio import lock
 from redbolt.errors import LockError, quoted
 from redbolt.node import NodeLike
 
@@ -25,7 +24,7 @@ _PAUSE: Final = 1.0  # seconds after a fault
 class Leader(LeaderBase):
     """A candidate for the lead among all processes that use the same name; see `leader`."""
 
-    _module = lock
+    _for_tasks = True
 
     def __init__(
         self,
@@ -93,7 +92,7 @@ class Leader(LeaderBase):
 
     async def _lead(self) -> None:
         """Lead until the lock is lost, or until the task is cancelled."""
-        self._lease = self.lock.lease
+        self._lease = self._state.lease
         self._leading.set()
         returned: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._watcher = watcher = asyncio.create_task(self._watch(returned))

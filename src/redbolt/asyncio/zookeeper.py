@@ -7,33 +7,62 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, suppress
+from contextvars import ContextVar
 from functools import partial
+from types import TracebackType
 from typing import Any, ClassVar, Final, Self, TypeVar
 
 from redbolt._base.arguments import Seconds
-from redbolt._holders.calls import await_calls
+from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.calls import Calls, await_calls
 from redbolt._holders.guard import BlockGuard
 from redbolt._holders.labels import Holder
-from redbolt._holders.released_at_end import AsyncReleasedAtEnd
-from redbolt._holders.tasks import number_of
-from redbolt._zookeeper import recipe
-from redbolt._zookeeper.base import PermitsBase, ReadWriteBase, ZooKeeperBase
+from redbolt._holders.tasks import holders_of_name, holders_of_object, running_task
+from redbolt._zookeeper.address import ServersLike
+from redbolt._zookeeper.base import PermitsBase, ReadWriteBase
+from redbolt._zookeeper.holding import SessionLock
 from redbolt._zookeeper.multi import MultiBase
-from redbolt.errors import LockLost, quoted
+from redbolt._zookeeper.recipe import Waiter
+from redbolt.errors import LockError, LockLost
 from redbolt.zookeeper import Lost as ThreadLost
 from redbolt.zookeeper import Servers as ThreadServers
 
-__all__ = ["Lock", "Lost", "MultiLock", "ReadWriteLock", "Semaphore", "Servers", "connect"]
+__all__ = ["Lock", "Lost", "MultiLock", "ReadWriteLock", "ReentrantLock", "Semaphore", "Servers", "connect"]
 
 T = TypeVar("T")
 
 _CHECK: Final = 0.05  # seconds between two looks at whether a lock was released
 
 
-async def _in_thread(call: Callable[[], T], stop: threading.Event | None = None) -> T:
-    """Run a call in a thread. If the task is cancelled, ``stop`` is set, and the call is waited for."""
+# The task that runs a call, and the one that made it. They differ under `asyncio.wait_for` or `gather`.
+_acting: ContextVar[tuple[Any, Any]] = ContextVar("redbolt_acting", default=(None, None))
+
+
+def _calling_task() -> asyncio.Task[Any] | None:
+    task, (runner, caller) = running_task(), _acting.get()
+    return caller if runner is task else task
+
+
+def _for_caller(calls: Calls) -> Coroutine[Any, Any, Any]:
+    """Run an algorithm for the task that calls this, whichever task awaits it."""
+    caller = _calling_task()
+
+    async def run() -> Any:
+        task = running_task()
+        before = _acting.set((task, caller or task))
+        try:
+            return await await_calls(calls)
+        finally:
+            with suppress(ValueError):  # a destroyed task is closed in another context
+                _acting.reset(before)
+
+    return run()
+
+
+async def _in_thread(call: Callable[[], T], waiter: Waiter | None = None) -> T:
+    """Run a call in a thread. If the task is cancelled, so is the waiter, and the call is waited for."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
@@ -50,14 +79,15 @@ async def _in_thread(call: Callable[[], T], stop: threading.Event | None = None)
             answer = call(), None
         except BaseException as error:
             answer = None, error  # type: ignore[assignment]
-        loop.call_soon_threadsafe(conclude, *answer)
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(conclude, *answer)
 
     threading.Thread(target=work, name="redbolt zookeeper call", daemon=True).start()
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:
-        if stop is not None:
-            stop.set()
+        if waiter is not None:
+            waiter.cancel()
         await asyncio.wait([future])
         raise
 
@@ -68,7 +98,7 @@ class Lost(ThreadLost):
     async def wait(self, timeout: Seconds | None = None) -> bool:  # type: ignore[override]
         """Wait until the lock is lost (True), or released or the time over (False)."""
         for contender, pause in self._pauses(timeout):
-            if contender.released.is_set():
+            if contender.over.is_set():
                 break
             await asyncio.sleep(min(pause, _CHECK))
         return self.is_set()
@@ -80,77 +110,101 @@ class _Guard(BlockGuard["Lock"]):
     def __init__(self, lock: Lock) -> None:
         super().__init__()
         self._lock = lock
+        self._anchor = object()
 
     def _holds(self) -> bool:
         return self._lock._mine() is not None
 
     async def _acquire(self) -> None:
-        await self._lock.__aenter__()
+        await await_calls(self._lock._entering(self._anchor))
 
     def _held(self) -> tuple[Lock, Lost]:
         return self._lock, self._lock.lost
 
     async def _exit(self, error: BaseException | None) -> None:
-        await self._lock.__aexit__(None if error is None else type(error), error, None)
+        await await_calls(self._lock._exiting(self._anchor, error))
 
     async def _release_lost(self) -> None:
-        self._lock._give().abandon()
+        if (contender := self._lock._contender()) is not None:
+            contender.abandon()
+        with suppress(LockError):
+            await self._exit(None)
 
     def _error(self, reason: str) -> LockLost:
-        return LockLost(f"lock {quoted(self._lock.name)} was lost while its block ran: {reason}")
+        return self._lock._lost_error(reason)
 
 
-class Lock(AsyncReleasedAtEnd, ZooKeeperBase):
+class _WithBlocks:
+    __slots__ = ()
+
+    _entering: Callable[..., Calls]
+
+    def __aenter__(self) -> Coroutine[Any, Any, Self]:
+        return _for_caller(self._entering(anchor_of_block()))
+
+    def __aexit__(
+        self: Any,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> Coroutine[Any, Any, None]:
+        return _for_caller(self._exiting(anchor_of_block(), error))
+
+
+class Lock(SessionLock, _WithBlocks):
     """A mutual exclusion lock on ZooKeeper, for tasks; see `redbolt.zookeeper.Lock`."""
 
-    _noun = "task"
+    def _new_holders(self) -> Any:
+        space, key = self._shared_name()
+        return (
+            holders_of_name(space, key)
+            if self._is_reentrant
+            else holders_of_object(space, self._thread_local)
+        )
 
-    def _owner(self) -> int:
-        task = asyncio.current_task()
-        if task is None:
+    def _caller(self) -> tuple[int, Any, str]:
+        task = _calling_task()
+        if task is not None:
+            owner, state = self._holders.state_of(task)
+            return owner, state, task.get_name()
+        if self._thread_local:
             raise RuntimeError("this lock belongs to tasks, and no task is running")
-        return number_of(task)
+        return 0, self._holders.current(), ""
+
+    def _would_block(self) -> bool:
+        return _calling_task() is running_task()
+
+    def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+        return _in_thread(call, waiter)
+
+    def _run(self, calls: Calls) -> Any:
+        return await_calls(calls)
 
     @property
     def lost(self) -> Lost:
         """Whether the current lock was lost; see `Lost`."""
-        return Lost(self._mine())
+        return Lost(self._contender())
 
-    async def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
+    def acquire(
+        self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
+    ) -> Coroutine[Any, Any, bool]:
         """Acquire the lock; see `redbolt.zookeeper.Lock.acquire`. A cancelled call does not leave it held."""
-        deadline_ns = self._deadline_ns(blocking, blocking_timeout)
-        if self._refuses_holder(deadline_ns):
-            return False
-        task = asyncio.current_task()
-        data, stop = self._data("" if task is None else task.get_name()), threading.Event()
-        got: list[recipe.Contender | None] = []
+        return _for_caller(self._acquiring(blocking, blocking_timeout))
 
-        def call() -> None:
-            got.append(recipe.acquire(self._session, self._folder, self._rule, data, deadline_ns, stop))
-
-        try:
-            await _in_thread(call, stop)
-        except asyncio.CancelledError:
-            if got and got[0] is not None:
-                got[0].abandon()
-            raise
-        if got[0] is None:
-            return False
-        self._keep(got[0])
-        return True
-
-    async def release(self) -> None:
+    def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock; see `redbolt.zookeeper.Lock.release`."""
-        await _in_thread(partial(recipe.release, self._give()))
+        return _for_caller(self._releasing())
 
     async def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire the lock would fail."""
         return not await _in_thread(self._free)
 
-    async def owned(self) -> bool:
+    def owned(self) -> Coroutine[Any, Any, bool]:
         """Ask the servers whether the caller still holds the lock."""
-        mine = self._mine()
-        return mine is not None and await _in_thread(partial(self._has_node, mine))
+        return _for_caller(self._checking())
+
+    def _checking(self) -> Calls:
+        return (yield partial(_in_thread, partial(self._has_node, self._contender())))
 
     async def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; None if it is free."""
@@ -163,10 +217,11 @@ class Lock(AsyncReleasedAtEnd, ZooKeeperBase):
         """
         return _Guard(self)
 
-    async def __aenter__(self) -> Self:
-        if not await self.acquire():
-            raise self._timeout(await self.holder())
-        return self
+
+class ReentrantLock(Lock):
+    """A `Lock` that the task that holds it may acquire again, through any object with the same name."""
+
+    _is_reentrant = True
 
 
 class Semaphore(PermitsBase, Lock):
@@ -183,40 +238,41 @@ class ReadWriteLock(ReadWriteBase[Lock]):
     _side = Lock
 
 
-class MultiLock(AsyncReleasedAtEnd, MultiBase[Lock]):
+class MultiLock(MultiBase[Lock], _WithBlocks):
     """Several locks at once, or none of them; see `redbolt.zookeeper.MultiLock`."""
 
     __slots__ = ()
 
     _of = Lock
 
-    async def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
+    def acquire(
+        self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
+    ) -> Coroutine[Any, Any, bool]:
         """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
-        return bool(await await_calls(self._acquiring(blocking, blocking_timeout)))
+        return _for_caller(self._acquiring(blocking, blocking_timeout))
 
-    async def release(self) -> None:
+    def release(self) -> Coroutine[Any, Any, None]:
         """Release all locks. Raises the first error when all have been tried."""
-        await await_calls(self._releasing())
+        return _for_caller(self._releasing())
 
     async def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire all locks would fail."""
         return any([await lock.locked() for lock in self.locks])
-
-    async def __aenter__(self) -> Self:
-        if not await self.acquire():
-            raise self._timeout()
-        return self
 
 
 class Servers(ThreadServers):
     """Makes locks on the same servers; see `redbolt.asyncio.connect`."""
 
     _types: ClassVar[dict[str, Any]] = {
-        "Lock": Lock, "ReadWriteLock": ReadWriteLock, "Semaphore": Semaphore, "MultiLock": MultiLock,
-    }  # fmt: skip
+        "Lock": Lock,
+        "ReadWriteLock": ReadWriteLock,
+        "Semaphore": Semaphore,
+        "MultiLock": MultiLock,
+        "ReentrantLock": ReentrantLock,
+    }
 
 
-def connect(url: str, **options: Any) -> Servers:
+def connect(url: ServersLike, **options: Any) -> Servers:
     """Return an object that makes all types of locks on these servers."""
     Lock(url, "name", **options)  # wrong arguments are an error now
     return Servers(url, options)

@@ -1,0 +1,84 @@
+"""``who``, ``ls``, ``watch``, ``unlock`` and ``doctor`` on ZooKeeper."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Any
+from urllib.parse import unquote_to_bytes
+
+from redbolt._cli.held import Held, set_holder, shown
+from redbolt._zookeeper import recipe
+from redbolt._zookeeper.address import read_address
+from redbolt.errors import LockError
+from redbolt.zookeeper import Lock
+
+__all__ = ["address", "evict", "examine", "find", "matching"]
+
+_LIMIT = 4.0  # seconds that the servers may take to answer
+logging.getLogger("kazoo").addHandler(logging.NullHandler())  # the command reports faults itself
+
+
+def address(url: str) -> str:
+    """The servers of a URL."""
+    return read_address(url).hosts
+
+
+def find(url: str, name: str | bytes) -> Held:
+    """Ask who holds a lock. Its token is the name of the node, which is unique in any library."""
+    lock = Lock(url, name, _LIMIT)
+    held = Held(shown(lock._key), lock._hosts)
+    try:
+        places, data, _ = lock._answer(partial(recipe.queue_of, lock._session, lock._folder))
+    except LockError as error:
+        held.error = str(error)
+        return held
+    if places:
+        set_holder(held, data)
+        held.kind, held.token = places[0].kind, places[0].name
+        holders = _holders(places)
+        held.others, held.waiting = len(holders) - 1 or None, len(places) - len(holders) or None
+        if held.kind == "permit":  # only the callers know how many permits there are
+            held.others, held.waiting = held.waiting, None
+    return held
+
+
+def _holders(places: list[recipe.Place]) -> list[recipe.Place]:
+    readers = next((at for at, place in enumerate(places) if place.kind != "read"), len(places))
+    return places[: readers or 1]
+
+
+def matching(url: str, pattern: str | bytes) -> Iterator[Held]:
+    """The held locks whose names match a pattern."""
+    lock = Lock(url, "any", _LIMIT)
+    for folder in sorted(lock._answer(partial(lock._session.children, lock._folder.rpartition("/")[0]))):
+        name = unquote_to_bytes(folder)
+        if "." not in folder and fnmatchcase(name, os.fsencode(pattern)):
+            held = find(url, name)
+            if held.kind or held.error:
+                yield held
+
+
+def evict(url: str, name: str | bytes, held: Held) -> bool:
+    """Release a lock, if it still has this holder."""
+    lock = Lock(url, name, _LIMIT)
+    places = lock._answer(partial(recipe.contenders, lock._session, lock._folder))
+    if not places or places[0].name != held.token:
+        return False
+    for place in _holders(places):
+        lock._answer(partial(lock._session.remove, lock._folder, place.name))
+    return True
+
+
+def examine(url: str) -> dict[str, Any]:
+    """Check that a lock can be acquired and released."""
+    problems = []
+    try:
+        with Lock(url, f"redbolt:doctor:{os.urandom(8).hex()}", _LIMIT):
+            pass
+    except LockError as error:
+        problems.append(f"locks do not work: {error}")
+    return {"node": address(url), "version": "ZooKeeper", "problems": problems, "hints": []}

@@ -1,0 +1,93 @@
+"""Where the servers are and how to log in, from a URL or a ``KazooClient``."""
+
+from __future__ import annotations
+
+from typing import Any, Final, NamedTuple, TypeAlias
+from urllib.parse import unquote
+
+from kazoo.client import KazooClient
+from kazoo.security import CREATOR_ALL_ACL
+
+from redbolt._clients.host_lists import HostList, listed, read_host_list
+
+__all__ = ["Address", "ServersLike", "Settings", "read_address"]
+
+ServersLike: TypeAlias = str | KazooClient
+Settings: TypeAlias = tuple[tuple[str, Any], ...]
+_FORM: Final = "zk://host:2181"
+_TLS_TEXTS: Final = ("ca", "certfile", "keyfile", "keyfile_password")
+_TLS_CHECKS: Final = ("verify_certs", "check_hostname")
+_BOOLEANS: Final = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
+
+
+class Address(NamedTuple):
+    """An ensemble.
+
+    Attributes:
+        hosts: the servers, as kazoo names them.
+        folder: where the nodes are; empty for the top.
+        login: ``user:password`` for the scheme ``digest``, or empty.
+        settings: further arguments of ``KazooClient``, in a hashable form.
+        timeout: the default length of a session in seconds.
+    """
+
+    hosts: str
+    folder: str
+    login: str
+    settings: Settings
+    timeout: float = 10.0
+
+
+def read_address(servers: str | KazooClient) -> Address:
+    """Read a URL, or the settings of a client. The message of an error shows no password."""
+    if isinstance(servers, KazooClient):
+        return _of_client(servers)
+    if not isinstance(servers, str):
+        raise TypeError(
+            f"the servers must be a URL such as {_FORM!r} or a KazooClient, not {type(servers).__name__}"
+        )
+    found = read_host_list(servers, "(?:zk|zookeeper)", 2181, _FORM)
+    if found is None:
+        raise ValueError(f"the URL of ZooKeeper begins with zk:// and has a server, as in {_FORM}")
+    login = unquote(found.login.removesuffix("@"))
+    user, _, password = login.partition(":")
+    mechanism = found.options.pop("sasl", None)
+    if mechanism is not None and mechanism.upper() != "DIGEST-MD5":
+        raise ValueError("sasl must be DIGEST-MD5 in a URL; pass a KazooClient for other mechanisms")
+    if (login or mechanism) and not (user and password):
+        raise ValueError("a login to ZooKeeper has a user and a password, as in zk://user:password@host")
+    settings = _tls_settings(found)
+    if mechanism:
+        settings["sasl_options"] = ("mechanism", "DIGEST-MD5"), ("username", user), ("password", password)
+        settings["default_acl"], login = tuple(CREATOR_ALL_ACL), ""
+    folder = "".join(f"/{part}" for part in found.path)
+    return Address(listed(found.addresses), folder, login, tuple(sorted(settings.items())))
+
+
+def _tls_settings(url: HostList) -> dict[str, Any]:
+    settings: dict[str, Any] = {}
+    for name, text in url.options.items():
+        if not url.tls or name not in _TLS_TEXTS + _TLS_CHECKS:
+            known = ", ".join(_TLS_TEXTS + _TLS_CHECKS)
+            raise ValueError(f"this URL has no option {name!r}; there is sasl, and with zks:// {known}")
+        if name in _TLS_CHECKS and text.lower() not in _BOOLEANS:
+            raise ValueError(f"{name} must be true or false")
+        settings[name] = _BOOLEANS[text.lower()] if name in _TLS_CHECKS else text
+    if url.tls:
+        settings["use_ssl"] = True
+        if settings.pop("check_hostname", settings.get("verify_certs", True)):
+            settings["check_hostname"] = True
+    return settings
+
+
+def _of_client(client: KazooClient) -> Address:
+    names = ("use_ssl", *_TLS_TEXTS, *_TLS_CHECKS)
+    settings = {name: getattr(client, name) for name in names if hasattr(client, name)}
+    settings["auth_data"] = tuple(sorted(client.auth_data))
+    settings["default_acl"] = tuple(client.default_acl or ())
+    if sasl := client._connection.sasl_options:
+        settings["sasl_options"] = tuple(
+            (name, tuple(value) if isinstance(value, (list, set)) else value) for name, value in sasl.items()
+        )
+    hosts, timeout = listed(sorted(client.hosts)), client._session_timeout / 1000
+    return Address(hosts, client.chroot.rstrip("/"), "", tuple(settings.items()), timeout)

@@ -1,0 +1,207 @@
+"""A kazoo client whose requests are pipelined, end in time, and leave a server that is silent.
+
+kazoo's public methods offer none of this, so this module uses its internals.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+from kazoo import exceptions
+from kazoo.client import KazooClient, KazooState
+from kazoo.handlers.threading import SequentialThreadingHandler
+from kazoo.protocol.connection import PURESASL_AVAILABLE
+from kazoo.protocol.serialization import Create, Create2, Delete, Transaction
+from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
+
+from redbolt._base.clock import now_ns
+from redbolt._zookeeper.address import Settings
+from redbolt._zookeeper.validity import Validity
+from redbolt.errors import SetupError
+
+__all__ = ["Connection", "Unavailable"]
+
+_WRITES: Final = (Create, Create2, Delete, Transaction)
+_AWAY: Final = (
+    exceptions.ConnectionLoss, exceptions.OperationTimeoutError, exceptions.SessionExpiredError,
+    exceptions.SessionMovedError, exceptions.AuthFailedError, exceptions.UnimplementedError,
+)  # fmt: skip
+_RETRY: Final = {"max_tries": -1, "delay": 0.05, "max_delay": 0.5}
+_CONNECT: Final = 2.0  # seconds for a TCP connection
+_HANDSHAKE: Final = 4.0  # seconds for each step after it
+_MOST_QUEUED: Final = 100  # kazoo blocks its caller when a few hundred requests are unsent
+
+
+class Unavailable(Exception):
+    """The servers have not answered. The request may be executed all the same, also later."""
+
+
+class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
+    def dispatch_callback(self, callback: Any) -> None:
+        callback.func(*callback.args)  # our watchers never block, so they need no other thread
+
+    def create_connection(self, *arguments: Any, **options: Any) -> Any:
+        return super().create_connection(*arguments, **options | {"timeout": _CONNECT})
+
+
+class Connection:
+    """The connection to one server of an ensemble at a time. See `Address` for the arguments.
+
+    Attributes:
+        timeout_ns: the length of the session, as far as the servers have granted it.
+        acl: the rights on new nodes.
+        fault: why there is no connection; empty if there is one.
+        is_legacy: the servers lack the requests of ZooKeeper 3.5.
+    """
+
+    def __init__(self, hosts: str, timeout: float, login: str, settings: Settings) -> None:
+        self.hosts, self.timeout = hosts, timeout
+        self.timeout_ns = int(timeout * 1e9)
+        self.fault = "not connected yet"
+        self.is_legacy = False
+        self._client = _new_client(hosts, timeout, login, dict(settings))
+        self.acl = self._client.default_acl or OPEN_ACL_UNSAFE
+        self._until_ns = self._replied_ns = 0
+        self._validity: Validity | None = None  # of the current connection
+        self._noting = threading.Lock()
+        self._connected = threading.Event()
+        self._login_refused = False
+        self._server: tuple[Any, ...] = ()
+        link = self._client._connection
+        invoke, expand = link._invoke, link._expand_client_hosts
+        link._invoke = lambda limit, *rest, **more: invoke(min(limit, _HANDSHAKE), *rest, **more)
+        link._expand_client_hosts = lambda: sorted(expand(), key=lambda server: server == self._server)
+        self._handshake, link._connect = link._connect, self._connect
+        self._client.add_listener(self._on_state)
+        self._client.start_async()
+
+    def _connect(self, *server: Any) -> Any:
+        began_ns = now_ns()
+        if began_ns - self._replied_ns > self.timeout_ns:
+            self._client.last_zxid = 0  # servers that have lost their data refuse a client that is ahead
+        try:
+            read_ms, connect_ms = self._handshake(*server)  # two thirds of the timeout that was granted
+        except Exception as error:
+            self.fault = str(error) or type(error).__name__
+            self._login_refused = isinstance(error, (exceptions.AuthFailedError, exceptions.SASLException))
+            raise
+        self.timeout_ns = int(min(self.timeout * 1000, read_ms * 1.5) * 1e6)
+        self._validity = Validity(began_ns, int(read_ms * 1.5e6), self.timeout_ns)
+        self._server, self.fault, self._login_refused = server, "", False
+        self._connected.set()
+        return read_ms, connect_ms
+
+    def _on_state(self, state: str) -> None:
+        if state != KazooState.CONNECTED:
+            self._connected.clear()
+            self.fault = self.fault or "the connection was lost"
+        if state == KazooState.LOST:
+            with self._noting:
+                self._until_ns, self._validity = 0, None
+
+    def _restart_if_stopped(self) -> None:
+        """kazoo gives up after a refused login or an unexpected reply."""
+        if not self._client._connection._connection_routine.is_alive():
+            self._client.start_async()
+
+    @property
+    def id(self) -> int:
+        """The number of the current session; another one has begun if it differs."""
+        return int(self._client._session_id or 0)
+
+    def ask(self, request: Any, until_ns: int) -> Any:
+        """Send one request, and return its reply; see `ask_all`."""
+        return self.ask_all([request], until_ns)[0]
+
+    def ask_all(self, requests: list[Any], until_ns: int) -> list[Any]:
+        """Send requests in one round trip, and return their replies. The servers keep their order.
+
+        Raises:
+            Unavailable: there was no reply until then.
+            SetupError: the servers refuse a request or the login.
+            KazooException: what the first failed reply says, such as `NoNodeError`.
+        """
+        self.wait_until_ready(until_ns)
+        validity, sent_ns = self._validity, now_ns()
+        results = [self._send(request) for request in requests]
+        silence_ns = max(self.timeout_ns // 5, 1_000_000_000)
+        while not results[-1].wait(max(0, min(until_ns - now_ns(), silence_ns)) / 1e9):
+            if validity is not self._validity:
+                raise Unavailable(f"no reply from {self.hosts}: the connection was lost")
+            if now_ns() - max(sent_ns, self._replied_ns) >= silence_ns:
+                self._disconnect()
+            if now_ns() >= until_ns:
+                raise Unavailable(f"no reply from {self.hosts} in time")
+        replies = list(map(self._reply, requests, results))
+        with self._noting:
+            self._replied_ns = now_ns()
+            if validity is not None and validity is self._validity:
+                validity.answered(sent_ns, self._replied_ns)
+                if isinstance(requests[0], _WRITES):
+                    self._until_ns = max(self._until_ns, validity.committed(sent_ns))
+        return replies
+
+    def tell(self, request: Any) -> None:
+        """Send a request whose outcome does not matter, if that is possible at once."""
+        if self._is_ready():
+            self._send(request)
+
+    def _send(self, request: Any) -> Any:
+        result = self._client.handler.async_result()
+        self._client._call(request, result)
+        return result
+
+    def _is_ready(self) -> bool:
+        return self._connected.is_set() and len(self._client._queue) < _MOST_QUEUED
+
+    def wait_until_ready(self, until_ns: int) -> None:
+        """Wait a moment until requests can be sent, or raise as `ask_all` does."""
+        until_ns = min(until_ns, now_ns() + 250_000_000)  # callers try again, unless they were cancelled
+        while not self._is_ready():
+            if self._login_refused:
+                raise SetupError(f"{self.hosts} refuses this login: {self.fault}")
+            if now_ns() >= until_ns:
+                raise Unavailable(f"no reply from {self.hosts}: {self.fault or 'too many requests'}")
+            if self._connected.wait((until_ns - now_ns()) / 1e9):
+                time.sleep(0.005)
+
+    def _reply(self, request: Any, result: Any) -> Any:
+        error, reply = result.exception if result.ready() else exceptions.ConnectionLoss(), result.value
+        if isinstance(request, Transaction) and reply and isinstance(reply[0], _AWAY):
+            error = reply[0]  # a transaction returns its errors
+        if error is None:
+            return reply
+        self.is_legacy |= isinstance(error, exceptions.UnimplementedError)
+        if isinstance(error, _AWAY):
+            raise Unavailable(f"no reply from {self.hosts}: {type(error).__name__}")
+        if isinstance(error, (exceptions.NoAuthError, exceptions.InvalidACLError)):
+            what = getattr(request, "path", "a write")
+            raise SetupError(f"{self.hosts} refuses {what} to this login: {type(error).__name__}")
+        raise error
+
+    def _disconnect(self) -> None:
+        """Move to the next server. kazoo notices silence only while nothing is sent."""
+        link = self._client._connection._socket
+        if link is not None and self._connected.is_set():
+            with suppress(OSError), socket.fromfd(link.fileno(), link.family, link.type) as below_tls:
+                below_tls.shutdown(socket.SHUT_RDWR)
+
+
+def _new_client(hosts: str, timeout: float, login: str, options: dict[str, Any]) -> KazooClient:
+    if login:
+        user, _, password = login.partition(":")
+        options |= {
+            "auth_data": [("digest", login)],
+            "default_acl": [make_digest_acl(user, password, all=True)],
+        }
+    if "sasl_options" in options:
+        if not PURESASL_AVAILABLE:
+            raise SetupError("SASL needs pure-sasl: pip install 'kazoo[sasl]'")
+        options["sasl_options"] = dict(options["sasl_options"])
+    handler = _Handler()
+    retry = {**_RETRY, "sleep_func": handler.sleep_func}
+    return KazooClient(hosts, timeout, handler=handler, connection_retry=retry, **options)

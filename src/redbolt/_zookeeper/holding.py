@@ -1,0 +1,199 @@
+"""Acquires, releases and blocks on ZooKeeper by the rules of `redbolt._holders`, for threads and tasks."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from redbolt._base import events
+from redbolt._base.arguments import Seconds
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import new_token
+from redbolt._holders.blocks import Block, enter_context, leave_context, release_block
+from redbolt._holders.calls import Calls
+from redbolt._holders.labels import place_label
+from redbolt._holders.released_at_end import report_release_error
+from redbolt._holders.reports import outcome_of_release
+from redbolt._zookeeper import recipe
+from redbolt._zookeeper.base import ZooKeeperBase
+from redbolt._zookeeper.claims import Claim
+from redbolt._zookeeper.recipe import Contender, Waiter
+from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError, quoted
+
+__all__ = ["SessionLock"]
+
+# By servers, folder, owner and kind: what callers hold through any lock object.
+_claims: weakref.WeakValueDictionary[tuple[str, str, int, str], Claim] = weakref.WeakValueDictionary()
+
+
+class SessionLock(ZooKeeperBase):
+    """The algorithms of a lock. They yield calls, which threads make and tasks await."""
+
+    acquire: Callable[..., Any]
+    release: Callable[..., Any]
+    holder: Callable[..., Any]
+
+    def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+        """Make a call that blocks."""
+        return call()
+
+    def _run(self, calls: Calls) -> Any:
+        """Run an algorithm for the caller."""
+        raise NotImplementedError
+
+    def _would_block(self) -> bool:
+        """Whether the caller cannot go on, and so cannot release, while this call waits."""
+        return True
+
+    def _take(self, data: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+        """Set ``waiter.granted``, unless the lock stays taken."""
+        recipe.acquire(self._session, self._folder, self._rule, data, deadline_ns, waiter, self._keeps_folder)
+
+    def _give_back(self, contender: Contender) -> None:
+        recipe.release(contender)
+
+    # ---- acquiring ----
+
+    def _acquiring(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
+        began_ns, deadline_ns = now_ns(), self._deadline_ns(blocking, blocking_timeout)
+        owner, state, name = self._caller()
+        mine = self._mine()
+        if mine is not None and not mine.held:
+            if self._is_reentrant and self._is_callers(mine, owner):
+                raise self._lost_error(mine.lost_reason)
+            mine.contender.abandon()  # its node may still be in the way
+            mine = None
+        if mine is not None and not self._is_callers(mine, owner):
+            mine = None
+        waiter, claim = Waiter(), None
+        try:
+            if mine is not None and (self._is_reentrant or self._rule.kind == "read"):
+                mine.count += 1
+                claim = mine
+            elif self._rule.kind == "read" and (outer := self._held_as(owner, "write", "read")):
+                claim = self._keep(outer.contender, owner, state)
+            elif self._may_try(mine, owner, deadline_ns):
+                data = new_token(state.label or place_label(name))
+                yield partial(self._call, partial(self._take, data, deadline_ns, waiter), waiter)
+                if waiter.granted is not None:
+                    if self._max_hold is not None:
+                        waiter.granted.hold_until_ns = now_ns() + int(self._max_hold * 1e9)
+                    claim = self._keep(waiter.granted, owner, state)
+            if events.observers:
+                events.report("refused" if claim is None else "acquired", self, began_ns)
+            return claim is not None
+        except BaseException as error:
+            waiter.cancel()
+            if claim is not None:
+                _drop(state, claim)
+            if events.observers and isinstance(error, (NodesUnavailable, SetupError)):
+                events.report("failed", self, began_ns)
+            raise
+
+    def _is_callers(self, claim: Claim, owner: int) -> bool:
+        return claim.owner == owner and self._holders.is_inside(claim)
+
+    def _held_as(self, owner: int, *kinds: str) -> Claim | None:
+        """The caller's claim of one of these kinds on this name, through any lock object."""
+        for kind in kinds:
+            claim = _claims.get((self._hosts, self._folder, owner, kind))
+            if claim is not None and claim.held and self._is_callers(claim, owner):
+                return claim
+        return None
+
+    def _may_try(self, mine: Claim | None, owner: int, deadline_ns: int | None) -> bool:
+        """Whether to ask the servers. Raises `LockError` if the caller would wait for itself."""
+        if mine is not None and deadline_ns is not None and deadline_ns <= now_ns():
+            return False
+        if mine is None and deadline_ns is None:
+            mine = self._held_as(owner, "lock", "write", "read")
+        if mine is not None and self._thread_local and self._would_block():
+            raise LockError(
+                f"lock {quoted(self.name)} is held by this caller already: it would wait for itself"
+            )
+        return True
+
+    def _keep(self, contender: Contender, owner: int, state: Any) -> Claim:
+        state.lease = claim = Claim(self._key, contender, owner)
+        if self._thread_local and self._held_as(owner, self._rule.kind) is None:
+            _claims[self._hosts, self._folder, owner, self._rule.kind] = claim
+        if self._on_lost is not None or self._max_hold is not None:
+            claim.supervise(self._on_lost and self._holders.listener(self._on_lost))
+        return claim
+
+    # ---- releasing ----
+
+    def _releasing(self, state: Any = None, claim: Claim | None = None) -> Calls:
+        """Release one hold of a claim; by default of the caller's."""
+        if state is None:
+            state, claim = self._caller()[1], self._mine()
+        if claim is None or claim.ended or claim.contender.session.is_inherited:
+            raise LockNotOwned(
+                f"cannot release lock {quoted(self.name)}: it is not held by this {self._holders.noun}"
+            )
+        contender = claim.contender
+        try:
+            _drop(state, claim)
+            if not contender.claims and not contender.ended:
+                yield partial(self._call, partial(self._give_back, contender))
+            elif contender.reason:
+                raise self._lost_error(contender.reason)
+        except LockError as error:
+            claim.found_lost = isinstance(error, LockLost)
+            self._report_release(claim, error)
+            raise
+        finally:
+            if not contender.claims and not contender.ended:
+                contender.abandon()
+        self._report_release(claim, None)
+
+    def _report_release(self, claim: Claim, error: LockError | None) -> None:
+        if events.observers and claim.ended:
+            events.report(outcome_of_release(error), self, claim.acquired_ns)
+
+    def _lost_error(self, reason: str) -> LockLost:
+        return LockLost(f"lock {quoted(self.name)} was lost while its block ran: {reason}")
+
+    # ---- blocks ----
+
+    def _entering(self, anchor: object) -> Calls:
+        if not (yield self.acquire):
+            raise self._timeout((yield self.holder))
+        self._begin_block(anchor)
+        return self
+
+    def _begin_block(self, anchor: object) -> None:
+        owner, state, _ = self._caller()
+        if state.lease is not None:  # `acquire` may be replaced
+            no_terms: Any = None
+            block = Block(anchor, owner, state, state.lease, no_terms)
+            self._blocks.begin(block)
+            enter_context(block)
+
+    def _exiting(self, anchor: object, error: BaseException | None) -> Calls:
+        owner, state, _ = self._caller()
+        block = self._blocks.end(anchor, owner, state)
+
+        def release(its_state: Any, claim: Any, terms: object) -> Any:
+            if its_state is state and claim is state.lease:
+                return self.release()  # a derived class may extend it
+            return self._run(self._releasing(its_state, claim))
+
+        try:
+            if block is None:
+                yield self.release
+            else:
+                leave_context(block)
+                yield from release_block(block, release, self._lost_error)
+        except LockError as problem:
+            report_release_error(problem, error)
+
+
+def _drop(state: Any, claim: Claim) -> None:
+    """Take one hold from a claim."""
+    claim.count -= 1
+    if claim.ended:
+        claim.contender.claims -= 1
+        state.drop(claim)

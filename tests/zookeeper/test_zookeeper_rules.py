@@ -1,0 +1,151 @@
+"""Owners, jobs, events and the command behave on ZooKeeper as they do on Redis."""
+
+import asyncio
+import json
+import queue
+import subprocess
+import sys
+import uuid
+
+import pytest
+from click.testing import CliRunner
+
+import redbolt
+import redbolt.asyncio
+from redbolt import LockError, LockLost, zookeeper
+from redbolt._cli.commands import cli
+from tests.support.clients import eventually
+
+pytestmark = pytest.mark.peers
+
+
+@pytest.fixture
+def url(zookeepers):
+    yield f"{zookeepers.url}/{uuid.uuid4().hex}"
+    zookeeper.close()
+
+
+def command(url, *words):
+    result = CliRunner().invoke(cli, [*words, "--node", url, "--json"], catch_exceptions=False)
+    return result.exit_code, [json.loads(line) for line in result.stdout.splitlines()]
+
+
+def test_a_reentrant_lock_counts_holds_through_any_object(people):
+    locks, one, two = [people.lock("ReentrantLock") for _ in range(2)], people.new(), people.new()
+    assert all(one.do(lock.acquire) for lock in locks)
+    for lock in locks:
+        assert not two.do(lambda: locks[0].acquire(blocking=False))
+        one.do(lock.release)
+    assert not two.do(locks[0].locked)
+
+
+def test_a_writer_may_read_and_a_reader_does_not_wait_for_itself(people):
+    lock, one, two = people.lock("ReadWriteLock"), people.new(), people.new()
+    assert one.do(lock.write.acquire)
+    assert one.do(lock.read.acquire)
+    one.do(lock.write.release)
+    assert not two.do(people.lock(blocking=False).acquire)
+    with pytest.raises(LockError, match="wait for itself"):
+        one.do(lock.write.acquire)
+    one.do(lock.read.release)
+    assert not two.do(lock.write.locked)
+
+
+def test_a_call_acts_for_the_task_that_made_it(url):
+    async def main():
+        servers = redbolt.asyncio.connect(url)
+        for lock in servers.lock("a"), servers.multi_lock("a", "b"):
+            await asyncio.gather(lock.acquire())
+            assert lock.held
+            await asyncio.gather(lock.release())
+            assert not await lock.locked()
+
+    asyncio.run(main())
+
+
+def test_max_hold_frees_the_lock_and_reports_it(people):
+    reasons = queue.SimpleQueue()
+    lock, one = people.lock(max_hold=0.1, on_lost=lambda claim, reason: reasons.put(reason)), people.new()
+    assert one.do(lock.acquire)
+    assert "max_hold" in reasons.get(timeout=10)
+    assert people.new().do(people.lock(blocking_timeout=10).acquire)
+    with pytest.raises(LockLost):
+        one.do(lock.release)
+
+
+def test_a_normal_exit_frees_the_lock(url):
+    code = f"import redbolt; assert redbolt.connect({url!r}).lock('job').acquire()"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+    assert not zookeeper.Lock(url, "job").locked()
+
+
+def test_watchers_and_folders_do_not_pile_up(url, operator):
+    with zookeeper.Lock(url, "job") as lock:
+        for _ in range(10):
+            assert not zookeeper.Lock(url, "job").acquire(blocking_timeout=0.03)
+        assert sum(map(len, lock._session._client._data_watchers.values())) <= 2
+    for number in range(70):
+        with zookeeper.Lock(url, f"order:{number}"):
+            pass
+    assert len(operator.get_children(lock._folder.removesuffix("/job"))) == 64
+
+
+def test_once_remembers_only_a_success(url):
+    async def in_task():
+        return "ran"
+
+    once = redbolt.once(url, "report", "1h", at_most=20, otherwise="skipped")
+    with pytest.raises(ZeroDivisionError):
+        once(lambda: 1 / 0)()
+    assert asyncio.run(once(in_task)()) == "ran"
+    assert once(lambda: "ran")() == "skipped"
+    often = redbolt.once(url, "often", 0.2)(lambda: True)
+    assert often()
+    eventually(often)
+
+
+def test_the_lead_moves_after_a_loss_and_a_close(url):
+    changes = []
+
+    async def main():
+        with redbolt.leader(url, "lead", changes.append) as first:
+            assert first.wait(10)
+            async with redbolt.asyncio.leader(url, "lead") as second:
+                while not command(url, "who", "lead")[1][0]["waiting"]:
+                    assert not await second.wait(0.05)
+                assert command(url, "unlock", "lead", "--yes")[0] == 0
+                assert await second.wait(10)
+                eventually(lambda: changes == [True, False])
+            assert first.wait(10)
+
+    asyncio.run(main())
+
+
+def test_events(url):
+    events = []
+    stop = redbolt.observe(events.append)
+    try:
+        with zookeeper.Lock(url, "job"):
+            assert redbolt.locked(url, "job", busy="skip")(lambda: "ran")() is None
+        with pytest.raises(LockLost), zookeeper.Lock(url, "job"):
+            command(url, "unlock", "job", "--yes")
+    finally:
+        stop()
+    assert [event.what for event in events] == ["acquired", "refused", "released", "acquired", "lost"]
+
+
+def test_the_command(url):
+    def run(*options):
+        words = ["run", "a/b.c", "--node", url, *options, "--", "sh", "-c", "sleep 0.3; echo $REDBOLT_FENCE"]
+        return subprocess.run([sys.executable, "-m", "redbolt", *words], capture_output=True, timeout=60)
+
+    with zookeeper.Lock(url, "a/b.c") as lock:
+        fence = lock.fence
+        assert [row["name"] for row in command(url, "ls", "a*")[1]] == ["a/b.c"]
+        assert command(url, "ls", "b*") == (0, [])
+        assert run("--no-wait").returncode == 75
+    assert command(url, "who", "a/b.c")[0] == 1
+    assert command(url, "doctor")[0] == 0
+    assert int(run("--every", "1h").stdout) > fence
+    again = run("--every", "1h")
+    assert (again.returncode, again.stdout) == (0, b"")
