@@ -122,6 +122,7 @@ def play_locks(seconds: float, mistake: str | None) -> Found:
             }  # fmt: skip
             workers.append(start_worker(stack, settings))
         trouble = Trouble(list(nodes), list(zip(near, far, strict=True)), workers)
+        stack.callback(trouble.end)
         time.sleep(seconds)
         trouble.end()
         seen, wrong = Counter(trouble.seen), list[str]()

@@ -74,6 +74,7 @@ class Books:
         eventually(self._have_begun, 60, "every process writes")
         self._until = time.monotonic() + self._seconds
         self._trouble = self.trouble([self._node], [(proxies[0], proxies[1])], self._clerks, self._start)
+        stack.callback(self._trouble.end)
 
     def _have_begun(self) -> bool:
         told = self._log.read_text()
