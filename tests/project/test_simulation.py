@@ -22,10 +22,6 @@ FOUND = {
 """Seeds that have found a bug, and the bug."""
 
 
-FIRST = {"own-key": 160}
-"""Where to begin to look for a mistake that few seeds find."""
-
-
 def simulate(*arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "tests.simulation", *arguments],
@@ -68,5 +64,5 @@ def test_a_simulation_depends_only_on_its_seed() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_mistakes_are_found(mutant: str) -> None:
-    with simulate("--first", str(FIRST.get(mutant, 0)), "--seeds", "200", "--mutant", mutant) as process:
+    with simulate("--seeds", "200", "--mutant", mutant) as process:
         finish(process, 100)

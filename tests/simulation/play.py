@@ -23,6 +23,7 @@ from redbolt.asyncio import Lock, RedLock
 from redbolt.lease import Lease
 from redbolt.node import Node
 
+from .data import Commands
 from .scene import LIMIT, Outcome, Scene
 from .world import MS, Server, Violation
 
@@ -237,10 +238,16 @@ class Play(Scene):
         world = self.world
         age = 2 * self.lease_ms / 1000 + 1 if self.forgets else 0
         for client in range(clients):
-            lock = self.lock(client)
-            if not await lock.acquire(blocking_timeout=2 * self.lease_ms / 1000 + age + 1):
+            lock, token = self.lock(client), None
+            if client == 1:  # an earlier holder with the same token has left keys that are about to expire
+                token = b"reused"
+                for server in world.servers.values():
+                    Commands(server)(b"SET", NAME, token, b"NX", b"PX", b"10")
+            if not await lock.acquire(blocking_timeout=2 * self.lease_ms / 1000 + age + 1, token=token):
                 raise Violation("nothing fails any more, and nobody gets the lock")
             self.got(lock.lease)
+            await asyncio.sleep(0.02)
+            self.look()
             self.let_go(lock)
             await lock.release()
         await asyncio.sleep(2 * LIMIT)
