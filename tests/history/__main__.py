@@ -55,7 +55,7 @@ def play(seconds: float, mistake: str | None = None) -> list[Found]:
     removed. Only one of the three can detect a mistake.
     """
     if mistake in QUEUE_MISTAKES:
-        return play_on(QUEUE, seconds / 3, mistake)
+        return play_on(QUEUE, seconds, mistake)
     with ExitStack() as stack:
         books = None
         found = []
