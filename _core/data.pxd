@@ -295,6 +295,7 @@ cdef struct Engine_:
     pthread_mutex_t mutex
     int nodes
     NodeState** node
+    int64_t round_ns            # how long recent rounds with an adaptive timeout took, 0: there was none (atomic)
     int[MOST_NODES] order       # the order in which nodes are written to
     ConnectionSet* idle
     ConnectionSet* idle_trackers[2]  # for key trackers: without and with CLIENT TRACKING
@@ -333,6 +334,7 @@ cdef struct Request:
     Engine_* engine
     uint64_t number
     LoopRequest* loop_request   # the loop request that contains it, or NULL
+    int measured                # its timeout was adaptive, so its duration counts for later ones
     ConnectionSet* conn_set     # if set beforehand, the request must use this set
     uint64_t key_id             # if not 0, a TTL query for the key is sent along, and its event has this id
     int command

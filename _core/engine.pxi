@@ -344,7 +344,7 @@ cdef class Engine:
         k.lease_ms = k.length_ms = lease_ms
         k.quorum = quorum
         k.drift_ns = drift_ns
-        k.node_timeout_ns = node_timeout_ns
+        k.node_timeout_ns = longest_ns(node_timeout_ns)
         k.started_ns = started_ns
         k.valid_until_ns = valid_until_ns
         k.until_ns = until_ns

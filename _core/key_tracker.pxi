@@ -156,7 +156,9 @@ cdef void track_on(
 ) noexcept nogil:
     cdef NodeState* node = e.node[i]
     cdef Connection* conn = &cs.conn[i]
-    forget_lacks(node, rb_now_ns())
+    cdef int64_t now = rb_now_ns()
+    node_timeout_ns = timeout_for(e, cs, node_timeout_ns, now)
+    forget_lacks(node, now)
     pthread_mutex_lock(&conn.mutex)
     conn.gathers = cs.of_loop
     if conn.state == READY:

@@ -202,6 +202,7 @@ cdef void begin_loop_request(LoopRequest* c) noexcept nogil:
                 loop_advance(e, cs, i, POLLIN)
         r.started_ns = rb_now_ns()
     cs.used_ns = r.started_ns
+    fix_timeout(r)
     c.due_ns = r.started_ns + r.node_timeout_ns
     if not cs.gathered:
         cs.gathered_ns = r.started_ns

@@ -209,6 +209,7 @@ cdef void run_request(Request* r) noexcept nogil:
     if r.started_ns - cs.used_ns > STALE_NS:
         conn_set_catch_up(e, cs)
         r.started_ns = rb_now_ns()
+    fix_timeout(r)
     cs.running = r
     if is_calm(r, &cs.conn[0]):
         ask_alone(r, &cs.conn[0])
@@ -541,6 +542,8 @@ cdef void finish_request(Request* r) noexcept nogil:
                 set_fault(r, i, cause)
                 node_is_unresponsive(e.node[i], cause)
     count_votes(r)
+    if r.measured:
+        measure_round(r)
     if r.verdict == WAITING:
         r.verdict = UNDECIDED
     for i in range(e.nodes):

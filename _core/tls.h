@@ -25,7 +25,7 @@ enum { RB_TLS_ERROR = -1, RB_TLS_CLOSED = -2 };
 typedef struct rb_tls rb_tls;
 typedef struct {
     char *text[RB_TLS_TEXTS]; /* NULL: not given */
-    int verifies, checks_name, least_version;
+    int verifies, checks_name, least_version, verify_flags;
     pthread_mutex_t mutex;    /* protects the rest */
     void *context;
     uint64_t files;           /* identifies the files that the context was made from */
@@ -47,7 +47,7 @@ typedef struct {
     X(SSL_CTX_use_certificate_chain_file) X(SSL_ctrl) X(SSL_do_handshake) X(SSL_free) X(SSL_get0_param)           \
     X(SSL_get_error) X(SSL_get_verify_result) X(SSL_is_init_finished) X(SSL_new) X(SSL_read) X(SSL_set1_host)     \
     X(SSL_set_bio) X(SSL_set_connect_state) X(SSL_write) X(TLS_client_method) X(X509_STORE_add_cert) X(X509_free) \
-    X(X509_VERIFY_PARAM_set1_ip) X(X509_VERIFY_PARAM_set1_ip_asc) X(X509_verify_cert_error_string)
+    X(X509_STORE_set_flags) X(X509_VERIFY_PARAM_set1_ip) X(X509_VERIFY_PARAM_set1_ip_asc) X(X509_verify_cert_error_string)
 
 #define RB_DECLARE(name) __typeof__(name) *name;
 static struct { RB_OPENSSL(RB_DECLARE) } openssl;
@@ -138,6 +138,7 @@ static SSL_CTX *rb_tls_context(rb_tls_settings *s, char *cause, size_t size) {
     errno = 0;
     if (!context) goto failed;
     openssl.SSL_CTX_set_verify(context, s->verifies ? SSL_VERIFY_PEER : SSL_VERIFY_NONE, NULL);
+    openssl.X509_STORE_set_flags(openssl.SSL_CTX_get_cert_store(context), (unsigned long)s->verify_flags);
     openssl.SSL_CTX_set_default_passwd_cb(context, rb_tls_password);
     openssl.SSL_CTX_set_default_passwd_cb_userdata(context, s);
     what = "ssl_min_version: ";

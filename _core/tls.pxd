@@ -11,6 +11,7 @@ cdef extern from "tls.h" nogil:
         int verifies
         int checks_name
         int least_version
+        int verify_flags
         pthread_mutex_t mutex
     int rb_tls_load(const char*)
     rb_tls* rb_tls_open(rb_tls_settings*, const char*, char*, size_t)

@@ -35,7 +35,8 @@ class Lock(SyncLock):
             the error. Default True.
         prefix: put before the name to form the key, to keep locks apart from data. Default none.
         retry: a `Retry` with the pauses between attempts and their number; replaces ``sleep``.
-        node_timeout: seconds that a node may take to answer. Default: the client's socket timeout, at most 1.
+        node_timeout: seconds that a node may take to answer. Default: the client's socket timeout, at most 1;
+            up to 3 for a TLS connection that is new or distant.
         engine: ``"native"`` or ``"pure"`` forces an engine. None (the default): the best one installed.
         max_handoffs: how often in a row the lock is handed off from one waiter of this process to the next.
             Then it is released, so that other processes can acquire it. Default 16; 0: never hand off.
@@ -85,8 +86,8 @@ class RedLock(QuorumLock, Lock):
         timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error, prefix, retry,
             engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, fence,
             replicas, replica_timeout, replica_fsync: as for `Lock`.
-        node_timeout: seconds that a node may take to answer. Default 0.05. A node that takes longer
-            is left out until it answers.
+        node_timeout: seconds that a node may take to answer. Default: 0.05, and more for connecting and for
+            distant nodes. A node that takes longer is left out until it answers.
         quorum: how many nodes must agree; at least a majority, which is the default.
         retry_count: how many attempts `lock` makes in all. Default 3.
         retry_delay: seconds between two attempts of `lock`. Default 0.2.

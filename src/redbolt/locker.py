@@ -11,7 +11,6 @@ from redbolt._base.arguments import (
     check_tries,
     key_bytes,
     lease_ms,
-    milliseconds,
     seconds,
     token_bytes,
 )
@@ -20,7 +19,7 @@ from redbolt._clients.valkey_errors import client_error_for
 from redbolt._engine import Votes, chosen
 from redbolt._engine.drivers import Sender, Step, run
 from redbolt._operations.by_key import ByKey
-from redbolt._profile.options import DRIFT_FACTOR, REDLOCK_LIMIT, node_limit
+from redbolt._profile.options import DRIFT_FACTOR, REDLOCK_LIMIT, check_node_timeout, node_limit
 from redbolt.node import Node, NodeLike, as_node, as_nodes, check_key, with_grace, with_own_names
 from redbolt.retry import Retry
 
@@ -47,13 +46,11 @@ class Keys:
     ) -> None:
         if (several := several_servers(client)) is not None:
             nodes = as_nodes(several, self._blocks_threads)
-            limit = REDLOCK_LIMIT
+            limit: float = REDLOCK_LIMIT
         else:
             nodes = (as_node(client, self._blocks_threads),)
             limit = node_limit(nodes[0])
-        node_timeout_ns = (
-            milliseconds(limit if node_timeout is None else node_timeout, "node_timeout") * 1_000_000
-        )
+        node_timeout_ns = check_node_timeout(limit if node_timeout is None else node_timeout, nodes)
         self._prefix = prefix
         key_bytes(prefix, "key")
         self._odd_nodes = with_own_names(nodes)

@@ -9,6 +9,8 @@ import select
 import shutil
 import socket
 import ssl
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -149,10 +151,32 @@ def test_a_server_that_cannot_be_trusted(kind: str, real: TlsNode, tmp_path: Pat
     cycle(Lock(f"rediss://localhost:{real.port}?ssl_cert_reqs=none", "name", engine=kind))
 
 
+def test_an_intermediate_authority_is_trusted_as_by_python(kind, valkey_node, tmp_path):
+    served = Certificate(tmp_path)  # its files are replaced
+    for name, options in (
+        ("root", "keyUsage=critical,keyCertSign"),
+        ("issuer", "keyUsage=critical,keyCertSign -CA root.crt -CAkey root.key"),
+        (
+            "server",
+            "subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE -CA issuer.crt -CAkey issuer.key",
+        ),
+    ):
+        make = f"openssl req -x509 -nodes -newkey ed25519 -subj /CN={name} -keyout {name}.key -out {name}.crt"
+        subprocess.run(f"{make} -addext {options}".split(), cwd=tmp_path, check=True, capture_output=True)
+    with TlsFront(valkey_node, served) as front:
+        lock = Lock(front.url.replace("server.crt", "issuer.crt"), "name", engine=kind)
+        if sys.version_info >= (3, 13):
+            cycle(lock)
+        else:
+            with pytest.raises(SetupError, match="certificate verify failed"):
+                lock.acquire(blocking=False)
+        redbolt.close()
+
+
 def test_a_certificate_of_another_name(kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
     with TlsFront(valkey_node, Certificate(tmp_path, "elsewhere", "DNS:example.org")) as front:
         with pytest.raises(SetupError, match="certificate verify failed"):
-            Lock(front.url + "&ssl_check_hostname=True", "name", engine=kind).acquire(blocking=False)
+            Lock(front.url, "name", engine=kind).acquire(blocking=False)
         cycle(Lock(front.url + "&ssl_check_hostname=False", "name", engine=kind))
         redbolt.close()
 

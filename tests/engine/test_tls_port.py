@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import redis
 
-from redbolt import Lock, Node, NodesUnavailable, SetupError
+from redbolt import Lock, Node, NodesUnavailable, RedLock, SetupError
 from redbolt.local import LocalNode
 from tests.support.clients import eventually
 from tests.support.tls import Certificate, TlsFront
@@ -32,6 +32,12 @@ def test_a_plain_port_for_a_url_with_tls(valkey: LocalNode) -> None:
         return caught.type is SetupError and "begins with redis://" in str(caught.value)
 
     eventually(told, 10, "the cause is known, and that waiting does not help")
+
+
+@pytest.mark.timing
+def test_the_first_call_names_a_plain_port(kind, valkey):
+    with pytest.raises(SetupError, match="this port has no TLS"):
+        RedLock([valkey.url.replace("redis://", "rediss://")], "name", engine=kind).acquire(blocking=False)
 
 
 def test_a_port_with_tls_for_a_url_without(kind: str, valkey: LocalNode, tmp_path: Path) -> None:

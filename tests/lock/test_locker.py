@@ -947,7 +947,7 @@ def test_node_timeout_bounds_how_long_a_node_is_waited_for(
 
 @pytest.mark.parametrize(
     ("query", "several", "told"),
-    [("", False, "1000"), ("?socket_timeout=0.1", False, "100"), ("?socket_timeout=9", True, "50")],
+    [("", False, "1000"), ("?socket_timeout=0.1", False, "100"), ("?socket_timeout=0.1", True, "1000")],
 )
 def test_node_timeout_is_by_default_that_of_lock_and_redlock(
     kind: str, valkey: LocalNode, clock, query: str, several: bool, told: str

@@ -16,6 +16,7 @@ from redis.retry import Retry
 from redis.utils import str_if_bytes
 
 from redbolt._clients.host_lists import Address, host_name, listed, read_host_list
+from redbolt._clients.tls_settings import with_name_check
 from redbolt._clients.urls import option_names, read_url
 from redbolt._redis.server_errors import is_setup_fault, text_of
 
@@ -197,7 +198,8 @@ def _arguments(url: str, options: dict[str, str], tls: bool) -> tuple[tuple[str,
         ValueError: redis-py does not know one of them, or cannot use its value.
     """
     found = read_url(f"redis://?{urlencode(options)}")
-    found |= {"ssl": True} if tls else {}
+    if tls:
+        found = with_name_check(found | {"ssl": True})
     try:
         redis.Redis(**found).close()  # sends nothing
     except (TypeError, ValueError, RedisError):

@@ -23,7 +23,7 @@ from redis.exceptions import RedisError
 
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, key_form
-from redbolt._clients.tls_settings import TlsSettings
+from redbolt._clients.tls_settings import TlsSettings, with_name_check
 from redbolt._clients.urls import check_single, option_names, read_url
 
 __all__ = [
@@ -86,6 +86,7 @@ def settings_of_url(url: str) -> dict[str, Any]:
     if url.startswith("unix://") and not settings.get("path"):
         raise ValueError("a unix:// URL needs the path of the socket")
     if kind is SSLConnection:
+        settings = with_name_check(settings)
         return _settings(settings, _honoured(_tried(_dialer(kind, settings, "TLS"), "the URL"), settings))
     unknown = settings.keys() - _KNOWN - _NEUTRAL
     if unknown:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import ssl
+import sys
 from typing import Any, NamedTuple
 
-__all__ = ["TlsSettings"]
+import redis
+
+__all__ = ["TlsSettings", "with_name_check"]
 
 _HONOURED = frozenset({
     "ssl_ca_certs", "ssl_ca_data", "ssl_ca_path", "ssl_cert_reqs", "ssl_certfile", "ssl_check_hostname",
@@ -40,6 +43,11 @@ class TlsSettings(NamedTuple):
     checks_name: bool
     least_version: int
 
+    @property
+    def verify_flags(self) -> int:
+        """OpenSSL's flags. From Python 3.13 on, `ssl` accepts a trusted authority that is not a root."""
+        return ssl.VERIFY_X509_PARTIAL_CHAIN if sys.version_info >= (3, 13) else 0
+
     @classmethod
     def of(cls, connection: Any, names: set[str]) -> TlsSettings | None:
         """The settings of a TLS connection of redis-py, made with arguments of these names; None if the
@@ -65,6 +73,13 @@ class TlsSettings(NamedTuple):
             bool(connection.check_hostname),
             0 if least == ssl.TLSVersion.MINIMUM_SUPPORTED else int(least),
         )
+
+
+def with_name_check(settings: dict[str, Any]) -> dict[str, Any]:
+    """The TLS settings of a URL, with the check of the host name that redis-py 5 omits by default."""
+    if not redis.__version__.startswith("5.") or settings.get("ssl_cert_reqs") in ("none", ssl.CERT_NONE):
+        return settings
+    return {"ssl_check_hostname": True, **settings}
 
 
 def _path(value: Any) -> bytes | None:

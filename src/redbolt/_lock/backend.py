@@ -38,6 +38,7 @@ from redbolt._profile.layout import Layout, companion
 from redbolt._profile.options import NEVER, AcquireOptions, LockOptions
 from redbolt._redis.commands import DELETE_LATCH
 from redbolt._redis.quorum import GRANTED, REFUSED
+from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.names import queue_for
 from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting
 from redbolt._waiting.readers import ReaderQueue
@@ -530,14 +531,14 @@ class LockBackend:
                     return
                 if done:  # the handoff failed; some nodes may have replaced the token before the undo
                     first = done.verdict == REFUSED and not done.yes
-                    node_timeout_ns = max(1_000_000, begun_ns + node_timeout_ns - now_ns())
+                    node_timeout_ns = shortened_ns(node_timeout_ns, now_ns() - begun_ns)
             if votes is None:
                 lease.abandon()
                 if lease.renewal is not None and lease.renewal.awaits_quorum:
                     begun_ns = begun_ns or now_ns()
-                    until_ns = begun_ns + self.options.node_timeout_ns
+                    until_ns = begun_ns + longest_ns(self.options.node_timeout_ns)
                     yield from wait_for_renewal(lease, until_ns)
-                    node_timeout_ns = max(1_000_000, until_ns - now_ns())
+                    node_timeout_ns = shortened_ns(self.options.node_timeout_ns, now_ns() - begun_ns)
                 ticket = queue.ticket
                 leaving = None if ticket is None else ticket.leaving()
                 votes = engine.votes() if leaving is None else engine.votes(leaving.commands, 1)

@@ -27,7 +27,6 @@ from redbolt._profile.options import (
     AcquireOptions,
     LockOptions,
     check_on_lost,
-    node_limit,
     polling,
     retry_of,
 )
@@ -144,8 +143,6 @@ class LockBase(ABC):
     @classmethod
     def _new_profile(cls, nodes: tuple[Node, ...], options: tuple[Any, ...], key: bytes) -> Profile:
         given = dict(zip(cls._option_names, options, strict=True))
-        if given["node_timeout"] is None and "quorum" not in given:
-            given["node_timeout"] = node_limit(nodes[0])
         profile = Profile(cls._layout, nodes, given, key)
         if cls._backend_type is LockBackend:
             profile.attributes["_fast_blocks"] = fast.blocks_for(

@@ -12,6 +12,7 @@ from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.states import HolderState
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns, validity_end_ns
+from redbolt._redis.timeouts import longest_ns
 from redbolt.errors import LockLost
 from redbolt.lease import Lease
 
@@ -64,7 +65,7 @@ def _without_renewals(
     try:
         if renewal is not None:
             renewal.pause()
-            yield from wait_for_renewal(lease, now_ns() + lock.options.node_timeout_ns)
+            yield from wait_for_renewal(lease, now_ns() + longest_ns(lock.options.node_timeout_ns))
         now = now_ns()
         return (yield from _set_ttl(lock, engine, lease, length(now), now))
     finally:

@@ -15,6 +15,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Sender, Step, Try
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.quorum import GRANTED, NO, OPEN, YES
+from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue, Waiter
 from redbolt.lease import Lease
 
@@ -121,8 +122,9 @@ def _restore(
     if late:
         args = (successor.value, *spec.extra, b"%d" % spec.lease_ms)
         engine.post(spec.command, spec.key, args, late)
-    node_timeout_ns = votes.started_ns + target.node_timeout_ns - now_ns()
-    if lost and node_timeout_ns > 0:
+    spent_ns = now_ns() - votes.started_ns
+    if lost and spent_ns < longest_ns(target.node_timeout_ns):
+        node_timeout_ns = shortened_ns(target.node_timeout_ns, spent_ns)
         back = engine.votes()
         successor.touch(lost)  # before the token is written there
         enough = spec._replace(quorum=lost.bit_count(), node_timeout_ns=node_timeout_ns)

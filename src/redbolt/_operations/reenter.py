@@ -16,6 +16,7 @@ from redbolt._engine.outcomes import unavailable_error
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED, UNDECIDED, drift_ns, validity_end_ns
+from redbolt._redis.timeouts import longest_ns
 from redbolt.errors import SetupError
 from redbolt.lease import Lease
 from redbolt.retry import Retry
@@ -42,7 +43,7 @@ def set_count(
     try:
         if renewal is not None:
             renewal.pause()
-            yield from wait_for_renewal(lease, now_ns() + target.node_timeout_ns)
+            yield from wait_for_renewal(lease, now_ns() + longest_ns(target.node_timeout_ns))
         lease.shorten(validity_end_ns(now_ns(), target.lease_ms, target.drift_ns))
         votes = engine.votes()
         command, args = extend(lease, target.lease_ms)

@@ -12,6 +12,7 @@ from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED
+from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt.errors import LockLost, ReleaseUnconfirmed
 from redbolt.lease import Lease
 
@@ -63,7 +64,8 @@ def release(
     while True:
         reasons = causes(engine, votes)
         behind = any(text.startswith(_BEHIND) for text in reasons.values())
-        left_ns = started_ns + target.node_timeout_ns - now_ns()
+        spent_ns = now_ns() - started_ns
+        left_ns = longest_ns(target.node_timeout_ns) - spent_ns
         if not behind or left_ns <= 0:
             done = f"{votes.yes} of {len(engine.nodes)} nodes confirmed it, {target.quorum} are needed"
             raise ReleaseUnconfirmed(
@@ -75,6 +77,7 @@ def release(
         yield Sleep(now_ns() + min(_PAUSE_NS, left_ns))
         votes = engine.votes()
         command, args = drop
-        yield Ask(votes, command, target.key, args, target.quorum, left_ns, maybe_written)
+        timeout_ns = shortened_ns(target.node_timeout_ns, spent_ns)
+        yield Ask(votes, command, target.key, args, target.quorum, timeout_ns, maybe_written)
         if votes.verdict == GRANTED:
             return votes

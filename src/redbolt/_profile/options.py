@@ -20,22 +20,30 @@ from redbolt._base.arguments import (
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import drift_ns
+from redbolt._redis.timeouts import adaptive_ns
 from redbolt._waiting.notifications import METHODS
 from redbolt.lease import NEVER, Terms
 from redbolt.node import Node
 from redbolt.retry import Retry
 
 __all__ = [
-    "DRIFT_FACTOR", "MAX_HANDOFFS", "NEVER", "REDLOCK_LIMIT", "AcquireOptions", "LockOptions",
-    "ReplicaOptions", "check_on_lost", "node_limit", "polling", "retry_of", "waiting_of_several",
-    "with_timeout", "without_lease",
+    "DRIFT_FACTOR", "MAX_HANDOFFS", "NEVER", "REDLOCK_LIMIT", "AcquireOptions", "DefaultTimeout",
+    "LockOptions", "ReplicaOptions", "check_node_timeout", "check_on_lost", "node_limit", "polling",
+    "retry_of", "waiting_of_several", "with_timeout", "without_lease",
 ]  # fmt: skip
+
+
+class DefaultTimeout(float):
+    """A node timeout that the user has not chosen: the lower bound of an adaptive one. Pickles name it."""
+
 
 DRIFT_FACTOR: Final = 0.01
 MAX_HANDOFFS: Final = 16  # in a row; without a limit other processes would starve
-REDLOCK_LIMIT: Final = 0.05  # default node timeout in seconds for locks that need only a majority
+REDLOCK_LIMIT: Final = DefaultTimeout(0.05)  # for locks that need only a majority
 _DEFAULT_LEASE: Final = 30.0
-_NODE_LIMIT: Final = 1.0
+_NODE_LIMIT: Final = DefaultTimeout(1.0)
+_LONGEST_MS: Final = 1000  # the upper bound of an adaptive timeout
+_LONGEST_DIALED_MS: Final = 3000  # TLS and redis-py's own handshake take many more round trips
 _MOST_REPLICAS: Final = 1000
 _REPLICA_LIMIT: Final = 0.1
 _FSYNC_LIMIT: Final = 2.0  # replicas report once a second what they have on disk
@@ -48,6 +56,15 @@ _OF_LOCKS: Final = frozenset((
 def node_limit(node: Node) -> float:
     """The node timeout, in seconds, for a lock on a single node."""
     return min(node.socket_timeout or _NODE_LIMIT, _NODE_LIMIT)
+
+
+def check_node_timeout(timeout: Seconds, nodes: tuple[Node, ...], length_ms: int = NEVER) -> int:
+    """The node timeout for an engine. A default is adaptive, up to a quarter of the lease."""
+    least_ms = milliseconds(timeout, "node_timeout")
+    if not isinstance(timeout, DefaultTimeout):
+        return least_ms * 1_000_000
+    most_ms = _LONGEST_DIALED_MS if any(node.dialer for node in nodes) else _LONGEST_MS
+    return adaptive_ns(least_ms, min(most_ms, length_ms // 4))
 
 
 def polling(sleep: float, count: int | None = None) -> Retry:
@@ -153,7 +170,7 @@ class LockOptions(NamedTuple):
         terms: the length of its leases, and whether they are renewed.
         drift_factor: the maximum clock drift, as a fraction of the lease.
         quorum: how many nodes must agree.
-        node_timeout_ns: how long a node may take to answer.
+        node_timeout_ns: how long a node may take to answer; see `redbolt._redis.timeouts`.
         thread_local: whether a lease belongs to the thread or task that acquired it.
         local_queue: whether the waiters of the process share one queue.
         max_handoffs: how often in a row the lock is handed off within the process.
@@ -177,8 +194,10 @@ class LockOptions(NamedTuple):
     replicas: ReplicaOptions | None
 
     @classmethod
-    def check(cls, given: Mapping[str, Any], nodes: int, drift_factor: float = DRIFT_FACTOR) -> LockOptions:
-        """Check the arguments of a constructor for a lock on ``nodes`` nodes.
+    def check(
+        cls, given: Mapping[str, Any], nodes: tuple[Node, ...], drift_factor: float = DRIFT_FACTOR
+    ) -> LockOptions:
+        """Check the arguments of a constructor for a lock on these nodes.
 
         Raises:
             ValueError, TypeError: an argument is not valid; the message names it.
@@ -199,8 +218,11 @@ class LockOptions(NamedTuple):
         length_ms = lease_ms(_DEFAULT_LEASE if timeout is None else timeout, drift_factor)
         if hold_ns < length_ms * 1_000_000:
             raise ValueError(f"max_hold must not be shorter than a lease, {length_ms / 1000:g} s")
-        quorum = check_quorum(given.get("quorum"), nodes)
-        node_timeout_ns = milliseconds(given["node_timeout"], "node_timeout") * 1_000_000
+        quorum = check_quorum(given.get("quorum"), len(nodes))
+        node_timeout = given["node_timeout"]
+        if node_timeout is None and "quorum" not in given:
+            node_timeout = node_limit(nodes[0])
+        node_timeout_ns = check_node_timeout(node_timeout, nodes, length_ms)
         grace = given["restart_grace"]
         if grace is not None and seconds(grace, "restart_grace") * 1000 < length_ms:
             raise ValueError(f"restart_grace must not be shorter than a lease, {length_ms / 1000:g} s")

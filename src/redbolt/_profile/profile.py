@@ -13,13 +13,13 @@ from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
 from redbolt._clients.valkey_errors import client_error_for, unchanged
 from redbolt._engine import Engine, chosen, is_of_slot, on_close
 from redbolt._profile.layout import Layout, StringLayout
-from redbolt._profile.options import DRIFT_FACTOR, LockOptions, polling
+from redbolt._profile.options import DRIFT_FACTOR, DefaultTimeout, LockOptions, polling
 from redbolt.node import Node, with_grace, with_own_names
 
 __all__ = ["Profile", "known", "profile_for"]
 
 _MOST: Final = 256
-_IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes, timedelta))
+_IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes, timedelta, DefaultTimeout))
 
 known: Final[dict[Hashable, Profile]] = {}
 """The cache of `profile_for`. ``_core/profiles.pxi`` builds the same keys, and adds an entry per class."""
@@ -56,7 +56,7 @@ class Profile:
         self.nodes, self.given = nodes, given
         self.prefix = key_bytes(given["prefix"], "-")[:-1]
         sleep = seconds(given["sleep"], "sleep", zero=True)
-        options = LockOptions.check(given, len(nodes), given.get("clock_drift_factor", DRIFT_FACTOR))
+        options = LockOptions.check(given, nodes, given.get("clock_drift_factor", DRIFT_FACTOR))
         self.options = _for_layout(options, layout)
         if given["restart_grace"] is not None:
             nodes = with_grace(nodes, seconds(given["restart_grace"], "restart_grace"))

@@ -47,6 +47,7 @@ from redbolt._pure.wake_event import WakeEvent
 from redbolt._redis.commands import ACQUIRE, EXTEND, RELEASE, Command
 from redbolt._redis.packing import MAX_PACKED
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, UNDECIDED, WAITING, YES, validity_end_ns, verdict
+from redbolt._redis.timeouts import fixed_ns, longest_ns, smoothed_ns
 from redbolt.node import Node
 
 __all__ = ["Engine", "Votes"]
@@ -120,6 +121,7 @@ class Engine:
         self._order = _engine.common_order(nodes)[::-1]
         self._pool = Pool(nodes)
         self._nodes = self._pool.nodes
+        self._round_ns = 0  # how long recent rounds with an adaptive timeout took
 
     def __del__(self, over: Callable[[], bool] = sys.is_finalizing) -> None:
         """No reference is left: have the agent close the connections."""
@@ -295,8 +297,8 @@ class Engine:
             check(prepared, (key, token, b""))  # the value of the TTL does not matter here
         renewals = self._pool.renewals
         renewal = Renewal(
-            renewals, key, token, maybe_written, lease_ms, quorum, drift_ns, node_timeout_ns, started_ns,
-            valid_until_ns, until_ns, prepared, again, wake_event,
+            renewals, key, token, maybe_written, lease_ms, quorum, drift_ns, longest_ns(node_timeout_ns),
+            started_ns, valid_until_ns, until_ns, prepared, again, wake_event,
         )  # fmt: skip
         try:
             renewals.keep(renewal)
@@ -389,6 +391,19 @@ class Engine:
                 request.left_out.add(index)
                 request.count_vote(index, (YES, 0, ""))  # the token is not on this node: no need to ask
 
+    def timeout_for(self, conn_set: ConnectionSet, node_timeout_ns: int, now: int) -> int:
+        """Return the fixed timeout for a command that is sent on these connections now."""
+        for node, conn in zip(self._nodes, conn_set.conns, strict=True):
+            if (conn is None or conn.state != READY or conn.fresh_until_ns < now) and not node.is_absent(now):
+                return fixed_ns(node_timeout_ns, self._round_ns, connected=False)
+        return fixed_ns(node_timeout_ns, self._round_ns, connected=True)
+
+    def measure(self, request: Request, ended_ns: int) -> None:
+        """Learn from a round that a majority has answered, or that has run out of time."""
+        took_ns = ended_ns - request.begun_ns
+        if 2 * (request.yes + request.no) > self._size or took_ns >= request.node_timeout_ns:
+            self._round_ns = smoothed_ns(self._round_ns, min(took_ns, request.node_timeout_ns))
+
     def start(self, votes: Votes, conn_set: ConnectionSet, request: Request, life_ns: int) -> None:
         """Send the command to every node that can receive it now."""
         now = now_ns()
@@ -396,12 +411,16 @@ class Engine:
             self.catch_up(conn_set, now)
             now = now_ns()
         votes.started_ns = request.begun_ns = now
+        if request.node_timeout_ns % _MS:
+            request.measured = True
+            request.node_timeout_ns = self.timeout_for(conn_set, request.node_timeout_ns, now)
         request.due_ns = now + request.node_timeout_ns
         request.expires_ns = now + life_ns
         prepared, written, answers = request.command, request.written, request.answers
         ttl_query = request.ttl_query
         if ttl_query is not None:
             ttl_query.due_ns = request.due_ns
+            ttl_query.node_timeout_ns = request.node_timeout_ns
         index, variant, data = prepared.index, -1, b""
         fresh_until_ns = now + IDLE_NS
         rest: list[int] | None = None
@@ -543,6 +562,8 @@ class Engine:
                 timeout = min(_SLICE_MS, -(-left // 1_000_000))
         if request.generation != process.generation:
             raise RuntimeError("the process was forked by a signal handler in the middle of a round")
+        if request.measured:
+            self.measure(request, ended)
         votes.ended_ns = ended
         votes.yes = request.yes
         votes.no = request.no

@@ -110,6 +110,7 @@ class KeyTracker:
                 self._engine.catch_up(conn_set, now)
                 now = now_ns()
             self._limit_ns = node_timeout_ns
+            node_timeout_ns = self._engine.timeout_for(conn_set, node_timeout_ns, now)
             ttl_query = TtlQuery(key, node_timeout_ns, conn_set.events)
             ttl_query.due_ns = now + node_timeout_ns
             for node in self._pool.nodes:

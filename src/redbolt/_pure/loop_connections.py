@@ -209,6 +209,7 @@ class LoopConnections:
         _check_name(key, channel)
         try:
             now = now_ns()
+            node_timeout_ns = self._engine.timeout_for(conn_set, node_timeout_ns, now)
             ttl_query = TtlQuery(key, node_timeout_ns, conn_set.events)
             ttl_query.due_ns = now + node_timeout_ns
             for node in self._pool.nodes:
@@ -600,6 +601,8 @@ class LoopConnections:
         engine = self._engine
         request.kept = False
         votes.ended_ns = ended = now_ns()
+        if request.measured:
+            engine.measure(request, ended)
         votes.yes = request.yes
         votes.no = request.no
         votes.deleted = request.deleted

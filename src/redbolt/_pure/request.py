@@ -63,6 +63,7 @@ class Request:
         "generation",
         "key",
         "left_out",
+        "measured",
         "no",
         "node_timeout_ns",
         "open",
@@ -92,6 +93,7 @@ class Request:
             self.arguments[prepared.after] if prepared.after else self.token
         )  # the token whose earlier writes must be sent first
         self.node_timeout_ns = node_timeout_ns
+        self.measured = False  # its timeout was adaptive, so its duration counts for later ones
         self.due_ns = self.begun_ns = 0
         self.generation = process.generation
         self.expires_ns = expires_ns  # its undo is not needed after this time

@@ -15,6 +15,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import MAILBOX, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event, on_close
 from redbolt._engine.drivers import Listen, OpenTracker, Sender, Step
+from redbolt._redis.timeouts import longest_ns
 
 __all__ = ["Mailbox", "idle_mailbox"]
 
@@ -63,7 +64,7 @@ class Mailbox:
             False if the node does not know or permit that.
         """
         key, asks, losses = near + self.channel[-21:], True, 0
-        until_ns = min(until_ns, now_ns() + 4 * timeout_ns)
+        until_ns = min(until_ns, now_ns() + 4 * longest_ns(timeout_ns))
         # The first loss may be that of an old connection.
         while now_ns() < until_ns and losses < 2 and self.generation == process.generation:
             if asks:

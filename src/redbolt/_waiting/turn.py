@@ -30,6 +30,7 @@ from redbolt._engine.outcomes import (
 )
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import GRANTED, NO, REFUSED, YES
+from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.notifications import Notifications
 from redbolt._waiting.outage import one_line, outage_of
 from redbolt._waiting.queue import PATIENCE_NS, Queue, Waiter
@@ -241,11 +242,11 @@ class _Turn:
         now = now_ns()
         until_ns = NEVER if self.deadline_ns is None else self.deadline_ns
         if waiter.reserved:  # whether it gets the lock is known within the time limit of a node
-            until_ns = min(until_ns + self.spec.node_timeout_ns, NEVER)
+            until_ns = min(until_ns + longest_ns(self.spec.node_timeout_ns), NEVER)
         if now >= until_ns:
             return self.end()
         if waiter.reserved:
-            stalled_ns = now + 2 * self.spec.node_timeout_ns + _STALLED_NS
+            stalled_ns = now + 2 * longest_ns(self.spec.node_timeout_ns) + _STALLED_NS
             yield Wait(waiter.wake_event, min(until_ns, stalled_ns))
             if now_ns() >= stalled_ns and waiter.reserved:
                 waiter.dismissed = True
@@ -465,7 +466,7 @@ class _Turn:
         timeout_ns = self.spec.node_timeout_ns
         if self.deadline_ns is None:
             return timeout_ns
-        return max(1_000_000, min(timeout_ns, self.deadline_ns + timeout_ns - now_ns()))
+        return shortened_ns(timeout_ns, max(0, now_ns() - self.deadline_ns))
 
     def _note_grant(self) -> None:
         self.queue.note_grant()

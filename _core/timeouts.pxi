@@ -1,0 +1,50 @@
+# Adaptive node timeouts; the twin of `redbolt._redis.timeouts`, which explains them.
+
+cdef enum:
+    MOST_HEADROOM_MS = 3000
+    ROUNDS_CONNECTED = 5
+    ROUNDS_CONNECTING = 12
+
+
+cdef inline bint is_adaptive(int64_t timeout_ns) noexcept nogil:
+    return timeout_ns > MS and 0 < timeout_ns % MS <= MOST_HEADROOM_MS
+
+
+cdef inline int64_t longest_ns(int64_t timeout_ns) noexcept nogil:
+    return (timeout_ns // MS + timeout_ns % MS) * MS if is_adaptive(timeout_ns) else timeout_ns
+
+
+cdef bint is_connected(Engine_* e, ConnectionSet* cs, int64_t now) noexcept nogil:
+    """Whether no node that would be asked needs a new connection, or a check of an idle one."""
+    cdef Connection* conn
+    cdef int i
+    for i in range(e.nodes):
+        conn = &cs.conn[i]
+        if conn.state != READY or now - conn.replied_ns > TRUSTED_NS or is_doubtful(e.node[i], conn):
+            if not e.node[i].unresponsive and not is_backing_off(e.node[i], now):
+                return False
+    return True
+
+
+cdef int64_t timeout_for(Engine_* e, ConnectionSet* cs, int64_t timeout_ns, int64_t now) noexcept nogil:
+    """The fixed timeout for a command that is sent on these connections now."""
+    cdef int64_t wanted_ns, most_ns = longest_ns(timeout_ns), round_ns = rb_load64(&e.round_ns)
+    if most_ns == timeout_ns or not round_ns:
+        return most_ns
+    wanted_ns = ROUNDS_CONNECTED * round_ns if is_connected(e, cs, now) else most_ns // 4 + ROUNDS_CONNECTING * round_ns
+    return min(max(timeout_ns, wanted_ns), most_ns) // MS * MS
+
+
+cdef inline void fix_timeout(Request* r) noexcept nogil:
+    if is_adaptive(r.node_timeout_ns):
+        r.measured = 1
+        r.node_timeout_ns = timeout_for(r.engine, r.conn_set, r.node_timeout_ns, r.started_ns)
+
+
+cdef void measure_round(const Request* r) noexcept nogil:
+    """Learn from a round that a majority has answered, or that has run out of time."""
+    cdef Engine_* e = r.engine
+    cdef int64_t took_ns = r.ended_ns - r.started_ns
+    if 2 * (r.yes + r.no) > e.nodes or took_ns >= r.node_timeout_ns:
+        took_ns = min(took_ns, r.node_timeout_ns)
+        rb_store64(&e.round_ns, max(took_ns, (3 * rb_load64(&e.round_ns) + took_ns) // 4))

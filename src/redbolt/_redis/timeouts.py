@@ -1,0 +1,55 @@
+"""Adaptive node timeouts: without a ``node_timeout``, the limit follows the measured duration of rounds.
+
+A timeout is one integer on its way to an engine. A fixed one is a whole number of milliseconds, in
+nanoseconds. An adaptive one is its lower bound, plus one nanosecond for each millisecond by which it may
+grow. The engine turns it into a fixed one when a round begins. `_core/timeouts.pxi` is the native twin.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = ["adaptive_ns", "fixed_ns", "longest_ns", "shortened_ns", "smoothed_ns"]
+
+_MS: Final = 1_000_000
+_MOST_HEADROOM_MS: Final = 3000
+_ROUNDS_CONNECTED: Final = 5  # a command may be sent in several variants
+_ROUNDS_CONNECTING: Final = 12  # before that: the check of an idle connection, TCP, TLS and the login
+
+
+def adaptive_ns(least_ms: int, most_ms: int) -> int:
+    """A timeout between these bounds. It is fixed at ``least_ms`` if they leave no room."""
+    return least_ms * _MS + min(max(0, most_ms - least_ms), _MOST_HEADROOM_MS)
+
+
+def longest_ns(timeout_ns: int) -> int:
+    """The upper bound of a timeout."""
+    least_ms, headroom_ms = divmod(timeout_ns, _MS)
+    return (least_ms + headroom_ms) * _MS if least_ms and headroom_ms <= _MOST_HEADROOM_MS else timeout_ns
+
+
+def shortened_ns(timeout_ns: int, spent_ns: int) -> int:
+    """What is left of a timeout for a further round of the same call; at least a millisecond."""
+    most_ms = max(1, (longest_ns(timeout_ns) - spent_ns) // _MS)
+    return adaptive_ns(min(timeout_ns // _MS or 1, most_ms), most_ms)
+
+
+def fixed_ns(timeout_ns: int, round_ns: int, connected: bool) -> int:
+    """The timeout for one round.
+
+    Args:
+        timeout_ns: a fixed or an adaptive timeout.
+        round_ns: how long recent rounds took; 0 if there was none.
+        connected: whether no connection has to be made or checked first.
+    """
+    most_ns = longest_ns(timeout_ns)
+    if most_ns == timeout_ns or not round_ns:
+        return most_ns
+    # Name lookups and certificates take time at any distance.
+    wanted_ns = _ROUNDS_CONNECTED * round_ns if connected else most_ns // 4 + _ROUNDS_CONNECTING * round_ns
+    return min(max(timeout_ns, wanted_ns), most_ns) // _MS * _MS
+
+
+def smoothed_ns(round_ns: int, took_ns: int) -> int:
+    """The duration of recent rounds after one more. It rises at once and falls gradually."""
+    return max(took_ns, (3 * round_ns + took_ns) // 4)
