@@ -27,8 +27,11 @@ def watched(connection: Any) -> Any:
 
 def _connect(connection: Any, address: tuple[str, int]) -> None:
     del connection.connect  # restores the method of the class
-    limit = connection.socket_timeout
-    connection.socket_timeout = _SOON if limit is None else min(limit, _SOON)
+    # Which of the two applies to the handshake depends on the version of redis-py.
+    limits = connection.socket_timeout, connection.socket_connect_timeout
+    connection.socket_timeout, connection.socket_connect_timeout = (
+        min(one or _SOON, _SOON) for one in limits
+    )
     try:
         connection.connect()
     except Exception as error:
@@ -39,7 +42,7 @@ def _connect(connection: Any, address: tuple[str, int]) -> None:
         _speaks_tls.add(address)
         return
     finally:
-        connection.socket_timeout = limit
+        connection.socket_timeout, connection.socket_connect_timeout = limits
     if plain:  # worded as by OpenSSL, so that it counts as a configuration error
         raise ConnectionError(
             "[SSL: WRONG_VERSION_NUMBER] this port has no TLS: its URL begins with redis://, not rediss://"
