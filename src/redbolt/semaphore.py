@@ -25,6 +25,8 @@ class Semaphore(PermitLock, SyncLock):
             `set_permits`.
         timeout: length of the lease of a permit in seconds. None (the default) for 30 seconds, renewed every
             10 seconds while its holder lives. Then somebody else can have the permit.
+        expire_idle: whether the counter on the server expires when the last permit is released. Default
+            False. Not for a semaphore that is shared with Redisson.
         thread_local: must be True; a permit always belongs to a thread.
 
     Raises:

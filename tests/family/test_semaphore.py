@@ -303,3 +303,42 @@ def test_waiting_without_a_key_costs_little(kind: str, valkey: LocalNode) -> Non
     assert not sem.acquire(blocking_timeout=0.5)
     stats = raw(valkey, "INFO", "commandstats")
     assert stats["cmdstat_evalsha"]["calls"] < 20
+
+
+def test_permits_come_back_after_their_holders_were_evicted(actors: Actors) -> None:
+    sem, one, two = actors.lock("Semaphore", permits=1), actors.new(), actors.new()
+    one.do(sem.acquire)
+    actors.ask("DEL", "{name}:timeout")
+    with pytest.raises(LockLost):
+        one.do(sem.release)
+    assert (one.do(sem.available), one.do(sem.locked)) == (1, False)
+    assert [actor.do(lambda: sem.acquire(blocking=False)) for actor in (one, two)] == [True, False]
+    one.do(sem.release)
+
+
+def test_another_limit_on_the_server_is_logged_once(actors: Actors, caplog: Any) -> None:
+    actor, name = actors.new(), f"bank:{actors.way}:{actors.kind}"
+    for permits in (10, 2, 2):
+        sem = actors.lock("Semaphore", name=name, permits=permits)
+        actor.do(sem.acquire)
+        actor.do(sem.release)
+    [message] = [text for text in caplog.messages if name in text]
+    assert "has 10 permits on the server, so permits=2 has no effect" in message
+
+
+def test_an_idle_counter_expires_on_request(actors: Actors) -> None:
+    sem, everybody = (
+        copy.copy(actors.lock("Semaphore", permits=2, expire_idle=True)),
+        [actors.new(), actors.new()],
+    )
+    for actor in everybody:
+        actor.do(sem.acquire)
+    everybody[0].do(sem.release)
+    assert everybody[0].do(sem.available) == 1
+    assert actors.ask("GET", "name") == b"1"
+    everybody[1].do(sem.release)
+    eventually(lambda: not actors.ask("KEYS", "*"))
+    actor.do(lambda: sem.set_permits(1))
+    actor.do(sem.acquire)
+    actor.do(sem.release)
+    assert actor.do(sem.available) == 1

@@ -144,7 +144,7 @@ class LockBase(ABC):
     def _new_profile(cls, nodes: tuple[Node, ...], options: tuple[Any, ...], key: bytes) -> Profile:
         given = dict(zip(cls._option_names, options, strict=True))
         profile = Profile(cls._layout, nodes, given, key)
-        if cls._backend_type is LockBackend:
+        if cls._backend_type is LockBackend or cls._layout.is_shared:
             profile.attributes["_fast_blocks"] = fast.blocks_for(
                 profile, cls, cls._plain_methods, cls._layout
             )

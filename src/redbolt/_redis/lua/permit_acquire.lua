@@ -20,6 +20,9 @@ elseif ended > 0 then
   redis.call('incrby', key, ended)
 end
 local free = tonumber(redis.call('get', key))
+if free and free < 1 and redis.call('zcard', permits) == 0 then  -- the holders were evicted
+  free = redis.call('incrby', key, ARGV[2] - free)
+end
 if not free or free < 1 then  -- the text of another lock is no number
   return 0
 end

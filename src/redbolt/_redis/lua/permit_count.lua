@@ -1,14 +1,22 @@
 -- include now.lua
 -- How many permits of a semaphore are free. With a number, change how many there are in all, free ones and others.
 -- KEYS[1] the semaphore's key   ARGV[1] the new number, or empty   ARGV[2] how many there are if nobody has said so yet
+-- With "idle" as ARGV[1], the counter expires now if the next acquire would create the same one.
 -- reply: a status with the free ones
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'
 local free = redis.call('get', KEYS[1]) or ARGV[2] - redis.call('zcard', name .. ':timeout')
 if not tonumber(free) then
   return redis.status_reply('no number')
 end
+if redis.call('zcard', name .. ':timeout') == 0 and tonumber(free) < 1 then  -- the holders were evicted
+  free = ARGV[2]
+end
 free = free + redis.call('zcount', name .. ':timeout', 0, now)
-if ARGV[1] ~= '' then
+if ARGV[1] == 'idle' then
+  if free == tonumber(ARGV[2]) and redis.call('zcard', name .. ':timeout') == 0 then
+    redis.call('pexpire', KEYS[1], 0)
+  end
+elseif ARGV[1] ~= '' then
   redis.call('zremrangebyscore', name .. ':timeout', 0, now)
   free = ARGV[1] - redis.call('zcard', name .. ':timeout')
   redis.call('incrby', KEYS[1], free - (redis.call('get', KEYS[1]) or 0))

@@ -8,4 +8,7 @@ if kind == 'none' then
 end
 local free = kind == 'string' and tonumber(redis.call('get', KEYS[1]))
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'
+if free and redis.call('zcard', name .. ':timeout') == 0 then
+  return 0
+end
 return free and free + redis.call('zcount', name .. ':timeout', 0, now) > 0 and 0 or 1
