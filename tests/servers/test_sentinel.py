@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -88,28 +89,41 @@ def test_a_sentinel_that_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_sentinels_that_have_not_heard_of_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     """Their answer counts only if no other sentinel knows better."""
-    said, asked = {1: (1, "old"), 2: (1, "old"), 3: (1, "old")}, []
-    node = Node.from_url("sentinel://host:1,host:2,host:3/main")
+    said = {1: (1, "old"), 2: (1, "old"), 3: (1, "old")}
+    discovery = Node.from_url("sentinel://host:1,host:2,host:3/main").discovery
+    switches = []
 
-    def sentinel_masters(client: redis.Redis) -> dict[str, Any]:
-        asked.append(client.connection_pool.connection_kwargs["port"])
-        epoch, host = said[asked[-1]]
-        state = {"is_master": True, "is_sdown": False, "is_odown": False, "port": 6379}
-        answer = {"main": {**state, "config-epoch": epoch, "ip": host}}
-        if len(asked) == 3:  # the switch is reported while the answer is on its way
-            said[3] = 2, "new"
-            node.discovery.switched(("host", 3))
-        return answer
+    def ask_one(primary: SentinelPrimary, sentinel: tuple[str, int]) -> Any:
+        epoch, host = said[sentinel[1]]
+        if switches and sentinel[1] == 3:  # the switch is reported while the answer is on its way
+            said[3] = switches.pop()
+            discovery.switched(sentinel)
+        return epoch, sentinel, (host, 6379)
 
-    monkeypatch.setattr(redis.Redis, "sentinel_masters", sentinel_masters)
-    monkeypatch.setattr(redis.Redis, "execute_command", lambda *command: [said[asked[-1]][1], 6379])
-    hosts = [node.discovery.find()[0] for _ in range(3)]
-    assert (hosts, asked) == (["old", "old", "new"], [1, 1, 1, 3])
+    monkeypatch.setattr(SentinelPrimary, "_ask_one", ask_one)
+    monkeypatch.setattr("redbolt._clients.sentinel._GRACE", 60)
+    assert discovery.find()[0] == "old"
+    switches.append((2, "new"))
+    assert [discovery.find()[0] for _ in range(2)] == ["new", "new"]
     said[3] = 1, "old"  # the sentinels have forgotten it
-    assert node.discovery.find()[0] == "old"
-    assert asked[4:] == [3, 1, 2]
+    assert discovery.find()[0] == "old"
     said[1] = 5, "newer"
-    assert (node.discovery.find()[0], asked[7:]) == ("old", [3])
+    assert discovery.find()[0] == "newer"
+
+
+@pytest.mark.slow
+def test_a_silent_sentinel_and_keepalive_options(kind: str) -> None:
+    with LocalSentinels(2, 0, down_after=30) as group:
+        sentinel = redis.sentinel.Sentinel(
+            [(node.host, node.port) for node in group.sentinels],
+            socket_timeout=60,
+            socket_keepalive=True,
+            socket_keepalive_options={socket.TCP_KEEPINTVL: 10},
+        )
+        min(group.sentinels, key=lambda node: node.port).pause()
+        with Lock(sentinel.master_for("main"), "name", blocking=False, node_timeout=10, engine=kind):
+            assert raw(group.servers[0], "EXISTS", "name")
+        redbolt.close()
 
 
 @pytest.mark.slow

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import re
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from queue import Empty, Queue
+from typing import Any, Final, TypeAlias
 from urllib.parse import urlencode
 
 import redis
@@ -26,11 +28,17 @@ _log = logging.getLogger("redbolt")
 _PORT: Final = 26379
 _MOST_TEXT: Final = 200
 _LIMIT: Final = 0.5  # seconds for one sentinel to answer, if the program names none
+_GRACE: Final = 0.02  # seconds for the next sentinel, once there is a usable answer
 _NAMES: Final = ("sentinelMasterId", "master_name", "service_name")  # as other clients spell it in a query
 _FORM: Final = "sentinel://host1,host2,host3/name"
 
+_Answer: TypeAlias = tuple[int, Address, Address]
+"""The number of the last failover, the sentinel, and the primary."""
+
+_reporters: dict[SentinelPrimary, Address] = {}
+"""The sentinel that has reported a switch since the last search."""
 _answered: dict[SentinelPrimary, Address] = {}
-"""The sentinel that has answered last. It is asked first."""
+"""The sentinel that has answered last. It decides between answers that are equally new."""
 _epochs: dict[SentinelPrimary, int] = {}
 """The number of the last known failover. A sentinel with a lower one has not heard of it yet."""
 _switches: dict[SentinelPrimary, int] = {}
@@ -57,7 +65,7 @@ class SentinelPrimary:
 
     name: str
     sentinels: tuple[Address, ...]
-    options: tuple[tuple[str, Any], ...] = field(default=(), repr=False)
+    options: tuple[tuple[str, Any], ...] = field(default=(), repr=False, hash=False)  # a value may be a dict
     is_cluster = False
 
     @property
@@ -81,7 +89,7 @@ class SentinelPrimary:
 
     def switched(self, sentinel: Address) -> None:
         """This sentinel has reported another primary. The others may not know it yet."""
-        _answered[self] = sentinel
+        _answered[self] = _reporters[self] = sentinel
         _switches[self] = _switches.get(self, 0) + 1
 
     def lacks_right(self, refusal: Exception) -> None:
@@ -94,47 +102,72 @@ class SentinelPrimary:
             )
 
     def find(self) -> Address:
-        """Ask the sentinels, one after the other, for the address of the primary."""
+        """Ask the sentinels for the address of the primary."""
         while True:
             before = _switches.get(self, 0)
             epoch, sentinel, found = self._ask()
             if _switches.get(self, 0) == before:
                 break
+        _reporters.pop(self, None)
         _epochs[self], _answered[self] = epoch, sentinel
         if self in _hooks:
             _hooks[self]()
         return found
 
-    def _ask(self) -> tuple[int, Address, Address]:
-        """Take the first answer, unless it is older than one that is known. If all are, take the newest.
-        Return the number of the last failover, the sentinel and the address.
+    def _ask(self) -> _Answer:
+        """Ask all sentinels at once, and take the newest answer.
+
+        Slow ones get only a moment more after an answer that is as new as the last known failover. One that
+        has just reported a switch gets its full time.
         """
-        options = {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT, **self.settings()}
-        problem = refusal = ""
-        answers: list[tuple[int, Address, Address]] = []
-        for host, port in self.in_order():
+        order, reporter = self.in_order(), _reporters.get(self)
+        arrivals: Queue[tuple[Address, _Answer | Exception]] = Queue()
+
+        def ask(sentinel: Address) -> None:
             try:
-                with redis.Redis(host=host, port=port, **options) as client:
-                    known: Any = client.sentinel_masters()
-                    state = known.get(self.name)
-                    found = None if state is None else self._address(client, state)
-            except (RedisError, UnicodeError) as error:  # a UnicodeError: it is no name of a host
-                cause = self._cause(error)
-                if not refusal or (is_setup_fault(cause) and not is_setup_fault(refusal)):
-                    refusal = cause
-                continue
-            if state is None:
-                names = ", ".join(map(repr, sorted(known))) or "none"
-                problem = problem or f"the sentinels know no primary with the name {self.name!r}, but {names}"
-            elif found is None:
-                problem = problem or f"the sentinels report no primary of {self.name!r} that is up"
-            else:
-                answers.append((state["config-epoch"], (host, port), found))
-                if state["config-epoch"] >= _epochs.get(self, 0):
-                    break
+                arrivals.put((sentinel, self._ask_one(sentinel)))
+            except Exception as error:
+                arrivals.put((sentinel, error))
+
+        for sentinel in order:
+            try:
+                threading.Thread(target=ask, args=(sentinel,), name="redbolt-discovery", daemon=True).start()
+            except RuntimeError:  # the process can start no more threads
+                ask(sentinel)
+        results: dict[Address, _Answer | Exception] = {}
+        answers: list[_Answer] = []
+        for _ in order:
+            is_current = any(epoch >= _epochs.get(self, 0) for epoch, _, _ in answers)
+            is_enough = is_current and (reporter is None or reporter in results)
+            try:
+                sentinel, result = arrivals.get(timeout=_GRACE if is_enough else None)
+            except Empty:
+                break
+            results[sentinel] = result
+            if not isinstance(result, Exception):
+                answers.append(result)
         if not answers:
-            raise LookupError(problem or f"no sentinel answers: {refusal}")
-        return max(answers)
+            raise self._failure([error for one in order if isinstance(error := results[one], Exception)])
+        return max(answers, key=lambda answer: (answer[0], -order.index(answer[1])))
+
+    def _ask_one(self, sentinel: Address) -> _Answer:
+        options = {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT, **self.settings()}
+        with redis.Redis(host=sentinel[0], port=sentinel[1], **options) as client:
+            known: Any = client.sentinel_masters()
+            if self.name not in known:
+                names = ", ".join(map(repr, sorted(known))) or "none"
+                raise LookupError(f"the sentinels know no primary with the name {self.name!r}, but {names}")
+            found = self._address(client, known[self.name])
+        if found is None:
+            raise LookupError(f"the sentinels report no primary of {self.name!r} that is up")
+        return known[self.name]["config-epoch"], sentinel, found
+
+    def _failure(self, errors: list[Exception]) -> Exception:
+        """The most useful of the reasons why no sentinel has named a primary."""
+        for error in errors:
+            if not isinstance(error, (RedisError, UnicodeError)):  # a UnicodeError: it is no name of a host
+                return error
+        return LookupError(f"no sentinel answers: {max(map(self._cause, errors), key=is_setup_fault)}")
 
     def _address(self, client: Any, state: Mapping[str, Any]) -> Address | None:
         """The primary according to one sentinel; None if it is down.

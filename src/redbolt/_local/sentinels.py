@@ -6,6 +6,8 @@ import os
 from contextlib import ExitStack
 from types import TracebackType
 
+from redis.exceptions import ResponseError
+
 from redbolt._local.clients import ask, wait_until
 from redbolt._local.nodes import LocalNode, LocalNodes
 
@@ -66,7 +68,16 @@ class LocalSentinels:
 
     def fail_over(self) -> None:
         """Have the sentinels make a replica the primary, although the primary works."""
-        ask(self.sentinels[0], "SENTINEL", "FAILOVER", self.name)
+        wait_until(self._begin_failover, "the sentinels know a replica to promote", self._limit)
+
+    def _begin_failover(self) -> bool:
+        try:
+            ask(self.sentinels[0], "SENTINEL", "FAILOVER", self.name)
+        except ResponseError as error:  # a sentinel examines a replica only a moment after it has found it
+            if "NOGOODSLAVE" not in str(error) or len(self.servers) == 1:
+                raise
+            return False
+        return True
 
     def __enter__(self) -> LocalSentinels:
         with ExitStack() as stack:
