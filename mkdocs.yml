@@ -54,6 +54,7 @@ nav:
       - installing.md
       - connecting.md
       - high-availability.md
+      - servers.md
       - permissions.md
       - monitoring.md
       - errors.md

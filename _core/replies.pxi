@@ -60,7 +60,7 @@ cdef int decode(const rb_reply* reply, int decoder, const Bytes* token, int* del
         if token == NULL or reply.type == REDIS_REPLY_NIL or reply.length != token.length:
             return NO
         return YES if memcmp(reply.text, token.bytes, token.length) == 0 else NO
-    if decoder == TEXT and reply.type == REDIS_REPLY_STATUS:
+    if decoder == TEXT and (reply.type == REDIS_REPLY_STATUS or reply.type == REDIS_REPLY_STRING):
         return YES
     if decoder == TTL and reply.type == REDIS_REPLY_INTEGER and reply.integer >= -2:
         return YES if reply.integer == -2 else NO
@@ -356,6 +356,8 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
         else:
             set_vote(r, conn.node, vote)
         if vote == FAULT or prepared[reply_slot.command].decoder == TEXT:
+            if vote == YES and reply.type == REDIS_REPLY_STRING:
+                copy_cause(text, reply.text, min(reply.length, <size_t>RB_MOST_TEXT))
             set_cause(r, conn.node, text)
     if reply_slot.loop_request != NULL:
         loop_request_free(reply_slot.loop_request)

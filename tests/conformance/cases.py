@@ -1,5 +1,6 @@
 """Runs each rule for each deployment, type of lock and engine, with threads and with tasks."""
 
+import os
 from itertools import product
 
 import pytest
@@ -15,6 +16,8 @@ def cases(name, needs, fits):
         if not ({lock_type.needs, needs} <= deployment.offers and fits(lock_type)):
             continue
         variants = list(product(KINDS if "redis" in deployment.offers else KINDS[:1], ("threads", "tasks")))
+        if "sampled" in deployment.offers and not os.environ.get("REDBOLT_EVERY_VARIANT"):
+            variants = [variants[(number + len(name)) % len(variants)]]
         for engine, callers in variants:
             markers = list(deployment.markers)
             if not markers and (engine, callers) == variants[(number + len(name)) % len(variants)]:

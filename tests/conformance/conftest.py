@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 
 from tests.conformance.scene import Scene
+from tests.support.other_servers import kvrocks, sentinel_failover, twemproxy  # noqa: F401
 from tests.zookeeper.conftest import zookeepers  # noqa: F401
 
 
@@ -17,3 +18,14 @@ def scene(request, kind, case, monkeypatch):
         closing(Scene(lock_type, servers, deployment.offers, callers)) as made,
     ):
         yield made
+
+
+@pytest.fixture
+def _shared_servers(request):
+    if "case" in request.fixturenames:
+        request.getfixturevalue(request.getfixturevalue("case")[0].fixture)
+
+
+@pytest.fixture(autouse=True)
+def _leaves_nothing(_shared_servers, _leaves_nothing):
+    """Start the servers before descriptors are counted, since they outlive the test."""

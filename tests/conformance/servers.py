@@ -48,6 +48,36 @@ class RedisServers:
             store.close()
 
 
+class Endpoint:
+    """Servers that a test reaches only by a URL, or by the client that ``connect(library)`` makes."""
+
+    threads, tasks = redbolt, redbolt.asyncio
+
+    def __init__(self, url, connect=None):
+        self.urls = [url]
+        self.client, self.async_client = (
+            connect(library) if connect else library.Redis.from_url(url, protocol=2)
+            for library in (redis, redis.asyncio)
+        )
+
+    @classmethod
+    def of_proxy(cls, url):
+        """The proxy hangs up on the first two releases, which can fail other tasks on that connection."""
+        made = cls(url)
+        for server in (url, made.client, made.async_client) * 2:
+            with redbolt.Lock(url if server is url else redbolt.Node.from_client(server), "first"):
+                pass
+        return made
+
+    @classmethod
+    def of_sentinels(cls, group):
+        places = [(node.host, node.port) for node in group.sentinels]
+        return cls(group.url, lambda library: library.Sentinel(places).master_for(group.name))
+
+    def close(self):
+        self.client.close()
+
+
 class ZooKeeperServers:
     threads, tasks = redbolt.zookeeper, redbolt.asyncio.zookeeper
 
@@ -104,7 +134,12 @@ class Deployment:
 
 
 REDIS = {"locks", "redis", "keys", "moved blocks", "decorator", "flat memory"}
+# "sampled": engines and callers take turns, unless REDBOLT_EVERY_VARIANT is set.
+ELSEWHERE = {"locks", "redis", "sampled"}
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
     Deployment("zookeepers", ZooKeeperServers, REDIS - {"redis"}, markers=("peers",)),
+    Deployment("twemproxy", Endpoint.of_proxy, ELSEWHERE, markers=("slow",)),
+    Deployment("sentinel_failover", Endpoint.of_sentinels, ELSEWHERE, markers=("slow",)),
+    Deployment("kvrocks", Endpoint, ELSEWHERE, markers=("slow",)),
 ]

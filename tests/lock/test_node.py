@@ -96,7 +96,7 @@ def test_a_socket_timeout_in_the_url() -> None:
     [
         ("rediss://example.org?something=1", "something"),
         ("rediss://example.org?ssl_cert_reqs=some", "Certificate"),
-        ("valkeys://example.org", "not the URL"),
+        ("memcached://example.org", "not the URL"),
         ("http://example.org", "not the URL"),
         ("example.org:6379", "not the URL"),
         ("", "not the URL"),

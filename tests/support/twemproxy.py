@@ -12,13 +12,13 @@ from .clients import eventually
 HOST = "127.0.0.1"
 
 
-def _listens(port):
+def listens(port):
     with socket.socket() as probe:
         return probe.connect_ex((HOST, port)) == 0
 
 
 @contextmanager
-def sharding_proxy(nodes, folder):
+def sharding_proxy(nodes, folder, hash_tags=False):
     """Yield the URL of a proxy for these servers."""
     program = shutil.which("nutcracker") or shutil.which("/usr/sbin/nutcracker")
     if program is None:
@@ -26,14 +26,15 @@ def sharding_proxy(nodes, folder):
     with socket.create_server((HOST, 0)) as first, socket.create_server((HOST, 0)) as second:
         port, stats_port = (each.getsockname()[1] for each in (first, second))
     servers = "".join(f"   - {HOST}:{node.port}:1 shard{index}\n" for index, node in enumerate(nodes))
+    tags = '  hash_tag: "{}"\n' if hash_tags else ""
     config = folder / "proxy.yml"
     config.write_text(
-        f"locks:\n  listen: {HOST}:{port}\n  redis: true\n  hash: murmur\n  servers:\n{servers}"
+        f"locks:\n  listen: {HOST}:{port}\n  redis: true\n  hash: murmur\n{tags}  servers:\n{servers}"
     )
     options = [f"--conf-file={config}", f"--stats-addr={HOST}", f"--stats-port={stats_port}"]
     with subprocess.Popen([program, *options], stderr=subprocess.DEVNULL) as proxy:
         try:
-            eventually(lambda: _listens(port), what="the proxy listens")
+            eventually(lambda: listens(port), what="the proxy listens")
             yield f"redis://{HOST}:{port}"
         finally:
             proxy.kill()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import time
+from contextlib import suppress
 from statistics import median
 from typing import Any
 
@@ -73,11 +74,15 @@ def examine_server(url: str, server: Server) -> dict[str, Any]:
         found["clock_ahead_s"] = round(seconds + micros / 1e6 - time.time(), 3)
         if abs(found["clock_ahead_s"]) > _FAR:
             hints.append("its clock differs from this machine's; locks do not mind, logs do")
-        policy = client.config_get("maxmemory-policy").get("maxmemory-policy", "noeviction")
-        if policy != "noeviction":
-            hints.append(f"with maxmemory-policy {policy} it may drop locks when its memory is full")
     except redis.RedisError:
         pass  # no permission for that; locks need none of it
+    if (policy := _eviction_policy(client)) != "noeviction":
+        hints.append(f"with maxmemory-policy {policy} it may drop locks when its memory is full")
+    if not server.slots and _spreads_keys(client):
+        hints.append(
+            "it is a sharding proxy: a transaction writes to the wrong shard unless the proxy uses"
+            " hash tags, and the lock and its data share one, as in {42}:lock and {42}:stock"
+        )
     names = (f"redbolt:doctor:{os.urandom(8).hex()}" for _ in itertools.count())
     name = next(name for name in names if server.has(name.encode()))
     for lock_type, what in ((redbolt.Lock, "locks"), (redbolt.ReentrantLock, "reentrant locks")):
@@ -87,3 +92,23 @@ def examine_server(url: str, server: Server) -> dict[str, Any]:
         except RedboltError as error:
             problems.append(f"{what} do not work: {error}")
     return found
+
+
+def _eviction_policy(client: Any) -> str:
+    """The server's maxmemory-policy. Managed servers deny CONFIG, and some users may not call INFO."""
+    with suppress(redis.RedisError, KeyError):
+        return str(client.info("memory")["maxmemory_policy"])
+    with suppress(redis.RedisError, KeyError):
+        return str(client.config_get("maxmemory-policy")["maxmemory-policy"])
+    return "noeviction"
+
+
+def _spreads_keys(client: Any) -> bool:
+    """Whether a key is missing for scripts that are routed by other keys."""
+    key, *others = (f"redbolt:doctor:{os.urandom(8).hex()}" for _ in range(20))
+    with suppress(redis.RedisError):
+        steps = client.pipeline(transaction=False).set(key, 1, px=30_000)
+        for other in others:
+            steps.eval("return redis.call('exists', KEYS[2])", 2, other, key)
+        return not all(steps.delete(key).execute())
+    return False

@@ -101,4 +101,8 @@ def _client(node: Node, place: Address | None) -> redis.Redis:
         settings["host"], settings["port"] = place
     # Servers before Redis 6, and some proxies, know no other protocol.
     settings |= {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT, "protocol": 2}
+    # twemproxy closes the connection on CLIENT SETINFO.
+    settings |= dict.fromkeys(
+        ["driver_info"] if hasattr(redis, "DriverInfo") else ["lib_name", "lib_version"]
+    )
     return redis.Redis(connection_pool=redis.ConnectionPool(kind, **settings))

@@ -24,7 +24,7 @@ from redis.exceptions import RedisError
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, key_form
 from redbolt._clients.tls_settings import TlsSettings, with_name_check
-from redbolt._clients.urls import check_single, option_names, read_url
+from redbolt._clients.urls import check_single, normalized, option_names, read_url
 
 __all__ = [
     "gives_settings",
@@ -71,6 +71,7 @@ def settings_of_url(url: str) -> dict[str, Any]:
     Raises:
         ValueError: the URL is invalid, has another scheme, or has an option that a lock cannot honour.
     """
+    url = normalized(url)
     check_single(url)
     scheme = url.partition("://")[0]
     if "sentinel" in scheme or "cluster" in scheme:

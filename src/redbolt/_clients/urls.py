@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 
 from redis.connection import parse_url
 
-__all__ = ["check_single", "option_names", "read_url", "several_servers", "split_urls"]
+__all__ = ["check_single", "normalized", "option_names", "read_url", "several_servers", "split_urls"]
 
 _ENCODE = (
     "if its user name or password has any of / ? # @ : [ ] % in it, give it percent-encoded, as"
@@ -21,6 +21,9 @@ _ENCODE = (
 )
 _SEPARATORS = ",;| \t\r\n"
 _NEXT_URL = re.compile(rf"[{_SEPARATORS}](?=[A-Za-z][A-Za-z+-]*://)")
+_CERT_REQS = re.compile(
+    r"([?&](?:sentinel_)?ssl_cert_reqs=)(?i:(?:ssl\.)?(?:CERT_)?(none|optional|required))(?=&|$)"
+)
 _SEVERAL = (
     "it lists several servers where one is expected; for a quorum, pass a complete URL for each to RedLock"
     " (on the command line, a --node each), and for a cluster use cluster://host,host"
@@ -43,6 +46,14 @@ def several_servers(given: object) -> tuple[Any, ...] | None:
         urls = split_urls(given)
         return tuple(urls) if len(urls) > 1 else None
     return tuple(given) if isinstance(given, Iterable) and not isinstance(given, bytes) else None
+
+
+def normalized(url: str) -> str:
+    """Return a URL as redis-py spells it, whether it comes from a .env file, a Valkey client or Celery."""
+    scheme, separator, rest = url.strip().partition("://")
+    scheme = re.sub(r"^valkey(?=s?$)", "redis", scheme.lower())
+    rest = _CERT_REQS.sub(lambda found: f"{found[1]}{found[2].lower()}", rest)
+    return f"{scheme}{separator}{rest}"
 
 
 def check_single(url: str) -> None:
@@ -76,8 +87,7 @@ def _problem(url: str) -> str:
     if scheme not in ("redis", "rediss", "unix") or not url.startswith(f"{scheme}://"):
         if "sentinel" in scheme:
             return "it leads to sentinels; give that of the server itself"
-        also = ", also for Valkey" if scheme in ("valkey", "valkeys") else ""
-        return f"it has to begin with redis://, rediss:// (for TLS) or unix://{also}"
+        return "it has to begin with redis://, rediss:// (for TLS) or unix://"
     try:
         parts = urlsplit(url)
     except ValueError:

@@ -10,15 +10,16 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
-from redbolt._redis.commands import Command
+from redbolt._redis.commands import RELEASE, UNDO_HAND_OFF, Command
 from redbolt._redis.quorum import GRANTED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt.errors import LockLost, ReleaseUnconfirmed
 from redbolt.lease import Lease
 
-__all__ = ["conclude", "release"]
+__all__ = ["after_hang_up", "conclude", "release"]
 
 _BEHIND = "queued behind"  # the engine's cause for a node whose reply another thread will read
+_CLOSED = "the server closed the connection"
 _PAUSE_NS = 1_000_000
 
 
@@ -42,6 +43,17 @@ def conclude(lease: Lease, votes: Votes, first: bool) -> None:
     )
 
 
+def after_hang_up(
+    call: tuple[Command, tuple[bytes, ...]], votes: Votes
+) -> tuple[Command, tuple[bytes, ...]] | None:
+    """The same delete as a script, if a node has closed the connection on a release. Proxies do that on a
+    native variant that they do not know.
+    """
+    if call[0] is RELEASE and any(text == _CLOSED for _, text in votes.outcomes()):
+        return UNDO_HAND_OFF, call[1] * 2
+    return None
+
+
 def release(
     engine: Sender,
     target: LockSpec,
@@ -53,7 +65,7 @@ def release(
     """Continue after a delete that no quorum confirmed.
 
     Only nodes whose reply another thread will read are asked again at once: that reply arrives in a moment.
-    All other nodes have had their full time.
+    So are proxies, see `after_hang_up`. All other nodes have had their full time.
 
     Returns:
         The votes of the confirmed delete.
@@ -63,10 +75,12 @@ def release(
     """
     while True:
         reasons = causes(engine, votes)
-        behind = any(text.startswith(_BEHIND) for text in reasons.values())
+        again = any(text.startswith(_BEHIND) for text in reasons.values())
+        if scripted := after_hang_up(drop, votes):
+            again, drop = True, scripted
         spent_ns = now_ns() - started_ns
         left_ns = longest_ns(target.node_timeout_ns) - spent_ns
-        if not behind or left_ns <= 0:
+        if not again or left_ns <= 0:
             done = f"{votes.yes} of {len(engine.nodes)} nodes confirmed it, {target.quorum} are needed"
             raise ReleaseUnconfirmed(
                 f"the release of lock {target.key!r} could not be confirmed ({done}); it can be tried again,"

@@ -335,7 +335,7 @@ def decode(decoder: Decoder, reply: Reply, token: bytes | None) -> Answer | None
         return FAULT, 0, text
     if kind == BULK and decoder == Decoder.SAME:
         return _YES if value == token else _NO
-    if kind == STATUS and decoder == Decoder.TEXT:
+    if kind in (STATUS, BULK) and decoder == Decoder.TEXT:
         assert isinstance(value, bytes)
         return YES, 0, text_of(value)
     if kind == INTEGER and decoder == Decoder.TTL:

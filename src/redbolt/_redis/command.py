@@ -36,7 +36,7 @@ class Decoder(IntEnum):
     FLAG = 1  # integer 1 or status OK: yes; 0, nil or WRONGTYPE: no
     GONE = 2  # integer 1: yes, and one deleted token; 0 or WRONGTYPE: yes (there is no such token)
     SAME = 3  # a string equal to argument 1: yes; another string, nil or WRONGTYPE: no
-    TEXT = 4  # a status: yes, with the text
+    TEXT = 4  # a status, or the string that Kvrocks makes of a script's status: yes, with the text
     TTL = 5  # integer -2: yes (there is no such key); -1 (never expires) or the remaining ms: no
 
 

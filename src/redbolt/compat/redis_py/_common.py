@@ -19,6 +19,7 @@ from redis.exceptions import LockError
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, Sender, Sleep, Step, Try
+from redbolt._operations.release import after_hang_up
 from redbolt._redis.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,
@@ -219,6 +220,9 @@ class Common(ABC, Generic[C]):
             yield Ask(votes, command, self._key(), args, 1, self._limit_ns)
             if votes.verdict != UNDECIDED:
                 return votes
+        if scripted := after_hang_up(question, votes):
+            yield from self._ask(scripted, engine)
+            return None  # the engine's own undo may have deleted the token first
         behind = command.writes and votes.outcomes()[0][1].startswith(BEHIND)
         if behind and (yield from self._conclude(args[0], engine)):
             return None

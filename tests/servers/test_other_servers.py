@@ -1,0 +1,71 @@
+"""Proxies, Kvrocks, managed servers, and URLs as other tools spell them."""
+
+import pytest
+import redis
+
+import redbolt
+import redbolt.compat.redis_py
+from redbolt._cli.doctor import examine_nodes
+from redbolt.local import LocalNodes
+from tests.support.clients import raw
+from tests.support.other_servers import kvrocks, twemproxy  # noqa: F401
+from tests.support.twemproxy import sharding_proxy
+
+
+@pytest.mark.parametrize(
+    ("typed", "clean"),
+    [
+        ("valkey://host/2", "redis://host/2"),
+        ("VALKEYS://host", "rediss://host"),
+        (" Redis://:Secret@host:1 \r\n", "redis://:Secret@host:1"),
+        ("unix:///run/Redis.sock\r", "unix:///run/Redis.sock"),
+        ("CLUSTER://a:1,b:2\r", "cluster://a:1,b:2"),
+        ("sentinel://a,b/Main\r", "sentinel://a,b/Main"),
+        ("rediss://host?ssl_cert_reqs=CERT_REQUIRED", "rediss://host?ssl_cert_reqs=required"),
+        ("sentinels://a/m?ssl_cert_reqs=ssl.CERT_NONE", "sentinels://a/m?ssl_cert_reqs=none"),
+    ],
+)
+def test_spellings_of_a_url(typed, clean):
+    assert redbolt.Node.from_url(typed) == redbolt.Node.from_url(clean)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lock_class", [redbolt.Lock, redbolt.compat.redis_py.Lock])
+def test_the_first_releases_behind_twemproxy(kind, lock_class, valkeys, tmp_path, monkeypatch):
+    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+    with sharding_proxy(valkeys, tmp_path) as url, redis.Redis.from_url(url, protocol=2) as client:
+        for name in "abcd":
+            with lock_class(client, name):
+                pass
+            assert not any(raw(node, "EXISTS", name) for node in valkeys)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["kvrocks", "twemproxy"])
+def test_latches_and_commands_of_transactions(kind, server, request):
+    url = request.getfixturevalue(server)
+    latch = redbolt.CountDownLatch(url, f"parts:{kind}", engine=kind)
+    assert latch.set_count(2)
+    assert [latch.count_down(), latch.wait(0), latch.count_down(), latch.wait(0)] == [1, False, 0, True]
+    lock, keys = redbolt.Lock(url, kind, engine=kind), [f"{{{kind}}}:{number}" for number in range(9)]
+    with lock.transaction() as tx:
+        for key in keys:
+            tx.run("INCRBY", key, 5)
+    with lock.transaction(keys) as tx:
+        assert {tx[key] for key in keys} == {b"5"}
+
+
+@pytest.mark.slow
+def test_the_doctor_recognizes_a_sharding_proxy(request):
+    [found] = examine_nodes(request.getfixturevalue("twemproxy"))
+    assert not found["problems"]
+    assert "sharding proxy" in found["hints"][0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("denied", ["-config", "-info", "-time"])
+def test_the_doctor_sees_eviction(denied):
+    with LocalNodes(config=["--maxmemory-policy", "volatile-lru"]) as nodes:
+        raw(nodes[0], "ACL", "SETUSER", "default", denied)
+        [hint] = examine_nodes(nodes[0].url)[0]["hints"]
+    assert "volatile-lru" in hint
