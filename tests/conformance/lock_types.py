@@ -61,6 +61,10 @@ def plain_semaphore(api, servers, name):
     return api.PlainSemaphore(servers.urls[0], name)
 
 
+def transaction(lock):
+    return lock.transaction(f"{lock.name}:data" if "{" in lock.name else f"{{{lock.name}}}:data")
+
+
 def compat(api, servers, name):
     if api is redbolt:
         return servers.client.lock(name, lock_class=redbolt.compat.redis_py.Lock)
@@ -81,8 +85,6 @@ TYPES = [
     LockType("MultiLock", multi(lock)),
     LockType("mixed MultiLock", multi(side("write"))),
     LockType("compat", compat, needs="redis", permanent=(1, 0)),
-    LockType(
-        "transaction", lock, needs="redis", block=lambda lock: lock.transaction(f"{{{lock.name}}}:data")
-    ),
+    LockType("transaction", lock, needs="redis", block=transaction),
 ]
 BY_NAME = {lock_type.name: lock_type for lock_type in TYPES}

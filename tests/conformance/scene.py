@@ -91,8 +91,8 @@ class Scene:
         entries: each way that fits, with the kept object and with a new one: the arguments of `start`.
     """
 
-    def __init__(self, lock_type, servers, offers, callers):
-        self.type, self.servers, self.name = lock_type, servers, f"order:{uuid.uuid4().hex}"
+    def __init__(self, lock_type, servers, offers, callers, prefix="order"):
+        self.type, self.servers, self.name = lock_type, servers, f"{prefix}:{uuid.uuid4().hex}"
         self.rival = BY_NAME[lock_type.rival or lock_type.name]
         self.ways = [way for way in WAYS if way.needs in offers and way.fits(lock_type)]
         self.entries = [(way, kept) for way in self.ways for kept in (True, False)]
@@ -155,7 +155,10 @@ class Scene:
                 self.rival.new(self.servers.threads, self.servers, self.name)
                 for _ in range(self.rival.holders)
             ]
-            yield len([stack.callback(lock.release) for lock in locks if lock.acquire(blocking=False)])
+            yield len([stack.callback(lock.release) for lock in locks if self.try_to_take(lock)])
+
+    def try_to_take(self, lock):
+        return lock.acquire(blocking=False)
 
     def is_free(self):
         with self.rivals() as count:

@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,8 +18,11 @@ from redis.crc import key_slot
 import redbolt
 import redbolt.asyncio
 from redbolt import Lock, Node, NodesUnavailable, SetupError
+from redbolt._base.clock import sleep_until
 from redbolt._engine.cluster import Cluster, SlotEngine
+from redbolt._engine.drivers import Sleep
 from redbolt._local.clients import ask
+from redbolt._local.cluster import info
 from redbolt._lock.backend import LockBackend
 from redbolt._pure.node_state import NodeState
 from redbolt.local import LocalCluster, LocalNode
@@ -229,7 +233,7 @@ def test_no_time_left_to_go_to_the_other_server(
     move.end()
     next_try = SlotEngine.next_try
     with monkeypatch.context() as late:
-        late.setattr(SlotEngine, "next_try", lambda engine, votes, until_ns: next_try(engine, votes, 0))
+        late.setattr(SlotEngine, "next_try", lambda engine, votes, *limits: next_try(engine, votes, 0))
         with pytest.raises(NodesUnavailable, match="MOVED"):
             lock.acquire(blocking=False)
         assert lock.acquire(blocking=False)
@@ -400,3 +404,111 @@ async def test_tasks_while_a_slot_moves(kind: str, loop_kind: str, cluster: Loca
         await soon(lambda: held.lease.renewal.renewed > renewed + 1)
         assert await held.owned()
     await redbolt.asyncio.close()
+
+
+# ---- keys of one lock on two servers ----
+
+
+@pytest.fixture
+def redirected(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Set when a caller is told to wait for the move of a slot."""
+    event = threading.Event()
+
+    def pause(original: Any, until_ns: int) -> Any:
+        event.set()
+        return original(until_ns)
+
+    monkeypatch.setattr("redbolt._engine.cluster.sleep_until", partial(pause, sleep_until))
+    monkeypatch.setattr("redbolt._engine.redirected.Sleep", partial(pause, Sleep))
+    return event
+
+
+def sell(r: Any, name: str) -> int:
+    with r.lock(name).transaction(f"{name}:sold") as tx:
+        tx[f"{name}:sold"] = sold = int(tx[f"{name}:sold"] or 0) + 1
+    return sold
+
+
+def fence(r: Any, name: str) -> int:
+    with r.lock(name, fence=True) as lock:
+        return lock.fence
+
+
+@pytest.mark.parametrize("use", [sell, fence])
+def test_data_that_has_not_moved_yet(kind, use, cluster, redirected) -> None:
+    r, name = redbolt.connect(cluster.url, engine=kind), f"{{{use.__name__} {kind}}}"
+    before, move = use(r, name), Move(cluster, name)
+    move.begin()
+    redirected.clear()
+    caller = InBackground(lambda: use(r, name))
+    assert redirected.wait(10)
+    move.keys()
+    move.end()
+    assert caller.result() > before
+
+
+def test_a_semaphore_whose_keys_are_apart(kind, cluster, redirected) -> None:
+    """A second set of permits on the new server would abort the reshard."""
+    name = f"apart {kind}"
+    move, make = Move(cluster, name), partial(redbolt.Semaphore, cluster.url, name, 5, engine=kind)
+
+    def use() -> int:
+        with make():
+            return make().available()
+
+    with make():
+        move.begin()
+        ask(move.source, "MIGRATE", move.target.host, move.target.port, name, 0, 5000)
+        redirected.clear()
+        caller = InBackground(use)
+        assert redirected.wait(10)
+        move.keys()
+        move.end()
+        assert caller.result() == 3
+    assert make().available() == 5
+
+
+# ---- names, logins and removed servers ----
+
+
+@pytest.mark.parametrize("name", ["task:{}", "a{b", "a}b", "{}{a}"])
+def test_braces_that_are_no_hash_tag(kind, name, cluster) -> None:
+    r = redbolt.connect(cluster.url, engine=kind)
+    for use in (
+        r.reentrant_lock,
+        r.fair_lock,
+        r.read_write_lock,
+        partial(r.semaphore, permits=2),
+        partial(fence, r),
+        lambda name: r.lock(name).transaction(),
+    ):
+        with pytest.raises(ValueError, match="braces are empty or unpaired"):
+            use(name)
+    with r.lock(name), r.reentrant_lock("{42}" + name):
+        assert r.lock(name).locked()
+    assert not r.lock(name).locked()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_removed_server_and_a_missing_password(kind, is_stopped) -> None:
+    """The process was idle meanwhile, so no server has redirected it."""
+    with LocalCluster(3, 0, node_timeout=10, config=("--cluster-allow-replica-migration", "no")) as small:
+        gone, heir, other = small
+        lock = Lock(small.url, "b", 60, engine=kind)
+        with lock:
+            assert raw(gone, "EXISTS", "b")
+        name = small.id_of(gone)
+        for node in (heir, other):
+            ask(node, "CLUSTER", "FORGET", name)
+        ask(gone, "CLUSTER", "RESET")
+        ask(heir, "CLUSTER", "ADDSLOTSRANGE", 0, 5460)
+        eventually(lambda: all(info(node)["cluster_state"] == "ok" for node in (heir, other)), 20)
+        if is_stopped:
+            gone.kill()
+        assert lock.acquire(blocking=False)
+        assert raw(heir, "EXISTS", "b")
+        lock.release()
+        ask(heir, "CONFIG", "SET", "requirepass", "example")
+        with pytest.raises(SetupError):
+            Lock(f"cluster://{heir.host}:{heir.port}", "b", engine=kind).acquire(blocking_timeout=5)

@@ -106,7 +106,7 @@ def read_slots(node: Node, addresses: Iterable[Address]) -> list[Group]:
 
     Args:
         node: the login and settings for all of them.
-        addresses: the servers to ask. The first answer counts.
+        addresses: the servers to ask. The first answer with slots counts.
 
     Raises:
         LookupError: none answers.
@@ -117,7 +117,10 @@ def read_slots(node: Node, addresses: Iterable[Address]) -> list[Group]:
         try:
             connection.connect()
             connection.send_command("CLUSTER", "SLOTS")
-            return _groups(connection.read_response(), address, node)
+            if groups := _groups(connection.read_response(), address, node):
+                return groups
+            if not is_setup_fault(problem):  # a server that was removed from the cluster knows no slots
+                problem = "no server of the cluster has slots"
         except (RedisError, OSError) as error:
             if not is_setup_fault(problem):  # else another server that is down would hide it
                 problem = f"no server of the cluster tells its slots: {node.scrubbed(text_of(error))}"

@@ -3,7 +3,7 @@
 Locks with the same slot share a `SlotEngine`. It has no connections of its own, but uses the engine of the
 primary, which all slots of that primary share. When a slot moves, the `SlotEngine` goes on with another one.
 It repeats what a server has refused with MOVED, ASK, TRYAGAIN or CLUSTERDOWN, within the time limit of the
-request.
+request. A round, unlike an attempt, has no caller that repeats it, so it waits longer for a moving slot.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
 from typing import Any, Final, TypeAlias
 
 from redis.crc import key_slot
@@ -31,19 +30,32 @@ from redbolt._engine.contract import (
     Votes,
     WakeEvent,
 )
-from redbolt._redis.commands import ACQUIRE, COMMANDS, EXTEND, IN_CLUSTER, RELEASE, Command
+from redbolt._redis.commands import ACQUIRE, COMMANDS, EXTEND, IN_CLUSTER, QUEUE_JOIN, RELEASE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, validity_end_ns
-from redbolt._redis.server_errors import REDIRECTION
+from redbolt._redis.server_errors import MOVE_NS, REDIRECTION, is_setup_fault
 from redbolt.node import Node
 
-__all__ = ["Cluster", "Shard", "SlotEngine", "cluster_of"]
+__all__ = ["UNDO_PAUSE_NS", "Cluster", "Shard", "SlotEngine", "awaits_undo", "cluster_of", "patience_ns"]
 
 Address: TypeAlias = tuple[str, int]
 MakeEngine: TypeAlias = Callable[[Node], Engine]
 
 _CHECKS: Final = 20  # how often renewals are looked at in the time of a lease
-_PAUSE_NS: Final = 5_000_000  # between two tries while the cluster cannot serve a slot
+_PAUSE_NS: Final = 20_000_000  # between two tries while the cluster cannot serve a slot
+UNDO_PAUSE_NS: Final = 2_000_000
+_FRESH_NS: Final = 100_000_000  # faults do not make it ask for the slots more often
 _UNDO_NS: Final = 1_000_000_000  # how long a server may take to delete a token whose slot is on its way
+
+
+def awaits_undo(engine: Engine, attempt: tuple[Any, ...]) -> bool:
+    """Whether the undo of an earlier try could still delete the token that this attempt would write."""
+    return attempt[1] is not None and engine.pending(attempt[1])
+
+
+def patience_ns(attempt: tuple[Any, ...]) -> int:
+    """For how long an attempt with these arguments is repeated. A waiter can do without the queue."""
+    limit_ns: int = attempt[5]
+    return min(limit_ns, _FRESH_NS) if QUEUE_JOIN in attempt[6:7] else limit_ns
 
 
 class Shard:
@@ -89,6 +101,7 @@ class Cluster:
         self._asking = threading.RLock()  # while the servers are asked, which may take long
         self._renewing: threading.Thread | None = None
         self._read_ns = 0  # when the slots were last asked for
+        self.refreshed_ns = 0  # when that last ended, with or without an answer
         self._seeds: list[Address] = [*getattr(node.discovery, "addresses", ())]
         self._shards = [Shard(self, 0, self._seeds[0])]
         self._by_slot = self._shards * SLOTS  # until they are known, the first server will name the right one
@@ -138,6 +151,13 @@ class Cluster:
         Raises:
             LookupError: no server answers.
         """
+        try:
+            self._read(doubtful)
+            self._follow()
+        finally:
+            self.refreshed_ns = now_ns()
+
+    def _read(self, doubtful: Address | None) -> None:
         asked_ns = now_ns()
         with self._asking:
             if self._read_ns <= asked_ns:
@@ -149,7 +169,6 @@ class Cluster:
                 with self._lock:
                     self._take(groups)
                 self._read_ns = started_ns
-        self._follow()
 
     def _take(self, groups: list[Group]) -> None:
         left = list(self._shards)
@@ -176,7 +195,8 @@ class Cluster:
                 self._renewing.start()
 
     def _renewals(self) -> list[SlotRenewal]:
-        return [renewal for engine in list(self._engines.values()) for renewal in list(engine.renewals)]
+        engines = list(self._engines.values())
+        return [each for engine in engines for each in list(engine.renewals) if not each._is_stopped]
 
     def _renew_moving(self) -> None:
         """Renew leases whose keys are on their way from one server to another: the agent cannot. This goes on
@@ -212,7 +232,8 @@ class SlotEngine(Engine):
         self._cluster = cluster
         self._make = make
         self._shard = cluster.shard_of(slot)
-        self._target: Engine | None = None  # that of the server to which the slot is on its way
+        self._moved_ns = 0  # when the slot was last found on another server
+        self._target: Engine | None = None  # while the slot moves: that of the new server, if it is known
         self.renewals: weakref.WeakSet[SlotRenewal] = weakref.WeakSet()
         self.inner = make(self._shard.node)
 
@@ -231,21 +252,28 @@ class SlotEngine(Engine):
         shard = self._cluster.shard_of(self.slot)
         if shard is not self._shard:
             self.inner = self._make(shard.node)
-            self._shard, self._target = shard, None
+            self._shard, self._moved_ns, self._target = shard, now_ns(), None
             for renewal in list(self.renewals):
                 renewal.follow()
 
-    def next_try(self, votes: Votes, until_ns: int) -> tuple[Engine, int] | None:
+    def next_try(self, votes: Votes, until_ns: int, move_ns: int = 0) -> tuple[Engine, int] | None:
         """Where to repeat a request that found no quorum, and after what pause in ns. None: it is not to be
-        repeated.
+        repeated. ``move_ns`` extends the limit while the slot moves.
         """
         if votes.verdict != UNDECIDED:
             return None
         [(vote, text)] = votes.outcomes()
         found = re.search(REDIRECTION, text) if vote == FAULT else None
         if found is None:
-            return None
+            is_unsent = vote == FAULT and not votes.maybe_written and not is_setup_fault(text)
+            may_be_gone = is_unsent and (self._doubt() or self._moved_ns >= votes.started_ns)
+            return (self.inner, _PAUSE_NS) if may_be_gone and now_ns() < until_ns else None
         what, slot, address = found.groups()
+        target = None
+        if what == "CLUSTERDOWN":  # also what a server says that was removed from the cluster
+            self._doubt()
+        elif what == "TRYAGAIN":
+            self._target = self._target or self.inner
         if address is not None:
             host, _, port = address.rpartition(":")
             host = host.strip("[]")
@@ -253,13 +281,20 @@ class SlotEngine(Engine):
             if what == "MOVED":
                 self._cluster.learn(int(slot), place)
             else:
-                self._target = self._make(self._cluster.shard_at(place).node)
-        if now_ns() >= until_ns:
+                target = self._target = self._make(self._cluster.shard_at(place).node)
+        if now_ns() >= until_ns + (0 if what == "CLUSTERDOWN" else move_ns):
             return None
         votes.asking = what == "ASK"  # type: ignore[attr-defined]
-        if what == "ASK" and self._target is not None:
-            return self._target, 0
+        if target is not None:
+            return target, 0
         return self.inner, 0 if what == "MOVED" else _PAUSE_NS
+
+    def _doubt(self) -> bool:
+        """Ask for the slots in the background. False if that was done just now."""
+        if now_ns() < self._cluster.refreshed_ns + _FRESH_NS:
+            return False
+        self.inner.look_up()
+        return True
 
     def _place(self, host: str, port: int) -> Address:
         remap = getattr(self._cluster.node.discovery, "remap", None)
@@ -267,20 +302,26 @@ class SlotEngine(Engine):
 
     def attempt_again(self, votes: Votes, *arguments: Any) -> bool:
         """Repeat an attempt that found no quorum, if a server has said where it belongs."""
-        until_ns = votes.started_ns + arguments[5]
-        return any(engine.attempt(votes, *arguments) for engine in self._tries(votes, until_ns))
+        until_ns = votes.started_ns + patience_ns(arguments)
+        for engine in self._tries(votes, until_ns):
+            if awaits_undo(engine, arguments):
+                sleep_until(now_ns() + UNDO_PAUSE_NS)
+            elif engine.attempt(votes, *arguments):
+                return True
+        return False
 
-    def round_again(self, votes: Votes, *arguments: Any) -> None:
+    def round_again(self, votes: Votes, *arguments: Any, move_ns: int = MOVE_NS) -> None:
         """Repeat a round that found no quorum, if a server has said where it belongs."""
         until_ns = votes.started_ns + arguments[4]
-        for engine in self._tries(votes, until_ns):
+        for engine in self._tries(votes, until_ns, move_ns):
             engine.round(votes, *arguments)
 
-    def _tries(self, votes: Votes, until_ns: int) -> Iterator[Engine]:
-        while (step := self.next_try(votes, until_ns)) is not None:
+    def _tries(self, votes: Votes, until_ns: int, move_ns: int = 0) -> Iterator[Engine]:
+        while (step := self.next_try(votes, until_ns, move_ns)) is not None:
             engine, pause_ns = step
             if pause_ns:
                 sleep_until(now_ns() + pause_ns)
+                engine = self.inner
             yield engine
 
     # ---- as an engine ----
@@ -345,15 +386,19 @@ class SlotEngine(Engine):
         extra: tuple[bytes, ...] = (),
     ) -> None:
         """Undo an attempt also on the server to which the slot is on its way. The undo of an engine cannot
-        follow ``ASK``, so a thread sends it.
+        follow redirections, so a thread sends it.
         """
         target = self._target
         if target is None or not maybe_written & 1:
             return
-        votes, delete = target.votes(), COMMANDS[command.undo]
-        votes.asking = True  # type: ignore[attr-defined]
+        votes, delete = self.votes(), COMMANDS[command.undo]
         args = (token, *extra)[: delete.argument_count - 1]
-        send = partial(target.round, votes, delete, key, args, 1, _UNDO_NS)
+        votes.asking = True  # type: ignore[attr-defined]
+
+        def send() -> None:
+            target.round(votes, delete, key, args, 1, _UNDO_NS)
+            self.round_again(votes, delete, key, args, 1, _UNDO_NS)
+
         try:
             threading.Thread(target=send, name="redbolt-cluster", daemon=True).start()
         except RuntimeError:  # no thread can be started: the key expires
@@ -468,8 +513,9 @@ class SlotRenewal:
         command, votes = self._rest[0], self._engine.votes()
         if command is None:
             return
-        arguments = self._token, b"%d" % length_ms
-        self._engine.round(votes, command, self._key, arguments, quorum, node_timeout_ns)
+        arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
+        self._engine.inner.round(votes, *arguments)
+        self._engine.round_again(votes, *arguments, move_ns=0)  # other leases are due, too
         if votes.verdict == GRANTED and not self._is_stopped:
             valid_until_ns = validity_end_ns(votes.started_ns, length_ms, drift_ns)
             self._inner.note(votes.started_ns, length_ms, min(valid_until_ns, self._until_ns))

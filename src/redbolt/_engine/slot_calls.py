@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
-from redbolt._engine.cluster import SlotEngine
+from redbolt._base.clock import now_ns
+from redbolt._engine.cluster import UNDO_PAUSE_NS, SlotEngine, awaits_undo, patience_ns
 from redbolt._engine.contract import TRACKING_LOST, Attempt, Engine, Event, FastPath, Votes
 from redbolt._engine.drivers import Tracker, WakeEvent
 from redbolt._redis.commands import IN_CLUSTER, RELEASE, Command
 from redbolt._redis.quorum import UNDECIDED
+from redbolt._redis.server_errors import MOVE_NS
 
 if TYPE_CHECKING:
     from redbolt._engine.event_loop import Loop, LoopEngine
@@ -122,7 +124,9 @@ class _LoopTracker(SlotTracker):
         self._loop_engine = engine
 
     async def attempt(self, votes: Votes, *arguments: Any) -> bool:
-        return bool(await self._loop_engine.run(self._follow(), "attempt", votes, arguments, arguments[5]))
+        return bool(
+            await self._loop_engine.run(self._follow(), "attempt", votes, arguments, patience_ns(arguments))
+        )
 
     def cancel(self, votes: Votes) -> None:
         """Do nothing: a request that is cancelled ends by itself."""
@@ -159,16 +163,22 @@ class SlotLoopEngine:
                 there.cancel(votes)
                 raise
             until_ns = until_ns or votes.started_ns + limit_ns
-            step = self.engine.next_try(votes, until_ns)
+            step = self.engine.next_try(votes, until_ns, MOVE_NS if method == "round" else 0)
             if step is None:
                 return result
-            there = self._of_loop(step[0])
+            engine = step[0]
             if step[1]:
                 await self.sleep_until(votes.ended_ns + step[1])
+                engine = self.engine.inner
+            while method == "attempt" and awaits_undo(engine, arguments):
+                if now_ns() >= until_ns:
+                    return result
+                await self.sleep_until(now_ns() + UNDO_PAUSE_NS)
+            there = self._of_loop(engine)
 
     async def attempt(self, votes: Votes, *arguments: Any) -> bool:
         """As `redbolt._engine.LoopConnections.attempt`."""
-        return bool(await self.run(self._there(), "attempt", votes, arguments, arguments[5]))
+        return bool(await self.run(self._there(), "attempt", votes, arguments, patience_ns(arguments)))
 
     async def round(self, votes: Votes, command: Command, *others: Any) -> None:
         """As `redbolt._engine.LoopConnections.round`."""

@@ -8,12 +8,13 @@ from collections import Counter
 from collections.abc import Generator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from redbolt._base.tokens import clean, read_label
-from redbolt._engine.drivers import Ask, Sender, Step
+from redbolt._engine.drivers import Sender, Step
 from redbolt._engine.outcomes import unavailable_error
+from redbolt._engine.redirected import ask_until_served
 from redbolt._holders.states import HolderState
 from redbolt._redis.commands import EXISTS
 from redbolt._redis.packing import pack_command
@@ -110,8 +111,8 @@ def find_holder(lock: LockBackend, engine: Sender) -> Generator[Step, Any, Holde
     if query is None:
         raise TypeError(f"the servers do not know who holds {lock.key!r}")
     words = tuple(lock.key if word is None else word for word in query)
-    votes = engine.votes(pack_command(words) + pack_command((b"PTTL", lock.key)), 2)
-    yield Ask(votes, EXISTS, lock.key, (), lock.options.quorum, lock.options.node_timeout_ns)
+    reads = partial(engine.votes, pack_command(words) + pack_command((b"PTTL", lock.key)), 2)
+    votes = yield from ask_until_served(engine, lock.spec, (EXISTS, ()), reads)
     if votes.verdict == REFUSED:
         return None
     if votes.verdict != GRANTED:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine import Engine, FastPath, Votes, fast_path
+from redbolt._engine import Engine, FastPath, Votes, fast_path, is_of_slot
 from redbolt._engine.drivers import Arguments, Ask, LockSpec, OpenTracker, Sender, Step, Try
 from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
 from redbolt._holders.blocks import Blocks
@@ -30,7 +30,7 @@ from redbolt._holders.states import (
 from redbolt._lock.fair import wait_in_server_queue
 from redbolt._lock.reenter import acquire_again, release_once
 from redbolt._lock.sides import beside_other_side
-from redbolt._operations.fence import agree, counting, number_of
+from redbolt._operations.fence import agree, count_again, counting, number_of
 from redbolt._operations.hand_off import hand_off
 from redbolt._operations.release import conclude, release
 from redbolt._operations.wait_for_renewal import wait_for_renewal
@@ -178,7 +178,10 @@ class LockBackend:
 
     def agree(self, engine: Sender, lease: Lease) -> Generator[Step, Any, None]:
         """Let a quorum know the fence of a new lease; see `redbolt._operations.fence.agree`."""
-        return agree(engine, self.spec, lease.fence or 0)
+        if is_of_slot(self.engine):
+            yield from count_again(engine, self.spec, lease, self.layout.is_owner(lease))
+        if not lease.fence_agreed:
+            yield from agree(engine, self.spec, lease.fence or 0)
 
     def _acquire(
         self,

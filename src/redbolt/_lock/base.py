@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 from redbolt._base import process
 from redbolt._base.arguments import MAX_KEY, Seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._clients.valkey_errors import ClientError, unchanged
-from redbolt._engine import Engine, EngineChoice
+from redbolt._engine import Engine, EngineChoice, is_of_slot
 from redbolt._holders.fast_blocks import FastBlock, FastBlocks
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._holders.states import Holders
@@ -31,6 +31,7 @@ from redbolt._profile.options import (
     retry_of,
 )
 from redbolt._profile.profile import Profile, known, profile_for
+from redbolt._redis.keys import check_braces
 from redbolt._waiting.queue import Queue, Waiting
 from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
 from redbolt.lease import Lease, Loss, Terms
@@ -156,6 +157,8 @@ class LockBase(ABC):
         if self.name is not None:
             check_key(profile.nodes, self.name, self._key)
         vars(self)["_engine"] = profile.engine_for(self._key)
+        if is_of_slot(self._engine) and (self._layout.has_companions or profile.options.fence):
+            check_braces(self._key)
 
     def _set_own(self, blocking_timeout: Seconds | None, retry: Retry | None, on_lost: OnLost | None) -> None:
         """Check and set the options that often differ from call to call, and so are not in the profile."""

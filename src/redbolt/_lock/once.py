@@ -52,6 +52,7 @@ class OnceLayout(StringLayout):
     delete = ONCE_RELEASE
     hand_off = None
     restore = None
+    has_companions = True
     has_transactions = False
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...], period: Period) -> None:

@@ -18,18 +18,21 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import Any, Final, cast
 
 from redbolt._engine import Votes
 from redbolt._engine.drivers import FENCE_COMMANDS, Ask, LockSpec, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
+from redbolt._engine.redirected import ask_until_served
 from redbolt._redis.command import script
-from redbolt._redis.commands import RAISE_FENCE
+from redbolt._redis.commands import RAISE_FENCE, Command
 from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import GRANTED, YES
-from redbolt.errors import SetupError, quoted
+from redbolt._redis.quorum import GRANTED, UNDECIDED, YES
+from redbolt.errors import LockLost, SetupError, quoted
+from redbolt.lease import Lease
 
-__all__ = ["agree", "counting", "number_of"]
+__all__ = ["agree", "count_again", "counting", "number_of"]
 
 _LEAST: Final = 10**15  # a counter begins with 16 digits, also where the clock is not set
 _LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # of a counter since its last use
@@ -79,6 +82,22 @@ def _warn_once() -> None:
             "a server refuses TIME in a script, so fences can go back after a failover or a restart from a"
             " snapshot. Allow the user TIME and EVAL"
         )
+
+
+def count_again(
+    engine: Sender, spec: LockSpec, lease: Lease, is_owner: tuple[Command, tuple[bytes, ...]]
+) -> Generator[Step, Any, None]:
+    """Give a lease in a cluster its fence, after the counter was on another server than the lock.
+
+    Raises:
+        LockLost, NodesUnavailable, SetupError: the server does not confirm the lock.
+    """
+    votes = yield from ask_until_served(engine, spec, is_owner, partial(spec.votes, engine))
+    if votes.verdict == UNDECIDED:
+        raise unavailable_error(engine, votes, spec, "cannot get a fence for")
+    if votes.verdict != GRANTED or not lease.held:  # a later holder may have a lower number
+        raise LockLost(f"lock {quoted(spec.key)} was lost before it had a fence", spec.key)
+    lease.fence, lease.fence_agreed = number_of(votes, 1)
 
 
 def agree(engine: Sender, spec: LockSpec, number: int) -> Generator[Step, Any, None]:

@@ -280,6 +280,7 @@ class LatchLayout(Layout):
     """A count, compatible with Redisson's ``RCountDownLatch``. Who has waited for it holds nothing."""
 
     acquire = LATCH_WAIT
+    has_companions = False
     delete = RELEASE
     renew = EXTEND
     hand_off = None

@@ -20,6 +20,7 @@ is the last part and the last argument of its command.
 KEY = 0
 _LUA = Path(__file__).parent / "lua"
 _INCLUDE = b"-- include "
+_DERIVES_KEYS = b"--!df flags=allow-undeclared-keys\n"  # Dragonfly refuses such a script without it
 
 
 def _read(path: str) -> bytes:
@@ -94,7 +95,8 @@ def script_of_any(name: str) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
 
 
 def _variants(name: str, *words: Part) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
-    return _of_text(_code(f"{name}.lua"), *words)
+    text = _code(f"{name}.lua")
+    return _of_text(_DERIVES_KEYS + text if b"is_apart(" in text else text, *words)
 
 
 def _code(file: str) -> bytes:
@@ -123,16 +125,20 @@ local function publish(channel, message)
   return receivers
 end
 """
+_UNLESS_MOVING = b"\nif is_apart('redbolt_commit:', '') then return MOVING end\n"
 
 
 def in_cluster(commands: Sequence[Command]) -> dict[int, Command]:
     """The commands that take the place of others in a cluster, by the index of those. There, Redisson listens
-    only to what is published in the slot of the channel (``SPUBLISH``, since Redis 7).
+    only to what is published in the slot of the channel (``SPUBLISH``, since Redis 7). And a commit waits
+    while its slot moves: the server would stop it halfway, at a key that it has deleted and writes again.
     """
     found: dict[int, Command] = {}
     for command in commands:
         _, text, *words = command.variants[-1]
         if not command.tries and isinstance(text, bytes) and _PUBLISH in text:
+            if command.packed_argument:
+                text = _code("same_server.lua") + _UNLESS_MOVING + text
             variants = _of_text(_PUBLISH_TWICE + text.replace(_PUBLISH, b"publish("), *words)
             found[command.index] = replace(command, index=len(commands) + len(found), variants=variants)
     for command in found.values():

@@ -1,8 +1,25 @@
 """The names of the further keys and channels of a lock."""
 
-__all__ = ["companion"]
+from redbolt.errors import quoted
+
+__all__ = ["check_braces", "companion", "has_stray_braces"]
 
 
 def companion(purpose: str, key: bytes) -> bytes:
     """The name of another key or channel of a lock, in the same cluster slot as its key."""
     return b"%b:%b" % (purpose.encode(), key) if b"{" in key else b"%b:{%b}" % (purpose.encode(), key)
+
+
+def has_stray_braces(key: bytes) -> bool:
+    """Whether a key has braces that are no hash tag, so that a `companion` is in another slot after all."""
+    start = key.find(b"{")
+    return b"}" in key if start < 0 else key.find(b"}", start) <= start + 1
+
+
+def check_braces(key: bytes) -> None:
+    """Raise ValueError if a cluster cannot keep further keys with this one."""
+    if has_stray_braces(key):
+        raise ValueError(
+            f"in a cluster, the keys of {quoted(key)} would be in different slots, since its braces are empty"
+            " or unpaired: remove them, or begin the name with a hash tag such as {42}"
+        )

@@ -12,6 +12,7 @@ from enum import IntEnum
 from typing import Final
 
 __all__ = [
+    "MOVE_NS",
     "REDIRECTION",
     "TABLE",
     "Meaning",
@@ -70,6 +71,7 @@ TABLE: Final[tuple[tuple[bool, bytes, Meaning], ...]] = (
     *_code(b"misconf", Meaning.PASSING),
     *_code(b"tryagain", Meaning.PASSING),
     *_code(b"clusterdown", Meaning.PASSING),
+    (False, b"access a non local key", Meaning.PASSING),  # a script, while its slot moves
     (True, b"err max number of clients", Meaning.PASSING),
     (False, b"upstream", Meaning.PASSING),  # Envoy has no connection to a server
     (True, b"wrongpass", Meaning.SETUP),
@@ -85,6 +87,8 @@ lower case; the meaning. The first row that matches is used. Case is ignored.
 
 REDIRECTION: Final = r"(?:^|[ -])(MOVED|ASK|TRYAGAIN|CLUSTERDOWN)\b(?: (\d+) (\S+))?"
 """How a cluster says that a slot is elsewhere: the code, the slot and the address."""
+MOVE_NS: Final = 10_000_000_000
+"""How long a holder waits for the move of a slot. The servers answer meanwhile, so it is no node timeout."""
 
 
 def meaning_of(error: bytes) -> Meaning:
@@ -122,9 +126,10 @@ def lacks_hello(error: bytes) -> bool:
 
 
 def text_of(error: Exception) -> str:
-    """Return what an error of redis-py says. It leaves out the server's code for missing permissions."""
+    """Return what an error of redis-py says. It leaves out the server's code for a login or permission."""
     text = " ".join(str(error).split())
-    return f"NOPERM {text}" if type(error).__name__ == "NoPermissionError" else text
+    code = {"NoPermissionError": "NOPERM ", "AuthenticationError": "AuthenticationError: "}
+    return code.get(type(error).__name__, "") + text
 
 
 # A cause is a server's error text, maybe after text of redbolt, or names an error of a client's connection.

@@ -16,6 +16,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
+from redbolt._engine.redirected import redirection
 from redbolt._redis.packing import MAX_PACKED, pack_command
 from redbolt._redis.quorum import GRANTED, SHORTFALL, UNDECIDED
 from redbolt._redis.server_errors import is_setup_fault, meaning_of, passes
@@ -99,6 +100,8 @@ class Commit:
             text = votes.outcomes()[0][1]
             if self.written is not None:  # another caller was faster
                 break
+            if text == "DONE" and self._script.commands and redirection(votes) and now_ns() < until_ns:
+                continue  # the receipt has the replies, and may be on another server by now
             if votes.verdict != UNDECIDED or (not waits and _is_final(text)):
                 self._conclude(votes, text, shortfall)
                 return votes

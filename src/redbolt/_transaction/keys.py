@@ -8,6 +8,7 @@ from typing import Final, TypeAlias
 
 from redbolt._base.arguments import MAX_KEY
 from redbolt._engine import Engine, is_of_slot
+from redbolt._redis.keys import check_braces
 from redbolt._redis.packing import pack_command
 from redbolt._transaction.commands import GET, HGET, MAX_BYTES, MAX_KEYS, SISMEMBER, TYPE, Item
 from redbolt.errors import quoted
@@ -60,6 +61,8 @@ class DataKeys:
     __slots__ = ("_checked", "_engine", "_locks", "lock_key")
 
     def __init__(self, engine: Engine, locks: Sequence[bytes]) -> None:
+        if is_of_slot(engine):
+            check_braces(locks[0])
         self._engine = engine
         self._locks = locks
         self._checked: dict[object, Item] = {}

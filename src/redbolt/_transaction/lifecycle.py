@@ -7,14 +7,16 @@ data, hands the lock to the next waiter of the process, and reads the data of th
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Sequence
+from functools import partial
 from typing import Any
 
 from redbolt._base import process
 from redbolt._base.events import Source
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Ask, Sender, Step
+from redbolt._engine.drivers import Sender, Step
 from redbolt._engine.outcomes import causes, unavailable_error
+from redbolt._engine.redirected import ask_until_served, redirection
 from redbolt._holders.blocks import leave_context
 from redbolt._holders.reports import ReleaseReport
 from redbolt._profile.layout import companion
@@ -75,10 +77,9 @@ class HeldLocks:
             return {}
         backend, lease = self.first.backend, self.first.lease
         votes = None if reader is None else reader.received_with(lease.value)
-        if votes is None:
-            votes = engine.votes(reading(items), len(items))
-            command, arguments = backend.layout.is_owner(lease)
-            yield Ask(votes, command, backend.key, arguments, 1, backend.options.node_timeout_ns)
+        if votes is None or redirection(votes):
+            reads = partial(engine.votes, reading(items), len(items))
+            votes = yield from ask_until_served(engine, backend.spec, backend.layout.is_owner(lease), reads)
             if votes.verdict == REFUSED:
                 lease.lose()
                 raise LockLost(f"lock {backend.key!r} was lost before its data could be read", backend.key)

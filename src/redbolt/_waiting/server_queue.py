@@ -36,10 +36,11 @@ from redbolt._engine import (
     TTL_REPORTED,
     Engine,
     Votes,
+    is_of_slot,
 )
 from redbolt._engine.drivers import OpenTracker, Sender, Step, Try, Wait
 from redbolt._redis.commands import ACQUIRE, HAND_OFF, QUEUE_CALL, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT
-from redbolt._redis.keys import companion
+from redbolt._redis.keys import companion, has_stray_braces
 from redbolt._redis.packing import pack_command, unpack_commands
 from redbolt._redis.quorum import GRANTED, drift_ns, validity_end_ns
 from redbolt._redis.server_errors import meaning_of, passes
@@ -88,6 +89,8 @@ def why_no_queue(queue: Queue, key: bytes) -> str:
     """Why the waiters of a lock cannot join a queue on the server; empty if they can."""
     if len(key) > MAX_KEY // 8:
         return "the name is too long"
+    if is_of_slot(queue.engine) and has_stray_braces(key):
+        return "the braces in the name are no hash tag"
     reason, until_ns = _refusals.get(queue.engine, ("", 0))
     return reason if reason and now_ns() < until_ns else ""
 

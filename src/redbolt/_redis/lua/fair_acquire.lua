@@ -4,6 +4,8 @@
 -- a place there, which is his as long as he comes back.
 -- KEYS[1] the lock's key   ARGV[1] the owner   ARGV[2] for how many milliseconds the first one may stay away, or 0 for no
 -- place   ARGV[3] milliseconds   reply: 1 taken, 0 somebody holds it or goes first
+-- include same_server.lua
+if is_apart('redisson_lock__channel:', '') then return MOVING end
 local key, owner, patience = KEYS[1], ARGV[1], tonumber(ARGV[2])
 local name = string.find(key, '{', 1, true) and key or '{' .. key .. '}'
 local queue, places = 'redisson_lock_queue:' .. name, 'redisson_lock_timeout:' .. name

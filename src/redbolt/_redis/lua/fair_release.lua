@@ -3,6 +3,8 @@
 -- release it whoever holds it; a key of another type is an error then.
 -- KEYS[1] the lock's key   ARGV[1] the owner, who never comes back, or empty   reply: 1 released, 0 absent or somebody else's
 -- What is written stays, also if this user may not publish: hence pcall.
+-- include same_server.lua
+if is_apart('redisson_lock__channel:', '') then return MOVING end
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'
 local released
 if ARGV[1] == '' then

@@ -3,6 +3,8 @@
 -- and when each of the others ends. Those that have ended are free again.
 -- KEYS[1] the semaphore's key   ARGV[1] the id of the permit, in hexadecimal   ARGV[2] how many permits there are, if
 -- nobody has said so yet   ARGV[3] milliseconds   reply: 1 acquired, 0 none is free
+-- include same_server.lua
+if is_apart('', ':timeout') then return MOVING end
 local key = KEYS[1]
 local name = string.find(key, '{', 1, true) and key or '{' .. key .. '}'
 local permits, kind = name .. ':timeout', redis.call('type', key).ok

@@ -3,6 +3,8 @@
 -- KEYS[1] the semaphore's key   ARGV[1] the new number, or empty   ARGV[2] how many there are if nobody has said so yet
 -- With "idle" as ARGV[1], the counter expires now if the next acquire would create the same one.
 -- reply: a status with the free ones
+-- include same_server.lua
+if is_apart('', ':timeout') then return MOVING end
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'
 local free = redis.call('get', KEYS[1]) or ARGV[2] - redis.call('zcard', name .. ':timeout')
 if not tonumber(free) then

@@ -2,6 +2,8 @@
 -- Whether no permit of a semaphore is free.
 -- KEYS[1] the semaphore's key   reply: 1 none is free, or a lock has the name, 0 there is one, or nobody has said yet how
 -- many there are
+-- include same_server.lua
+if is_apart('', ':timeout') then return MOVING end
 local kind = redis.call('type', KEYS[1]).ok
 if kind == 'none' then
   return 0

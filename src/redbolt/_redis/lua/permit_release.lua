@@ -2,6 +2,8 @@
 -- Give a permit of a semaphore back, and wake those who wait.
 -- KEYS[1] the semaphore's key   ARGV[1] the id of the permit   reply: 1 released, 0 it has ended, or never was
 -- What is written stays, also if this user may not publish: hence pcall.
+-- include same_server.lua
+if is_apart('', ':timeout') then return MOVING end
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'
 local id = string.gsub(ARGV[1], '%x%x', function(digits) return string.char(tonumber(digits, 16)) end)
 local ends = redis.call('zscore', name .. ':timeout', id)

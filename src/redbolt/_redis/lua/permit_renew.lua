@@ -2,6 +2,8 @@
 -- Set for how much longer a permit is held.
 -- KEYS[1] the semaphore's key   ARGV[1] the id of the permit   ARGV[2] milliseconds, above 0; 0 changes nothing
 -- reply: 1 done, 0 it has ended
+-- include same_server.lua
+if is_apart('', ':timeout') then return MOVING end
 local permits = (string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}') .. ':timeout'
 local id = string.gsub(ARGV[1], '%x%x', function(digits) return string.char(tonumber(digits, 16)) end)
 local ends = redis.call('zscore', permits, id)

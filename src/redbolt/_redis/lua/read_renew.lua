@@ -1,5 +1,7 @@
 -- Set for how much longer an owner reads. The lock lives at least that long.
 -- KEYS[1] the lock's key   ARGV[1] the owner   ARGV[2] milliseconds, above 0   reply: 1 done, 0 the owner does not read
+-- include same_server.lua
+if is_apart('', ':' .. ARGV[1] .. ':rwlock_timeout:1') then return MOVING end
 local key, owner = KEYS[1], ARGV[1]
 local name = string.find(key, '{', 1, true) and key or '{' .. key .. '}'
 if redis.call('hexists', key, owner) == 0 then

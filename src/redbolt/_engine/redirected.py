@@ -1,0 +1,54 @@
+"""Commands that went along with a request, and that a cluster has redirected.
+
+``ASKING`` is no remedy for them: on the new server, data that has not moved yet reads as missing. They are
+repeated under the lock until one server has all of their keys, at the latest when the slot has moved.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Generator
+from typing import Any, Final
+
+from redbolt._base.clock import now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
+from redbolt._redis.commands import Command
+from redbolt._redis.quorum import GRANTED
+from redbolt._redis.server_errors import MOVE_NS, REDIRECTION
+from redbolt.errors import NodesUnavailable, quoted
+
+__all__ = ["ask_until_served", "redirection"]
+
+_PAUSE_NS: Final = 20_000_000
+
+
+def redirection(votes: Votes) -> str:
+    """The first redirection among the replies to the further commands; empty if there is none."""
+    for reply in votes.replies()[0]:
+        if isinstance(reply, str) and re.match(REDIRECTION, reply):
+            return reply
+    return ""
+
+
+def ask_until_served(
+    engine: Sender, spec: LockSpec, call: tuple[Command, tuple[bytes, ...]], new_votes: Callable[[], Votes]
+) -> Generator[Step, Any, Votes]:
+    """Send a command that only reads, with the further commands of ``new_votes``, until none is redirected.
+
+    Raises:
+        NodesUnavailable: the slot is still moving after `MOVE_NS`.
+    """
+    until_ns = now_ns() + MOVE_NS
+    while True:
+        votes = new_votes()
+        yield Ask(votes, call[0], spec.key, call[1], spec.quorum, spec.node_timeout_ns)
+        if votes.verdict != GRANTED or not (cause := redirection(votes)):
+            return votes
+        if now_ns() >= until_ns:
+            raise NodesUnavailable(
+                f"the slot of {quoted(spec.key)} is still moving to another server: try again later",
+                spec.key,
+                {engine.nodes[0].address: cause},
+            )
+        yield Sleep(now_ns() + _PAUSE_NS)
