@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from statistics import median
 
-from bench.cycles.scenarios import Result, Scenario, Setup
+from bench.cycles.scenarios import Result, Scenario, Setup, at_most
 from bench.harness.runner import LEASE, Slice, figures, ratios, summary
 from bench.peers import Redbolt
 from bench.peers.in_process import Python
@@ -25,12 +26,21 @@ class OnZooKeeper(Scenario):
         if why is not None:
             self.leave_out("ZooKeeper", why)
             return
+        from kazoo.client import KazooClient
+
         import redbolt.zookeeper
 
         for count in (1, 3):
             servers = self._servers.enter_context(ZooKeepers(count))
-            lock = redbolt.zookeeper.Lock(servers.url, "bench", LEASE)
-            self.rows.append(Python(f"ZooKeeper Lock, {count} server{'s' if count > 1 else ''}", lock))
+            url = servers.url_of(servers.modes().index("follower" if count > 1 else "standalone"))  # for both
+            lock = redbolt.zookeeper.Lock(url, "bench", LEASE)
+            client = KazooClient(url.removeprefix("zk://"), LEASE)
+            client.start()
+            self._servers.callback(client.close)
+            self._servers.callback(client.stop)
+            where = f"{count} server{'s' if count > 1 else ''}"
+            self.rows.append(Python(f"ZooKeeper Lock, {where}", lock))
+            self.rows.append(Python(f"kazoo Lock, {where}", client.Lock("/kazoo/bench")))
         self._servers.callback(redbolt.zookeeper.close)  # before its servers end
 
     def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
@@ -38,6 +48,9 @@ class OnZooKeeper(Scenario):
         row: Result = {"row": name, **figures(mine), "targets": []}
         if plain is not None and plain is not mine:
             row["of_lock"] = summary(ratios(mine, plain))
+        kazoo = slices.get(name.replace("ZooKeeper", "kazoo"), mine)
+        if kazoo is not mine:
+            row["targets"].append(at_most(1.0, "kazoo", median(ratios(mine, kazoo))))
         return row
 
     def close(self) -> None:

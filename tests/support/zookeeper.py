@@ -44,7 +44,11 @@ def require() -> None:
 def start_server(home: Path, settings: list[str]) -> subprocess.Popen[bytes]:
     """Start a server whose files are in this folder."""
     (home / "zoo.cfg").write_text("\n".join(settings))
+    login = 'org.apache.zookeeper.server.auth.DigestLoginModule required user_shop="secret";'
+    (home / "jaas.conf").write_text(f"Server {{ {login} }};")
     options = [
+        f"-Djava.security.auth.login.config={home / 'jaas.conf'}",
+        "-Dzookeeper.authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
         "-Xmx128m",
         "-XX:+UseSerialGC",
         "-XX:TieredStopAtLevel=1",

@@ -51,6 +51,13 @@ def test_a_writer_may_read_and_a_reader_does_not_wait_for_itself(people):
     assert not two.do(lock.write.locked)
 
 
+def test_a_lock_excludes_readers_and_writers_but_no_semaphore_of_its_name(url):
+    sides = zookeeper.ReadWriteLock(url, "name", blocking=False)
+    with zookeeper.Lock(url, "name"), zookeeper.Semaphore(url, "name", 1):
+        assert not sides.read.acquire()
+        assert not sides.write.acquire()
+
+
 def test_a_call_acts_for_the_task_that_made_it(url):
     async def main():
         servers = redbolt.asyncio.connect(url)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
+import traceback
 from contextlib import suppress
 from typing import Any, Final
 
@@ -45,7 +46,14 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
         callback.func(*callback.args)  # our watchers never block, so they need no other thread
 
     def create_connection(self, *arguments: Any, **options: Any) -> Any:
-        return super().create_connection(*arguments, **options | {"timeout": _CONNECT})
+        try:
+            return super().create_connection(*arguments, **options | {"timeout": _CONNECT})
+        except OSError as error:  # kazoo leaves the socket of a failed TLS connection open
+            for frame, _ in traceback.walk_tb(error.__traceback__):
+                for value in list(frame.f_locals.values()):
+                    if isinstance(value, socket.socket):
+                        value.close()
+            raise
 
 
 class Connection:

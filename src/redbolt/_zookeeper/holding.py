@@ -107,7 +107,7 @@ class SessionLock(ZooKeeperBase):
         """Whether to ask the servers. Raises `LockError` if the caller would wait for itself."""
         if mine is not None and deadline_ns is not None and deadline_ns <= now_ns():
             return False
-        if mine is None and deadline_ns is None:
+        if mine is None and deadline_ns is None and self._rule.kind != "permit":
             mine = self._held_as(owner, "lock", "write", "read")
         if mine is not None and self._thread_local and self._would_block():
             raise LockError(

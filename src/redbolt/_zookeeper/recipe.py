@@ -62,7 +62,7 @@ class Rule(NamedTuple):
 
     Attributes:
         kind: of this contender.
-        behind: the kinds that use up its permits. All other kinds but its own exclude it.
+        behind: the kinds that it waits for. A plain lock and a writer count as the same.
         permits: how many of them may be before it.
     """
 
@@ -72,12 +72,12 @@ class Rule(NamedTuple):
 
     def rivals(self, places: list[Place]) -> list[Place]:
         """Those that it may have to wait for."""
-        return [one for one in places if one.kind != self.kind or one.kind in self.behind]
+        kinds = {"lock", "write", "read"} if self.kind == "lock" else self.behind
+        return [one for one in places if ("write" if one.kind == "lock" else one.kind) in kinds]
 
     def free(self, places: list[Place]) -> int:
         """How many permits these contenders leave."""
-        rivals = self.rivals(places)
-        return 0 if any(one.kind != self.kind for one in rivals) else max(0, self.permits - len(rivals))
+        return max(0, self.permits - len(self.rivals(places)))
 
 
 @dataclass(eq=False)

@@ -1,0 +1,70 @@
+"""TLS, SASL, the settings of a client, and servers that fall silent or are away."""
+
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+from kazoo.client import KazooClient
+
+import redbolt
+from redbolt import NodesUnavailable, SetupError, zookeeper
+from tests.support.clients import eventually
+from tests.support.proxy import FaultProxy
+from tests.support.tls import Certificate, TlsFront
+
+pytestmark = [pytest.mark.peers, pytest.mark.slow]
+
+
+@pytest.fixture
+def server(zookeepers):
+    yield SimpleNamespace(host="127.0.0.1", port=int(zookeepers.url.rpartition(":")[2]))
+    zookeeper.close()
+
+
+def test_tls_checks_the_certificate_and_its_name(server, tmp_path):
+    with TlsFront(server, Certificate(tmp_path, valid_for="DNS:localhost")) as front:
+        client = KazooClient(f"localhost:{front.port}/tls", 3, use_ssl=True, ca=front.ca)
+        with redbolt.connect(f"zks://localhost:{front.port}/tls?ca={front.ca}").lock("job"):
+            same = redbolt.connect(client).lock("job")
+            assert (same.locked(), same.timeout) == (True, 3)
+        for url in f"zks://localhost:{front.port}", f"zks://127.0.0.1:{front.port}?ca={front.ca}":
+            with pytest.raises(NodesUnavailable, match="certificate"):
+                zookeeper.Lock(url, "job").acquire(blocking_timeout=3)
+            zookeeper.close()
+
+
+def test_sasl(server):
+    place = f"{server.host}:{server.port}/sasl"
+    client = KazooClient(
+        place, sasl_options={"mechanism": "DIGEST-MD5", "username": "shop", "password": "secret"}
+    )
+    with zookeeper.Lock(f"zk://shop:secret@{place}?sasl=DIGEST-MD5", "job"):
+        assert zookeeper.Lock(client, "job").locked()
+        for url in f"zk://{place}", f"zk://shop:wrong@{place}?sasl=DIGEST-MD5":
+            with pytest.raises(SetupError, match="this login"):
+                zookeeper.Lock(url, "job").acquire(blocking_timeout=10)
+
+
+@pytest.mark.timing
+def test_a_busy_holder_with_a_long_timeout_leaves_a_silent_server(server):
+    with FaultProxy((server.host, server.port)) as one, FaultProxy((server.host, server.port)) as two:
+        servers = zookeeper.connect(f"zk://127.0.0.1:{one.port},127.0.0.1:{two.port}", timeout=600)
+        with servers.lock("long") as lock, ThreadPoolExecutor(20) as pool:
+            (one if lock._session._server[-1] == one.port else two).hold()
+            for _ in range(20):  # for longer than the session that was granted
+                pool.submit(lock.locked)  # kazoo sends no ping while there are requests
+                assert not lock.lost.wait(0.2)
+        zookeeper.close()
+
+
+def test_hundreds_of_calls_end_in_an_outage(server):
+    with FaultProxy((server.host, server.port)) as proxy, ThreadPoolExecutor(350) as pool:
+        lock = zookeeper.Lock(f"zk://127.0.0.1:{proxy.port}", "outage", blocking=False)
+        proxy.hold()
+        try:
+            calls = [pool.submit(lock.acquire) for _ in range(350)]
+            assert all(isinstance(call.exception(10), NodesUnavailable) for call in calls)
+        finally:
+            proxy.heal()
+        eventually(lambda: lock.acquire(True, 10))
+        zookeeper.close()
