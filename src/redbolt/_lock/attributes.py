@@ -81,6 +81,8 @@ def set_attribute(lock: LockBase, name: str, value: object) -> None:
         object.__setattr__(lock, name, value)
         return
     kind = type(lock)
+    if name in ("lua_release", "lua_extend", "lua_reacquire") and kind.__module__.startswith("redbolt."):
+        raise AttributeError(f"a {kind.__name__} has no attribute {name!r}, and would ignore it; {COMPAT}")
     if name in _FIXED and "_engine" in vars(lock) and value != getattr(lock, name):
         raise AttributeError(f"{name} of a {kind.__name__} cannot be changed: make another lock")
     if name in _CHANGEABLE and hasattr(lock, "_engine"):  # else a derived class prepares its arguments
