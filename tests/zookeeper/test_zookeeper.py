@@ -12,6 +12,7 @@ from concurrent.futures import wait
 from datetime import timedelta
 from textwrap import dedent
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from kazoo.client import KazooClient
@@ -152,6 +153,34 @@ def test_several_at_once(people: People) -> None:
             people.module.MultiLock(*locks)
     with pytest.raises(TypeError, match="a lock of the module"):
         people.module.MultiLock(r.lock("a"), redbolt.Lock("redis://localhost", "b"))
+
+
+def test_a_block_of_several_locks_ends_with_the_release_of_a_derived_class(people):
+    released = []
+
+    class Logged(people.module.MultiLock):
+        def release(self):
+            released.append(self)
+            return super().release()
+
+    both = Logged(people.module.Lock(people.url, name, timeout=SESSION) for name in "ab")
+
+    async def use():
+        async with both:
+            pass
+
+    if people.way == "threads":
+        with both:
+            pass
+    else:
+        asyncio.run(use())
+    assert released == [both]
+    assert not people.new().do(both.locked)
+
+
+def test_a_patched_method_for_tasks_can_be_awaited():
+    with mock.patch("redbolt.asyncio.zookeeper.Lock.acquire", return_value=True) as acquire:
+        assert asyncio.run(acquire()) is True
 
 
 def test_a_with_statement_needs_all_of_several_locks(people: People) -> None:

@@ -140,10 +140,16 @@ class Blocks:
             self.forget(found)
         return found
 
+    def find(self, anchor: object) -> Block | None:
+        """The last block with this anchor."""
+        for block in self._open[::-1]:  # a copy: other threads begin and end blocks meanwhile
+            if block.anchor is anchor:
+                return block
+        return None
+
     def end_of(self, anchor: object) -> Block | None:
         """Find the block with this anchor and remove it."""
-        blocks = self._open[::-1]  # a copy: other threads begin and end blocks meanwhile
-        found = next((block for block in blocks if block.anchor is anchor), None)
+        found = self.find(anchor)
         if found is not None:
             self.forget(found)
         return found

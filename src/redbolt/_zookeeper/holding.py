@@ -172,6 +172,15 @@ class SessionLock(ZooKeeperBase):
             self._blocks.begin(block)
             enter_context(block)
 
+    def _holds_block(self, anchor: object) -> bool:
+        """Whether an ordinary release by the caller would end the block with this anchor."""
+        block, lease = self._blocks.find(anchor), self._caller()[1].lease
+        return not self._blocks if block is None else block.lease is lease and not lease.lost_reason
+
+    def _forget_block(self, anchor: object) -> None:
+        if (block := self._blocks.end_of(anchor)) is not None:
+            leave_context(block)
+
     def _exiting(self, anchor: object, error: BaseException | None) -> Calls:
         owner, state, _ = self._caller()
         block = self._blocks.end(anchor, owner, state)

@@ -24,6 +24,7 @@ class MultiBase(Together[L]):
     __slots__ = ()
 
     acquire: Callable[..., Any]
+    release: Callable[..., Any]
 
     @staticmethod
     def _place(lock: SessionLock) -> tuple[str, str]:
@@ -55,7 +56,12 @@ class MultiBase(Together[L]):
             return lock._run(lock._exiting(anchor, None))
 
         try:
-            yield from release_all([tuple(range(len(self.locks)))], None, end_block)
+            if all(lock._holds_block(anchor) for lock in self.locks):
+                for lock in self.locks:
+                    lock._forget_block(anchor)
+                yield self.release  # a derived class may extend it
+            else:
+                yield from release_all([tuple(range(len(self.locks)))], None, end_block)
         except LockError as problem:
             report_release_error(problem, error)
 

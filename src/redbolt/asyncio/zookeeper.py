@@ -6,6 +6,7 @@ kazoo has threads and no event loop, so each call that waits has a thread of its
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
@@ -43,6 +44,15 @@ _acting: ContextVar[tuple[Any, Any]] = ContextVar("redbolt_acting", default=(Non
 def _calling_task() -> asyncio.Task[Any] | None:
     task, (runner, caller) = running_task(), _acting.get()
     return caller if runner is task else task
+
+
+def _coroutine_function(function: T) -> T:
+    """Mark a function that returns a coroutine, so that ``mock.patch`` replaces it with an ``AsyncMock``."""
+    if hasattr(inspect, "markcoroutinefunction"):
+        inspect.markcoroutinefunction(function)
+    else:  # Python 3.11
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
 
 
 def _for_caller(calls: Calls) -> Coroutine[Any, Any, Any]:
@@ -139,9 +149,11 @@ class _WithBlocks:
 
     _entering: Callable[..., Calls]
 
+    @_coroutine_function
     def __aenter__(self) -> Coroutine[Any, Any, Self]:
         return _for_caller(self._entering(anchor_of_block()))
 
+    @_coroutine_function
     def __aexit__(
         self: Any,
         kind: type[BaseException] | None,
@@ -185,12 +197,14 @@ class Lock(SessionLock, _WithBlocks):
         """Whether the current lock was lost; see `Lost`."""
         return Lost(self._contender())
 
+    @_coroutine_function
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> Coroutine[Any, Any, bool]:
         """Acquire the lock; see `redbolt.zookeeper.Lock.acquire`. A cancelled call does not leave it held."""
         return _for_caller(self._acquiring(blocking, blocking_timeout))
 
+    @_coroutine_function
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock; see `redbolt.zookeeper.Lock.release`."""
         return _for_caller(self._releasing())
@@ -199,6 +213,7 @@ class Lock(SessionLock, _WithBlocks):
         """Ask the servers whether an attempt to acquire the lock would fail."""
         return not await _in_thread(self._free)
 
+    @_coroutine_function
     def owned(self) -> Coroutine[Any, Any, bool]:
         """Ask the servers whether the caller still holds the lock."""
         return _for_caller(self._checking())
@@ -245,12 +260,14 @@ class MultiLock(MultiBase[Lock], _WithBlocks):
 
     _of = Lock
 
+    @_coroutine_function
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> Coroutine[Any, Any, bool]:
         """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
         return _for_caller(self._acquiring(blocking, blocking_timeout))
 
+    @_coroutine_function
     def release(self) -> Coroutine[Any, Any, None]:
         """Release all locks. Raises the first error when all have been tried."""
         return _for_caller(self._releasing())
