@@ -157,7 +157,8 @@ def test_a_lock_that_a_task_of_the_last_loop_held(kind: str, loop_kind: str, url
 
     for _ in range(3):
         run(take(), loop_kind)
-    eventually(lambda: not keys(urls), 2, "it ends with its lease")
+    # A holder that never releases leaves its place in the queue, which expires later.
+    eventually(lambda: all(b"redbolt_queue" in key for key in keys(urls)), 2, "it ends with its lease")
 
 
 def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(

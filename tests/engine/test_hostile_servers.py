@@ -273,7 +273,17 @@ def test_unread_pushes_do_not_accumulate_in_memory(engine_of) -> None:
 )
 def test_a_waiter_retries_on_its_connection_if_the_server_refuses_another(kind: str, how: Step) -> None:
     answers = iter([NIL] * 4 + [OK])
-    held = by_name(SET=lambda argv: next(answers), DELIFEQ=b":1\r\n", PTTL=b":30000\r\n", TYPE=b"+string\r\n")
+
+    def first_in_queue(argv):
+        return b"+0 1 30000 ticket\r\n" if b"join" in argv else b":0\r\n"
+
+    held = by_name(
+        SET=lambda argv: next(answers),
+        DELIFEQ=b":1\r\n",
+        PTTL=b":30000\r\n",
+        TYPE=b"+string\r\n",
+        EVALSHA=first_in_queue,
+    )
     with ScriptedNode([serve(lambda argv: handshake(argv) or held(argv))], answer=lambda argv: how) as node:
         lock = Lock(node.url, "name", node_timeout=0.1 * SLACK, sleep=0.01, engine=kind)
         assert lock.acquire(blocking_timeout=5 * SLACK) is True

@@ -242,7 +242,7 @@ class Renewal:
     # ---- for the agent ----
 
     def _timed_ms(self) -> int:
-        """The lease length by which the next renewal is timed: that of a reservation, if it has begun as one."""
+        """The lease length that times the next renewal: that of a reservation, if it began as one."""
         valid_ms = (self.validity[2] - self.validity[0]) // _MS
         return valid_ms if not self.renewed and 0 < 16 * valid_ms < self.lease_ms else self.lease_ms
 

@@ -371,7 +371,7 @@ class Ticket:
             queue.note_rivals()
 
     def _quit(self, engine: Sender) -> None:
-        """Give up the place and its reservation, unless the lock is held. Never blocks; may be called again."""
+        """Give up the place and its reservation, unless the lock is held. Idempotent; never blocks."""
         if self._is_listed and not self.is_held and self._generation == process.generation:
             engine.undo(self._spec.key, self._value, 1 << self._node, QUEUE_QUIT, self._keys)
             self._is_listed = False
@@ -402,7 +402,7 @@ class Ticket:
         )
 
     def leave(self, engine: Sender, queue: Queue, votes: Votes | None = None) -> None:
-        """Give up the place after the release, unless the ``votes`` of a request with `leaving` confirm that."""
+        """Give up the place after the release, unless ``votes`` confirm that `leaving` did."""
         if queue.ticket is self:
             queue.ticket = None
         reply = votes.replies()[0][-1:] if votes is not None and votes.verdict == GRANTED else []
