@@ -603,7 +603,7 @@ def test_close_in_the_middle(
         for url in urls:
             raw(url, "DEL", "name")
         async with lock_at(urls, kind):
-            assert keys(urls) == {b"name"}
+            assert keys(urls) - {b"redbolt_queue:{name}"} == {b"name"}
         await soon(lambda: not keys(urls), what="no key is left")
 
     before = set(queues._queues)

@@ -440,7 +440,7 @@ async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
     assert len(connections(server, before)) == 1
     stats = calls(server, "SET", "PTTL", "TYPE", "EVALSHA", "EVAL", "DELIFEQ", "DELEX", "GET")
     assert stats < 10 * MANY, "nobody storms"
-    assert raw(server, "DBSIZE") == 0
+    await soon(lambda: raw(server, "DBSIZE") == 0)
 
 
 @pytest.mark.slow

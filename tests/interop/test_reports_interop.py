@@ -149,6 +149,7 @@ def test_the_lock_used_the_very_key_of_the_users_data(kind: str, node: LocalNode
         with pytest.raises(LockNotOwned):
             verb()
     assert dumped(node) == before
+    eventually(lambda: raw(node, "KEYS", "*") == [b"x"], what="it has left the queue")
     with Lock(node.url, "x", 10, prefix="lock:", engine=kind):
         assert sorted(raw(node, "KEYS", "*")) == [b"lock:x", b"x"]
         assert dumped(node) == before

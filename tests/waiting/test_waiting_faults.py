@@ -537,7 +537,7 @@ def test_the_two_first_nodes_are_stopped(five: Place) -> None:
     """No node reports the release, so the lock is acquired when the lease ends at the latest."""
     five.take(ttl_ms=1200)
     ends = time.monotonic() + 1.2
-    waiting = five.waiter()
+    waiting = five.waiter(five.lock(node_timeout=T))
     first, second, *rest = five.in_order()
     for node in (first, second):
         node.pause()  # type: ignore[attr-defined]
