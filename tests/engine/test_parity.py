@@ -96,6 +96,7 @@ VOTES = [
     Case(IS_OWNER, NIL, NO),
     Case(IS_OWNER, error(WRONGTYPE), NO),
     Case(TYPE, b"+string\r\n", YES, "string"),
+    Case(TYPE, b"$6\r\nstring\r\n", YES, "string"),  # how Kvrocks sends the status of a script
     Case(TYPE, b"+none\r\n", YES, "none"),
 ]
 
@@ -111,7 +112,7 @@ WRONG: dict[Command, tuple[bytes, ...]] = {
     EXTEND: (b":9999\r\n", b":-1\r\n", b"+1\r\n", b"$2\r\nOK\r\n", b"#t\r\n"),
     EXISTS: (b":2\r\n", b"$1\r\n1\r\n"),
     IS_OWNER: (b"+token\r\n", b":1\r\n", b"*1\r\n$5\r\ntoken\r\n"),
-    TYPE: (b"$6\r\nstring\r\n", b":1\r\n", NIL),
+    TYPE: (b":1\r\n", NIL),
 }  # fmt: skip
 MISFITS = [Case(program, reply, FAULT, BELONGS) for program, replies in WRONG.items() for reply in replies]
 

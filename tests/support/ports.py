@@ -1,4 +1,4 @@
-"""Ports that a test run uses only once, so that a pending undo for one server never reaches the next one."""
+"""Ports that are used again only much later, so that a pending undo never reaches the next server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
 _OURS = range(2_000 + _WORKER, 20_000, _WORKERS)
 
-ports = iter(random.sample(_OURS, len(_OURS)))
+ports = iter(random.sample(_OURS, len(_OURS)) * 10)
 """Ports below those that the system assigns and those of LocalNodes; another process may still use one."""
 
 
