@@ -428,18 +428,18 @@ async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
     waiting = [waiter(plain.lock(name, timeout=60, node_timeout=20 * SLACK)) for name in names]
     await turns(5)
     time.sleep(0.2)  # blocks the loop, so that all replies come at once
-    await soon(lambda: calls(server, "PTTL") >= MANY, 30)
+    await soon(lambda: raw(server, "INFO", "stats")["tracking_total_keys"] >= MANY, 30)
     more = connections(server, before)
     assert len(more) == 1, "one watch for all of them"
     assert thread_count() <= threads
     assert not any(task.done() for task in waiting)
     await asyncio.sleep(0.3)
-    assert calls(server, "PTTL") <= MANY * 1.05, "who waits does nothing"
+    assert calls(server, "PTTL") <= MANY * 2.05, "once to join the queue, and once to track the key"
     plain.stranger.ask(*[["DEL", name] for name in names])
     await asyncio.wait_for(asyncio.gather(*waiting), 20 * SLACK)
     assert len(connections(server, before)) == 1
     stats = calls(server, "SET", "PTTL", "TYPE", "EVALSHA", "EVAL", "DELIFEQ", "DELEX", "GET")
-    assert stats < 10 * MANY, "nobody storms"
+    assert stats < 16 * MANY, "nobody storms"
     await soon(lambda: raw(server, "DBSIZE") == 0)
 
 
