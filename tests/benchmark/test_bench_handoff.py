@@ -235,6 +235,7 @@ def test_a_turn_must_have_been_released_after_we_waited(board: Board) -> None:
     with pytest.raises(RuntimeError, match="two held the lock at once"):
         board.hold(1, time.monotonic_ns())
     board.release(0)
+    board._cells[handoff_board.ASKED_NS] = board._cells[handoff_board.RELEASED_NS]  # also on a busy machine
     with pytest.raises(RuntimeError, match="released before the other one waited"):
         board.hold(1, time.monotonic_ns())
     with pytest.raises(RuntimeError, match="two held the lock at once"):

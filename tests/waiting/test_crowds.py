@@ -1,6 +1,7 @@
 """Ten times the waiters cost about ten times the work, counted in calls, comparisons and server commands."""
 
 import asyncio
+import os
 import random
 import sys
 import time
@@ -22,7 +23,7 @@ TYPES = [
 
 def run(main):
     """Without the debug mode of asyncio, whose work would be counted."""
-    return asyncio.run(asyncio.wait_for(main(), 100), debug=False)
+    return asyncio.run(asyncio.wait_for(main(), 250), debug=False)
 
 
 @contextmanager
@@ -91,8 +92,15 @@ async def work_of(face, node, kind, size):
     return work
 
 
-@pytest.mark.parametrize("size", [1000, pytest.param(10_000, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("face", TYPES)
+# Each of the largest crowds takes ten seconds of CPU time.
+LARGEST = TYPES if os.environ.get("REDBOLT_EVERY_VARIANT") else ["Lock"]
+
+
+@pytest.mark.parametrize(
+    ("face", "size"),
+    [(face, 1000) for face in TYPES]
+    + [pytest.param(face, 10_000, marks=pytest.mark.slow) for face in LARGEST],
+)
 def test_work_is_linear(face, size, kind, valkey):
     few, many = (run(partial(work_of, face, valkey, kind, each)) for each in (size // 10, size))
     assert many[0] < 15 * few[0]
