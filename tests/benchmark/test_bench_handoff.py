@@ -407,9 +407,9 @@ def test_a_row_of_a_baseline_ends_in_time(urls: list[str], between: str) -> None
     row = Pair("baseline", Program("baseline", {"told_by": "message"}), between, urls, KEY)
     try:
         start = time.monotonic()
-        done = row.run(0.2, 10**6)
-        assert 1 <= len(done.took_ns) < 200
-        assert 0.2 < time.monotonic() - start < 20 * SLACK
+        done = row.run(2, 10**6)
+        assert 1 <= len(done.took_ns) < 2000
+        assert 2 < time.monotonic() - start < 20 * SLACK
     finally:
         row.close()
 
@@ -580,7 +580,7 @@ def test_targets_are_for_the_native_engine_between_processes(
 @pytest.mark.slow
 def test_a_tiny_run_has_every_figure(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "figures.json"
-    told = ["--quick", "--passes", "1", "--samples", "2", "--seconds", "0.3", "--between", "threads"]
+    told = ["--quick", "--passes", "1", "--samples", "2", "--seconds", "3", "--between", "threads"]
     told += ["--json", str(file)]
     assert main(told) == 0
     out = capsys.readouterr().out

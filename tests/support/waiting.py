@@ -108,6 +108,13 @@ def calls(server: HasAddress, *names: str) -> int:
     return sum(int(stats.get(f"cmdstat_{name.lower()}", {"calls": 0})["calls"]) for name in names)
 
 
+def ttl_queries(server: HasAddress) -> int:
+    """The PTTL commands that track a key. Joining the queue runs one too, together with a ZADD."""
+    stats = raw(server, "INFO", "commandstats")
+    queries, joins = (int(stats.get(f"cmdstat_{name}", {"calls": 0})["calls"]) for name in ("pttl", "zadd"))
+    return queries - joins
+
+
 def settled(count: Callable[[], int]) -> int:
     """Wait until a count does not change any more, and return it. A request ends when a quorum has replied,
     while other servers may still run the command.
@@ -163,7 +170,7 @@ class Place:
 
     def looks(self) -> int:
         """The number of TTL queries on the server that has received most of them."""
-        return max(calls(server, "PTTL") for server in self.servers)
+        return max(map(ttl_queries, self.servers))
 
     def waiter(self, lock: Lock | ReentrantLock | None = None, **arguments: Any) -> InBackground[Outcome]:
         """Start a thread that acquires the lock; returns when its first attempt has failed and it waits."""

@@ -14,7 +14,7 @@ from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import InBackground
 from tests.support.tasks import AnyThreadLock, Cut, in_tasks
-from tests.support.waiting import FACES, calls, take_and_release
+from tests.support.waiting import FACES, take_and_release, ttl_queries
 
 LEASE = 0.6 * SLACK
 """Lease length in seconds of the lock that is waited for. Its current holder keeps it for much longer."""
@@ -98,7 +98,7 @@ def test_one_outage_after_the_other(cut: Cut) -> None:
     """
 
     def looks() -> int:
-        return sum(calls(server, "PTTL") for server in cut.servers)
+        return sum(map(ttl_queries, cut.servers))
 
     lock = cut.thread_lock(timeout=LEASE)
     waiting = Waiting(lock)
