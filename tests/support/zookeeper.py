@@ -71,12 +71,14 @@ class ZooKeepers:
     Args:
         count: how many.
         cuttable: whether they reach one another through proxies, for `cut_off`.
+        longest_ms: the longest session that they grant.
 
     Attributes:
         url: all of them, for `redbolt.zookeeper`.
     """
 
-    def __init__(self, count: int = 1, *, cuttable: bool = False) -> None:
+    def __init__(self, count: int = 1, *, cuttable: bool = False, longest_ms: int = 20 * TICK_MS) -> None:
+        self._longest_ms = longest_ms
         self._folder = tempfile.TemporaryDirectory()
         self._ports = [(free_port(), free_port(), free_port()) for _ in range(count)]
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * count
@@ -133,7 +135,7 @@ class ZooKeepers:
         lines = [
             f"dataDir={home}", f"tickTime={TICK_MS}", "initLimit=50", "syncLimit=25", "maxClientCnxns=0",
             f"clientPort={self._ports[at][0]}", "clientPortAddress=127.0.0.1", "admin.enableServer=false",
-            "4lw.commands.whitelist=ruok,srvr",
+            "4lw.commands.whitelist=ruok,srvr", f"maxSessionTimeout={self._longest_ms}",
         ]  # fmt: skip
         if len(self._ports) > 1:
             for one, (_, *ports) in enumerate(self._ports):

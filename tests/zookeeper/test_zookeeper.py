@@ -401,7 +401,7 @@ def test_silence_ends_a_lock_before_its_session_does() -> None:
 
 
 def test_a_question_is_answered_after_a_restart() -> None:
-    with ZooKeepers() as servers:
+    with ZooKeepers(longest_ms=60_000) as servers:  # a question waits for one session, and Java starts slowly
         lock = redbolt.zookeeper.Lock(servers.url, "name", 20 * SLACK)
         assert not lock.locked()
         servers.pause()
