@@ -221,7 +221,9 @@ def test_a_cancelled_task_leaves_nothing(face, valkey, name, step):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["fork", "greenlets"])
-def test_only_the_caller_holds_and_releases_it(face, valkey, scenario):
+def test_only_the_caller_holds_and_releases_it(face, valkey, scenario, monkeypatch):
+    if scenario == "greenlets":
+        monkeypatch.delenv("REDBOLT_ENGINE")  # the patch makes new locks change engines
     with program(
         "fast_blocks", scenario, ["-Wignore::DeprecationWarning"], url=valkey.url, face=face
     ) as process:

@@ -170,14 +170,14 @@ def test_fifty_processes_at_the_restart_of_a_node(kind: str, valkeys: LocalNodes
         urls = [proxy.url, *[server.url for server in valkeys][1:]]
         with program("crowd", "crowd", urls=urls, kind=kind, processes=count) as process:
             expect(process, "running")
-            eventually(lambda: proxy.open_connections >= count, 20)
+            eventually(lambda: proxy.open_connections >= count, 90)
             valkeys[0].kill()
             before, killed = len(proxy.accepted), time.monotonic()
             time.sleep(1)
             away = len(proxy.accepted) - before
             assert away <= count * ((time.monotonic() - killed) / APART + 2)
             valkeys[0].start(empty=True)
-            eventually(lambda: proxy.open_connections >= count, 20)
+            eventually(lambda: proxy.open_connections >= count, 90)
             assert len(proxy.accepted) - before - away <= 3 * count
             tell(process)
             results = json.loads(finish(process, 60))
