@@ -207,6 +207,7 @@ def test_ignored_signals_stay_ignored(node: LocalNode) -> None:
 def test_a_signal_just_after_the_acquire_leaves_no_lock(node: LocalNode) -> None:
     program = """
 import os, signal, sys, redbolt
+from redbolt._backends import backend_of
 from redbolt._cli.run import run
 
 class Lock(redbolt.Lock):
@@ -214,7 +215,7 @@ class Lock(redbolt.Lock):
         super().acquire()
         os.kill(os.getpid(), signal.SIGTERM)
 
-sys.exit(run(Lock(sys.argv[1], "job", 30), ["true"], 30, 75, bool))
+sys.exit(run(backend_of(sys.argv[1]), Lock(sys.argv[1], "job", 30), ["true"], 30, 75, bool))
 """
     assert subprocess.run([sys.executable, "-c", program, node.url]).returncode == 128 + signal.SIGTERM
     assert raw(node, "EXISTS", "job") == 0

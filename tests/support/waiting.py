@@ -227,7 +227,7 @@ class Limited:
     def _answer(self, argv: Argv) -> bytes | Step:
         name = argv[0].upper()
         if any(word.startswith(b"redbolt_queue:") for word in argv):
-            return error("NOQUEUE it cannot send notifications") if b"join" in argv else b":0\r\n"
+            return b"+0 1 20000 first\r\n" if b"join" in argv else b":0\r\n"
         if name in (b"SET", b"EVALSHA", b"EVAL"):
             if b"NX" not in argv and not any(b"hset" in word for word in argv) and name != b"EVALSHA":
                 self.taken = False
