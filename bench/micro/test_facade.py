@@ -31,7 +31,7 @@ class _Instant:
     kind = "instant"
     nodes = (NODE,)
 
-    def votes(self) -> _Votes:
+    def votes(self, *commands: object) -> _Votes:
         return _Votes()
 
     def acquire(self, votes: _Votes, token: bytes | None = None, label: bytes = b"") -> bool:
@@ -41,6 +41,12 @@ class _Instant:
 
     def release(self, args: tuple[bytes, ...], maybe_written: int) -> bool:
         return True
+
+    def attempt(self, votes: _Votes, *arguments: object) -> bool:
+        return self.acquire(votes)
+
+    def round(self, votes: _Votes, *arguments: object) -> int:
+        return GRANTED
 
     def close(self) -> None:
         pass

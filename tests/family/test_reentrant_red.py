@@ -24,6 +24,7 @@ def make(nodes: LocalNodes, kind: str, module: Any = redbolt, **options: Any) ->
 def test_it_survives_a_minority_and_is_acquired_again(kind: str, valkeys: LocalNodes) -> None:
     lock = make(valkeys, kind, timeout=10)
     with lock:
+        eventually(lambda: all(raw(node, "EXISTS", "name") for node in valkeys))  # a quorum ends the call
         valkeys[0].kill()
         valkeys[1].kill()
         with make(valkeys, kind, timeout=10):

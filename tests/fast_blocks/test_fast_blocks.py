@@ -228,7 +228,7 @@ def test_only_the_caller_holds_and_releases_it(face, valkey, scenario, monkeypat
         "fast_blocks", scenario, ["-Wignore::DeprecationWarning"], url=valkey.url, face=face
     ) as process:
         assert json.loads(finish(process)) == {
-            "fast": scenario == "fork",
+            "fast": True,
             "other holds": False,
             "owned": True,
         }

@@ -1,4 +1,4 @@
-"""A forked child, or another greenlet, meets an open block. Under gevent no block is fast."""
+"""A forked child, or another greenlet, meets an open block."""
 
 import os
 
