@@ -6,6 +6,7 @@ A method acts for the task that calls it, even if another task awaits the result
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from functools import cache, partial
 from importlib import import_module
@@ -393,7 +394,8 @@ class AsyncLock(LockBase):
 
     async def __aenter__(self) -> Self:
         fast, task = self._fast_blocks, running_task()
-        block = None if fast is None or task is None else fast.prepare(self, task)
+        # The lock must not keep a task alive: one whose loop is closed would renew it forever.
+        block = None if fast is None or task is None else fast.prepare(self, weakref.proxy(task))
         if block is None:
             return await self._enter(anchor_of_block(), self._caller())
         engine, anchor = loop_engine(self._engine), block.anchor

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import weakref
 from abc import ABC, abstractmethod
 from asyncio import _get_running_loop, current_task
 from collections.abc import Callable
@@ -267,7 +268,8 @@ class LockBase(ABC):
         if block is None:
             return 0.0
         loop = _get_running_loop()
-        return block.left(None if loop is None else current_task(loop))
+        task = None if loop is None else current_task(loop)
+        return block.left(task) or (0.0 if task is None else block.left(weakref.proxy(task)))
 
     @property
     def lost(self) -> Any:
