@@ -29,11 +29,12 @@ FACES = ["Lock", "RedLock", "ReentrantLock"]
 def gone(urls: list[str], within: float = 2) -> None:
     """Check that no lock is left on the servers after ``within`` seconds (x SLACK) at most."""
 
-    def keys() -> set[bytes]:
-        found: set[bytes] = set().union(*[raw(url, "KEYS", "*") for url in urls])
-        return {key for key in found if not key.startswith(b"redisson_unlock_latch")}
+    def is_empty() -> bool:
+        found = [(url, key) for url in urls for key in raw(url, "KEYS", "*")]
+        assert [(url, key) for url, key in found if not key.startswith(b"redisson_unlock_latch")] == []
+        return True
 
-    eventually(lambda: not keys(), within, "nothing is left")
+    eventually(is_empty, within, "nothing is left")
 
 
 @pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])

@@ -411,7 +411,14 @@ class Ticket:
         elif reply != [0]:
             if not self._was_alone:  # no reply tells whether others wait
                 queue.note_rivals()
-            engine.undo(self._spec.key, self._value, 1 << self._node, QUEUE_LEAVE, self._keys)
+            spec, node, threads = self._spec, 1 << self._node, self._engine
+            if votes is not None and engine is threads and len(engine.nodes) > 1:
+                # The process may end before the agent sends an undo. This round waits for no reply either,
+                # since the nodes that are not asked make up its quorum.
+                args = (self._value, *self._keys)
+                threads.round(threads.votes(), QUEUE_LEAVE, spec.key, args, 1, spec.node_timeout_ns, node)
+            else:
+                engine.undo(spec.key, self._value, node, QUEUE_LEAVE, self._keys)
 
 
 @lru_cache(_MOST_CACHED)
