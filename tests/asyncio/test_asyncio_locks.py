@@ -176,23 +176,25 @@ async def test_arguments_that_cannot_work(place: Tasks) -> None:
 
 
 @pytest.mark.parametrize("way", ["deleted", "ran out"])
+@pytest.mark.parametrize("call", ["release", "reacquire", "extend"])
 @in_tasks
-async def test_a_lease_that_is_lost(place: Tasks, clock: Callable[[float], None], way: str) -> None:
-    for call in ("release", "reacquire", "extend"):
-        lock = place.lock()
-        await lock.acquire()
-        await everywhere(place)
-        if way == "deleted":
-            delete(place)
-        else:
-            clock(11)
-            if call == "release":
-                delete(place)  # as the server does when the TTL is over
-        with pytest.raises(LockLost):
-            await getattr(lock, call)(*[1][: call == "extend"])
-        assert not lock.held
-        assert await lock.owned() is False
+async def test_a_lease_that_is_lost(
+    place: Tasks, clock: Callable[[float], None], way: str, call: str
+) -> None:
+    lock = place.lock()
+    await lock.acquire()
+    await everywhere(place)
+    if way == "deleted":
         delete(place)
+    else:
+        clock(11)
+        if call == "release":
+            delete(place)  # as the server does when the TTL is over
+    with pytest.raises(LockLost):
+        await getattr(lock, call)(*[1][: call == "extend"])
+    assert not lock.held
+    assert await lock.owned() is False
+    delete(place)
 
 
 @pytest.mark.slow
