@@ -76,11 +76,14 @@ def signal_outside_group(guard: int, number: int) -> None:
             process.send(number)
 
 
-def serve(channel: int, command: list[bytes], environment: dict[bytes, bytes], mask: list[int]) -> None:
+def serve(
+    channel: int, command: list[bytes], environment: dict[bytes, bytes], mask: list[int], job: int
+) -> None:
     """Be the guard, in a process that leads its group and has all signals blocked.
 
     It writes lines of a word and a number to the channel: ``failed ERRNO`` or ``started PID``, then
-    ``status WAIT_STATUS`` and ``interrupted SIGNAL``, and ``gone 0`` when no descendant is left.
+    ``status WAIT_STATUS`` and ``interrupted SIGNAL``, and ``gone 0`` when no descendant is left. If the
+    process group ``job`` has the terminal, the command has it from its start.
     """
 
     def tell(word: str, number: int | None) -> None:
@@ -90,9 +93,11 @@ def serve(channel: int, command: list[bytes], environment: dict[bytes, bytes], m
     os.set_inheritable(channel, False)
     _adopt_orphans()
     ignored_by_python = signal.SIGPIPE, signal.SIGXFSZ
+    _pass_terminal(job, os.getpid())
     try:
         pid = os.posix_spawnp(command[0], command, environment, setsigmask=mask, setsigdef=ignored_by_python)
     except (OSError, ValueError) as error:  # ValueError: an empty name
+        _pass_terminal(os.getpid(), job)
         tell("failed", getattr(error, "errno", errno.ENOENT))
         return
     tell("started", pid)
@@ -103,6 +108,12 @@ def serve(channel: int, command: list[bytes], environment: dict[bytes, bytes], m
             tell(*event)
     tell("gone", 0)
     gone.set()
+
+
+def _pass_terminal(owner: int, group: int) -> None:
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        if os.tcgetpgrp(terminal.fileno()) == owner:
+            os.tcsetpgrp(terminal.fileno(), group)
 
 
 def _adopt_orphans() -> None:

@@ -31,7 +31,7 @@ class ProcessTree:
             process can get before `close`.
     """
 
-    def __init__(self, command: Sequence[str], environment: dict[str, str]) -> None:
+    def __init__(self, command: Sequence[str], environment: dict[str, str], gets_terminal: bool) -> None:
         self._channel, theirs = socket.socketpair()
         self._lines = self._channel.makefile()
         theirs.set_inheritable(True)
@@ -50,7 +50,7 @@ class ProcessTree:
         self.group = self._guard.pid
         variables = {os.fsencode(name): os.fsencode(value) for name, value in environment.items() if name}
         order = inspect.getsource(guard), list(map(os.fsencode, command)), variables, list(map(int, mask))
-        self._channel.sendall(marshal.dumps(order))
+        self._channel.sendall(marshal.dumps((*order, os.getpgrp() if gets_terminal else -1)))
         word, number = next(self.events(), ("killed", 0))
         if word == "failed":
             self.close()

@@ -176,12 +176,10 @@ class _Command:
         if _caught(signal.SIGTSTP):
             signal.signal(signal.SIGTSTP, self._note)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # without it there are no exit codes
-        self._tree = ProcessTree(self._command, self._environment)
+        self._tree = ProcessTree(self._command, self._environment, not self._terminal.is_shared)
         self._has_started = True
         for number in (signal.SIGTTOU, signal.SIGTTIN):  # see `Terminal`; and a pager may need the terminal
             signal.signal(number, signal.SIG_IGN)
-        if not self._terminal.is_shared:
-            self._give_terminal()
         for early in self._early:
             self._tree.send(early)
         self._waiter = threading.Thread(target=self._wait, daemon=True)
@@ -201,7 +199,6 @@ class _Command:
         """Let the command use the terminal, if this process may. Returns whether it can use it now."""
         if self._terminal.group == self._job:
             self._terminal.give(self._tree.group)
-            self._tree.send(signal.SIGCONT)  # it may have tried before
         return self._terminal.group == self._tree.group
 
     def _take_terminal(self) -> bool:
@@ -247,7 +244,7 @@ class _Command:
         self._tree.send(signal.SIGSTOP)
         had_terminal = self._take_terminal()
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
-        os.kill(os.getpid(), signal.SIGTSTP)  # until the shell continues it
+        signal.raise_signal(signal.SIGTSTP)  # until the shell continues it
         signal.signal(signal.SIGTSTP, self._note)
         with suppress(LockError, TypeError):  # TypeError: a session renews itself
             lock.reacquire()
