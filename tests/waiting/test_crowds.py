@@ -51,7 +51,7 @@ def searches_count(monkeypatch):
 
 async def taken(face, node, name, kind):
     """A taken lock, as two functions: one waits for it and passes it on, the other frees it."""
-    options = {"engine": kind, "node_timeout": 20}
+    options = {"engine": kind, "node_timeout": 100}
     if face == "CountDownLatch":
         latch = redbolt.asyncio.CountDownLatch(node.url, name, **options)
         raw(node, "SET", name, 1)
@@ -193,3 +193,43 @@ def test_sleeping_waiters_keep_their_places_in_a_fair_lock(kind, valkey, is_reor
         return order
 
     assert run(main) == ([3, 0, 1, 2] if is_reordered else [0, 1, 2, 3])
+
+
+@pytest.mark.slow
+def test_lost_places_do_not_wake_the_crowd_of_a_fair_lock(kind, valkey):
+    queue, places = "redisson_lock_queue:{name}", "redisson_lock_timeout:{name}"
+
+    async def main():
+        lock = redbolt.asyncio.FairLock(valkey.url, "name", engine=kind, timeout=300, node_timeout=20)
+
+        async def use():
+            async with lock:
+                pass
+
+        async with lock:
+            everybody = asyncio.gather(*[use() for _ in range(200)])
+            await soon(lambda: raw(valkey, "LLEN", queue) == 200)
+            for owner in raw(valkey, "LRANGE", queue, 0, 99):  # as if they had expired during a stall
+                raw(valkey, "LREM", queue, 1, owner)
+                raw(valkey, "ZREM", places, owner)
+            await soon(lambda: raw(valkey, "LLEN", queue) == 200, 30)
+            listeners = len(raw(valkey, "PUBSUB", "CHANNELS", "redisson_lock__channel:*"))
+        await everybody
+        return listeners
+
+    assert run(main) < 20
+
+
+def test_waiters_that_are_cancelled_together_cost_linear_work(kind, valkey):
+    async def calls(size):
+        use, free = await taken("FairLock", valkey, f"name:{size}", kind)
+        tasks = [asyncio.create_task(use()) for _ in range(size)]
+        await soon(lambda: raw(valkey, "LLEN", f"redisson_lock_queue:{{name:{size}}}") == size, 30)
+        with counting(valkey) as work:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        await free()
+        return work[0]
+
+    assert run(partial(calls, 500)) < 15 * run(partial(calls, 50))

@@ -3,6 +3,9 @@
 Each waiter takes its own place there. Only the first few of a process or event loop are awake: they listen
 and try. The others sleep, and the first sleeper confirms all their places. So a grant costs the same however
 many wait.
+
+Places expire while a process stalls. A sleeper that has lost its place takes a new one, at the end of the
+queue on the server and of the line here, so that both keep the same order.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
 __all__ = ["wait_in_server_queue"]
 
 _AWAKE: Final = 2  # the second one listens already when its turn comes
+_MOST_KEPT: Final = 2000  # places in one request; Lua limits the arguments of a call
 _ARRIVAL_NS: Final = 1_000_000_000  # the longest that a thread waits for earlier ones to take their places
 
 
@@ -45,6 +49,7 @@ class _Crowd:
         most_awake: how many may. It grows if a fault has put a sleeper before them on the server.
         kept_ns: when the places of the sleepers were last confirmed.
         fault: the votes on that, if the server did not answer.
+        has_lost: whether a sleeper had no place then.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -54,6 +59,7 @@ class _Crowd:
         self.most_awake = _AWAKE
         self.kept_ns = now_ns()
         self.fault: Votes | None = None
+        self.has_lost = False
         self._generation = process.generation
 
     def arrive(self, waiter: Waiter, until_ns: int) -> Generator[Step, Any, None]:
@@ -64,13 +70,13 @@ class _Crowd:
             yield Wait(waiter.wake_event, until_ns)
 
     def sleep(
-        self, engine: Sender, waiter: Waiter, schedule: Schedule, until_ns: int
-    ) -> Generator[Step, Any, bool]:
-        """Sleep until few are ahead, the time is over, or no try is left. Returns whether it has slept."""
-        has_slept = False
-        if schedule.counts_tries:
-            schedule.tries = 1
-            schedule.pause(now_ns())
+        self, engine: Sender, waiter: Waiter, token: bytes, schedule: Schedule, until_ns: int
+    ) -> Generator[Step, Any, bool | None]:
+        """Sleep until few are ahead, the time is over, or no try is left. Returns whether it has slept, or
+        None if it has lost its place.
+        """
+        has_slept, checked_ns = False, self.kept_ns
+        found: list[str] = []
         while (now := now_ns()) < until_ns and self._generation == process.generation:
             if now >= schedule.pause_until_ns:  # a pause counts as a try
                 schedule.tries += 1
@@ -78,8 +84,18 @@ class _Crowd:
             is_first = self.sleeping.is_first(waiter)
             keep_ns = self.kept_ns + waiter.target.retry_ns if is_first else NEVER
             may_wake = schedule.tries_used_up or (is_first and len(self.awake) < self.most_awake)
-            if now >= keep_ns and (len(self.tokens) > 1 or not may_wake):
-                yield from self._keep_places(engine, waiter.target, until_ns)
+            if is_first and self.has_lost and checked_ns != self.kept_ns and now < keep_ns:
+                checked_ns = self.kept_ns
+                own = yield from self._keep(engine, waiter.target, [token])
+                if "lost" in own:
+                    return None
+                found += own
+            elif "first" in found:
+                found.clear()
+                if len(self.awake) >= self.most_awake:
+                    self.most_awake *= 2
+            elif now >= keep_ns and (len(self.tokens) > 1 or not may_wake):
+                found = yield from self._keep_all(engine, waiter.target, until_ns)
             elif may_wake:
                 break
             else:
@@ -87,20 +103,26 @@ class _Crowd:
             has_slept = True
         return has_slept
 
-    def _keep_places(self, engine: Sender, spec: LockSpec, until_ns: int) -> Generator[Step, Any, None]:
+    def _keep_all(self, engine: Sender, spec: LockSpec, until_ns: int) -> Generator[Step, Any, list[str]]:
+        """Confirm the places of all sleepers. Returns the words of the replies."""
         tokens = list(self.tokens)
-        at_once = MAX_KEY // (max(map(len, tokens)) + 1)
+        at_once = min(_MOST_KEPT, MAX_KEY // (max(map(len, tokens)) + 1))
+        found: list[str] = []
         for start in range(0, len(tokens), at_once):
             if now_ns() >= until_ns:
-                return  # the next sleeper does it
-            votes, owners = engine.votes(), b"\n".join(tokens[start : start + at_once])
-            yield Ask(votes, FAIR_KEEP, spec.key, (owners, *spec.extra), 1, spec.node_timeout_ns)
-            self.fault = None if votes.verdict in (GRANTED, REFUSED) else votes
+                return found  # the next sleeper does it
+            found += yield from self._keep(engine, spec, tokens[start : start + at_once])
             if self.fault is not None:
                 break
-            if votes.verdict == REFUSED and len(self.awake) >= self.most_awake:
-                self.most_awake *= 2
-        self.kept_ns = now_ns()
+        self.kept_ns, self.has_lost = now_ns(), "lost" in found
+        return found
+
+    def _keep(self, engine: Sender, spec: LockSpec, tokens: list[bytes]) -> Generator[Step, Any, list[str]]:
+        """Confirm some places. Returns the words of the reply; see ``fair_keep.lua``."""
+        votes = engine.votes()
+        yield Ask(votes, FAIR_KEEP, spec.key, (b"\n".join(tokens), *spec.extra), 1, spec.node_timeout_ns)
+        self.fault = None if votes.verdict == GRANTED else votes
+        return votes.outcomes()[0][1].split() if votes.verdict == GRANTED else []
 
     def leave(self, waiter: Waiter, token: bytes) -> None:
         """Remove a waiter, wherever it is. May be called again."""
@@ -144,27 +166,38 @@ def wait_in_server_queue(
     crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock.engine))
     retry, until_ns = options.retry, NEVER if deadline_ns is None else deadline_ns
     votes: Votes | None = None
-    acquired = False
+    schedule = Schedule(retry)
+    if schedule.counts_tries:
+        schedule.tries = 1
+        schedule.pause(now_ns())
+    acquired = may_have_place = False
     try:
-        if engine is lock.engine:
-            yield from crowd.arrive(member, until_ns)
-        crowd.tokens.add(token)
-        crowd.sleeping.join(member)
-        if now_ns() < until_ns:
-            votes = queue.last_votes = spec.votes(engine)
-            if (yield Try(votes, spec.arguments(token))):
-                got(votes)
-                acquired = True
-                return True
-        crowd.arriving.leave(member)
-        schedule = Schedule(retry)
-        if (yield from crowd.sleep(engine, member, schedule, until_ns)):
+        while True:
+            if engine is lock.engine:
+                yield from crowd.arrive(member, until_ns)
+            crowd.tokens.add(token)
+            crowd.sleeping.join(member)
+            if now_ns() < until_ns:
+                may_have_place = True
+                votes = queue.last_votes = spec.votes(engine)
+                if (yield Try(votes, spec.arguments(token))):
+                    got(votes)
+                    acquired = True
+                    return True
+            crowd.arriving.leave(member)
+            has_slept = yield from crowd.sleep(engine, member, token, schedule, until_ns)
+            if has_slept is not None:
+                break
+            crowd.leave(member, token)
+        if has_slept or schedule.tries > 1:
             votes, queue.last_votes = None, crowd.fault or queue.last_votes
             if retry.count is not None:
                 retry, votes = (
                     replace(retry, count=max(1, retry.count - schedule.tries + 1)),
                     queue.last_votes,
                 )
+        if now_ns() >= until_ns and queue.last_votes is not None and queue.last_votes.verdict == REFUSED:
+            return False
         crowd.awake.add(member)
         crowd.tokens.discard(token)
         crowd.sleeping.leave(member)
@@ -181,5 +214,5 @@ def wait_in_server_queue(
             raise
         finally:
             lock.queue.method = queue.method
-            if not acquired:
+            if not acquired and (may_have_place or queue.tries):
                 spec.undo(engine, token, -1)  # that also leaves the queue

@@ -235,23 +235,28 @@ class Maintenance:
         token = delete.token
         assert token is not None
         pool = self._pool
-        conn_sets = [conn_set for conn_set in pool.conn_sets if conn_set.holds(node.index, token)]
         own = None if mine is None or mine.writes(node.index, token) else mine.conns[node.index]
         if own is not None and own.state != READY:
             own = None
+        retired = [conn for conn in pool.retired if conn.node is node and conn.holds(token)]
+        conn_sets = [
+            other for other in pool.conn_sets if other is not mine and other.holds(node.index, token)
+        ]
+        if own is not None and own.backlog <= own.most_backlog and not conn_sets and not retired:
+            self._send_here(own, delete, now)  # with no search of its queue, which may be long
+            return
+        if mine is not None and mine.holds(node.index, token):
+            conn_sets.append(mine)
         for conn_set in conn_sets:
             if conn_set is mine and own is not None:
                 self._send_here(own, delete, now)
             else:
                 pool.queue_elsewhere(conn_set, node.index, delete)
-        retired = [conn for conn in pool.retired if conn.node is node and conn.holds(token)]
         for conn in retired:
             self._undo(conn, delete, now)
         if not conn_sets and not retired:
             ready = own or self._idle_ready(node)
-            if ready is own and own is not None and own.backlog <= own.most_backlog:
-                self._send_here(own, delete, now)
-            elif ready is None or ready.backlog > ready.most_backlog:
+            if ready is None or ready.backlog > ready.most_backlog:
                 node.add_undo(delete.pending_undo(), delete.expires_ns)
             else:
                 self._undo(ready, delete, now)

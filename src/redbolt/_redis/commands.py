@@ -338,7 +338,7 @@ FAIR_RELEASE = Command(
 # Arguments: 1 empty.
 FAIR_FORCE_UNLOCK = Command(43, "fair force unlock", Decoder.FLAG, script("fair_release", 1), native=0)
 # Arguments: 1 owners, a line each, 2 for how many ms they keep their places.
-FAIR_KEEP = Command(57, "fair keep", Decoder.FLAG, script("fair_keep", 1, 2), native=0)
+FAIR_KEEP = Command(57, "fair keep", Decoder.TEXT, script("fair_keep", 1, 2), native=0)
 
 # ---- several plain keys at once ----
 
