@@ -33,6 +33,14 @@ cdef inline bint is_proven(const Connection* conn, int command, int variant) noe
     return conn.proven[command] >> variant & 1
 
 
+cdef inline bint is_unproven_delete(const Connection* conn, const PendingReply* reply_slot) noexcept nogil:
+    """Whether the command is a delete in a variant that the node may not know."""
+    cdef int command = reply_slot.command
+    if command < 0 or not prepared[command].deletes:
+        return False
+    return reply_slot.variant + 1 < prepared[command].variants and not is_proven(conn, command, reply_slot.variant)
+
+
 cdef inline PendingReply* slot_at(Connection* conn, uint32_t i) noexcept nogil:
     return &conn.reply_slot[(conn.first + i) & (conn.room - 1)]
 
@@ -72,6 +80,7 @@ cdef bint conn_push(Connection* conn, const PendingReply* reply_slot) noexcept n
     conn.slots += 1
     slot_at(conn, conn.slots - 1)[0] = reply_slot[0]
     conn.backlog += reply_slot.size
+    conn.has_unproven |= is_unproven_delete(conn, reply_slot)
     return True
 
 
@@ -172,7 +181,7 @@ cdef void conn_reset(Connection* conn) noexcept nogil:
     conn.backlog = conn.fed = 0
     memset(conn.proven, 0, sizeof(conn.proven))
     conn.shaking = conn.extended = 0
-    conn.has_replied = 0
+    conn.has_replied = conn.has_unproven = 0
     conn.degraded = conn.alone = conn.stolen = conn.drains = conn.is_probed = 0
     conn.wanted = conn.trusted = conn.probes = conn.silent = conn.unneeded = conn.channels = 0
     conn.again_ns = conn.held_ns = conn.grants_ns = conn.step_ns = 0
@@ -221,6 +230,8 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
             node.no_ping = 1
             note_lack(node)
         elif reply_slot.command < 0:
+            if conn.kind and reply_slot.command in (HANDSHAKE_HELLO, HANDSHAKE_TRACKING):
+                note_hang_up(node, now)
             do_without(node, conn, reply_slot.command)
         elif reply_slot.command >= 0 and not is_proven(conn, reply_slot.command, reply_slot.variant):
             distrust_form(node, reply_slot.command, reply_slot.variant)
@@ -523,6 +534,8 @@ cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
     if conn.has_replied:  # else it counts as reachable after its first reply
         node_is_there(node)
     conn.trusted = not node.unconfirmed
+    if conn.kind and not node.no_tracking:
+        node.hang_ups = 0
     if node.unreachable:  # it may be another server by now
         node.unreachable = 0
         memset(node.answered, 0, sizeof(node.answered))

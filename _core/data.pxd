@@ -176,6 +176,7 @@ cdef struct Connection:
     int wanted                  # an event is to report that it is ready
     int trusted                 # its node was known to be reachable when it became ready
     int probes                  # it finds out whether its node is reachable, and other connects wait for the result
+    int has_unproven            # an unanswered delete may have a variant that the node does not know
     int silent                  # an overdue reply was reported
     int unneeded                # it is closed for a reason that does not count against its node
     int gathers                 # writes are only added to the output buffer; 2: something was added
@@ -245,6 +246,8 @@ cdef struct NodeState:
     int64_t back_off_ns
     uint8_t variant[MOST_COMMANDS]
     uint8_t answered[MOST_COMMANDS]  # a bit per variant: the node has answered it with something other than an error
+    int hang_ups                # handshakes of key trackers in a row on which it closed the connection
+    int64_t track_again_ns      # when `no_push` and `no_tracking` end if a hang-up has set them; else 0
     int64_t lacks_ns            # since when it is known to lack a feature, 0: it lacks none
     PackedCommand** pending_undo
     int pending_undos

@@ -18,6 +18,7 @@ cdef enum:
 cdef int KEY_CHANGED = _engine.KEY_CHANGED
 cdef int TTL_REPORTED = _engine.TTL_REPORTED
 cdef int TRACKING_LOST = _engine.TRACKING_LOST
+cdef int HUNG_UP = _engine.HUNG_UP
 cdef int NODE_READY = _engine.NODE_READY
 cdef int MESSAGE = _engine.MESSAGE
 cdef size_t MOST_MESSAGE_BYTES = _engine.MAX_REPLY
@@ -100,9 +101,12 @@ cdef inline void forget_events(ConnectionSet* cs) noexcept nogil:
     cs.first_event = cs.event_count = 0
 
 
-cdef inline bint lacks_tracking(const NodeState* node, int kind) noexcept nogil:
-    """Whether the node does not support or permit connections of this kind."""
-    return kind != ORDINARY and (node.no_push or (node.no_tracking and kind == TRACKING_WATCH))
+cdef inline int lacks_tracking(NodeState* node, int kind) noexcept nogil:
+    """Whether the node does not support or permit connections of this kind, as the value of TRACKING_LOST."""
+    cdef bint has_hung_up = rb_load64(&node.track_again_ns) != 0
+    if kind == ORDINARY or not (node.no_push or (node.no_tracking and kind == TRACKING_WATCH)):
+        return 0
+    return HUNG_UP if has_hung_up or rb_load64(&node.track_again_ns) else 1  # another thread may set or clear it
 
 
 cdef void wake_waiter(ConnectionSet* cs, int why) noexcept nogil:

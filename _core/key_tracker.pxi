@@ -164,7 +164,7 @@ cdef void track_on(
     if conn.state == READY:
         conn_probe(e, cs, conn, rb_now_ns(), node_timeout_ns)
     if conn.state == CLOSED and lacks_tracking(node, cs.kind):
-        notify(cs, TRACKING_LOST, i, 0, 1)
+        notify(cs, TRACKING_LOST, i, 0, lacks_tracking(node, cs.kind))
     elif node.unresponsive or (conn.silent and conn.state == READY):  # the loss of a silent one is reported once
         notify(cs, TRACKING_LOST, i, 0, 0)
     elif conn.state == READY:

@@ -10,11 +10,13 @@ from redbolt._base import process as _process
 
 cdef enum:
     MOST_PENDING_UNDOS = 1024
+    MOST_HANG_UPS = 5
 
 cdef int64_t MS = 1_000_000
 cdef int64_t APART_NS = 100_000_000     # shortest time between connects to an unreachable node
 cdef int64_t FIRST_BACK_OFF_NS = 50_000_000
 cdef int64_t LAST_BACK_OFF_NS = 400_000_000
+cdef int64_t HUNG_UP_NS = 1_000_000_000     # no key tracker connects for so long after a hang-up; doubles with each
 cdef int64_t LACKS_NS = 300_000_000_000     # after this time, a feature that the node lacked is tried again
 
 
@@ -345,11 +347,21 @@ cdef inline void note_lack(NodeState* node) noexcept nogil:
         node.lacks_ns = rb_now_ns()
 
 
+cdef void note_hang_up(NodeState* node, int64_t now) noexcept nogil:
+    """The node has closed a key tracker's connection in the handshake. A proxy does that every time, and a fault of
+    the network does not. Connections that end together count once. The node's mutex is held.
+    """
+    if not node.track_again_ns and node.hang_ups < MOST_HANG_UPS:
+        rb_store64(&node.track_again_ns, now + (HUNG_UP_NS << node.hang_ups))
+        node.hang_ups += 1
+
+
 cdef void node_knows_all(NodeState* node) noexcept nogil:
     """Assume that the node has all features. Its mutex is held."""
     node.lacks_ns = 0
     memset(node.variant, 0, sizeof(node.variant))
-    node.no_hello = node.no_name = node.no_ping = node.no_push = node.no_tracking = 0
+    node.no_hello = node.no_name = node.no_ping = node.no_push = node.no_tracking = node.hang_ups = 0
+    rb_store64(&node.track_again_ns, 0)
 
 
 cdef inline void forget_lacks(NodeState* node, int64_t now) noexcept nogil:
@@ -357,6 +369,11 @@ cdef inline void forget_lacks(NodeState* node, int64_t now) noexcept nogil:
     if node.lacks_ns and now - node.lacks_ns >= LACKS_NS:
         pthread_mutex_lock(&node.mutex)
         node_knows_all(node)
+        pthread_mutex_unlock(&node.mutex)
+    elif 0 < node.track_again_ns <= now:
+        pthread_mutex_lock(&node.mutex)
+        node.no_push = node.no_tracking = 0
+        rb_store64(&node.track_again_ns, 0)
         pthread_mutex_unlock(&node.mutex)
 
 

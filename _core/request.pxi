@@ -364,14 +364,14 @@ cdef void begin_node(Request* r, int i) noexcept nogil:
                 r, i, b"it does not know or permit HELLO 3" if node.no_push
                 else b"it does not know or permit CLIENT TRACKING",
             )  # fmt: skip
-            notify(cs, TRACKING_LOST, i, 0, 1)
+            notify(cs, TRACKING_LOST, i, 0, lacks_tracking(node, cs.kind))
         elif is_backing_off(node, r.started_ns):
             set_fault_of(r, i, node, b"")
             if r.key_id:
                 notify(cs, TRACKING_LOST, i, 0, 0)
         else:
             conn_open(e, cs, conn, r.node_timeout_ns)
-    if prepared[r.command].tries and conn.state == READY and conn.slots:
+    if prepared[r.command].tries and conn.state == READY and conn.has_unproven:
         resend_unproven(conn)
     send_if_ready(r, conn)
     note_gathered(cs, conn)
@@ -388,18 +388,19 @@ cdef void resend_unproven(Connection* conn) noexcept nogil:
     cdef PendingReply* reply_slot
     cdef PackedCommand* undo
     cdef uint32_t i, slots = conn.slots
+    conn.has_unproven = 0
     for i in range(slots):
         reply_slot = slot_at(conn, i)
         undo = reply_slot.undo
-        if reply_slot.command < 0 or not prepared[reply_slot.command].deletes or undo == NULL:
+        if undo == NULL or not is_unproven_delete(conn, reply_slot):
             continue
         if reply_slot.loop_request != NULL and reply_slot.loop_request.running:
-            continue
-        if reply_slot.variant + 1 == prepared[reply_slot.command].variants or is_proven(conn, reply_slot.command, reply_slot.variant):
-            continue
-        if conn_put_undo(conn, undo, reply_slot.due_ns):
+            conn.has_unproven = 1
+        elif conn_put_undo(conn, undo, reply_slot.due_ns):
             slot_at(conn, i).undo = NULL
             packed_free(undo)
+        else:
+            conn.has_unproven = 1
 
 
 cdef void set_fault_of(Request* r, int i, NodeState* node, const char* head) noexcept nogil:

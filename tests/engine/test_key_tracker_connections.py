@@ -13,7 +13,7 @@ import redis.connection
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event, engine_for
+from redbolt._engine import HUNG_UP, KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event, engine_for
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, NO, UNDECIDED, YES
 from redbolt.local import LocalNode, LocalNodes
@@ -285,21 +285,25 @@ WITHOUT = {
 }
 
 
-@pytest.mark.parametrize("without", WITHOUT)
+@pytest.mark.parametrize(
+    "without",
+    [pytest.param(name, marks=pytest.mark.timing) if "hangs up" in name else name for name in WITHOUT],
+)
 def test_a_server_without_tracking_support_is_asked_only_once(watching, without: str) -> None:
     answer = by_name(PTTL=b":7\r\n", SET=OK, SUBSCRIBE=lambda argv: push("subscribe", argv[1], 1))
+    lost = TRACKING_LOST, 0, 0, HUNG_UP if "hangs up" in without else 1
     with ScriptedNode(answer=answer, background=WITHOUT[without]) as node:
         engine, watch = watching(node.url)
         watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 1)]
+        assert heard(watch) == [lost]
         peers = len(node.peers)
         for _ in range(3):
             watch.track(KEY, 1, LIMIT)
-            assert watch.wait(now_ns()) == [(TRACKING_LOST, 0, 0, 1)]  # at once
+            assert watch.wait(now_ns()) == [lost]  # at once
         votes = take(engine, watch)
         assert (said(votes), votes.verdict) == ([FAULT], UNDECIDED)
         assert "does not know or permit" in causes(votes)[0]
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 1)]
+        assert heard(watch) == [lost]
         assert len(node.peers) == peers == 1
         assert engine.unavailable() == 0
         assert said(attempt(engine)) == [YES]
@@ -307,7 +311,7 @@ def test_a_server_without_tracking_support_is_asked_only_once(watching, without:
         try:
             if "HELLO" in without or "RESP3" in without:
                 other.track(KEY, 1, LIMIT, TOPIC)
-                assert heard(other) == [(TRACKING_LOST, 0, 0, 1)]
+                assert heard(other) == [lost]
             else:
                 assert armed(other, channel=TOPIC) == life(engine, 7)
         finally:

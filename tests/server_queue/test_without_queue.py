@@ -8,6 +8,7 @@ import pytest
 import redbolt
 from tests.family.test_permissions import COMMANDS, LOGIN, PAGE, PLACES, knows
 from tests.support.clients import eventually
+from tests.support.proxy import FaultProxy
 from tests.support.rivals import LIMIT
 from tests.support.twemproxy import sharding_proxy
 
@@ -107,3 +108,14 @@ def test_the_queue_can_be_demanded(rivals, permit):
 def test_the_queue_cannot_be_demanded_of_a_lock_without_one(valkey, face, options):
     with pytest.raises(ValueError, match="waiting='queue' is for"):
         getattr(redbolt, face)(valkey.url, "name", waiting="queue", **options)
+
+
+@pytest.mark.slow
+def test_a_waiter_tracks_again_after_a_reset_in_the_handshake(rivals):
+    holder = rivals.new().acquire().holds()
+    with FaultProxy(rivals.server) as proxy:
+        proxy.drop_reply("HELLO", then="reset")
+        waiter = rivals.new(proxy.url).acquire()
+        eventually(lambda: any("t" in client["flags"] for client in rivals.ask("CLIENT LIST")))
+        assert waiter.lock.waiting == "tracking"
+        rivals.serve(holder, waiter)

@@ -15,6 +15,7 @@ from redbolt._engine.choice import (
 from redbolt._engine.contract import (
     GONE,
     HELD_TOO_LONG,
+    HUNG_UP,
     KEY_CHANGED,
     MAILBOX,
     MAX_KEY,
@@ -43,6 +44,7 @@ from redbolt._engine.contract import (
 __all__ = [
     "GONE",
     "HELD_TOO_LONG",
+    "HUNG_UP",
     "KEY_CHANGED",
     "MAILBOX",
     "MAX_KEY",

@@ -101,6 +101,7 @@ if TYPE_CHECKING:
 __all__ = [
     "GONE",
     "HELD_TOO_LONG",
+    "HUNG_UP",
     "KEY_CHANGED",
     "MAILBOX",
     "MAX_KEY",
@@ -139,7 +140,12 @@ in ms: -1 if it has no end, -2 if there is no such key.
 """
 TRACKING_LOST: Final = 2
 """The node reports nothing more. Value 0: the connection has ended, or could not be made. Value 1: the node
-does not know or permit this way of tracking. Keys that were tracked there have to be tracked again.
+does not know or permit this way of tracking. Or `HUNG_UP`. Keys that were tracked there have to be tracked
+again.
+"""
+HUNG_UP: Final = 2
+"""A value of `TRACKING_LOST`: the connection was closed in the handshake, by a proxy or by a transient fault.
+The engine connects again after 1, 2, 4, 8 and 16 seconds at the earliest. If all that fails, the value is 1.
 """
 NODE_READY: Final = 3
 """The node is connected now, so that keys can be tracked there."""

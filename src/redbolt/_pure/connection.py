@@ -14,6 +14,9 @@ from __future__ import annotations
 import select
 import socket
 from collections import deque
+from functools import partial
+from itertools import takewhile
+from operator import is_not
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from redbolt import _engine
@@ -190,6 +193,8 @@ class Connection(Opening):
             self.answer_by_ns = 0
             self.degraded = False
         self.node.connected()
+        if self.conn_set.tracking is not None and not self.node.no_tracking:
+            self.node.hang_ups = 0
         self.trusted = not self.node.unconfirmed
         self.send_pending_undos(now)
 
@@ -313,11 +318,8 @@ class Connection(Opening):
         there. Each delete is repeated only once, in the variant that works everywhere.
         """
         self.has_unproven = False
-        new: list[PendingReply] = []
-        for slot in reversed(self.unanswered.copy()):
-            if slot is self._resent_up_to:
-                break
-            new.append(slot)
+        # No bytecode runs in this search, so no signal handler can change the queue meanwhile.
+        new = list(takewhile(partial(is_not, self._resent_up_to), reversed(self.unanswered)))
         for request, variant, _ in reversed(new):
             prepared = request.command
             if prepared.deletes and prepared.proofs[variant] & ~self.proven:

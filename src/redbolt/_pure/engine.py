@@ -468,7 +468,7 @@ class Engine:
             if lacking := node.lacks(conn_set.tracking, now):
                 request.waiting.discard(index)
                 request.count_vote(index, (FAULT, 0, f"it does not know or permit {lacking}"))
-                conn_set.notify(TRACKING_LOST, index, 0, 1)
+                conn_set.notify(TRACKING_LOST, index, 0, node.loss_value())
                 return
             if node.is_backing_off(now):
                 request.waiting.discard(index)
@@ -589,7 +589,7 @@ class Engine:
         """Have a node report the next change of a key to the key tracker. Connect first if necessary."""
         conn = conn_set.conns[node.index]
         if conn is None and node.lacks(conn_set.tracking, now):
-            conn_set.notify(TRACKING_LOST, node.index, 0, 1)
+            conn_set.notify(TRACKING_LOST, node.index, 0, node.loss_value())
         elif node.unresponsive or (conn is None and node.is_backing_off(now)):
             conn_set.notify(TRACKING_LOST, node.index)
         elif conn is None:

@@ -106,6 +106,7 @@ def conclude(conn: Connection, request: Request) -> bool | None:
         return None
     node = conn.node
     if request is _PUSHES or request is _TRACKING:
+        node.note_hang_up(now_ns())
         _miss(conn, request)
     elif request is _HELLO or request is _NAME:
         node.no_hello |= request is _HELLO

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
+from redbolt._engine import HUNG_UP
 from redbolt._pure.request import PendingUndo
 from redbolt._pure.resolve import Resolver
 from redbolt._redis.commands import COMMANDS
@@ -23,6 +24,8 @@ _APART_NS = 100_000_000  # least time between two connects to an unreachable nod
 _REPLACED_NS = 10_000_000_000  # a connection to the wrong server is replaced within this time
 _FIRST_BACK_OFF_NS = 50_000_000
 _LAST_BACK_OFF_NS = 400_000_000
+_HUNG_UP_NS = 1_000_000_000  # no key tracker connects for so long after a hang-up; doubles with each
+_MOST_HANG_UPS = 5
 _REMEMBERED_NS = 300_000_000_000  # missing features are tested again after this time
 
 
@@ -37,6 +40,7 @@ class NodeState:
         "_apart",
         "_lacks_ns",
         "_next_ns",
+        "_track_again_ns",
         "_turned_ns",
         "back_off_ns",
         "cause",
@@ -45,6 +49,7 @@ class NodeState:
         "dialing",
         "first_address",
         "grants_ns",
+        "hang_ups",
         "index",
         "moved_ns",
         "no_hello",
@@ -103,6 +108,20 @@ class NodeState:
         self.no_hello = False
         self.no_name = False  # it does not permit connection names
         self.no_push = self.no_tracking = False  # it lacks HELLO 3, or CLIENT TRACKING
+        self._track_again_ns = 0  # when these two end if a hang-up has set them; else 0
+        self.hang_ups = 0  # handshakes of key trackers in a row on which it closed the connection
+
+    def note_hang_up(self, now: int) -> None:
+        """The node has closed a key tracker's connection in the handshake. A proxy does that every time, and
+        a fault of the network does not. Connections that end together count once.
+        """
+        if not self._track_again_ns and self.hang_ups < _MOST_HANG_UPS:
+            self._track_again_ns = now + (_HUNG_UP_NS << self.hang_ups)
+            self.hang_ups += 1
+
+    def loss_value(self) -> int:
+        """The value of TRACKING_LOST for a key tracker that needs what the node `lacks`."""
+        return HUNG_UP if self._track_again_ns else int(self.no_push or self.no_tracking)
 
     def lacks_something(self) -> None:
         """Record when the first missing feature was found."""
@@ -112,6 +131,9 @@ class NodeState:
         """Forget the missing features if they were found long ago."""
         if self._lacks_ns and now - self._lacks_ns >= _REMEMBERED_NS:
             self.forget()
+        elif 0 < self._track_again_ns <= now:
+            self.no_push = self.no_tracking = False
+            self._track_again_ns = 0
 
     def may_have_moved(self, opened_ns: int, asked_ns: int, now: int) -> bool:
         """A server has reported that it is the wrong one, for example a replica. Return whether a new

@@ -283,7 +283,9 @@ class Pool:
                     if other.node is node:
                         other.fresh_until_ns = 0  # it may lead to the wrong server, too
             if not conn.lost or conn.useless:
-                conn_set.notify(_engine.TRACKING_LOST, node.index, 0, int(conn.useless))
+                conn_set.notify(
+                    _engine.TRACKING_LOST, node.index, 0, node.loss_value() if conn.useless else 0
+                )
             if conn.state == BROKEN:
                 for request, _, _ in conn.unanswered:  # if only the reply was lost, it was executed by now
                     if request.command.undone and not request.command.deletes:

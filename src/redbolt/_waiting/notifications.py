@@ -15,7 +15,16 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
-from redbolt._engine import KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED, Attempt, Event, Votes
+from redbolt._engine import (
+    HUNG_UP,
+    KEY_CHANGED,
+    NODE_READY,
+    TRACKING_LOST,
+    TTL_REPORTED,
+    Attempt,
+    Event,
+    Votes,
+)
 from redbolt._engine.drivers import Listen, LockSpec, OpenTracker, Sender, Step, Tracker
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import JUST_NS, RACE_NS, Queue, Waiter, Waiting
@@ -38,6 +47,7 @@ _EVERY: Final = 4  # without known competitors, every 4th release lets others go
 _RENEWS_NS: Final = 60_000_000_000  # after a renewal, further changes count as renewals for this long
 _ENDLESS_NS: Final = 5_000_000_000  # how often a key without a TTL is checked
 _LOST_S: Final = 0.002  # upper limit of the pause after a lost connection; doubles with each loss
+_HUNG_UP_NS: Final = 1_000_000_000  # a method is tried again so long after a hang-up
 _ABSENT_NS: Final = 1_000_000  # the pause after the second absence of a key is twice this; doubles with each
 _ENDED_NS: Final = 1_000_000  # PTTL is in whole milliseconds: the key may live this much longer
 
@@ -76,6 +86,7 @@ class Notifications:
         self._generation = 0  # the process generation that opened the tracker
         self._listens_to_all = False
         self._without_method = 0  # bit mask of nodes that do not support the method
+        self._all_methods_ns = _NEVER  # when the dropped methods are tried again
         self._skipped = 0  # nodes that were asked first and gave no answer
         self._tracked = 0  # nodes that track the key
         self._requested = 0  # nodes whose reply to a tracking request is pending
@@ -233,10 +244,12 @@ class Notifications:
         now = now_ns()
         self._skipped = 0
         back, self._was_undecided = self._was_undecided, votes.verdict != REFUSED
-        if back and not self._was_undecided and not self._forced:
+        if (back or now >= self._all_methods_ns) and not self._was_undecided and not self._forced:
             # The servers may have changed, or were overloaded: try all methods again.
-            self._methods = self._best_ways()
-            self._without_method = 0
+            method, self._methods = self._methods[0], self._best_ways()
+            self._without_method, self._all_methods_ns = 0, _NEVER
+            if method != self._methods[0]:
+                self.close()
         if votes.verdict != REFUSED:
             self._forget(-1)
             self.close()  # so that the next attempt does not depend on the tracker
@@ -367,6 +380,8 @@ class Notifications:
             return self._take_ttl(index, value, now) if key_id == self._mark else _NEVER
         if what == TRACKING_LOST:
             self._forget(bit)
+            if value == HUNG_UP:
+                self._all_methods_ns = now + _HUNG_UP_NS
             if value:
                 self._drop_method(index)
                 return _NEVER
