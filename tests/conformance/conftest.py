@@ -10,6 +10,11 @@ from tests.zookeeper.conftest import zookeepers  # noqa: F401
 
 
 @pytest.fixture
+def twemproxy_shards(request, valkeys):
+    return request.getfixturevalue("twemproxy"), valkeys
+
+
+@pytest.fixture
 def scene(request, kind, case, monkeypatch):
     deployment, lock_type, callers = case
     monkeypatch.setenv("REDBOLT_ENGINE", kind)

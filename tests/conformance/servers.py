@@ -48,22 +48,23 @@ class RedisServers:
             store.close()
 
 
-class Endpoint:
-    """Servers that a test reaches only by a URL, or by the client that ``connect(library)`` makes."""
+class Endpoint(RedisServers):
+    """Servers that locks reach only by a URL, or by the client that ``connect(library)`` makes."""
 
-    threads, tasks = redbolt, redbolt.asyncio
-
-    def __init__(self, url, connect=None):
+    def __init__(self, url, nodes=(), connect=None):
         self.urls = [url]
+        self._stores = [redis.Redis.from_url(node.url) for node in nodes]
+        self.erase()
         self.client, self.async_client = (
             connect(library) if connect else library.Redis.from_url(url, protocol=2)
             for library in (redis, redis.asyncio)
         )
 
     @classmethod
-    def of_proxy(cls, url):
+    def of_proxy(cls, proxy):
         """The proxy hangs up on the first two releases, which can fail other tasks on that connection."""
-        made = cls(url)
+        url, shards = proxy
+        made = cls(url, shards)
         for server in (url, made.client, made.async_client) * 2:
             with redbolt.Lock(url if server is url else redbolt.Node.from_client(server), "first"):
                 pass
@@ -72,10 +73,13 @@ class Endpoint:
     @classmethod
     def of_sentinels(cls, group):
         places = [(node.host, node.port) for node in group.sentinels]
-        return cls(group.url, lambda library: library.Sentinel(places).master_for(group.name))
+        return cls(
+            group.url, [group.primary], lambda library: library.Sentinel(places).master_for(group.name)
+        )
 
     def close(self):
         self.client.close()
+        super().close()
 
 
 class ZooKeeperServers:
@@ -139,7 +143,7 @@ ELSEWHERE = {"locks", "redis", "sampled"}
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
     Deployment("zookeepers", ZooKeeperServers, REDIS - {"redis"}, markers=("peers",)),
-    Deployment("twemproxy", Endpoint.of_proxy, ELSEWHERE, markers=("slow",)),
-    Deployment("sentinel_failover", Endpoint.of_sentinels, ELSEWHERE, markers=("slow",)),
+    Deployment("twemproxy_shards", Endpoint.of_proxy, ELSEWHERE | {"keys"}, markers=("slow",)),
+    Deployment("sentinel_failover", Endpoint.of_sentinels, ELSEWHERE | {"keys"}, markers=("slow",)),
     Deployment("kvrocks", Endpoint, ELSEWHERE, markers=("slow",)),
 ]

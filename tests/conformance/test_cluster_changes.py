@@ -3,12 +3,12 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from itertools import cycle
+from itertools import cycle, islice, product
 
 import pytest
 from redis.crc import key_slot
+from redis.exceptions import BusyLoadingError, ResponseError
 
-from redbolt import NodesUnavailable
 from redbolt._local.clients import ask
 from redbolt._local.cluster import info
 from redbolt.local import LocalCluster
@@ -20,6 +20,7 @@ from tests.support.clients import eventually, raw
 
 pytestmark = pytest.mark.slow
 LIMIT = 30
+MIGRATING = threading.Lock()  # a search of one server after the other would miss a key that moves
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +49,8 @@ def move(cluster, slot, source, target):
     """As ``redis-cli --cluster reshard`` does it, a few keys at a time, so that those of a lock are apart."""
     cluster.begin_move(slot, source, target)
     while keys := ask(source, "CLUSTER", "GETKEYSINSLOT", slot, 5):
-        ask(source, "MIGRATE", target.host, target.port, "", 0, 5000, "KEYS", *keys)
+        with MIGRATING:
+            ask(source, "MIGRATE", target.host, target.port, "", 0, 5000, "KEYS", *keys)
     cluster.end_move(slot, source, target)
 
 
@@ -100,40 +102,82 @@ def removal(cluster, slot):
     ask(node, "CLUSTER", "REPLICATE", cluster.id_of(heir))
 
 
-class ChangingScene(Scene):
-    def try_to_take(self, lock):
-        """An acquire that does not wait gives up if the change takes longer than the node timeout."""
-        for _ in range(10):
-            with suppress(NodesUnavailable):
-                return super().try_to_take(lock)
-        return super().try_to_take(lock)
+class MovingKeys(RedisServers):
+    """The keys whose names contain ``mark``, on whichever server has them at the moment."""
+
+    mark = None
+
+    def _keys(self):
+        keys = set()
+        with MIGRATING:
+            for store in self._stores:
+                with suppress(BusyLoadingError):  # a new replica
+                    keys.update(store.keys(f"*{self.mark}*"))
+        return keys
+
+    def _send(self, *command):
+        """``ASKING`` comes last, since a key that has not moved yet is missing on the new server."""
+
+        def served():
+            with MIGRATING:
+                for first, store in product(("PING", "ASKING"), self._stores):
+                    with suppress(ResponseError, BusyLoadingError):
+                        steps = store.pipeline(transaction=False).execute_command(first)
+                        return steps.execute_command(*command).execute()
+            return None
+
+        return eventually(served, LIMIT)[1]
+
+    def permanent_keys(self):
+        return [key for key in self._keys() if self._send("PTTL", key) == -1]
+
+    def snapshot(self):
+        return [{key: value for key in self._keys() if (value := self._send("DUMP", key))}]
+
+    def restore(self, snapshot):
+        self.erase()
+        for key, value in snapshot[0].items():
+            self._send("RESTORE", key, 30_000, value)
+
+    def erase(self):
+        for key in self._keys():
+            self._send("DEL", key)
 
 
-def keep_rules(scene, is_over):
-    while True:
-        rules.test_holders_exclude_one_another(scene)
-        rules.test_a_block_begins_held_and_leaves_the_lock_free(scene)
-        if scene.type.holders != 1:
-            rules.test_a_block_ends_its_own_lease(scene)
-        if is_over.is_set():
+def keep_rules(scene, first, is_over):
+    """Check the rules in turn, each at least once. Scenes begin with different ones, as a change is short."""
+    checks = [
+        rules.test_holders_exclude_one_another,
+        rules.test_a_block_begins_held_and_leaves_the_lock_free,
+        rules.test_keys_expire_except_for_the_documented_ones,
+    ]
+    if scene.type.leased:
+        checks.append(rules.test_a_loss_is_reported_and_the_next_holder_keeps_the_lock)
+    if scene.type.holders != 1:
+        checks.append(rules.test_a_block_ends_its_own_lease)
+    for done, check in enumerate(islice(cycle(checks), first, None), 1):
+        check(scene)
+        if done >= len(checks) and is_over.is_set():
             return
 
 
 @pytest.mark.parametrize("change", [reshard, failover, removal])
 def test_the_rules_hold_while_a_cluster_changes(kind, change, cluster, monkeypatch):
     monkeypatch.setenv("REDBOLT_ENGINE", kind)
+    # An attempt that times out on a busy machine may leave its key, since a moving slot refuses the undo.
+    monkeypatch.setattr("redbolt._profile.options._NODE_LIMIT", 10.0)
     turns = ("threads", "tasks") if kind == "native" else ("tasks", "threads")
     is_over = threading.Event()
     with ExitStack() as stack:
-        servers = stack.enter_context(closing(RedisServers(cluster, [cluster.url])))
-        scenes = [
-            stack.enter_context(closing(ChangingScene(lock_type, servers, REDIS, callers, "{shop}")))
-            for lock_type, callers in zip(TYPES, cycle(turns))
-            if lock_type.needs in REDIS and lock_type.name != "compat"  # which is redis-py's in a cluster
-        ]
+        scenes = []
+        for lock_type, callers in zip(TYPES, cycle(turns)):
+            if lock_type.needs in REDIS and lock_type.name != "compat":  # which is redis-py's in a cluster
+                keys = stack.enter_context(closing(MovingKeys(cluster, [cluster.url])))
+                scenes.append(stack.enter_context(closing(Scene(lock_type, keys, REDIS, callers, "{shop}"))))
+                keys.mark = scenes[-1].name
         pool = stack.enter_context(ThreadPoolExecutor(len(scenes)))
         stack.callback(is_over.set)
-        runs = [pool.submit(keep_rules, scene, is_over) for scene in scenes]
+        runs = [pool.submit(keep_rules, scene, first, is_over) for first, scene in enumerate(scenes)]
         change(cluster, key_slot(b"shop"))
         is_over.set()
         errors = []
