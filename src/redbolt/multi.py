@@ -29,7 +29,7 @@ from redbolt._lock.sync import SyncLock
 from redbolt._transaction.keys import Key
 from redbolt._transaction.sync import SyncTransaction, update
 from redbolt._transaction.transaction import Transaction
-from redbolt.errors import LockError, LockTimeout
+from redbolt.errors import LockError
 
 __all__ = ["MultiLock"]
 
@@ -176,7 +176,7 @@ class MultiLock(MultiBase[SyncLock]):
 
     def _acquire_or_raise(self, *limits: Any) -> None:
         if not self.acquire(*limits):
-            raise self._client_error(LockTimeout(self._timeout_text(), self.locks[0]._backend.key))
+            raise self._timeout()
 
     def __enter__(self) -> Self:
         members = self._members(range(len(self.locks)))

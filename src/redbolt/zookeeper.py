@@ -30,6 +30,7 @@ from redbolt._zookeeper.holding import SessionLock
 from redbolt._zookeeper.multi import MultiBase
 from redbolt._zookeeper.recipe import Contender
 from redbolt._zookeeper.session import close_sessions as close
+from redbolt.lease import Loss
 
 __all__ = [
     "Lock",
@@ -44,7 +45,7 @@ __all__ = [
 ]
 
 
-class Lost:
+class Lost(Loss):
     """Whether a lock was lost, and why; see `redbolt.Lock.lost`."""
 
     def __init__(self, contender: Contender | None) -> None:
@@ -54,10 +55,6 @@ class Lost:
     def reason(self) -> str:
         """Why it was lost; empty if it was not."""
         return "" if self._contender is None else self._contender.reason
-
-    def is_set(self) -> bool:
-        """Whether it was lost. No server is asked."""
-        return bool(self.reason)
 
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the lock is lost (True), or released or the time over (False)."""

@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from typing import Any, Generic, TypeVar
 
 from redbolt._base.arguments import Seconds, check_bool, seconds
+from redbolt.errors import LockTimeout, quoted
 
-__all__ = ["Together"]
+__all__ = ["Together", "waiting_limits"]
 
 L = TypeVar("L")
 
@@ -69,10 +70,19 @@ class Together(Generic[L]):
         locks: tuple[Any, ...] = self.locks
         return min(float(lock.left()) for lock in locks)
 
+    def _not_acquired(self, keys: list[bytes]) -> LockTimeout:
+        """The error of a ``with`` statement that did not get the locks with these keys."""
+        names = ", ".join(map(quoted, keys))
+        return LockTimeout(f"the locks {names} were not acquired together in the time given", keys[0])
+
     def _limits(self, blocking: bool | None, timeout: Seconds | None) -> tuple[bool, float | None]:
-        """The arguments of one acquire; those of the object replace omitted ones."""
-        blocking = self.blocking if blocking is None else check_bool(blocking, "blocking")
-        return blocking, self.blocking_timeout if timeout is None else _waiting_time(timeout)
+        return waiting_limits(self, blocking, timeout)
+
+
+def waiting_limits(lock: Any, blocking: bool | None, timeout: Seconds | None) -> tuple[bool, float | None]:
+    """Check the arguments of one acquire; those of the lock replace omitted ones."""
+    blocking = lock.blocking if blocking is None else check_bool(blocking, "blocking")
+    return blocking, lock.blocking_timeout if timeout is None else _waiting_time(timeout)
 
 
 def _waiting_time(timeout: Seconds) -> float:

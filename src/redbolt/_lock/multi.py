@@ -124,9 +124,8 @@ class MultiBase(Together[L]):
     def _client_error(self, error: BaseException) -> BaseException:
         return for_clients_of(self.locks, error)
 
-    def _timeout_text(self) -> str:
-        names = ", ".join(quoted(lock._backend.key) for lock in self.locks)
-        return f"the locks {names} were not acquired together in the time given"
+    def _timeout(self) -> BaseException:
+        return self._client_error(self._not_acquired([lock._backend.key for lock in self.locks]))
 
 
 def undo_of(engine: Sender, member: Member) -> Callable[[], None]:

@@ -17,6 +17,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.tokens import read_label
 from redbolt._holders.blocks import Blocks
 from redbolt._holders.labels import Holder
+from redbolt._holders.together import waiting_limits
 from redbolt._lock.permits import check_permits
 from redbolt._zookeeper.address import Settings, read_address
 from redbolt._zookeeper.claims import Claim
@@ -197,10 +198,7 @@ class ZooKeeperBase:
 
     def _deadline_ns(self, blocking: bool | None, blocking_timeout: Seconds | None) -> int | None:
         """When the waiting ends; None for never."""
-        blocking = self.blocking if blocking is None else check_bool(blocking, "blocking")
-        limit = self.blocking_timeout
-        if blocking_timeout is not None:
-            limit = seconds(blocking_timeout, "blocking_timeout", zero=True)
+        blocking, limit = waiting_limits(self, blocking, blocking_timeout)
         if not blocking:
             limit = 0.0
         return None if limit is None else now_ns() + int(limit * 1e9)

@@ -11,7 +11,7 @@ from redbolt._holders.multi import Operations, acquire_all, release_all
 from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.together import Together
 from redbolt._zookeeper.holding import SessionLock
-from redbolt.errors import LockError, LockTimeout, quoted
+from redbolt.errors import LockError
 
 __all__ = ["MultiBase"]
 
@@ -45,7 +45,7 @@ class MultiBase(Together[L]):
 
     def _entering(self, anchor: object) -> Calls:
         if not (yield self.acquire):
-            raise self._timeout()
+            raise self._not_acquired([lock._key for lock in self.locks])
         for lock in self.locks:
             lock._begin_block(anchor)
         return self
@@ -64,7 +64,3 @@ class MultiBase(Together[L]):
                 yield from release_all([tuple(range(len(self.locks)))], None, end_block)
         except LockError as problem:
             report_release_error(problem, error)
-
-    def _timeout(self) -> LockTimeout:
-        names = ", ".join(quoted(lock.name) for lock in self.locks)
-        return LockTimeout(f"the locks {names} were not acquired together in the time given")

@@ -29,7 +29,7 @@ from redbolt._lock.multi import (
 from redbolt._transaction.asyncio import AsyncTransaction, update
 from redbolt._transaction.keys import Key
 from redbolt._transaction.transaction import Transaction
-from redbolt.errors import LockError, LockTimeout
+from redbolt.errors import LockError
 
 __all__ = ["MultiLock"]
 
@@ -164,7 +164,7 @@ class MultiLock(MultiBase[AsyncLock]):
 
     async def _acquire_or_raise(self, *limits: Any) -> None:
         if not await self.acquire(*limits):
-            raise self._client_error(LockTimeout(self._timeout_text(), self.locks[0]._backend.key))
+            raise self._timeout()
 
     async def __aenter__(self) -> Self:
         anchor = anchor_of_block()
