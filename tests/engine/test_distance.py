@@ -2,9 +2,13 @@
 
 import asyncio
 import inspect
+import os
 import pickle
 import re
-from contextlib import ExitStack, suppress
+import threading
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import suppress
+from itertools import cycle, product
 
 import pytest
 
@@ -12,34 +16,23 @@ import redbolt
 import redbolt.asyncio
 from redbolt import NodesUnavailable, RedLock
 from redbolt._redis.timeouts import adaptive_ns, longest_ns, shortened_ns
-from redbolt.local import LocalNodes
+from tests.conftest import KINDS
 from tests.support.clients import eventually
+from tests.support.distance import DistantServers
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.tls import Certificate, TlsFront
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
-both_apis = pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
+APIS = redbolt, redbolt.asyncio
+both_apis = pytest.mark.parametrize("api", APIS, ids=["threads", "tasks"])
 MS = 1_000_000
 
 
 @pytest.fixture
-def away(tmp_path):
-    """Gives the URLs of new servers with a password, a round trip of so many seconds away."""
-    with ExitStack() as stack:
-
-        def urls(round_trip, tls=False, count=3):
-            certificate = Certificate(tmp_path) if tls else None
-            found = []
-            for node in stack.enter_context(LocalNodes(count, password="secret")):
-                target = stack.enter_context(TlsFront(node, certificate)) if tls else node
-                proxy = stack.enter_context(FaultProxy((target.host, target.port)))
-                proxy.delay(round_trip / 2, round_trip / 2)
-                place = f":secret@{proxy.host}:{proxy.port}/1"
-                found.append(f"rediss://{place}?ssl_ca_certs={target.ca}" if tls else f"redis://{place}")
-            return found
-
-        yield urls
+def away(tmp_path, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # many clients would load the system's at once
+    with DistantServers(tmp_path) as servers:
+        yield servers
         redbolt.close()
 
 
@@ -57,7 +50,7 @@ def limit_ms(lock):
 @both_apis
 @pytest.mark.parametrize(("round_trip", "tls"), [(0.02, False), (0.15, True)])
 def test_a_first_acquire_and_a_release_after_idle_minutes(kind, api, away, clock, round_trip, tls):
-    lock = api.RedLock(away(round_trip, tls), "name", 600, engine=kind)
+    lock = api.RedLock(away.nodes(round_trip, tls), "name", 600, engine=kind)
 
     async def use():
         assert await result(lock.acquire(blocking=False))
@@ -68,15 +61,72 @@ def test_a_first_acquire_and_a_release_after_idle_minutes(kind, api, away, clock
     asyncio.run(use())
 
 
-def test_a_single_distant_server_with_tls(kind, away):
-    lock = redbolt.ReentrantLock(away(0.15, tls=True, count=1)[0], "name", engine=kind)
-    assert lock.acquire(blocking=False)
-    lock.release()
+def side_by_side(use, cases):
+    """Run a coroutine for each case in a thread of its own, since they mostly wait."""
+    with ThreadPoolExecutor(len(cases)) as pool:
+        for run in as_completed([pool.submit(asyncio.run, use(*case)) for case in cases]):
+            run.result()
+
+
+def test_each_type_on_one_distant_server(kind, away, clock):
+    [url] = away.nodes(0.15, tls=True, count=1)
+    types = [
+        "ReentrantLock",
+        "FairLock",
+        "FencedLock",
+        "ReadWriteLock",
+        "Semaphore",
+        "PlainSemaphore",
+        "CountDownLatch",
+    ]
+    cases = list(enumerate(product(APIS, types)))
+    idle = threading.Barrier(len(cases), lambda: clock(300), timeout=10)
+
+    async def use(database, case):
+        api, name = case
+        own_url = url.replace("/1?", f"/{database}?")  # so that each is the first call of its engine
+        arguments = {"Semaphore": (1, 600), "PlainSemaphore": (), "CountDownLatch": ()}.get(name, (600,))
+        made = getattr(api, name)(own_url, "name", *arguments, engine=kind)
+        if name == "CountDownLatch":
+            assert await result(made.set_count(1))
+            assert not await result(made.wait(0))
+            idle.wait()
+            assert await result(made.count_down()) == 0
+            assert await result(made.wait(0))
+            return
+        if name == "PlainSemaphore":
+            assert not await result(made.acquire(blocking=False))
+            assert await result(made.set_permits(1))
+        lock = made.write if name == "ReadWriteLock" else made
+        assert await result(lock.acquire(blocking=False))
+        if name == "PlainSemaphore":  # its acquire leaves a reply under way, which must precede the minutes
+            assert await result(lock.available()) == 0
+        idle.wait()
+        await result(lock.release())
+
+    side_by_side(use, cases)
+
+
+def test_distant_sentinels_and_clusters(away, clock):
+    urls = [start(0.15, tls) for start in (away.sentinel, away.cluster) for tls in (False, True)]
+    cases = list(zip(product(urls, APIS), cycle([*KINDS, *reversed(KINDS)])))
+    idle = threading.Barrier(len(cases), lambda: clock(300), timeout=10)
+
+    async def use(case, kind):
+        url, api = case
+        if api is redbolt.asyncio:
+            url = url.replace("//:", "//default:")  # so that it shares nothing with the threads
+        lock = api.Lock(url, f"{{a}}:{api.__name__}", 600, engine=kind)  # not in a slot of the seed
+        assert await result(lock.acquire(blocking=False))
+        idle.wait()
+        await result(lock.release())
+
+    side_by_side(use, cases)
 
 
 @both_apis
 def test_locks_by_key(kind, api, away):
-    urls = away(0.07)
+    urls = away.nodes(0.07)
     locker, manager = api.Locker(urls, engine=kind), api.RedLock(urls, retry_count=1, engine=kind)
 
     async def use():
@@ -88,7 +138,7 @@ def test_locks_by_key(kind, api, away):
 
 @pytest.mark.parametrize("local_queue", [True, False])
 def test_a_waiter_follows_a_holder_whose_lease_was_renewed(kind, away, local_queue):
-    urls = away(0.07)
+    urls = away.nodes(0.07)
     holder, waiter = (
         RedLock(urls, "name", 3, renew=True, thread_local=False, local_queue=local_queue, engine=kind)
         for _ in range(2)

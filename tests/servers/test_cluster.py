@@ -233,7 +233,7 @@ def test_no_time_left_to_go_to_the_other_server(
     move.end()
     next_try = SlotEngine.next_try
     with monkeypatch.context() as late:
-        late.setattr(SlotEngine, "next_try", lambda engine, votes, *limits: next_try(engine, votes, 0))
+        late.setattr(SlotEngine, "next_try", lambda engine, votes, *limits: next_try(engine, votes, 0, 0))
         with pytest.raises(NodesUnavailable, match="MOVED"):
             lock.acquire(blocking=False)
         assert lock.acquire(blocking=False)
@@ -336,6 +336,19 @@ def test_a_lease_whose_slot_moves(kind: str, cluster: LocalCluster) -> None:
 
 
 @pytest.mark.slow
+def test_close_ends_the_thread_that_looks_after_leases(kind: str, cluster: LocalCluster) -> None:
+    lock = Lock(cluster.url, f"closed {kind}", 600, renew=True, engine=kind)
+    assert lock.acquire()
+    known = lock._engine._cluster
+    known.refresh()
+    thread = known._renewing
+    redbolt.close()
+    eventually(lambda: not thread.is_alive())
+    known.refresh()  # as by a lookup that was under way
+    assert known._renewing is None
+
+
+@pytest.mark.slow
 def test_another_primary(kind: str, cluster: LocalCluster) -> None:
     """A replica takes over because it was asked to. Leases go on there."""
     name = f"primary {kind}"
@@ -414,9 +427,10 @@ def redirected(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     """Set when a caller is told to wait for the move of a slot."""
     event = threading.Event()
 
-    def pause(original: Any, until_ns: int) -> Any:
-        event.set()
-        return original(until_ns)
+    def pause(original: Any, until_ns: int, **options: Any) -> Any:
+        if not options:  # else it is the thread that looks after leases
+            event.set()
+        return original(until_ns, **options)
 
     monkeypatch.setattr("redbolt._engine.cluster.sleep_until", partial(pause, sleep_until))
     monkeypatch.setattr("redbolt._engine.redirected.Sleep", partial(pause, Sleep))

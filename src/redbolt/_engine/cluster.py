@@ -18,9 +18,10 @@ from typing import Any, Final, TypeAlias
 from redis.crc import key_slot
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns, sleep_until
+from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._clients.cluster import SLOTS, UNKNOWN_HOST, Group, read_slots
 from redbolt._clients.host_lists import listed
+from redbolt._engine.choice import on_close
 from redbolt._engine.contract import (
     Engine,
     KeyTracker,
@@ -33,6 +34,7 @@ from redbolt._engine.contract import (
 from redbolt._redis.commands import ACQUIRE, COMMANDS, EXTEND, IN_CLUSTER, QUEUE_JOIN, RELEASE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, validity_end_ns
 from redbolt._redis.server_errors import MOVE_NS, REDIRECTION, is_setup_fault
+from redbolt._redis.timeouts import longest_ns
 from redbolt.node import Node
 
 __all__ = ["UNDO_PAUSE_NS", "Cluster", "Shard", "SlotEngine", "awaits_undo", "cluster_of", "patience_ns"]
@@ -115,6 +117,14 @@ class Cluster:
         self._asking = threading.RLock()
         self._renewing = None
 
+    def close(self) -> None:
+        """Stop looking after leases, since the engines of the servers end their renewals."""
+        with self._lock:
+            self._renewing = None
+            for engine in list(self._engines.values()):
+                engine.renewals.clear()
+        wake_sleepers()
+
     def engine(self, key: bytes, kind: str, make: MakeEngine) -> SlotEngine:
         """The engine for a key. ``make`` returns that of a server."""
         slot = key_slot(key)
@@ -185,9 +195,9 @@ class Cluster:
 
     def _follow(self) -> None:
         """Have the engines of slots that have moved go on with another server. Look after their leases."""
-        for engine in list(self._engines.values()):
-            engine.follow()
-        with self._lock:
+        with self._lock:  # two threads at once could leave an engine on the older server, or renew twice
+            for engine in list(self._engines.values()):
+                engine.follow()
             if self._renewing is None and self._renewals():
                 self._renewing = threading.Thread(
                     target=self._renew_moving, name="redbolt-cluster", daemon=True
@@ -202,8 +212,8 @@ class Cluster:
         """Renew leases whose keys are on their way from one server to another: the agent cannot. This goes on
         until no renewal has failed for a whole lease.
         """
-        failed_ns = now_ns()
-        while True:
+        failed_ns, thread = now_ns(), threading.current_thread()
+        while self._renewing is thread:
             renewals = self._renewals()
             for renewal in renewals:
                 if renewal.is_stuck():
@@ -212,9 +222,10 @@ class Cluster:
             lengths_ns = [renewal.length_ms * 1_000_000 for renewal in renewals]
             with self._lock:
                 if not renewals or now_ns() > failed_ns + max(lengths_ns):
-                    self._renewing = None
+                    if self._renewing is thread:
+                        self._renewing = None
                     return
-            sleep_until(now_ns() + min(lengths_ns) // _CHECKS)
+            sleep_until(now_ns() + min(lengths_ns) // _CHECKS, unless=lambda: self._renewing is not thread)
 
 
 class SlotEngine(Engine):
@@ -256,12 +267,15 @@ class SlotEngine(Engine):
             for renewal in list(self.renewals):
                 renewal.follow()
 
-    def next_try(self, votes: Votes, until_ns: int, move_ns: int = 0) -> tuple[Engine, int] | None:
+    def next_try(
+        self, votes: Votes, started_ns: int, limit_ns: int, move_ns: int = 0
+    ) -> tuple[Engine, int] | None:
         """Where to repeat a request that found no quorum, and after what pause in ns. None: it is not to be
         repeated. ``move_ns`` extends the limit while the slot moves.
         """
         if votes.verdict != UNDECIDED:
             return None
+        until_ns = started_ns + limit_ns
         [(vote, text)] = votes.outcomes()
         found = re.search(REDIRECTION, text) if vote == FAULT else None
         if found is None:
@@ -275,6 +289,7 @@ class SlotEngine(Engine):
         elif what == "TRYAGAIN":
             self._target = self._target or self.inner
         if address is not None:
+            until_ns = started_ns + longest_ns(limit_ns)  # connecting may have used up the lower bound
             host, _, port = address.rpartition(":")
             host = host.strip("[]")
             place = self._place(self._shard.address[0] if host in UNKNOWN_HOST else host, int(port))
@@ -302,8 +317,7 @@ class SlotEngine(Engine):
 
     def attempt_again(self, votes: Votes, *arguments: Any) -> bool:
         """Repeat an attempt that found no quorum, if a server has said where it belongs."""
-        until_ns = votes.started_ns + patience_ns(arguments)
-        for engine in self._tries(votes, until_ns):
+        for engine in self._tries(votes, patience_ns(arguments)):
             if awaits_undo(engine, arguments):
                 sleep_until(now_ns() + UNDO_PAUSE_NS)
             elif engine.attempt(votes, *arguments):
@@ -312,12 +326,12 @@ class SlotEngine(Engine):
 
     def round_again(self, votes: Votes, *arguments: Any, move_ns: int = MOVE_NS) -> None:
         """Repeat a round that found no quorum, if a server has said where it belongs."""
-        until_ns = votes.started_ns + arguments[4]
-        for engine in self._tries(votes, until_ns, move_ns):
+        for engine in self._tries(votes, arguments[4], move_ns):
             engine.round(votes, *arguments)
 
-    def _tries(self, votes: Votes, until_ns: int, move_ns: int = 0) -> Iterator[Engine]:
-        while (step := self.next_try(votes, until_ns, move_ns)) is not None:
+    def _tries(self, votes: Votes, limit_ns: int, move_ns: int = 0) -> Iterator[Engine]:
+        started_ns = votes.started_ns
+        while (step := self.next_try(votes, started_ns, limit_ns, move_ns)) is not None:
             engine, pause_ns = step
             if pause_ns:
                 sleep_until(now_ns() + pause_ns)
@@ -559,4 +573,10 @@ def _after_fork() -> None:
         cluster.after_fork()
 
 
+def _close() -> None:
+    for cluster in list(_clusters.values()):
+        cluster.close()
+
+
 process.on_fork(_after_fork)
+on_close(_close)

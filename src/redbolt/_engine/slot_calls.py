@@ -155,15 +155,15 @@ class SlotLoopEngine:
         self, there: Any, method: str, votes: Votes, arguments: tuple[Any, ...], limit_ns: int
     ) -> Any:
         """Make a request of the loop, and repeat it if a server has said where it belongs."""
-        until_ns = 0
+        started_ns = 0
         while True:
             try:
                 result = await getattr(there, method)(votes, *arguments)
             except BaseException:
                 there.cancel(votes)
                 raise
-            until_ns = until_ns or votes.started_ns + limit_ns
-            step = self.engine.next_try(votes, until_ns, MOVE_NS if method == "round" else 0)
+            started_ns = started_ns or votes.started_ns
+            step = self.engine.next_try(votes, started_ns, limit_ns, MOVE_NS if method == "round" else 0)
             if step is None:
                 return result
             engine = step[0]
@@ -171,7 +171,7 @@ class SlotLoopEngine:
                 await self.sleep_until(votes.ended_ns + step[1])
                 engine = self.engine.inner
             while method == "attempt" and awaits_undo(engine, arguments):
-                if now_ns() >= until_ns:
+                if now_ns() >= started_ns + limit_ns:
                     return result
                 await self.sleep_until(now_ns() + UNDO_PAUSE_NS)
             there = self._of_loop(engine)

@@ -43,7 +43,7 @@ REDLOCK_LIMIT: Final = DefaultTimeout(0.05)  # for locks that need only a majori
 _DEFAULT_LEASE: Final = 30.0
 _NODE_LIMIT: Final = DefaultTimeout(1.0)
 _LONGEST_MS: Final = 1000  # the upper bound of an adaptive timeout
-_LONGEST_DIALED_MS: Final = 3000  # TLS and redis-py's own handshake take many more round trips
+_LONGEST_DIALED_MS: Final = 3000  # TLS, redis-py's handshake and finding a primary take more round trips
 _MOST_REPLICAS: Final = 1000
 _REPLICA_LIMIT: Final = 0.1
 _FSYNC_LIMIT: Final = 2.0  # replicas report once a second what they have on disk
@@ -63,7 +63,7 @@ def check_node_timeout(timeout: Seconds, nodes: tuple[Node, ...], length_ms: int
     least_ms = milliseconds(timeout, "node_timeout")
     if not isinstance(timeout, DefaultTimeout):
         return least_ms * 1_000_000
-    most_ms = _LONGEST_DIALED_MS if any(node.dialer for node in nodes) else _LONGEST_MS
+    most_ms = _LONGEST_DIALED_MS if any(node.dialer or node.discovery for node in nodes) else _LONGEST_MS
     return adaptive_ns(least_ms, min(most_ms, length_ms // 4))
 
 
