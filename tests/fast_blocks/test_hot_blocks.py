@@ -62,6 +62,17 @@ def test_a_transaction(valkey, rival, writes):
     rival.nothing_is_left()
 
 
+def test_transactions_share_their_checked_keys_only_if_those_are_the_same(valkey, rival):
+    def commands(*keys, url=valkey.url):
+        return redbolt.Lock(url, rival.name).transaction(*keys)._call.commands
+
+    stock = commands("stock")
+    assert commands("stock") is stock
+    assert commands("stock", url=f"{valkey.url}?client_name=other") is not stock
+    assert commands("stock") != commands("price")
+    assert commands(redbolt.Field("stock", 1)) != commands(redbolt.Field("stock", 1.0))
+
+
 def test_another_thread_waits_for_it(valkey, rival):
     entered = threading.Event()
 

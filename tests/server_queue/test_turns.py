@@ -1,10 +1,12 @@
 """A release serves one waiting process, in the order of arrival."""
 
+from unittest.mock import Mock
+
 import pytest
 from redis.crc import key_slot
 
 from redbolt import LockLost
-from redbolt._waiting import server_queue
+from redbolt._waiting import server_queue, turn
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.servers.test_cluster import Move
 from tests.support.clients import eventually, raw
@@ -39,6 +41,46 @@ def test_a_holder_that_comes_again_goes_to_the_end(rivals, face):
     holder.acquire()
     rivals.listed(2 if "Semaphore" in face else 3)
     rivals.serve(*others, holder)
+
+
+@pytest.fixture
+def always_pauses(monkeypatch, only_messages):
+    """Each release of a hot lock leaves it free for a moment."""
+    monkeypatch.setattr(server_queue, "jitter", lambda bound: 0.0)
+    monkeypatch.setattr(server_queue, "_FREE_SHARE", 0.06)
+    monkeypatch.setattr("redbolt._waiting.queue.RACE_NS", 60 * 10**9)
+
+
+@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_a_waiter_without_a_reservation_watches_the_key_only_if_it_is_refused(
+    rivals, always_pauses, monkeypatch, face, is_overtaken
+):
+    rivals.face = face
+    holder, other = rivals.holder(), rivals.waiter()
+    holder.release()
+    other.holds()
+    holder.acquire()  # now it knows that the lock is hot
+    rivals.listed(2)
+    other.release()
+    holder.holds()
+    waiter, stranger = rivals.waiter(), rivals.new()
+    follow, followed = server_queue.Ticket._follow, []
+
+    def follow_late(*arguments):
+        followed.append(is_overtaken and stranger.acquire().holds())
+        return follow(*arguments)
+
+    monkeypatch.setattr(server_queue.Ticket, "_follow", follow_late)
+    monkeypatch.setattr(turn, "Notifications", watching := Mock(wraps=turn.Notifications))
+    holder.release()
+    if is_overtaken:
+        eventually(lambda: watching.called)
+        assert not waiter.got.done()
+        stranger.release()
+    rivals.serve(waiter)
+    assert followed
+    assert watching.called == is_overtaken
 
 
 def test_a_semaphore_serves_as_many_as_it_has_permits(rivals):

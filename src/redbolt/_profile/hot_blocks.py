@@ -13,7 +13,7 @@ from typing import Any
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import run
+from redbolt._engine.drivers import LockSpec, run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.fast_blocks import holders
@@ -34,6 +34,7 @@ class HotBlock(PythonBlock):
     """See the module."""
 
     queue: Queue
+    spec: LockSpec
 
     def is_wanted(self) -> bool:
         return self.queue.name.users() is not None or bool(self.queue.waiters)
@@ -80,8 +81,8 @@ def enter_hot(
     if not spec.has_queue:
         return False
     started_ns = now_ns()
-    block.queue = queue
-    block.take(Outcome(b"", started_ns, 0, [], 0, REFUSED))
+    refusal: Any = Outcome(b"", started_ns, 0, [], 0, REFUSED)
+    block.queue, block.spec, block.votes = queue, spec, refusal
     begun.append(block)
     waiter = Waiter(spec, engine, block.caller.owner, True, reader, block.label)
     deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)

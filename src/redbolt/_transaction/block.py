@@ -179,7 +179,10 @@ class BlockTransaction(Transaction):
         if not fast.end(lock):
             receipt_names.append(name)
             return b""
-        self._commit = Commit(LockSpec(fast.key, 0, 1, 0, lock._profile.options.node_timeout_ns))
+        if isinstance(fast, HotBlock):
+            self._commit = Commit(fast.spec)
+        else:
+            self._commit = Commit(LockSpec(fast.key, 0, 1, 0, lock._profile.options.node_timeout_ns))
         self._commit.prepare(script, receipt, arguments)
         return name
 

@@ -41,7 +41,6 @@ class Call(Generic[L]):
     """
 
     __slots__ = (
-        "_given",
         "acquire_all",
         "commands",
         "decode",
@@ -53,7 +52,6 @@ class Call(Generic[L]):
         "spec",
     )
 
-    _given: Sequence[object] | None
     commands: bytes
     items: dict[Item, None]
     keys: DataKeys
@@ -72,15 +70,21 @@ class Call(Generic[L]):
         self.options = options
         self.queue: Queue | None = None
         lock = locks[0]
-        ahead = self._find_ahead(lock) if lock._key in names and acquire_all is None else None
-        # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.
-        self._given = keys if _STRINGS.issuperset(map(type, keys)) else None
-        if ahead is not None and ahead._given == keys:
-            self.keys, self.items, self.commands = ahead.keys, ahead.items, ahead.commands
+        entry = names.get(lock._key) if acquire_all is None else None
+        name = None if entry is None else entry()
+        last = None
+        if name is not None:
+            self._find_queue(lock)
+            last = name.last_read
+        if last is not None and last[0] is lock._engine and last[1] == keys:
+            _, _, self.keys, self.items, self.commands = last
         else:
             self.keys = DataKeys(lock._engine, [each._key for each in locks])
             self.items = self.keys.items(keys)
             self.commands = reading(self.items)
+            # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.
+            if name is not None and _STRINGS.issuperset(map(type, keys)):
+                name.last_read = lock._engine, tuple(keys), self.keys, self.items, self.commands
         self.decode = decode is not None and check_bool(decode, "decode")
         if decode is None and lock._profile.nodes[0].key_form.decodes:
             _warn_of_bytes()
@@ -89,9 +93,11 @@ class Call(Generic[L]):
         """See `for_clients_of`."""
         return for_clients_of(self.locks, error)
 
-    def _find_ahead(self, lock: L) -> Call[Any] | None:
-        """The call of the last waiter, if that is a transaction on an equal lock. Notes where it waits."""
+    def _find_queue(self, lock: L) -> None:
+        """Note where the last waiter waits, if that is a transaction on an equal lock."""
         for queue in queues_of(lock._key, lock._layout.acquire):
+            if not queue.waiters:
+                continue
             try:
                 waiter = queue.waiters[-1]
             except IndexError:
@@ -103,8 +109,7 @@ class Call(Generic[L]):
                 and waiter.accepts_handoff
             ):
                 self.queue, self.spec = queue, waiter.target
-                return place.call
-        return None
+                return
 
 
 class Place(Reader):

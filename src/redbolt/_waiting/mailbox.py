@@ -102,9 +102,10 @@ class Mailbox:
         self.used_ns = now_ns()
         idle = _idle_of(self.engine)
         idle.append(self)
-        for oldest in idle[:-_MOST_IDLE]:
-            if _take(idle, oldest):
-                oldest.close()
+        if len(idle) > _MOST_IDLE:
+            for oldest in idle[:-_MOST_IDLE]:
+                if _take(idle, oldest):
+                    oldest.close()
 
     def close(self) -> None:
         """End its use of the connection."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._engine import Engine
@@ -20,9 +20,11 @@ class _Name(list[tuple[Command, weakref.ref[Queue]]]):
 
     Attributes:
         users: refers to what `use` has returned, for as long as anything keeps that.
+        last_read: what the last transaction on the key has read; see `redbolt._transaction.call`.
     """
 
     users: Callable[[], object] = staticmethod(lambda: None)
+    last_read: Any = None
 
     def use(self) -> object:
         """Return what a backend keeps, and a hold that outlives its backend."""

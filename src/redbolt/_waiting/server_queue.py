@@ -21,8 +21,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Generator
-from functools import lru_cache
-from hashlib import sha1
 from typing import Any, Final, NamedTuple
 
 from redbolt._base import process
@@ -40,18 +38,19 @@ from redbolt._engine import (
 )
 from redbolt._engine.drivers import OpenTracker, Sender, Step, Try, Wait
 from redbolt._redis.commands import ACQUIRE, HAND_OFF, QUEUE_CALL, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT
-from redbolt._redis.keys import companion, has_stray_braces
-from redbolt._redis.packing import pack_command, unpack_commands
+from redbolt._redis.keys import has_stray_braces
 from redbolt._redis.quorum import GRANTED, drift_ns, validity_end_ns
 from redbolt._redis.server_errors import meaning_of, passes
 from redbolt._waiting.mailbox import Mailbox, idle_mailbox
 from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting
+from redbolt._waiting.queue_format import format_of, keys_of_queue, values_of
 from redbolt.lease import Lease
 from redbolt.retry import jitter
 
 __all__ = ["Outcome", "Ticket", "keys_of_queue", "why_no_queue"]
 
 _RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
+_RESERVED_DRIFT_NS: Final = drift_ns(_RESERVED_MS, 0.01)
 _FRESH_NS: Final = 100_000_000  # a transaction begins on a reservation that is at most this old
 _NEAR_NS: Final = (
     10_000_000  # and only with such a round trip: the agent may have to connect before it renews
@@ -65,24 +64,15 @@ _MOST_BUSY: Final = 5  # so many such changes in a row end the sleep at any plac
 _ENDLESS_NS: Final = 5_000_000_000  # between checks of a key without a TTL
 _LIFE_MS: Final = 60_000  # the queue outlives the key by so much
 _REFRESH_NS: Final = 30_000_000_000
-_MOST_CACHED: Final = 64
 _FREE_SHARE: Final = 0.06  # of the time; see rule 6
 _FREE_EVERY_NS: Final = 50_000_000
+_FREE_EVERY_TURNS: Final = 8  # if they take longer
 _LONGEST_FREE_NS: Final = 20_000_000
 _REFUSED_NS: Final = 600_000_000_000  # a server without a queue is not asked again for so long
 _MOST_READ: Final = 2_000  # bytes of the commands whose replies come with a reservation
 
 _IN_QUEUE: Final = Waiting("queue", "other processes are ahead in the queue on the server")
 _refusals: weakref.WeakKeyDictionary[Engine, tuple[str, int]] = weakref.WeakKeyDictionary()
-
-
-@lru_cache(_MOST_CACHED)
-def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
-    """The keys of the tickets and of the sleepers."""
-    tickets = companion("redbolt_queue", key)
-    if b"{" in key:  # the locks "a" and "{a}" must not serve each other's waiters
-        tickets += b":tickets"
-    return tickets, tickets + b":sleepers"
 
 
 def why_no_queue(queue: Queue, key: bytes) -> str:
@@ -123,27 +113,23 @@ class Ticket:
         is_held: whether the process has the lock, and its release gives up the place.
     """
 
-    is_first = tries_now = is_held = False
-    _is_listed = _has_tried = False
-    _mailbox: Mailbox | None = None
-    _is_behind = False  # whether it has others ahead, so that getting the lock overtakes them
-    _was_alone = False  # whether it found neither a queue nor a holder
-    _joins = _busy_checks = _tracked_ns = 0
-    _joined_ns = _round_trip_ns = _held_ns = 0
-    _check_ns = 0  # when it joins, or joins again to check its place
-    _delay_ns = 0  # from a change of the key to the check
-    _first_seen = ""
-    _reading: tuple[bytes, tuple[bytes, ...], tuple[bytes, ...]] = b"", (), ()
-
     def __init__(self, engine: Sender, queue: Queue, waiter: Waiter) -> None:
+        self.is_first = self.tries_now = self.is_held = self._is_listed = self._has_tried = False
+        self._mailbox: Mailbox | None = None
+        self._is_behind = False  # whether it has others ahead, so that getting the lock overtakes them
+        self._was_alone = False  # whether it found neither a queue nor a holder
+        self._joins = self._busy_checks = self._tracked_ns = 0
+        self._joined_ns = self._round_trip_ns = self._held_ns = 0
+        self._check_ns = 0  # when it joins, or joins again to check its place
+        self._delay_ns = 0  # from a change of the key to the check
+        self._first_seen = ""
         spec = self._spec = waiter.target
         self._engine, self._generation = queue.engine, process.generation
-        self._keys = keys_of_queue(spec.key)
         self._value = new_token(waiter.label or b":::")
         self._arrival, queue.arrival = queue.arrival, b""
         self._was_hot = queue.is_hot()
         self._node = self._reserved_ms = 0
-        nodes = engine.nodes
+        nodes, reads = engine.nodes, None
         if len(nodes) > 1:
             away = engine.unavailable()
             self._node = next((index for index in queue.order if not away >> index & 1), 0)
@@ -152,7 +138,12 @@ class Ticket:
             reader = waiter.reader
             is_long = spec.is_renewed and spec.lease_ms >= _LONG_LEASE_MS
             if reader is not None and is_long and len(reader.commands) <= _MOST_READ:
-                self._reading = _reading(reader.commands, nodes[0].username)
+                reads = reader.commands
+        self._format = format_of(spec.key, reads, nodes[0].username)
+        self._keys = self._format.keys
+        # The release is prepared now: while the lock is held, all other processes wait for such work.
+        self._leaving = Reader(self._format.leave(self._value), 1) if len(nodes) == 1 else None
+        self._lot = jitter(1.0) if self._reserved_ms and self._was_hot else 1.0  # a low one pauses; rule 6
 
     # ---- waiting ----
 
@@ -184,10 +175,9 @@ class Ticket:
                         yield from self._take(engine, waiter, granted)
                     )
                 if subject == b"first":
-                    self._become_first(waiter, tries_now=True)
-                    if pause_ns := int(rest) * 1000:
-                        yield Wait(engine.wake_event(), min(until_ns, now_ns() + pause_ns))
-                    return False
+                    return (
+                        yield from self._follow(engine, queue, waiter, int(rest) * 1000, until_ns, granted)
+                    )
                 self._check_ns = 0
             elif what == TRACKING_LOST and index == self._node:
                 mailbox.node = -1
@@ -214,7 +204,7 @@ class Ticket:
         self._is_behind = False
         sleeper, spec, votes = b"", self._spec, engine.votes()
         if mailbox is not None:
-            sleeper = b"%b %d %d %b" % (mailbox.channel, self._joins, self._reserved_ms, self._reading[0])
+            sleeper = b"%b %d %d %b" % (mailbox.channel, self._joins, self._reserved_ms, self._format.digest)
         extra = (*self._keys, self._arrival, sleeper)
         self._is_listed = True
         yield Try(
@@ -321,11 +311,25 @@ class Ticket:
             return False
         if now_ns() > self._joined_ns + _FRESH_NS or self._round_trip_ns > _NEAR_NS:
             return False
-        until_ns = validity_end_ns(self._joined_ns, _RESERVED_MS, drift_ns(_RESERVED_MS, 0.01))
-        votes: Any = Outcome(self._value, self._joined_ns, until_ns, _values(data))
+        until_ns = validity_end_ns(self._joined_ns, _RESERVED_MS, _RESERVED_DRIFT_NS)
+        votes: Any = Outcome(self._value, self._joined_ns, until_ns, values_of(data))
         waiter.reader.receive(self._value, votes)
         granted(votes)
         return True
+
+    def _follow(
+        self, engine: Sender, queue: Queue, waiter: Waiter, pause_ns: int, until_ns: int,
+        granted: Callable[[Votes | Lease], None],
+    ) -> Generator[Step, Any, bool]:  # fmt: skip
+        """Become the first without a reservation. If the lock is probably free, try before watching it."""
+        self._become_first(waiter, tries_now=True)
+        if pause_ns:
+            yield Wait(engine.wake_event(), min(until_ns, now_ns() + pause_ns))
+        elif self._reserved_ms or isinstance(queue, SharedQueue):
+            return False
+        if waiter.dismissed or not queue.is_first(waiter) or queue.outage or now_ns() >= until_ns:
+            return False
+        return (yield from self._attempt(engine, waiter, self._spec.arguments(waiter.new_token()), granted))
 
     def _take(
         self, engine: Sender, waiter: Waiter, granted: Callable[[Votes | Lease], None]
@@ -380,26 +384,25 @@ class Ticket:
     def give_up(self, engine: Sender, queue: Queue, waiter: Waiter) -> None:
         """The waiter leaves. If it has not got the lock, the next one of the process takes its place."""
         waiter.tracker = None
+        if self.is_held:
+            self._put_back_mailbox()
+            return
         if not self._held_ns and not waiter.accepted and len(queue.waiters) > 1:
             queue.arrival = self._arrival
         self._quit(engine)
 
     def leaving(self) -> Reader | None:
         """The command that gives up the place, to send behind the release. `leave` has to follow."""
-        if len(self._engine.nodes) > 1:
-            return None
-        pause_ns = 0
-        if self._reserved_ms and self._was_hot:
-            turn_ns = now_ns() - self._held_ns + self._round_trip_ns
-            every_ns = max(_FREE_EVERY_NS, 8 * turn_ns)
-            if jitter(every_ns) < turn_ns:
-                pause_ns = min(int(every_ns * _FREE_SHARE), _LONGEST_FREE_NS)
-        digest, keys, reads = self._reading
-        script: Any = QUEUE_LEAVE.variants[0][:2]
-        words = (*script, b"%d" % (3 + len(keys)), self._spec.key, *self._keys, *keys)
-        return Reader(
-            pack_command((*words, b"leave", self._value, b"%d" % (pause_ns // 1000), digest, *reads)), 1
-        )
+        if self._lot * _FREE_EVERY_TURNS >= 1:
+            return self._leaving
+        turn_ns = now_ns() - self._held_ns + self._round_trip_ns
+        every_ns = max(_FREE_EVERY_NS, _FREE_EVERY_TURNS * turn_ns)
+        if self._lot * every_ns >= turn_ns:
+            return self._leaving
+        free_ns = min(int(every_ns * _FREE_SHARE), _LONGEST_FREE_NS)
+        # The lock is also free while the message and the next attempt travel.
+        pause_ns = max(free_ns - self._round_trip_ns, free_ns // 2)
+        return Reader(self._format.leave(self._value, b"%d" % (pause_ns // 1000)), 1)
 
     def leave(self, engine: Sender, queue: Queue, votes: Votes | None = None) -> None:
         """Give up the place after the release, unless ``votes`` confirm that `leaving` did."""
@@ -419,24 +422,3 @@ class Ticket:
                 threads.round(threads.votes(), QUEUE_LEAVE, spec.key, args, 1, spec.node_timeout_ns, node)
             else:
                 engine.undo(spec.key, self._value, node, QUEUE_LEAVE, self._keys)
-
-
-@lru_cache(_MOST_CACHED)
-def _reading(commands: bytes, user: str | None) -> tuple[bytes, tuple[bytes, ...], tuple[bytes, ...]]:
-    """The digest, keys and words with which a holder sends data to a waiter. It sends only what it reads
-    itself, and only to the same user: a script has to declare its keys, and has the rights of its caller.
-    """
-    reads = unpack_commands(commands)
-    digest = sha1(repr(user).encode() + commands, usedforsecurity=False).hexdigest().encode()
-    words = [word for name, _, *field in reads for word in (name, *(field or [b""]))]
-    return digest, tuple(read[1] for read in reads), tuple(words)
-
-
-def _values(data: bytes) -> list[bytes | None]:
-    """The values in a message; see ``queue.lua``."""
-    values: list[bytes | None] = []
-    while data:
-        length, _, data = data.partition(b":")
-        values.append(data[: int(length)] if length else None)
-        data = data[int(length or 0) :]
-    return values

@@ -31,7 +31,7 @@ if action == 'join' then
     local time = call('time')
     arrival = time[1] .. string.format('%06d', time[2])
   end
-  local life = math.min(math.max(left, 0), 3600000) + ARGV[5]
+  local life = string.format('%d', math.min(math.max(left, 0), 3600000) + ARGV[5])
   call('zadd', tickets, arrival, ticket)
   call('pexpire', tickets, life)
   local place = call('zrank', tickets, ticket)
@@ -41,7 +41,7 @@ if action == 'join' then
   else
     call('hdel', sleepers, ticket)
   end
-  return {ok = string.format('%d %s %.0f %.32s', place, arrival, left, call('zrange', tickets, 0, 0)[1])}
+  return {ok = string.format('%d %s %.0f %.32s', place, arrival, left, call('zrange', tickets, '0', '0')[1])}
 end
 
 if action == 'call' then
@@ -79,7 +79,9 @@ local function data()
   return size <= 16000 and table.concat(values) or ''
 end
 
-local was_first = call('zrank', tickets, ticket) == 0
+local front = call('zrange', tickets, '0', '1')
+local was_first = front[1] == ticket
+local first = front[was_first and 2 or 1]
 call('zrem', tickets, ticket)
 if action == 'quit' then
   call('hdel', sleepers, ticket)
@@ -89,7 +91,6 @@ if action == 'quit' then
 end
 local pause = ARGV[3] or '0'
 while true do
-  local first = call('zrange', tickets, 0, 0)[1]
   local sleeper = first and was_first and call('hget', sleepers, first)
   if not sleeper then
     return first and 1 or 0
@@ -111,4 +112,5 @@ while true do
   if reserved then
     call('del', lock)
   end
+  first = call('zrange', tickets, '0', '0')[1]
 end
