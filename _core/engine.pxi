@@ -4,6 +4,7 @@ import atexit
 import os
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cython cimport freelist
 
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
@@ -61,6 +62,7 @@ cdef bytes fresh_token(bytes label=None):
     return token
 
 
+@freelist(8)
 cdef class Votes:
     """The result of one request; see `redbolt._engine.Votes`."""
 
@@ -251,13 +253,17 @@ cdef class Engine:
     ):
         """Try once to acquire a lock, and undo the attempt if it was not granted."""
         cdef Request r
-        if self.generation != rb_generation:
-            self.set_up()
-        memset(&r, 0, sizeof(r))
-        r.engine = self.e
-        r.asked = <uint64_t>nodes
+        self.new_attempt(&r, nodes)
         run_try(&r, votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns, try_index(command), extra)
         return votes.verdict == GRANTED
+
+    cdef inline int new_attempt(self, Request* r, int64_t nodes) except -1:
+        if self.generation != rb_generation:
+            self.set_up()
+        memset(r, 0, sizeof(Request))
+        r.engine = self.e
+        r.asked = <uint64_t>nodes
+        return 0
 
     def round(
         self,
@@ -336,6 +342,16 @@ cdef class Engine:
         WakeEvent wake_event=None,
     ):
         """Have the agent renew a lease that was just granted."""
+        return self.start_renewal(
+            key, token, maybe_written, lease_ms, quorum, drift_ns, node_timeout_ns, started_ns, valid_until_ns,
+            until_ns, renew_index(command), restore_index(restore), wake_event,
+        )  # fmt: skip
+
+    cdef Renewal start_renewal(
+        self, bytes key, bytes token, int64_t maybe_written, int64_t lease_ms, int quorum, int64_t drift_ns,
+        int64_t node_timeout_ns, int64_t started_ns, int64_t valid_until_ns, int64_t until_ns, int command,
+        int restore, WakeEvent wake_event,
+    ):  # fmt: skip
         cdef RenewedLease* k
         if self.generation != rb_generation:
             self.set_up()
@@ -463,11 +479,7 @@ cdef class FastPath:
         cdef Request r
         if known_generation != rb_generation or not self.key:
             return None
-        if self.engine.generation != rb_generation:
-            self.engine.set_up()
-        memset(&r, 0, sizeof(r))
-        r.engine = self.engine.e
-        r.asked = <uint64_t>-1
+        self.engine.new_attempt(&r, -1)
         if token is None and label is not None:
             token = fresh_token(label)
             r.fresh = True

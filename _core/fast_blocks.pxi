@@ -3,81 +3,102 @@
 # another thread nor a signal handler can come in between.
 
 import sys
+import threading
 
-from cpython.contextvars cimport PyContextVar_Set
+from cpython.contextvars cimport PyContextVar_Set, get_value
 from cpython.weakref cimport PyWeakref_NewRef
-from cython cimport final, no_gc_clear
+from cython cimport final, freelist, no_gc_clear
+
+cdef extern from "Python.h":
+    dict PyObject_GenericGetDict(object instance, void* context)
+    void* class_attribute "_PyType_Lookup"(type kind, object name)
+
+cdef object get_frame = sys._getframe
+cdef object thread_name = threading.Thread.name
+cdef dict of_threading = vars(threading), of_process = vars(_process)
+
+
+cdef inline dict vars_of(instance):
+    return PyObject_GenericGetDict(instance, NULL)
+
+
+cdef inline object name_of_thread(thread):
+    """``thread.name``, without the Python call of the standard property."""
+    return thread._name if class_attribute(type(thread), "name") == <void*>thread_name else thread.name
 
 
 @final
 cdef class FastBlocks:
     """Begins the fast blocks of one profile; see `redbolt._holders.fast_blocks.FastBlocks`."""
 
-    cdef object shared, kind, plain, terms, thread_kind, wake_event
-    cdef object lease_ms, quorum, drift_ns, node_timeout_ns, acquire, renew, restore, delete, delete_latch
-    cdef object context, of_thread, label_for, between, skipped
+    cdef object shared, terms, thread_kind, wake_event, context, of_thread
+    cdef object acquire, renew, restore, delete, delete_latch
+    cdef int acquire_index, renew_index, restore_index, delete_index, quorum
+    cdef int64_t lease_ms, drift_ns, node_timeout_ns
+    cdef type kind
+    cdef tuple plain
     cdef dict holders, names
-    cdef bint renewed, has_plain_key
+    cdef bint renewed, has_plain_key, is_reentrant
     cdef int generation
 
     def __cinit__(self, shared, kind, tuple plain, layout, options, bint has_plain_key):
         self.shared = shared
         self.holders, self.names = shared.holders, shared.names
-        self.context, self.of_thread, self.label_for = shared.context, shared.of_thread, shared.label_for
-        self.between, self.skipped = shared.between, shared.skipped
+        self.context, self.of_thread = shared.context, shared.of_thread
         self.thread_kind = threading.local
-        self.kind, self.plain, self.has_plain_key = kind, plain, has_plain_key
+        self.kind, self.plain, self.has_plain_key = <type>kind, plain, has_plain_key
         self.terms = options.terms
         self.lease_ms, self.drift_ns, self.renewed = self.terms.lease_ms, self.terms.drift_ns, self.terms.renewed
         self.quorum, self.node_timeout_ns = options.quorum, options.node_timeout_ns
         self.acquire, self.renew, self.restore = layout.acquire, layout.renew, layout.restore
         self.delete, self.delete_latch = layout.delete, layout.delete_latch
+        self.acquire_index, self.delete_index = self.acquire.index, self.delete.index
+        if self.renewed:
+            self.renew_index, self.restore_index = renew_index(self.renew), restore_index(self.restore)
+        self.is_reentrant = layout.is_reentrant
 
     cdef inline bint is_same_process(self) except -1:
         """Whether there was no fork that Python has not noticed, and threads have not become greenlets."""
-        return known_generation == rb_generation and threading.local is self.thread_kind
+        return known_generation == rb_generation and of_threading["local"] is self.thread_kind
 
     cdef inline bint is_unused(self, bytes key) except -1:
         return key not in self.names and key not in self.holders
 
     cdef bint has_plain_methods(self, dict attributes) except -1:
         """Whether no derived class and no test has replaced the methods that a block stands for."""
-        for name, method in <tuple>self.plain:
-            if getattr(self.kind, name) is not method or name in attributes:
+        for name, method in self.plain:
+            if class_attribute(self.kind, name) != <void*>method or name in attributes:
                 return False
         return True
 
-    cdef bytes label(self, caller, frame):
-        """As `redbolt._holders.labels.place_label`."""
-        while self.skipped(frame.f_globals.get("__name__", "")) and frame.f_back is not None:
-            frame = frame.f_back
-        return self.label_for(caller, frame.f_code.co_filename, frame.f_lineno)
-
     cpdef FastBlock prepare(self, lock, task, bytes commands=None, int count=0):
         """A block of the calling thread, or of a task, whose attempt is not sent yet. None if it cannot be fast."""
-        cdef dict attributes = lock.__dict__
+        cdef dict attributes = vars_of(lock)
         cdef bytes key = attributes["_key"]
         cdef FastBlock block
+        cdef Place place
         if not (key and self.is_unused(key) and self.is_same_process() and self.has_plain_methods(attributes)):
             return None
         block = FastBlock.__new__(FastBlock)
         block.blocks, block.key, block.terms, block.generation = self, key, self.terms, rb_generation
         block.lock = PyWeakref_NewRef(lock, None)
         block.engine = attributes["_engine"]
-        block.process_generation = _process.generation
+        block.process_generation = of_process["generation"]
         if self.generation != rb_generation:
             self.wake_event = self.shared.wake_event_of(block.engine)
             self.generation = rb_generation
-        frame = sys._getframe(1)
-        block.anchor = self.shared.anchor_of_block() if frame.f_code.co_name in self.between else frame
+        frame = get_frame(1)
+        place = place_of(self.shared, frame)
+        block.anchor = self.shared.anchor_of_block() if place.is_between else frame
         if task is None:
             block.caller = getattr(self.of_thread, "caller", None)
-            if block.caller is None or block.caller.generation != block.process_generation:
+            if block.caller is None or block.caller.generation is not block.process_generation:
                 block.caller = self.shared.calling_thread()
         else:
-            block.caller, block.is_of_task = task, True
+            block.caller, block.is_of_task = PyWeakref_NewRef(task, None), True
         if self.has_plain_key:
-            block.value = fresh_token(self.label(block.caller.thread.name if task is None else task.get_name(), frame))
+            name = name_of_thread(block.caller.thread) if task is None else task.get_name()
+            block.value = fresh_token(place_label(self.shared, name, frame, place))
         else:
             block.layout = lock._make_layout(key, block.engine.nodes)
             block.value = block.layout.new_token() if block.layout.makes_tokens else fresh_token()
@@ -96,6 +117,7 @@ cdef class FastBlocks:
 
 
 @final
+@freelist(8)
 @no_gc_clear  # __dealloc__ needs the tables
 cdef class FastBlock:
     """One block and its lease; see `redbolt._holders.fast_blocks.FastBlock`."""
@@ -123,19 +145,13 @@ cdef class FastBlock:
         """Send the attempt. A task awaits the result."""
         cdef FastBlocks b = self.blocks
         cdef Request r
-        cdef Engine engine
         extra = () if self.layout is None else self.layout.extra
         if isinstance(sender, Engine):
-            engine = <Engine>sender
-            if engine.generation != rb_generation:
-                engine.set_up()
-            memset(&r, 0, sizeof(r))
-            r.engine = engine.e
-            r.asked = <uint64_t>-1
+            (<Engine>sender).new_attempt(&r, -1)
             r.fresh = True  # no connection has to be searched for an earlier write of the token
             run_try(
                 &r, self.votes, self.key, self.value, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns,
-                b.acquire.index, extra,
+                b.acquire_index, extra,
             )  # fmt: skip
             return None
         return sender.attempt(
@@ -146,31 +162,57 @@ cdef class FastBlock:
         """Begin the block if the attempt was granted, and the name is still unused."""
         cdef FastBlocks b = self.blocks
         cdef Votes votes = self.votes
-        cdef dict attributes = lock.__dict__
+        cdef dict attributes = vars_of(lock)
         if votes.verdict == GRANTED and b.renewed:
-            self.renewal = self.engine.renew(
-                self.key, self.value, votes.maybe_written, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns,
-                votes.started_ns, votes.valid_until_ns, 1 << 62, b.renew, b.restore, b.wake_event,
-            )  # fmt: skip
+            self.renewal = self.start_renewal()
         if votes.verdict != GRANTED or not b.is_unused(self.key):
             self.stop()
             return False
         b.holders[self.key] = self.lock
         attributes["_fast_block"] = self
         self.is_open = True
-        if not self.is_of_task and self.layout is not None and self.layout.is_reentrant:
+        if not self.is_of_task and b.is_reentrant:
             self.kept_lock = lock  # the hold outlives this object: the caller may go on through another one
         if not self.is_of_task:
-            outer = b.context.get()
+            outer = get_value(b.context)
             while outer is not None and outer.anchor is None:
                 outer = outer.outer
             self.outer = outer
             PyContextVar_Set(b.context, self)
         return True
 
+    cdef object start_renewal(self):
+        cdef FastBlocks b = self.blocks
+        cdef Votes votes = self.votes
+        if isinstance(self.engine, Engine) and b.is_same_process():
+            return (<Engine>self.engine).start_renewal(
+                self.key, self.value, votes.maybe_written, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns,
+                votes.started_ns, votes.valid_until_ns, 1LL << 62, b.renew_index, b.restore_index, b.wake_event,
+            )  # fmt: skip
+        return self.engine.renew(
+            self.key, self.value, votes.maybe_written, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns,
+            votes.started_ns, votes.valid_until_ns, 1LL << 62, b.renew, b.restore, b.wake_event,
+        )  # fmt: skip
+
+    cdef inline bint is_as_granted(self) noexcept:
+        """Whether no renewal was sent, so that the votes of the attempt still tell which nodes have the token."""
+        if type(self.renewal) is Renewal:
+            return rb_load64(&(<Renewal>self.renewal).k.round_started_ns) == 0
+        return self.renewal is None
+
+    cdef bint is_valid(self) except -1:
+        """Whether the lease is valid, and no renewal is undecided."""
+        if self.renewal is None:
+            return rb_now_ns() < self.votes.valid_until_ns
+        if self.is_as_granted():
+            return rb_now_ns() < rb_load64(&(<Renewal>self.renewal).k.valid_until_ns)
+        return not (self.renewal.lost or self.renewal.awaits_quorum)
+
     cdef int stop(self) except -1:
         self.anchor = self.kept_lock = None
-        if self.renewal is not None:
+        if type(self.renewal) is Renewal:
+            (<Renewal>self.renewal).stop()
+        elif self.renewal is not None:
             self.renewal.stop()
         return 0
 
@@ -185,9 +227,11 @@ cdef class FastBlock:
         cdef int64_t until_ns
         if self.generation != rb_generation or not b.is_same_process():
             return 0.0
+        if task is not None:
+            task = PyWeakref_NewRef(task, None)  # an object has only one weak reference without a callback
         if self.caller is not (task if self.is_of_task else getattr(b.of_thread, "caller", None)):
             return 0.0
-        if not self.is_open or not (self.is_of_task or b.context.get() is self):
+        if not self.is_open or not (self.is_of_task or get_value(b.context) is self):
             return 0.0
         until_ns = self.votes.valid_until_ns if self.renewal is None else self.renewal.valid_until_ns
         return max(0, until_ns - rb_now_ns()) / 1e9
@@ -195,11 +239,10 @@ cdef class FastBlock:
     cpdef bint end(self, lock) except -1:
         """End the block and the renewal, if all that is left to do is to delete the token."""
         cdef FastBlocks b = self.blocks
-        cdef dict attributes = lock.__dict__
-        renewal = self.renewal
+        cdef dict attributes = vars_of(lock)
         if self.generation != rb_generation or not b.is_same_process() or not b.has_plain_methods(attributes):
             return False
-        if rb_now_ns() >= self.votes.valid_until_ns if renewal is None else renewal.lost or renewal.awaits_quorum:
+        if not self.is_valid():
             return False
         if not self.is_open or self.key in b.names:
             return False
@@ -207,7 +250,7 @@ cdef class FastBlock:
         self.unlist()
         del attributes["_fast_block"]
         self.stop()
-        if not self.is_of_task and b.context.get() is self:
+        if not self.is_of_task and get_value(b.context) is self:
             PyContextVar_Set(b.context, self.outer)
         return True
 
@@ -215,20 +258,20 @@ cdef class FastBlock:
         """Whether the only write of the token was the attempt, which the only node has answered."""
         if self.generation != rb_generation or engine.e.nodes > 1 or self.in_transaction:
             return False
-        return self.renewal is None or (<Renewal?>self.renewal).k.round_started_ns == 0
+        return self.is_as_granted()
 
     cpdef release(self, sender):
         """Send the delete. A task awaits the result."""
         cdef FastBlocks b = self.blocks
         cdef Request r
         cdef int64_t written = self.votes.maybe_written
-        if self.renewal is not None:
+        if not self.is_as_granted():
             written |= <int64_t>self.renewal.maybe_written
         arguments = (self.value,) if self.layout is None else self.layout.release(self)[1]
         self.release_votes = Votes.__new__(Votes)
         if isinstance(sender, Engine) and self.is_answered(<Engine>sender):
             memset(&r, 0, sizeof(r))
-            prepare_ask(&r, self.release_votes, b.delete.index, self.key, arguments, b.quorum, b.node_timeout_ns, written)
+            prepare_ask(&r, self.release_votes, b.delete_index, self.key, arguments, b.quorum, b.node_timeout_ns, written)
             r.fresh = True  # saves a search of all threads' connections, under the engine's mutex
             (<Engine>sender).run(&r)
             self.release_votes.fill(&r)

@@ -42,7 +42,9 @@ cdef tuple types_of(tuple values):
 cdef class RecentProfile:
     """The profile that a class has used last. To compare identities is faster than to hash the options."""
 
-    cdef object profile, thread_kind
+    cdef object thread_kind
+    cdef dict attributes    # all that a new lock has, so that its dict is a copy that need not grow
+    cdef bint needs_name
     cdef tuple nodes, options
     cdef bytes forced_engine, prefix
 
@@ -62,7 +64,7 @@ cdef RecentProfile recent_profile(dict known, kind, tuple nodes, tuple options):
     cdef const char* forced = getenv("REDBOLT_ENGINE")
     cdef bytes engine = None if forced == NULL else <bytes>forced
     cdef RecentProfile recent = known.get(kind)
-    thread_kind = threading.local
+    thread_kind = of_threading["local"]
     if recent is not None and are_identical(recent.nodes, nodes) and are_identical(recent.options, options):
         if recent.forced_engine == engine and recent.thread_kind is thread_kind:
             return recent
@@ -71,7 +73,8 @@ cdef RecentProfile recent_profile(dict known, kind, tuple nodes, tuple options):
     if profile is None or profile.engine_kind != "native":
         return None
     recent = RecentProfile.__new__(RecentProfile)
-    recent.profile, recent.prefix, recent.nodes, recent.options = profile, profile.prefix, nodes, options
+    recent.prefix, recent.needs_name, recent.nodes, recent.options = profile.prefix, profile.needs_name, nodes, options
+    recent.attributes = {**profile.attributes, "_profile": profile, "name": None, "_key": None}
     recent.forced_engine, recent.thread_kind = engine, thread_kind
     known[kind] = recent
     return recent
@@ -89,23 +92,22 @@ def set_up_known(dict known not None, lock, clients, name, tuple options not Non
         return False
     try:
         key = (<str?>name).encode() if type(name) is not bytes else name
-        nodes = tuple([known_node(client) for client in clients])
+        nodes = (known_node(clients[0]),) if len(clients) == 1 else tuple([known_node(client) for client in clients])
         recent = recent_profile(known, type(lock), nodes, options)
     except (AttributeError, TypeError, ValueError):
         return False
     if recent is None or not key:
         return False
-    key = recent.prefix + key
+    if recent.prefix:
+        key = recent.prefix + key
     if len(key) > USUAL_KEY:
         return False
-    attributes = lock.__dict__
+    attributes = vars_of(lock)
     if "_profile" in attributes:
         return False
-    profile = recent.profile
-    PyDict_Update(attributes, profile.attributes)
-    attributes["_profile"] = profile
+    PyDict_Update(attributes, recent.attributes)
     attributes["name"] = name
     attributes["_key"] = key
-    if profile.needs_name:
+    if recent.needs_name:
         lock._apply_name()
     return True

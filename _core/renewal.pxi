@@ -1,6 +1,6 @@
 # One lease that the agent renews; see `redbolt._engine.Renewal`. renewal_mutex guards it.
 
-from cython cimport freelist, no_gc
+from cython cimport final, freelist, no_gc
 
 cdef enum:
     MOST_AT_ONCE = 256          # leases that are processed before other threads can get renewal_mutex
@@ -227,20 +227,31 @@ cdef int64_t change_now(RenewedLease* k, int what, int64_t a=0, int64_t b=0, int
     return due
 
 
-cdef RenewedLease* new_lease(Engine_* e, bytes key, bytes token, command, restore) except NULL:
+cdef int renew_index(command) except -2:
+    """The index of a command that renews a lease; -1 for None."""
+    if command is None:
+        return -1
+    cdef int i = command.index
+    if prepared[i].argument_count > MOST_RENEWAL_ARGUMENTS:
+        raise ValueError(f"what renews a lease needs {MOST_RENEWAL_ARGUMENTS} words at most, not {prepared[i].argument_count}")
+    return i
+
+
+cdef int restore_index(command) except -2:
+    """The index of a command that restores a lease; -1 for None."""
+    if command is None:
+        return -1
+    cdef int i = command.index
+    if prepared[i].argument_count > MOST_RENEWAL_ARGUMENTS or not prepared[i].tries or prepared[i].undo < 0:
+        raise ValueError(f"what puts a lease back is a try of {MOST_RENEWAL_ARGUMENTS} words at most, with an undo")
+    return i
+
+
+cdef RenewedLease* new_lease(Engine_* e, bytes key, bytes token, int renews, int restores) except NULL:
     cdef RenewedLease* k
     cdef size_t key_length = PyBytes_GET_SIZE(key), token_length = PyBytes_GET_SIZE(token)
-    cdef int renews = -1, restores = -1
     if key_length > <size_t>longest or token_length > <size_t>longest:
         raise ValueError(f"a key or token has at most {longest} bytes")
-    if command is not None:
-        renews = command.index
-        if prepared[renews].argument_count > MOST_RENEWAL_ARGUMENTS:
-            raise ValueError(f"what renews a lease needs {MOST_RENEWAL_ARGUMENTS} words at most, not {prepared[renews].argument_count}")
-    if restore is not None:
-        restores = restore.index
-        if prepared[restores].argument_count > MOST_RENEWAL_ARGUMENTS or not prepared[restores].tries or prepared[restores].undo < 0:
-            raise ValueError(f"what puts a lease back is a try of {MOST_RENEWAL_ARGUMENTS} words at most, with an undo")
     k = <RenewedLease*>malloc(sizeof(RenewedLease) + key_length + token_length)
     if k == NULL:
         raise MemoryError()
@@ -319,6 +330,7 @@ cdef void end_renewals(Engine_* e) noexcept nogil:
     pthread_mutex_unlock(&renewal_mutex)
 
 
+@final
 @no_gc  # it is part of no reference cycle, and __dealloc__ needs the engine
 @freelist(8)
 cdef class Renewal:
@@ -390,7 +402,7 @@ cdef class Renewal:
         """Whether it is busy, and fewer nodes than the quorum have answered the renewal."""
         return self.busy and rb_bits(rb_load64(<int64_t*>&self.k.answered)) < self.k.quorum
 
-    def stop(self):
+    cpdef stop(self):
         """Stop renewing, and stop reporting a loss."""
         if self.is_ours():
             change_now(self.k, STOP)

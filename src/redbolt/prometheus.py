@@ -59,17 +59,18 @@ def export(
         return waited.labels(*values), held.labels(*values)
 
     def note(event: Event) -> None:
-        what, values = event.what, (label(event.name), event.type)
-        waits, holds = series(*values)
-        if what in counters:
-            counters[what].labels(*values).inc()
+        what, name, kind, seconds, renewals, nodes, _ = event
+        name = label(name)
+        waits, holds = series(name, kind)
         if what == "acquired":
-            waits.observe(event.seconds)
-        elif what in ("released", "lost"):
-            holds.observe(event.seconds)
-            if event.renewals:
-                renewed.labels(*values).inc(event.renewals)
-        for node in event.faults:
+            waits.observe(seconds)
+        elif what == "released" or what == "lost":
+            holds.observe(seconds)
+            if renewals:
+                renewed.labels(name, kind).inc(renewals)
+        if what in counters:
+            counters[what].labels(name, kind).inc()
+        for node in nodes:
             faults.labels(node).inc()
 
     stop = observe(note)

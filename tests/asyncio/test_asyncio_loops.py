@@ -14,6 +14,7 @@ import resource
 import signal
 import threading
 import time
+import uuid
 import weakref
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -483,20 +484,44 @@ def test_a_loop_that_is_closed_between_a_holder_and_a_waiter_of_another_one(
     no_key_is_left(urls)
 
 
-def test_a_loop_that_is_closed_while_a_lock_is_held(kind: str, loop_kind: str, urls: list[str]) -> None:
-    lock = lock_at(urls, kind, timeout=0.4, renew=True)
+@pytest.mark.parametrize("form", ["lock", "transaction"])
+def test_a_loop_that_is_closed_while_a_lock_is_held(kind, loop_kind, urls, form) -> None:
+    # If another test has left a queue for the name, the block is not a fast one.
+    lock = lock_at(urls if form == "lock" else urls[:1], kind, uuid.uuid4().hex, timeout=0.8, renew=True)
+    is_fast = []
 
     async def state() -> None:
         async def hold() -> None:
-            async with lock:
+            async with lock if form == "lock" else lock.transaction("stock"):
+                is_fast.append(lock._fast_block is not None)
                 await asyncio.sleep(60)
 
         await started(hold(), 1)
-        await soon(lambda: keys(urls))
-        await asyncio.sleep(0.05)
+        await soon(lambda: is_fast == [True])
 
     closed_in(state, loop_kind)
-    eventually(lambda: not keys(urls), 2, "it is given back, or ends with its lease")
+    eventually(lambda: not keys(urls), 5, "it is given back, or ends with its lease")
+
+
+@pytest.mark.parametrize("thread_local", [True, False])
+def test_a_block_in_a_generator_outlives_the_task_that_began_it(kind, loop_kind, urls, thread_local) -> None:
+    lock = lock_at(urls, kind, uuid.uuid4().hex, None, thread_local=thread_local)
+
+    async def rows():
+        async with lock:
+            yield weakref.ref(asyncio.current_task())
+
+    async def main() -> None:
+        generator = rows()
+        task = await asyncio.ensure_future(anext(generator))
+        await soon(lambda: task() is None)
+        assert lock._fast_block is not None
+        assert await lock.locked()  # this promotes the block
+        assert lock.held is not thread_local
+        await anext(generator, None)
+
+    run(main(), loop_kind)
+    no_key_is_left(urls)
 
 
 # ---- close ----

@@ -261,3 +261,17 @@ def test_a_lock_is_not_copied_inside_its_block(caller, valkey, name):
     with pytest.raises(TypeError, match="is held"):
         caller.inside(lock, lambda: copy.copy(lock))
     nothing_is_left(valkey, name)
+
+
+def test_the_label_follows_the_line_and_the_name_of_the_thread(valkey, kind, monkeypatch):
+    def label(lock):
+        return lock._fast_block.value.split(b":")[-3:]
+
+    # More places than the native engine remembers.
+    code = compile("with make() as lock: found.append(label(lock))\n" * 300, "shop.py", "exec")
+    make = partial(redbolt.Lock, valkey.url, "labelled", engine=kind)
+    for name in ("before", "after"):
+        monkeypatch.setattr(threading.current_thread(), "name", name)
+        found = []
+        exec(code, {"make": make, "found": found, "label": label})
+        assert found == [[name.encode(), b"shop.py", b"%d" % line] for line in range(1, 301)]

@@ -93,7 +93,7 @@ MUTANTS = (
     ),
     Mutant(
         "a fast block overlooks that its lease has expired",
-        native=(Change(FAST_BLOCK, "else renewal.lost or", "else (renewal.lost and not MUTATED) or"),),
+        native=(Change(FAST_BLOCK, "if not self.is_valid():", "if not (MUTATED or self.is_valid()):"),),
         pure=(),
         tests=(f"{FAST_BLOCKS}::test_an_expired_lease_is_reported_although_the_key_is_there",),
     ),

@@ -145,6 +145,8 @@ def key_bytes(prefix: str | bytes, name: str | bytes) -> bytes:
     encoded = _encoded(name, "name")
     if not encoded:
         raise ValueError("name must not be empty")
+    if type(prefix) is str and not prefix:
+        return encoded
     return _encoded(_encoded(prefix, "prefix") + encoded, "prefix and name")
 
 

@@ -35,7 +35,17 @@ from redbolt._engine import (
 from redbolt._engine.shared_tracker import Listener, Members
 from redbolt._redis.commands import ACQUIRE, Command
 
-__all__ = ["Alarm", "Loop", "LoopEngine", "Tracker", "WakeEvent", "close", "current", "loop_engine"]
+__all__ = [
+    "Alarm",
+    "Loop",
+    "LoopEngine",
+    "Tracker",
+    "WakeEvent",
+    "close",
+    "current",
+    "loop_engine",
+    "task_and_engine",
+]
 
 _NEVER: Final = 1 << 62
 _LONGEST_S: Final = 1.0  # a loop's clock may stop while the machine is suspended; the library's does not
@@ -589,6 +599,19 @@ def loop_engine(engine: Engine) -> LoopEngine:
     elif found is None:
         found = loop.engines[engine] = LoopEngine(loop, engine)
     return found  # type: ignore[no-any-return]
+
+
+def task_and_engine(engine: Engine) -> tuple[asyncio.Task[Any] | None, Any]:
+    """The running task and `loop_engine`, or two Nones. It asks for the loop only once: before Python 3.12
+    that is a system call.
+    """
+    loop = _running_loop()
+    task = None if loop is None else asyncio.current_task(loop)
+    if task is None:
+        return None, None
+    ours = getattr(loop, _NAME, None)
+    found = None if ours is None or ours.generation != process.generation else ours.engines.get(engine)
+    return task, found or loop_engine(engine)
 
 
 async def close() -> None:

@@ -50,7 +50,8 @@ class FastBlock(Protocol):
         key, value: the key and the token.
         votes, release_votes: those of the attempt, and of the delete if that was sent.
         renewal: None for a fixed lease.
-        caller: the task, or the `CallingThread`.
+        caller: the `CallingThread`, or a weak reference to the task. If the lock kept a task alive whose loop
+            is closed, the lease would be renewed forever.
         layout: that of the lock; None for a plain key.
         has_ended: whether `end` has succeeded.
         backend: the one that it is being promoted to, so that an interrupted promotion can continue.

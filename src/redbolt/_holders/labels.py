@@ -41,9 +41,11 @@ def label_of(state: HolderState) -> bytes:
     return state.label
 
 
-def place_label(caller: str) -> bytes:
-    """The label for a caller of this name, with the innermost place in the code that is not redbolt's."""
-    frame = sys._getframe(1)
+def place_label(caller: str, depth: int = 1) -> bytes:
+    """The label for a caller of this name, with the innermost place in the code that is not redbolt's. The
+    search begins ``depth`` frames up.
+    """
+    frame = sys._getframe(depth)
     while is_library(frame.f_globals.get("__name__", "")) and frame.f_back is not None:
         frame = frame.f_back
     return label_for(caller, frame.f_code.co_filename, frame.f_lineno)

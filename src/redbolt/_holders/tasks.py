@@ -168,8 +168,11 @@ class TaskHolders:
         task = running_task()
         return 0 if task is None else number_of(task)
 
-    def state_of(self, caller: Task[Any]) -> tuple[int, Cell]:
-        return number_of(caller), self._all if self._cells is None else self._cells.of(caller)
+    def state_of(self, caller: weakref.ref[Task[Any]]) -> tuple[int, Cell]:
+        task = caller()
+        if task is None:  # it is being destroyed, or its block is in a generator that another task continues
+            return process.number(), self._all if self._cells is None else Cell()
+        return number_of(task), self._all if self._cells is None else self._cells.of(task)
 
     def caller(self) -> tuple[Cell, int, LoopEngine] | None:
         """The running task's holder state and number, and the engine of its loop; None if no task runs."""

@@ -6,7 +6,6 @@ A method acts for the task that calls it, even if another task awaits the result
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from functools import cache, partial
 from importlib import import_module
@@ -18,14 +17,14 @@ from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Step, drive
-from redbolt._engine.event_loop import LoopEngine, loop_engine
+from redbolt._engine.event_loop import LoopEngine, loop_engine, task_and_engine
 from redbolt._holders.blocks import Block, anchor_of_block, release_block
 from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import Guard
 from redbolt._holders.labels import Holder, find_holder
 from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
 from redbolt._holders.states import Holders, HolderState
-from redbolt._holders.tasks import Cell, Lost, holders_of_name, holders_of_object, running_task
+from redbolt._holders.tasks import Cell, Lost, holders_of_name, holders_of_object
 from redbolt._lock.attributes import Missing
 from redbolt._lock.backend import LockBackend
 from redbolt._lock.base import LockBase
@@ -393,12 +392,11 @@ class AsyncLock(LockBase):
     _plain_methods = (("acquire", acquire), ("_acquire", _acquire), ("release", release))
 
     async def __aenter__(self) -> Self:
-        fast, task = self._fast_blocks, running_task()
-        # The lock must not keep a task alive: one whose loop is closed would renew it forever.
-        block = None if fast is None or task is None else fast.prepare(self, weakref.proxy(task))
+        fast, (task, engine) = self._fast_blocks, task_and_engine(self._engine)
+        block = None if fast is None or task is None else fast.prepare(self, task)
         if block is None:
             return await self._enter(anchor_of_block(), self._caller())
-        engine, anchor = loop_engine(self._engine), block.anchor
+        anchor = block.anchor
         began_ns = now_ns() if events.observers else 0
         try:
             await block.attempt(engine)
@@ -446,11 +444,10 @@ class AsyncLock(LockBase):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        block = self._fast_block
-        if block is None or running_task() is None or not block.end(self):
+        block, (task, engine) = self._fast_block, task_and_engine(self._engine)
+        if block is None or task is None or not block.end(self):
             await self._exit(anchor_of_block(), self._caller(), error)
             return
-        engine = loop_engine(self._engine)
         try:
             await block.release(engine)
         except BaseException:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import weakref
 from abc import ABC, abstractmethod
 from asyncio import _get_running_loop, current_task
 from collections.abc import Callable
@@ -116,9 +115,9 @@ class LockBase(ABC):
             max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
             replica_timeout, replica_fsync,
         )  # fmt: skip
-        if not fast.set_up_known(known, self, (client,), name, options):
+        if engine == "pure" or not fast.set_up_known(known, self, (client,), name, options):
             nodes = (as_node(client, self._blocks_threads),)  # only Python can read a cluster client
-            if not fast.set_up_known(known, self, nodes, name, options):
+            if engine == "pure" or not fast.set_up_known(known, self, nodes, name, options):
                 self._set_up(nodes, name, options)
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)
@@ -268,8 +267,7 @@ class LockBase(ABC):
         if block is None:
             return 0.0
         loop = _get_running_loop()
-        task = None if loop is None else current_task(loop)
-        return block.left(task) or (0.0 if task is None else block.left(weakref.proxy(task)))
+        return block.left(None if loop is None else current_task(loop))
 
     @property
     def lost(self) -> Any:

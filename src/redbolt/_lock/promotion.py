@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any
 
@@ -47,15 +46,7 @@ def backend_of(lock: LockBase) -> LockBackend:
 def _promote(block: Any, backend: LockBackend) -> None:
     """Record the lease and the block as if the general algorithm had begun them."""
     if block.state is None:
-        caller = block.caller
-        try:
-            if type(caller) is weakref.ProxyType:
-                caller = caller.get_name.__self__  # the task itself
-        except ReferenceError:  # it is being destroyed, so the lease is left to expire
-            if block.renewal is not None:
-                block.renewal.stop()
-            return
-        block.owner, block.state = backend.holders.state_of(caller)
+        block.owner, block.state = backend.holders.state_of(block.caller)
     lease = lease_of(block, block.owner, backend.lock)
     lease.holds = backend.first_hold
     if lease.renewal is not None:

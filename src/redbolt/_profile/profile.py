@@ -20,6 +20,8 @@ __all__ = ["Profile", "known", "profile_for"]
 
 _MOST: Final = 256
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes, timedelta, DefaultTimeout))
+# The dict behind it, since `os.environb.get` raises and catches two exceptions for a missing variable.
+_ENVIRONMENT: Final[Mapping[bytes, bytes]] = getattr(os.environb, "_data", os.environb)
 
 known: Final[dict[Hashable, Profile]] = {}
 """The cache of `profile_for`. ``_core/profiles.pxi`` builds the same keys, and adds an entry per class."""
@@ -109,7 +111,7 @@ def profile_for(
     if not _IMMUTABLE.issuperset(types):
         return make()
     # Equal nodes may differ in their timeouts. The profile keeps its nodes alive, and so their ids.
-    key = (kind, tuple(map(id, nodes)), options, types, os.environb.get(b"REDBOLT_ENGINE"), threading.local)
+    key = (kind, tuple(map(id, nodes)), options, types, _ENVIRONMENT.get(b"REDBOLT_ENGINE"), threading.local)
     profile = known.get(key)
     if profile is None:
         if len(known) >= _MOST:

@@ -70,6 +70,7 @@ class PythonBlock:
     lease: Lease | None = None
     layout: Any = None
     outer: Any = None
+    caller: Any
     latch = owner = state = backend = _kept_lock = None
     has_ended = _is_open = False
 
@@ -84,9 +85,9 @@ class PythonBlock:
         )
         self.terms, self.anchor, self.in_transaction = self._options.terms, anchor, in_transaction
         self._is_of_task = task is not None
-        self.caller: Any = _callers.get() if task is None else task
+        self.caller = _callers.get() if task is None else weakref.ref(task)
         if self._kind.labels_tokens:
-            self.label = place_label(self.caller.thread.name if task is None else task.get_name())
+            self.label = place_label(self.caller.thread.name if task is None else task.get_name(), 4)
         else:
             self.layout = lock._make_layout(self.key, self._engine.nodes)
 
@@ -139,6 +140,8 @@ class PythonBlock:
     def left(self, task: object) -> float:
         if not self._is_open or not self._is_same_process():
             return 0.0
+        if task is not None:
+            task = weakref.ref(task)  # an object has only one weak reference without a callback
         if self.caller is not (task if self._is_of_task else _callers.get()):
             return 0.0
         if not self._is_of_task and innermost.get() is not self:  # type: ignore[comparison-overlap]

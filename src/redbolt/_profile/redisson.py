@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import ClassVar, Final
 
 from redbolt._base import process
@@ -68,10 +67,20 @@ end
 return false"""
 
 
-@lru_cache(256)
-def _forms(nodes: tuple[Node, ...], generation: int) -> tuple[bytes, bytes]:
-    """The formats of an owner, and of the end of a latch's name, in this generation of the process."""
-    return client_id(nodes) + b":%d", process.client_id(nodes)[-12:] + b"%020x"
+_NAME_AT: Final = len("redisson_lock__channel:")
+_recent_forms: tuple[object, int, tuple[bytes, bytes]] = None, 0, (b"", b"")
+
+
+def _forms(nodes: tuple[Node, ...]) -> tuple[bytes, bytes]:
+    """The formats of an owner and of a latch's name. A forked process has others."""
+    global _recent_forms
+    recent, generation, forms = _recent_forms
+    if recent is not nodes or generation != process.generation:  # nodes are slow to hash
+        generation = process.generation
+        latch = b"redisson_unlock_latch:%b:" + process.client_id(nodes)[-12:] + b"%020x"
+        forms = client_id(nodes) + b":%d", latch
+        _recent_forms = nodes, generation, forms
+    return forms
 
 
 class _OwnersLayout(Layout):
@@ -107,31 +116,19 @@ class RedissonLayout(_OwnersLayout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         self._nodes = nodes
-        self.channel = companion("redisson_lock__channel", key)
-        self.extra = (self.channel,)
-        latch = companion("redisson_unlock_latch", key) + b":"
-        if len(latch) + 32 > MAX_KEY:
+        self.channel = channel = companion("redisson_lock__channel", key)
+        self.extra = (channel,)
+        if len(channel) + 32 > MAX_KEY:  # the length of a latch's name
             raise ValueError(f"prefix and name are too long: {len(key)} bytes leave no room for more")
-        self._latch = latch.replace(b"%", b"%%")
-        self._name_client()
-
-    def _name_client(self) -> None:
-        """Set the client id of this process for the nodes. A forked process has another id."""
-        self._generation = process.generation
-        self._owner_form, latch_suffix = _forms(self._nodes, self._generation)
-        self._latch_form = self._latch + latch_suffix
 
     def new_token(self) -> bytes:
-        if self._generation != process.generation:
-            self._name_client()
-        return self._owner_form % process.number()
+        return _forms(self._nodes)[0] % process.number()
 
     def release(self, lease: Lease) -> CommandCall:
+        channel = self.channel
         if not lease.latch:  # created once and reused when the release is repeated
-            if self._generation != process.generation:
-                self._name_client()
-            lease.latch = self._latch_form % process.number()
-        return REENTRANT_RELEASE, (lease.value, self.channel, lease.latch, _LATCH_MS)
+            lease.latch = _forms(self._nodes)[1] % (channel[_NAME_AT:], process.number())
+        return REENTRANT_RELEASE, (lease.value, channel, lease.latch, _LATCH_MS)
 
     def extend(self, lease: Lease, length_ms: int) -> CommandCall:
         return REENTRANT_SET_COUNT, (lease.value, b"%d" % length_ms, b"%d" % lease.count)

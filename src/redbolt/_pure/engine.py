@@ -170,8 +170,8 @@ class Engine:
         args = (token, *extra, b"%d" % lease_ms) if lease_ms else (token, *extra)
         prepared = PREPARED[command.index]
         fresh = fresh and not prepared.after
-        check(prepared, (key, *args))
         request = Request(prepared, key, args, node_timeout_ns, 0, self._size)
+        check(prepared, request.arguments)
         votes.begin(request)
         if nodes != -1:
             self.ask_only(request, nodes)
@@ -218,8 +218,8 @@ class Engine:
         process.check_process()
         prepared = PREPARED[command.index]
         votes.verdict = UNDECIDED
-        check(prepared, (key, *args))
         request = Request(prepared, key, args, node_timeout_ns, 0, self._size)
+        check(prepared, request.arguments)
         votes.begin(request)
         if ~maybe_written & self._all_nodes:
             self.leave_out(request, maybe_written)
