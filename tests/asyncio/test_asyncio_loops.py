@@ -645,8 +645,10 @@ def test_close_retires_connections(
 
     async def use() -> None:
         async with lock_at(urls, kind):
-            assert not await lock_at(urls, kind).acquire(blocking_timeout=0.05)
-        assert connections(urls) > before + len(urls) // 2 + 1
+            waiter = asyncio.ensure_future(lock_at(urls, kind).acquire())
+            await soon(lambda: connections(urls) > before + len(urls), what="the waiter listens")
+            waiter.cancel()
+            await asyncio.wait([waiter])
         await close()
         agent = len(urls) // 2  # to nodes that were slower than the quorum, for pending undos
         if len(urls) == 1 and close is _by_loop:
