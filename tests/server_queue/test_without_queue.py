@@ -119,3 +119,17 @@ def test_a_waiter_tracks_again_after_a_reset_in_the_handshake(rivals):
         eventually(lambda: any("t" in client["flags"] for client in rivals.ask("CLIENT LIST")))
         assert waiter.lock.waiting == "tracking"
         rivals.serve(holder, waiter)
+
+
+def test_the_queue_is_used_again_after_a_reset_in_the_handshake(rivals, clock):
+    holder = rivals.holder()
+    with FaultProxy(rivals.server) as proxy:
+        proxy.drop_reply("HELLO", then="reset")
+        waiter = rivals.new(proxy.url).acquire()
+        eventually(lambda: waiter.lock.waiting == "polling")
+        rivals.serve(holder, waiter)
+        clock(1)
+        holder = rivals.holder()
+        waiter.acquire()
+        rivals.listed(2)
+        rivals.serve(holder, waiter)

@@ -73,7 +73,7 @@ class Mailbox:
             for what, index, key_id, value in (yield from self.listen(until_ns)):
                 if index != node:
                     continue
-                if what == TRACKING_LOST and value:
+                if what == TRACKING_LOST and value == 1:  # not HUNG_UP, which may pass
                     return False
                 if what == TTL_REPORTED and key_id == self.engine.key_id(key):
                     self.node = node
