@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -218,7 +219,8 @@ async def test_the_waiting_time_is_over(place: Tasks, loop_kind: str) -> None:
 async def test_the_waiting_time_is_over_by_the_clock(place: Tasks, clock: Callable[[float], None]) -> None:
     """Also for a waiter that polls, and for one that waits behind another in the queue."""
     place.take()
-    locks = [place.lock(), place.lock(), place.lock("other", waiting="polling"), place.lock("third")]
+    new = partial(place.lock, timeout=10_000, node_timeout=2000)  # a request may be under way at a jump
+    locks = [new(), new(), new("other", waiting="polling"), new("third")]
     place.take(name="other")
     place.take(name="third")
     waiting = [asyncio.create_task(lock.acquire(blocking_timeout=1000)) for lock in locks]
