@@ -41,6 +41,7 @@ nav:
       - waiting.md
       - asyncio.md
       - jobs.md
+      - leader.md
       - command-line.md
   - More types:
       - reentrant.md

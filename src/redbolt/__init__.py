@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from redbolt._transaction.keys import Field, Member
     from redbolt._transaction.transaction import Transaction
     from redbolt.decorator import locked
-    from redbolt.jobs import leader, once
+    from redbolt.election import leader
+    from redbolt.jobs import once
     from redbolt.latch import CountDownLatch
     from redbolt.monitoring import observe, stats
     from redbolt.multi import MultiLock
@@ -92,7 +93,7 @@ _LATER = {
     "Semaphore": "redbolt.semaphore",
     "Transaction": "redbolt._transaction.transaction",
     "connect": "redbolt.servers",
-    "leader": "redbolt.jobs",
+    "leader": "redbolt.election",
     "locked": "redbolt.decorator",
     "observe": "redbolt.monitoring",
     "once": "redbolt.jobs",

@@ -219,7 +219,7 @@ def test_a_pause_follows_a_fault(kind: str, valkey: LocalNode, monkeypatch: pyte
             raw(valkey, "DEL", "worker")
             eventually(lambda: made and not made[0].leads)
 
-    monkeypatch.setattr("redbolt.jobs._PAUSE", 0.2)
+    monkeypatch.setattr("redbolt.election._PAUSE", 0.2)
     with redbolt.leader(valkey.url, "worker", note, engine=kind, **OPTIONS) as me:
         made.append(me)
         eventually(lambda: len(tries) >= 2)
@@ -322,7 +322,7 @@ def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(kind: str, valk
 @pytest.mark.parametrize(("options", "grows"), [({}, True), ({"sleep": 0.1}, False)])
 def test_the_pauses_of_a_polling_standby_grow(kind, valkey, monkeypatch, options, grows):
     pauses, pause = [], redbolt.Retry.pause
-    monkeypatch.setattr("redbolt.jobs._TURN", 0.005)
+    monkeypatch.setattr("redbolt.election._TURN", 0.005)
     monkeypatch.setattr(redbolt.Retry, "pause", lambda *args: pauses.append(pause(*args)) or 0.002)
     raw(valkey, "SET", "worker", "the leader")
     with redbolt.leader(valkey.url, "worker", engine=kind, waiting="polling", **options) as me:

@@ -39,7 +39,7 @@ from redbolt.retry import Retry
 if TYPE_CHECKING:
     from redbolt._transaction.keys import Field, Member
     from redbolt._transaction.transaction import Transaction
-    from redbolt.asyncio.jobs import leader
+    from redbolt.asyncio.election import leader
     from redbolt.asyncio.latch import CountDownLatch
     from redbolt.asyncio.multi import MultiLock
     from redbolt.asyncio.plain_semaphore import PlainSemaphore
@@ -103,7 +103,7 @@ _LATER = {
     "Semaphore": "redbolt.asyncio.semaphore",
     "Transaction": "redbolt._transaction.transaction",
     "connect": "redbolt.asyncio.servers",
-    "leader": "redbolt.asyncio.jobs",
+    "leader": "redbolt.asyncio.election",
     "locked": "redbolt.decorator",
     "observe": "redbolt.monitoring",
     "once": "redbolt.jobs",
