@@ -40,6 +40,7 @@ nav:
       - leases.md
       - waiting.md
       - asyncio.md
+      - decorator.md
       - jobs.md
       - leader.md
       - command-line.md

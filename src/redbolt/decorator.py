@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Literal, ParamSpec, TypeVar
 
-from redbolt._backends import backend_of, module_for, servers_of
+from redbolt._backends import backend_of, module_for
 from redbolt._base.arguments import Seconds
-from redbolt._jobs.decorated import check_function, guarded
+from redbolt._jobs.decorated import Servers, ServerSource, check_function, guarded
 from redbolt._jobs.naming import LockName
-from redbolt.node import NodeLike
 
 __all__ = ["locked"]
 
@@ -20,7 +19,7 @@ T = TypeVar("T")
 
 
 def locked(
-    client: NodeLike | Iterable[NodeLike],
+    client: Servers,
     name: LockName,
     timeout: Seconds | None = None,
     *,
@@ -35,7 +34,8 @@ def locked(
         def ship(order_id): ...
 
     Args:
-        client: the server, as for `redbolt.Lock`; with several of them the lock is a `redbolt.RedLock`.
+        client: the server, as for `redbolt.Lock`; with several of them the lock is a `redbolt.RedLock`. Or a
+            function that returns them. It runs in each call, and the first call checks the lock's options.
         name: the name of the lock. ``{order_id}`` stands for the argument of that name, ``{order.id}`` for
             its attribute. Or a function that gets the arguments and returns the name.
         timeout: the length of the lease, as for `redbolt.Lock`. None (the default): it is renewed.
@@ -56,21 +56,24 @@ def locked(
     """
     if busy not in ("wait", "raise", "skip"):
         raise ValueError(f"busy must be 'wait', 'raise' or 'skip', not {busy!r}")
-    servers, plain = servers_of(client)
+    source = ServerSource(client)
     if busy != "wait" and "blocking_timeout" not in options:
         options["blocking"] = False
     if timeout is not None:
         options["timeout"] = timeout
 
-    def decorate(function: Callable[P, T]) -> Callable[P, T]:
-        check_function(function, "redbolt.locked")
+    def prepare(function: Callable[..., Any], servers: Any, plain: str) -> Callable[[str | bytes], Any]:
         make = (
             getattr(module_for(function, servers), plain)
             if lock_class is None
             else _type_for(function, lock_class, servers)
         )
         make(servers, "name", **options)  # wrong arguments are an error now, not with the first call
-        lock_of = partial(make, servers, **options)
+        return partial(make, servers, **options)
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        check_function(function, "redbolt.locked")
+        lock_of = source.bind(partial(prepare, function))
         return guarded(function, name, lock_of, busy != "skip", lambda lock: otherwise)
 
     return decorate

@@ -3,19 +3,55 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import lru_cache, wraps
 from types import AsyncGeneratorType, GeneratorType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeAlias, TypeVar
 
+from redbolt._backends import servers_of
+from redbolt._clients.settings import gives_settings
 from redbolt._jobs.naming import LockName, call_signature, name_maker
 from redbolt.errors import LockTimeout
+from redbolt.node import NodeLike
 
-__all__ = ["check_function", "guarded"]
+__all__ = ["ServerSource", "Servers", "check_function", "guarded"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Servers: TypeAlias = NodeLike | Iterable[NodeLike] | Callable[[], NodeLike | Iterable[NodeLike]]
+"""One server, several, or a function without arguments that returns either."""
+
+
+class ServerSource:
+    """The first argument of a decorator; see `Servers`."""
+
+    def __init__(self, client: Any) -> None:
+        # A proxy of a client, such as Flask's, is callable too.
+        is_function = callable(client) and not isinstance(client, type) and not gives_settings(client)
+        if is_function and inspect.iscoroutinefunction(client):
+            raise TypeError("the function that gives the server must be a plain `def`, not an `async def`")
+        self._function = client
+        self._fixed = None if is_function else servers_of(client)
+
+    def bind(self, prepare: Callable[[Any, str], Callable[P, T]]) -> Callable[P, T]:
+        """Return a function that calls what ``prepare`` has returned for the current servers.
+
+        ``prepare`` gets the result of `servers_of`. For fixed servers it runs now. A function is asked for
+        the servers in each call, and ``prepare`` runs whenever they have changed.
+        """
+        if self._fixed is not None:
+            return prepare(*self._fixed)
+        last: tuple[object, Callable[P, T]] | None = None
+
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            nonlocal last
+            servers, known = servers_of(self._function()), last
+            if known is None or known[0] != servers:
+                known = last = servers, prepare(*servers)
+            return known[1](*args, **kwargs)
+
+        return call
 
 
 def check_function(function: Callable[..., Any], decorator: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from string import Formatter
@@ -33,6 +34,10 @@ def call_signature(function: Callable[..., Any]) -> inspect.Signature:
         function = partial(inner.func, *inner.args, **inner.keywords)
     elif inspect.ismethod(inner):
         function = inner
+    if sys.version_info >= (3, 14):  # annotations are lazy, and may name what is not defined yet
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.STRING)
     return inspect.signature(function)
 
 
