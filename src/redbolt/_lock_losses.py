@@ -26,7 +26,7 @@ __all__ = ["LockLosses", "Place"]
 
 _MOST: Final = 1000  # lines under a lock
 _OTHERS: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
-_OURS: Final = redbolt.__path__[0]
+_PACKAGES: Final = (f"{redbolt.__path__[0]}/", f"{redis.__path__[0]}/")  # `pip --target` puts them anywhere
 
 _WRITES: Final = frozenset(
     [
@@ -177,7 +177,8 @@ class Place(NamedTuple):
 
 def _is_users(frame: FrameType) -> bool:
     file = frame.f_code.co_filename
-    return not file.startswith((_OURS, "<", *_OTHERS))
+    is_installed = "/site-packages/" in file or "/dist-packages/" in file
+    return not (is_installed or file.startswith(("<", *_PACKAGES, *_OTHERS)))
 
 
 def _place(frame: FrameType | None) -> Place:

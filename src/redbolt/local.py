@@ -15,6 +15,8 @@ As a pytest fixture:
 
 (or ``pytest_plugins = ["redbolt.pytest_plugin"]``: the fixtures ``redbolt_node`` and ``redbolt_nodes``).
 
+`isolated_locks` sends all locks of the process to such a server.
+
 `LocalSentinels` starts a primary with replicas and Sentinel servers, and `LocalCluster` a cluster.
 
 The end of the ``with`` block removes all processes, sockets and files, also after an exception or Ctrl-C. A
@@ -22,8 +24,17 @@ small supervisor process owns the servers, and removes them also when this proce
 """
 
 from redbolt._local.cluster import LocalCluster
+from redbolt._local.isolation import isolated_locks
 from redbolt._local.nodes import LocalNode, LocalNodes
 from redbolt._local.sentinels import LocalSentinels
 from redbolt._local.server_program import find_server, server_version
 
-__all__ = ["LocalCluster", "LocalNode", "LocalNodes", "LocalSentinels", "find_server", "server_version"]
+__all__ = [
+    "LocalCluster",
+    "LocalNode",
+    "LocalNodes",
+    "LocalSentinels",
+    "find_server",
+    "isolated_locks",
+    "server_version",
+]

@@ -14,6 +14,7 @@ from redbolt._base.arguments import (
     seconds,
     token_bytes,
 )
+from redbolt._base.redirects import redirect, redirects
 from redbolt._clients.urls import several_servers
 from redbolt._clients.valkey_errors import client_error_for
 from redbolt._engine import Votes, chosen
@@ -61,6 +62,8 @@ class Keys:
         self._by_key = ByKey(
             self._engine, check_quorum(None, len(nodes)), node_timeout_ns, DRIFT_FACTOR, self._client_error
         )
+        if redirects:
+            redirect(self)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} on {', '.join(node.address for node in self.nodes)}>"

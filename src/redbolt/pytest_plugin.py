@@ -7,12 +7,19 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from redbolt.local import LocalNode, LocalNodes
+from redbolt.local import LocalNode, LocalNodes, isolated_locks
 
 if TYPE_CHECKING:
     from redbolt._lock_losses import LockLosses
 
-__all__ = ["lock_losses", "redbolt_node", "redbolt_nodes"]
+__all__ = ["lock_losses", "redbolt_isolated", "redbolt_node", "redbolt_nodes"]
+
+
+@pytest.fixture
+def redbolt_isolated() -> Iterator[LocalNode]:
+    """An empty server that all Redis locks of the process use; see `redbolt.local.isolated_locks`."""
+    with isolated_locks() as node:
+        yield node
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import wraps
@@ -225,3 +226,25 @@ def test_what_cannot_work(valkeys: LocalNodes) -> None:
 
     with pytest.raises(TypeError, match="order_id"):
         pay()
+
+
+def test_a_function_gives_the_server_for_each_call(job_of, kind: str, valkeys: LocalNodes) -> None:
+    settings = {}
+    ship = job_of(
+        redbolt.locked(lambda: settings["url"], "order", engine=kind),
+        lambda _: [raw(valkeys[index], "EXISTS", "order") for index in range(2)],
+    )
+    first, second = valkeys[0].url, valkeys[1].url
+    for url, expected in ((first, [1, 0]), (second, [0, 1]), ([first, second], [1, 1])):
+        settings["url"] = url
+        assert ship() == expected
+    settings["url"] = None
+    with pytest.raises(TypeError, match="not NoneType"):
+        ship()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy from Python 3.14")
+def test_lazy_annotations_are_not_evaluated(valkey: LocalNode) -> None:
+    names = {}
+    exec(compile("def pay(to: Undefined): return to", "shop", "exec", dont_inherit=True), names)
+    assert redbolt.locked(valkey.url, "account:{to}")(names["pay"])(7) == 7

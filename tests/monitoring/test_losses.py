@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sysconfig
 from contextlib import suppress
 from typing import Any
 
@@ -133,3 +134,16 @@ def test_documents_and_groups(lock_losses, kind: str, valkey: LocalNode) -> None
 def test_code_without_a_lock(lock_losses) -> None:
     with pytest.raises(AssertionError, match="no line has run while a lock was held"):
         lock_losses(lambda: None)
+
+
+def test_redis_py_outside_the_folders_of_the_interpreter(lock_losses, valkey: LocalNode, monkeypatch) -> None:
+    monkeypatch.setattr("redbolt._lock_losses._OTHERS", (sysconfig.get_path("stdlib"),))
+
+    def read() -> None:
+        with redbolt.Lock(valkey.url, "lock:chairs"):
+            seen.append(shop.get("chairs"))  # only the first run connects
+
+    seen = []
+    with redis.Redis.from_url(valkey.url) as shop:
+        lock_losses(read)
+    assert 1 < len(seen) <= 3  # a run for each line of `read`, and none for those of redis-py

@@ -22,6 +22,7 @@ from redis.credentials import CredentialProvider
 from redis.exceptions import RedisError
 
 from redbolt._clients.dialer import Dialer
+from redbolt._clients.fakes import fake_settings, is_fake
 from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, key_form
 from redbolt._clients.tls_settings import TlsSettings, with_name_check
 from redbolt._clients.urls import check_single, normalized, option_names, read_url
@@ -237,6 +238,8 @@ def _settings_of_cluster(client: Any) -> dict[str, Any]:
 def _connection_of_client(client: Any) -> dict[str, Any]:
     if not is_client(client) or is_pipeline(client):
         raise TypeError(refusal(client))
+    if is_fake(client):
+        return fake_settings(client)
     pool = client.connection_pool
     modules = [module for pair in _libraries() for module in pair if module is not None]
     pools = tuple(module.ConnectionPool for module in modules)

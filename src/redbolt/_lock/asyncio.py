@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from functools import cache, partial
 from importlib import import_module
+from inspect import isawaitable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
@@ -434,10 +435,19 @@ class AsyncLock(LockBase):
         """Begin a block, which is identified by its anchor."""
         state, owner, engine = caller = caller or self._awaiting()
         backend = self._backend
-        if not await (self._acquire(caller) if first is None else self._continue_acquire(caller, first)):
+        if first is not None:
+            acquired = await self._continue_acquire(caller, first)
+        elif getattr(self.acquire, "__func__", None) is _ACQUIRE:
+            acquired = await self._acquire(caller)
+        else:
+            acquired = await _result(self.acquire())
+        if not acquired:
+            self._refused_by_mock(self.acquire)
             await drive(backend.raise_timeout(engine), engine, self._client_error)
         lease = state.lease
-        assert lease is not None
+        if lease is None:
+            self._leaseless.append(owner)
+            return self
         backend.blocks.begin(Block(anchor, owner, state, lease, backend.options.terms))
         return self
 
@@ -476,10 +486,14 @@ class AsyncLock(LockBase):
                 block.lease.abandon()
             return
         state, owner, engine = caller
-        block = blocks.end(anchor, owner, state)
+        if owner in vars(self).get("_leaseless", ()):
+            self._leaseless.remove(owner)
+            block = None
+        else:
+            block = blocks.end(anchor, owner, state)
         try:
             if block is None:
-                await self._released(caller)
+                await _result(self.release())
             else:
                 await self._end(engine, block)
         except LockError as problem:
@@ -487,7 +501,26 @@ class AsyncLock(LockBase):
 
     async def _end(self, engine: LoopEngine, block: Block) -> None:
         """Release the lease of a block, and the one that its task acquired in the block after a loss."""
-        await await_calls(release_block(block, partial(self._give_back, engine), self._lost_meanwhile))
+        is_plain = getattr(self.release, "__func__", None) is _RELEASE
+        release = self._give_back if is_plain else self._call_release
+        await await_calls(release_block(block, partial(release, engine), self._lost_meanwhile))
+
+    async def _call_release(
+        self, engine: LoopEngine, state: HolderState, lease: Lease | None, terms: Terms | None
+    ) -> None:
+        """As `_give_back`, through a replaced `release` if that would find the same lease."""
+        if lease is self.lease:
+            await _result(self.release())
+        else:
+            await self._give_back(engine, state, lease, terms)
+
+
+_ACQUIRE, _RELEASE = AsyncLock.acquire, AsyncLock.release
+
+
+async def _result(returned: Any) -> Any:
+    """The result of a method that may be replaced. `mock.patch` makes a plain mock for a plain ``def``."""
+    return await returned if isawaitable(returned) else returned
 
 
 @cache

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 from redbolt._base import process
 from redbolt._base.arguments import MAX_KEY, Seconds, check_bool, key_bytes, seconds, token_bytes
+from redbolt._base.redirects import redirect, redirects
 from redbolt._clients.valkey_errors import ClientError, unchanged
 from redbolt._engine import Engine, EngineChoice, is_of_slot
 from redbolt._holders.fast_blocks import FastBlock, FastBlocks
@@ -33,7 +34,7 @@ from redbolt._profile.options import (
 from redbolt._profile.profile import Profile, known, profile_for
 from redbolt._redis.keys import check_braces
 from redbolt._waiting.queue import Queue, Waiting
-from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
+from redbolt.errors import LockError, LockLost, LockNotOwned, LockTimeout, quoted
 from redbolt.lease import Lease, Loss, Terms
 from redbolt.node import Node, NodeLike, as_node, check_key
 from redbolt.retry import Retry
@@ -137,6 +138,8 @@ class LockBase(ABC):
             self._apply_name()
         if len(key) > MAX_KEY // 2:
             self._make_layout(key, nodes)  # it checks that its related keys fit
+        if redirects:
+            redirect(self)
 
     def _key_of(self, prefix: str | bytes, name: Any) -> bytes:
         return key_bytes(prefix, name)
@@ -182,6 +185,11 @@ class LockBase(ABC):
     @Lazy
     def _queue(self) -> Queue:
         return self._backend.queue
+
+    @Lazy
+    def _leaseless(self) -> list[int]:
+        """The owners of blocks for which a replaced `acquire` has reported success without a lease."""
+        return []
 
     def _new_backend(self) -> LockBackend:
         engine, options = self._engine, self._profile.options
@@ -341,6 +349,12 @@ class LockBase(ABC):
         except LockError as error:
             self._client_error(error)
             raise
+
+    def _refused_by_mock(self, acquire: object) -> None:
+        """Raise LockTimeout if `acquire` is no method of a class, so that no server is asked for a reason."""
+        if not getattr(acquire, "__qualname__", "").endswith(".acquire"):
+            key = self._key
+            raise self._client_error(LockTimeout(f"lock {key!r} was not acquired in the time given", key))
 
     def _lost_meanwhile(self, reason: str) -> LockLost:
         key = self._key

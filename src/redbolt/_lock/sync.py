@@ -386,11 +386,14 @@ class SyncLock(LockBase):
             else:
                 acquired = self.acquire()
             if not acquired:
+                self._refused_by_mock(self.acquire)
                 run(backend.raise_timeout(engine), engine)
             if report is not None:
                 report.returned(True)
             lease = state.lease
-            assert lease is not None
+            if lease is None:
+                self._leaseless.append(owner)
+                return self
             block = Block(anchor_of_block(), owner, state, lease, backend.options.terms)
             backend.blocks.begin(block)
             enter_context(block)
@@ -421,7 +424,11 @@ class SyncLock(LockBase):
                 backend = self._backend
                 state = backend.holders.current()
                 if fast is None or not fast.has_ended:
-                    block = backend.blocks.end(anchor_of_block(), backend.holders.number(), state)
+                    owner, block = backend.holders.number(), None
+                    if owner in vars(self).get("_leaseless", ()):
+                        self._leaseless.remove(owner)
+                    else:
+                        block = backend.blocks.end(anchor_of_block(), owner, state)
                     if block is None:
                         self.release()
                     else:
@@ -445,7 +452,19 @@ class SyncLock(LockBase):
 
     def _end(self, block: Block) -> None:
         """Release the lease of a block, and one that its caller acquired inside the block after a loss."""
-        make_calls(release_block(block, self._give_back, self._lost_meanwhile))
+        is_plain = getattr(self.release, "__func__", None) is _RELEASE
+        release = self._give_back if is_plain else self._call_release
+        make_calls(release_block(block, release, self._lost_meanwhile))
+
+    def _call_release(self, state: HolderState, lease: Lease | None, terms: Terms | None) -> None:
+        """As `_give_back`, through a replaced `release` if that would find the same lease."""
+        if lease is self.lease:
+            self.release()
+        else:
+            self._give_back(state, lease, terms)
+
+
+_RELEASE = SyncLock.release
 
 
 @cache

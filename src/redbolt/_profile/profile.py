@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
+from redbolt._base.redirects import redirects
 from redbolt._clients.valkey_errors import client_error_for, unchanged
 from redbolt._engine import Engine, chosen, is_of_slot, on_close
 from redbolt._profile.layout import Layout, StringLayout
@@ -116,7 +117,9 @@ def profile_for(
     if profile is None:
         if len(known) >= _MOST:
             known.clear()
-        profile = known[key] = make()
+        profile = make()
+        if not redirects:  # with a known profile, the native constructor would skip the redirect
+            known[key] = profile
     return profile
 
 

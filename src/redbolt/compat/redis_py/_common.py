@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Generic, Literal, TypeAlias, TypeVar
 from redis.exceptions import LockError
 
 from redbolt._base.clock import now_ns
+from redbolt._base.redirects import redirect, redirects
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, Sender, Sleep, Step, Try
 from redbolt._operations.release import after_hang_up
@@ -98,6 +99,7 @@ class Common(ABC, Generic[C]):
             if library is None:
                 raise TypeError(f"this lock needs a {self._client_name}, not {type(redis).__name__}")
             hand_to_own_lock(self, library, self._ours(), settings)
+            redirect(self)
             return
         library, self._engine, self.engine_choice, self._limit_ns, self._shortcuts, _ = route
         self._library = library
@@ -116,6 +118,8 @@ class Common(ABC, Generic[C]):
         self.local.token = None
         self._last_key = _NO_KEY
         self.register_scripts()
+        if redirects:
+            redirect(self)
 
     @classmethod
     @abstractmethod

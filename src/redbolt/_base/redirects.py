@@ -1,0 +1,17 @@
+"""Where constructors learn that a test has redirected all locks; see `redbolt.local.isolated_locks`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+__all__ = ["redirect", "redirects"]
+
+redirects: Final[list[Callable[[Any], None]]] = []
+"""Each points a lock object at a throwaway server. The innermost is last. Empty outside of tests."""
+
+
+def redirect(lock: object) -> None:
+    """Apply the active redirects to a new lock object."""
+    for apply in redirects[:]:
+        apply(lock)

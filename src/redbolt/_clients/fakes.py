@@ -1,0 +1,35 @@
+"""Clients of fakeredis. They have no server, so their locks work only while a test redirects them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from redbolt._clients.dialer import Dialer
+
+__all__ = ["fake_settings", "is_fake"]
+
+
+class _NoConnection:
+    """Fails on first use, since a module may create its locks before the test begins."""
+
+    def connect(self) -> None:
+        raise LookupError(
+            "FakeRedis has no socket that a lock can use: add the pytest fixture redbolt_isolated"
+            " (redbolt.pytest_plugin), or use `with redbolt.local.isolated_locks():`"
+        )
+
+    def disconnect(self) -> None:
+        """There is nothing to close."""
+
+
+def is_fake(client: Any) -> bool:
+    """Whether a client or its connection class comes from fakeredis."""
+    connections = getattr(client.connection_pool, "connection_class", None)
+    kinds = (*type(client).__mro__, *getattr(connections, "__mro__", ()))
+    return any(kind.__module__.partition(".")[0] == "fakeredis" for kind in kinds)
+
+
+def fake_settings(client: Any) -> dict[str, Any]:
+    """The arguments of a `Node` that connects nowhere. Each pool counts as a server, for quorums."""
+    host = f"fakeredis-{id(client.connection_pool):x}.invalid"
+    return {"host": host, "dialer": Dialer(_NoConnection, (), "FakeRedis")}

@@ -1,0 +1,178 @@
+"""Points every lock object of the process at a throwaway server, and back.
+
+A registry would slow down each constructor, so existing objects are found through the garbage collector.
+"""
+
+from __future__ import annotations
+
+import copy
+import gc
+import threading
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from types import SimpleNamespace
+from typing import Any, Final
+
+from redbolt._base.redirects import redirects
+from redbolt._clients.settings import gives_settings
+from redbolt._engine import Engine
+from redbolt._engine.choice import close_engines, engine_for
+from redbolt._local.nodes import LocalNode, LocalNodes
+from redbolt._lock.attributes import LAZY
+from redbolt._lock.base import LockBase
+from redbolt._lock.promotion import backend_of
+from redbolt._profile.profile import known
+from redbolt.compat.redis_py._common import Common
+from redbolt.compat.redis_py._library import library_for
+from redbolt.locker import Keys
+from redbolt.node import Node
+
+__all__ = ["isolated_locks"]
+
+_ABSENT: Final = object()
+_DATABASES: Final = 64  # one for each node of the largest quorum
+
+
+@contextmanager
+def isolated_locks() -> Iterator[LocalNode]:
+    """Send all Redis locks of this process to a new, empty server, which the block gets.
+
+        def setUp(self):
+            self.server = self.enterContext(isolated_locks())
+
+    This covers existing and new locks in all threads. They use database 0, and the further nodes of a quorum
+    are databases 1, 2 and so on. ``replicas`` and ``restart_grace`` have no effect. After the block, each
+    lock uses its own servers again.
+
+    A lock that is held when the block begins stays held on its own server. Release it after the block.
+    """
+    with LocalNodes(config=("--databases", str(_DATABASES))) as nodes:
+        redirect = _Redirect(nodes[0].unix_path)  # unlike a port, the path is new in each test
+        try:
+            redirect.begin()
+            yield nodes[0]
+        finally:
+            redirect.end()
+
+
+class _Redirect:
+    """Swaps the attributes that tie lock objects to their servers, and keeps the originals."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._saved: dict[int, tuple[weakref.ref[Any], dict[str, Any]]] = {}
+        self._engines: set[Engine] = set()
+        self._mutex = threading.RLock()
+        self._may_close_all = False  # closing would end the renewal of a lock that is held outside
+
+    def begin(self) -> None:
+        with self._mutex:
+            redirects.append(self._apply)
+            known.clear()
+            locks = _existing_locks()
+            held = any(map(_is_held, locks))
+            for lock in locks:
+                self._apply(lock)
+        self._may_close_all = not held
+        if self._may_close_all:
+            close_engines()  # idle connections, and the subscriptions at sentinels
+
+    def end(self) -> None:
+        with self._mutex:
+            redirects.remove(self._apply)
+            for reference, saved in self._saved.copy().values():
+                if (lock := reference()) is not None:
+                    _swap(lock, saved)
+            self._saved.clear()
+        if self._may_close_all:
+            close_engines()
+        else:
+            for engine in self._engines:
+                engine.close()
+
+    def _apply(self, lock: Any) -> None:
+        key = id(lock)
+        with self._mutex:
+            if self._apply in redirects:  # else another thread has just ended the block
+                saved = _swap(lock, self._replacements(lock))
+                self._saved.setdefault(key, (weakref.ref(lock, lambda _: self._saved.pop(key, None)), saved))
+
+    def _replacements(self, lock: Any) -> dict[str, Any]:
+        own, new = vars(lock), dict[str, Any]()
+        if "_engine" in own:
+            nodes = tuple(Node(path=self._path, db=db) for db in range(len(lock._engine.nodes)))
+            new["_engine"] = engine = engine_for(nodes, lock._engine.kind)
+            self._engines.add(engine)
+            if "_by_key" in own:
+                new["_by_key"] = by_key = copy.copy(lock._by_key)
+                by_key._engine = engine
+        if isinstance(lock, LockBase):
+            new |= dict.fromkeys(LAZY, _ABSENT)
+            new["_profile"] = profile = copy.copy(lock._profile)
+            profile.options = profile.options._replace(replicas=None)
+        elif isinstance(lock, Common):
+            new["local"] = local = threading.local() if lock.thread_local else SimpleNamespace()
+            local.token = None
+            for name in ("redis", "valkey"):
+                if gives_settings(own.get(name)):  # a mock stays
+                    new[name] = _client_like(own[name], lock._for_asyncio, self._path)
+        return new
+
+
+def _existing_locks() -> list[Any]:
+    """All lock objects whose constructor has succeeded."""
+    gc.unfreeze()  # frozen objects are not listed
+    objects = gc.get_objects()
+    kinds: list[type] = [LockBase, Keys, Common]
+    for kind in kinds:
+        kinds.extend(kind.__subclasses__())
+    wanted = set(map(id, kinds))  # `isinstance` would evaluate lazy objects
+    locks = [one for one in objects if id(type(one)) in wanted]
+    return [lock for lock in locks if ("local" if isinstance(lock, Common) else "_engine") in vars(lock)]
+
+
+def _is_held(lock: Any) -> bool:
+    """Whether it has a lease."""
+    is_used = isinstance(lock, LockBase) and (lock._fast_block is not None or "_backend" in vars(lock))
+    return is_used and lock._backend.is_held_by_anybody()
+
+
+def _swap(lock: Any, new: dict[str, Any]) -> dict[str, Any]:
+    """Set or remove attributes, and return the argument that undoes it."""
+    own = vars(lock)
+    if own.get("_fast_block") is not None:
+        backend_of(lock)  # fast blocks are registered by name alone, whatever their server
+    old = {name: own.get(name, _ABSENT) for name in new}
+    for name, value in new.items():
+        if value is _ABSENT:
+            own.pop(name, None)
+        else:
+            own[name] = value
+    return old
+
+
+def _client_like(client: Any, for_asyncio: bool, path: str) -> Any:
+    """A client of the same library and encoding, for what a compatible lock sends through its client.
+
+    It disconnects after each command: the event loop may be gone when the test ends.
+    """
+    library = library_for(client, for_asyncio)
+    assert library is not None  # the lock has accepted the client
+    module: Any = import_module(f"{library.name}.asyncio" if for_asyncio else library.name)
+
+    class Pool(module.ConnectionPool):  # type: ignore[misc]
+        def release(self, connection: Any) -> None:
+            connection.disconnect()
+            super().release(connection)
+
+    class AsyncPool(module.ConnectionPool):  # type: ignore[misc]
+        async def release(self, connection: Any) -> None:
+            await connection.disconnect()
+            await super().release(connection)
+
+    encoder = client.get_encoder()
+    encoding = {name: getattr(encoder, name) for name in ("encoding", "encoding_errors", "decode_responses")}
+    pool = (AsyncPool if for_asyncio else Pool).from_url(f"unix://{path}", **encoding)
+    return getattr(module, library.name.title())(connection_pool=pool)
