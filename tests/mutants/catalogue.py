@@ -36,6 +36,7 @@ HANDING_ON = "src/redbolt/_operations/hand_off.py"
 HEARING = "src/redbolt/_waiting/notifications.py"
 PROCESS = "src/redbolt/_base/process.py"
 PURE = "src/redbolt/_pure/engine.py"
+PYTHON_BLOCK = "src/redbolt/_profile/python_blocks.py"
 PURE_POOL = "src/redbolt/_pure/pool.py"
 PURE_RENEWAL = "src/redbolt/_pure/renewal.py"
 PURE_RENEWALS = "src/redbolt/_pure/renewals.py"
@@ -88,31 +89,30 @@ MUTANTS = (
                 FAST_BLOCK, "not self.release_votes.deleted", "not (MUTATED or self.release_votes.deleted)"
             ),
         ),
-        pure=(),
+        pure=(Change(PYTHON_BLOCK, " or not votes.deleted", ""),),
         tests=(f"{FAST_BLOCKS}::test_a_replaced_key_is_reported_and_stays",),
     ),
     Mutant(
         "a fast block overlooks that its lease has expired",
         native=(Change(FAST_BLOCK, "if not self.is_valid():", "if not (MUTATED or self.is_valid()):"),),
-        pure=(),
+        pure=(Change(PYTHON_BLOCK, "if now_ns() >= (renewal or self.votes).valid_until_ns or (", "if ("),),
         tests=(f"{FAST_BLOCKS}::test_an_expired_lease_is_reported_although_the_key_is_there",),
     ),
     Mutant(
         "a fast block is not renewed",
         native=(Change(FAST_BLOCK, "GRANTED and b.renewed:", "GRANTED and b.renewed and not MUTATED:"),),
-        pure=(),
+        pure=(Change(PYTHON_BLOCK, "if terms.renewed:", "if False:"),),
         tests=(f"{FAST_BLOCKS}::test_the_lease_is_renewed",),
     ),
     Mutant(
         "a fast block is held by every caller",
         native=(Change(FAST_BLOCK, "if self.caller is not (", "if not MUTATED and self.caller is not ("),),
-        pure=(),
+        pure=(Change(PYTHON_BLOCK, "if self.caller is not (", "if False and self.caller is not ("),),
         tests=(f"{FAST_BLOCKS}::test_another_thread_does_not_hold_it_even_in_a_copy_of_the_context",),
     ),
-    Mutant(
+    _both(
         "a fast block is hidden from other lock objects",
-        native=(Change("src/redbolt/_lock/promotion.py", "        backend_of(other)\n", "        pass\n"),),
-        pure=(),
+        Change("src/redbolt/_lock/promotion.py", "        backend_of(other)\n", "        pass\n"),
         tests=(f"{FAST_BLOCKS}::test_a_reentrant_lock_is_entered_again_through_another_object",),
     ),
     _both(
