@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from redbolt._clients.urls import several_servers
-from redbolt._lock.once import OnceBackend, OnceLayout, Period
+from redbolt._lock.once import OnceBackend, OnceLayout, Schedule
 from redbolt._profile.layout import Layout
 from redbolt.node import Node
 
@@ -32,21 +32,20 @@ class Backend:
         """The module with its locks."""
         return import_module(self.modules[for_tasks])
 
-    def once_type(self, base: Any, period: Period) -> Any:
-        """A class of locks that can be acquired once in a period."""
+    def once_type(self, base: Any, schedule: Schedule) -> Any:
+        """A class of locks for one run each. After ``_note_success()``, the release remembers the run."""
 
         class JobLock(base):  # type: ignore[misc]
             _backend_type = OnceBackend
             _layout = OnceLayout
 
             def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
-                return OnceLayout(key, nodes, period)
+                return OnceLayout(key, nodes, schedule)
+
+            def _note_success(self) -> None:
+                self._backend.layout.done = True
 
         return JobLock
-
-    def note_success(self, lock: Any) -> None:
-        """Have the release of such a lock remember the run."""
-        lock._backend.layout.done = True
 
     def holder_state(self, lock: Any) -> Any:
         """The caller's `HolderState`."""
@@ -56,9 +55,9 @@ class Backend:
         """The fence of a held lock; None if it has none."""
         return lock.fence if lock._backend.options.fence else None
 
-    def time_limits(self, lock: Any, ttl: float) -> tuple[float, float]:
-        """Seconds for which a lock with this ``timeout`` is valid after a renewal, and is held at most."""
-        return ttl, lock._backend.options.terms.hold_ns / 1e9
+    def validity(self, lock: Any, ttl: float) -> float:
+        """Seconds for which a lock with this ``timeout`` is valid after a renewal."""
+        return ttl
 
 
 def is_zookeeper(servers: object) -> bool:

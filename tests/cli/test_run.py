@@ -154,6 +154,24 @@ def test_the_end_of_max_hold(node: LocalNode) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("ttl", ["4s", "30s"])
+def test_max_hold_gives_the_command_its_full_time(node: LocalNode, ttl: str) -> None:
+    began = time.monotonic()
+    done = redbolt_run("job", "--ttl", ttl, "--max-hold", "4s", "--", "sleep", "60")
+    assert time.monotonic() - began >= 4
+    assert (done.returncode, raw(node, "EXISTS", "job")) == (70, 0)
+
+
+@pytest.mark.slow
+def test_a_cron_schedule(node: LocalNode) -> None:
+    for output in ("made\n", ""):
+        done = redbolt_run("report", "--cron", "@yearly", "--tz", "Asia/Shanghai", "echo", "made")
+        assert (done.returncode, done.stdout) == (0, output)
+    due_ms = int(raw(node, "GET", "redbolt_once:{report}").split()[1])
+    assert time.gmtime(due_ms // 1000)[1:4] == (12, 31, 16)
+
+
+@pytest.mark.slow
 def test_a_command_ends_although_nobody_reads_the_messages(node: LocalNode, tmp_path: Path) -> None:
     """It ran on without its lock until somebody read why it had to end."""
     reader, writer = os.pipe()
@@ -278,7 +296,8 @@ def test_what_cannot_work(node: LocalNode) -> None:
         ("job", "--wait", "1s", "--no-wait", "--", "true"): "exclude each other",
         ("job", "--wait", "1s", "--every", "1h", "--", "true"): "--wait has no effect with --every",
         ("job", "--ttl", "1ms", "--", "true"): "--ttl of 0.001 seconds leaves no validity",
-        ("job", "--max-hold", "1s", "--", "true"): "--max-hold must not be shorter than a lease",
+        ("job", "--cron", "daily", "--", "true"): "--cron must have five fields",
+        ("job", "--tz", "UTC", "--", "true"): "--tz needs --cron",
         ("", "--", "true"): "it must not be empty",
         ("job", "--node", "http://localhost", "--", "true"): "it has to begin with redis://",
     }.items():

@@ -69,6 +69,29 @@ def test_runs_that_come_early_or_late_do_not_move_the_others(job_of, kind: str, 
     assert runs.count == 5
 
 
+def test_a_late_first_run_does_not_skip_the_next_day(valkey: LocalNode) -> None:
+    runs = Runs(valkey)
+    job = redbolt.once(valkey.url, "report", "24h")(lambda: runs(None))
+    job()
+    runs.later(86_400 - 180)
+    assert job() == 2
+
+
+def test_a_late_run_is_not_repeated_soon_after(valkey: LocalNode) -> None:
+    runs = Runs(valkey)
+    job = redbolt.once(valkey.url, "report", "100h")(lambda: runs(None))
+    job()
+    for hours, result in ((175, 2), (32, None), (2, 3)):
+        runs.later(hours * 3600)
+        assert job() == result
+
+
+def test_a_period_that_looks_like_months(valkey: LocalNode, caplog: pytest.LogCaptureFixture) -> None:
+    for every in ("1m", "PT1M", "1H30M", "1M"):
+        redbolt.once(valkey.url, "report", every)
+        assert ("not months" in caplog.text) == (every == "1M")
+
+
 def test_a_failure_frees_the_job(job_of, kind: str, valkey: LocalNode) -> None:
     broken = job_of(redbolt.once(valkey.url, "report", "24h", engine=kind), lambda _: 1 // 0)
     runs = Runs(valkey)

@@ -111,6 +111,23 @@ def test_once_remembers_only_a_success(url):
     eventually(often)
 
 
+def test_a_cron_job_is_run_shown_and_reset(url):
+    async def in_task():
+        return "ran"
+
+    once = redbolt.once(lambda: url, "report", cron="@yearly", tz="Asia/Shanghai")
+    job = once(lambda: "ran")
+    assert command(url, "reset", "report")[0] == 1
+    with pytest.raises(ZeroDivisionError):
+        once(lambda: 1 / 0)()
+    assert [asyncio.run(once(in_task)()), job()] == ["ran", None]
+    [row] = command(url, "who", "report")[1]
+    assert row["last_run"] < row["rests_until"] < row["next_run"]
+    assert row["next_run"].endswith("-12-31T16:00:00Z")
+    assert command(url, "reset", "report")[0] == 0
+    assert [job(), job()] == ["ran", None]
+
+
 def test_the_lead_moves_after_a_loss_and_a_close(url):
     changes = []
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from typing import Final
 
@@ -38,6 +39,10 @@ def duration(value: Seconds | str, what: str, *, zero: bool = False) -> float:
     found = None if len(value) > _LONGEST else _parsed(value.strip().lower())
     if found is None:
         raise ValueError(f"{what} must be a duration such as '24h', '1h 30m' or '90s', not {value[:50]!r}")
+    if re.fullmatch(rf"{_NUMBER}\s*M", value.strip()):
+        logging.getLogger("redbolt").warning(
+            "%r means minutes, not months: write 'min', or use the cron schedule '@monthly'", value
+        )
     return seconds(found, what, zero=zero)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import sys
 import time
@@ -18,6 +19,7 @@ import redbolt
 from redbolt._backends import backend_of, is_zookeeper
 from redbolt._base.durations import duration
 from redbolt._cli.held import Held, find, matching, whole_token
+from redbolt._cli.job_records import reset_job
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt._cli.run import run as run_command
 from redbolt._cli.servers import address, reason
@@ -29,7 +31,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 FREE = 1
 """The exit code of ``who`` and ``unlock`` for a free lock, and of ``doctor`` if something is wrong."""
 _DEFAULT = "redis://localhost:6379"
-_OPTIONS = {"timeout": "--ttl", "max_hold": "--max-hold"}
+_OPTIONS = {"timeout": "--ttl", "max_hold": "--max-hold", "cron": "--cron", "tz": "--tz"}
 """The options of ``run`` for arguments of a lock."""
 
 
@@ -139,6 +141,8 @@ class _Run(click.Command):
 @click.option("--no-wait", is_flag=True, help="Do not wait.")
 @click.option("--max-hold", type=_Duration(), help="End the command after this time.")
 @click.option("--every", type=_Duration(), help="Run once in this period, on however many hosts.")
+@click.option("--cron", metavar="EXPRESSION", help="Run once for each scheduled time, on however many hosts.")
+@click.option("--tz", metavar="ZONE", help="Time zone of --cron, such as Asia/Shanghai. Default: UTC.")
 def run(
     name: str | bytes,
     command: tuple[str, ...],
@@ -148,12 +152,14 @@ def run(
     no_wait: bool,
     max_hold: float | None,
     every: float | None,
+    cron: str | None,
+    tz: str | None,
 ) -> None:
     """Run COMMAND while holding the lock NAME.
 
     \b
     redbolt run backup -- tar czf /backup/shop.tgz /srv/shop
-    redbolt run report --every 24h -- python report.py
+    redbolt run report --cron '0 2 * * *' --tz Asia/Shanghai -- python report.py
 
     The exit code is that of the command. 75: somebody else has the lock. 69: the servers do not answer. 70:
     the lock was lost, and the command was ended.
@@ -162,27 +168,42 @@ def run(
 
     if no_wait and wait is not None:
         raise click.UsageError("--wait and --no-wait exclude each other")
-    if every is not None and wait is not None:
-        raise click.UsageError("--wait has no effect with --every: whoever comes later has nothing to do")
-    options: dict[str, Any] = {"timeout": ttl, "max_hold": max_hold, "blocking": not no_wait}
+    is_job = _check_schedule(every, cron, tz, wait)
+    # The lock outlasts --max-hold, so that it is held while the command is ended.
+    options: dict[str, Any] = {"timeout": ttl, "max_hold": max_hold and max_hold + ttl}
+    options["blocking"] = not (no_wait or is_job)
     options |= {"blocking_timeout": wait} if wait is not None else {}
     servers: Any = nodes if len(nodes) > 1 else nodes[0]
     if len(nodes) > 1 and any(map(is_zookeeper, nodes)):
         raise click.UsageError("ZooKeeper needs one --node with all servers, as in zk://one:2181,two:2181")
     backend = backend_of(servers)
     if backend.has_leases:
-        options |= {"renew": True, "fence": every is None}
+        options |= {"renew": True, "fence": not is_job}
     lock_type: Any = redbolt.RedLock if len(nodes) > 1 else backend.module().Lock
     succeeded: Callable[[], object] = bool  # there is nothing to do
     try:
-        if every is None:
+        if not is_job:
             lock = lock_type(servers, name, **options)
         else:
-            lock, succeeded = job_lock(lock_type, servers, name, every, options | {"blocking": False})
-    except (ValueError, TypeError) as error:
+            lock, succeeded = job_lock(lock_type, servers, name, every, options, cron=cron, tz=tz)
+    except (ValueError, TypeError, ModuleNotFoundError) as error:
         argument, _, problem = str(error).partition(" ")
         raise click.UsageError(f"{_OPTIONS.get(argument, argument)} {problem}") from None
-    sys.exit(run_command(backend, lock, command, ttl, TAKEN if every is None else 0, succeeded))
+    sys.exit(
+        run_command(backend, lock, command, ttl, max_hold or math.inf, 0 if is_job else TAKEN, succeeded)
+    )
+
+
+def _check_schedule(every: float | None, cron: str | None, tz: str | None, wait: float | None) -> bool:
+    """Refuse options that conflict. Returns whether there is a schedule."""
+    if every is not None and cron is not None:
+        raise click.UsageError("--every and --cron exclude each other")
+    if tz is not None and cron is None:
+        raise click.UsageError("--tz needs --cron")
+    is_job = every is not None or cron is not None
+    if is_job and wait is not None:
+        raise click.UsageError("--wait has no effect with --every or --cron: a later call has nothing to do")
+    return is_job
 
 
 @cli.command()
@@ -192,7 +213,8 @@ def run(
 def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     """Show who holds the lock NAME, and how many wait for it.
 
-    The exit code is 1 if nobody does, and 69 if too few servers answer.
+    For an idle job, show its last and next run. The exit code is 1 if nobody holds the lock, and 69 if too
+    few servers answer.
     """
     found = [find(url, name) for url in nodes]
     _show_held(found, as_json)
@@ -247,7 +269,7 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
         while True:
             for url in nodes:
                 held = find(url, name)
-                now = held.token, held.kind, held.error, held.holds
+                now = held.token, held.kind, held.error, held.holds, held.next_run
                 if before.get(url) != now:
                     before[url] = now
                     at = time.strftime("%H:%M:%S")
@@ -315,6 +337,31 @@ def _release(url: str, name: str | bytes, held: Held) -> bool:
         return lock_type(url, name).force_unlock()
     sides = redbolt.ReadWriteLock(url, name)
     return (sides.read if held.kind == "read" else sides.write).force_unlock()
+
+
+@cli.command()
+@click.argument("name", type=_Name())
+@_nodes
+@_json
+def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
+    """Forget the last run of the job NAME, so that its next call runs.
+
+    The exit code is 1 if no run is recorded, and 69 if too few servers answer.
+    """
+
+    def line(row: dict[str, Any]) -> str:
+        return f"{row['node']}: {'reset' if row['reset'] else row.get('error', 'no run is recorded')}"
+
+    rows = [{"node": address(url), "reset": False} for url in nodes]
+    for url, row in zip(nodes, rows, strict=True):
+        try:
+            row["reset"] = reset_job(url, name)
+        except (RedboltError, redis.RedisError) as error:
+            row["error"] = reason(url, error)
+    _show(as_json, rows, line)
+    if sum("error" not in row for row in rows) <= len(rows) // 2:
+        sys.exit(UNAVAILABLE)
+    sys.exit(0 if any(row["reset"] for row in rows) else FREE)
 
 
 @cli.command()

@@ -12,7 +12,8 @@ import redis
 
 from redbolt._backends import is_zookeeper
 from redbolt._base.tokens import read_client_id, read_label
-from redbolt._cli.servers import address, reason, servers
+from redbolt._cli.job_records import read_record, times_of
+from redbolt._cli.servers import address, reason, server_for, servers
 from redbolt._profile.layout import companion
 from redbolt._waiting.server_queue import keys_of_queue
 from redbolt.errors import quoted
@@ -49,6 +50,8 @@ class Held:
         other: the type of the key, if it is no lock.
         error: why the server could not say.
         guess: the key blocks a lock of this name, but has no label of redbolt, so it may be data.
+        rests_until, next_run, last_run: of a job: from when on it may run, when it is due, and when its last
+            successful run began.
     """
 
     name: str
@@ -67,6 +70,9 @@ class Held:
     other: str | None = None
     error: str | None = None
     guess: bool = False
+    rests_until: str | None = None
+    next_run: str | None = None
+    last_run: str | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """For JSON."""
@@ -75,6 +81,12 @@ class Held:
     def __str__(self) -> str:
         if self.error is not None:
             return f"error: {self.error}"
+        if self.next_run and self.kind is None and self.other is None:
+            last = f"last run {self.last_run}, " if self.last_run else ""
+            return (
+                f"idle job, {last}next run {self.next_run};"
+                f" calls before {self.rests_until} are skipped, unless you use `redbolt reset`"
+            )
         if self.kind is None:
             free = f"free, {self.waiting} waiting" if self.waiting else "free"
             return free if self.other is None else f"no lock: the key holds a {self.other}"
@@ -103,13 +115,11 @@ def find(url: str, name: str | bytes) -> Held:
         return zookeeper.find(url, name)
     key, node = name.encode() if isinstance(name, str) else name, address(url)
     try:
-        with servers(url) as found:
-            server = next((server for server in found if server.has(key)), None)
-            if server is None:
-                raise redis.ConnectionError("no server of the cluster has its slot")
+        with server_for(url, key) as server:
             node = server.address
             [held] = read(server.client, node, [key])
             held.waiting = held.waiting or _count_waiting(server.client, key, held) or None
+            held.rests_until, held.next_run, held.last_run = times_of(read_record(server.client, key))
             return held
     except redis.RedisError as error:
         return Held(shown(key), node, error=reason(url, error))

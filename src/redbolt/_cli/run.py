@@ -45,6 +45,7 @@ def run(
     lock: Any,
     command: Sequence[str],
     ttl: float,
+    max_hold: float,
     skipped: int,
     succeeded: Callable[[], object],
 ) -> int:
@@ -55,6 +56,7 @@ def run(
         lock: the lock; its lease is renewed.
         command: the command and its arguments.
         ttl: the length of a lease in seconds.
+        max_hold: seconds after which the command is ended.
         skipped: the exit code if the lock was not acquired.
         succeeded: called before the release if the command has returned 0.
 
@@ -62,7 +64,7 @@ def run(
         The exit code: that of the command, or one of this module.
     """
     try:
-        return _run_locked(backend, lock, command, ttl, skipped, succeeded)
+        return _run_locked(backend, lock, command, ttl, max_hold, skipped, succeeded)
     except KeyboardInterrupt:
         # Only a shell whose child ends by this signal ends its script, too.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -75,6 +77,7 @@ def _run_locked(
     lock: Any,
     command: Sequence[str],
     ttl: float,
+    max_hold: float,
     skipped: int,
     succeeded: Callable[[], object],
 ) -> int:
@@ -87,7 +90,7 @@ def _run_locked(
             if skipped:
                 report(f"{quoted(lock.name)} is taken: {_holder(lock)}")
             return skipped
-        code = _run(backend, lock, command, ttl)
+        code = _run(backend, lock, command, ttl, max_hold)
         if code == 0:
             succeeded()
     except LockError as error:
@@ -102,10 +105,10 @@ def _run_locked(
     return code
 
 
-def _run(backend: Backend, lock: Any, command: Sequence[str], ttl: float) -> int:
+def _run(backend: Backend, lock: Any, command: Sequence[str], ttl: float, max_hold: float) -> int:
     try:
         with _Command(command, _environment(lock, backend.fence(lock))) as process:
-            return process.watch(lock, *backend.time_limits(lock, ttl))
+            return process.watch(lock, backend.validity(lock, ttl), max_hold)
     except FileNotFoundError:
         report(f"there is no command {quoted(command[0])}, or not the interpreter that it names")
         return _NOT_FOUND
@@ -268,20 +271,19 @@ class _Command:
             pass
 
     def watch(self, lock: Any, ttl: float, max_hold: float) -> int:
-        """Wait until the command has ended, and return its exit code. If the lock is lost, end it while the
-        lease is still valid, and return `LOST`.
+        """Wait until the command has ended, and return its exit code. If the lock is lost or ``max_hold`` is
+        over, end it while the lease is still valid, and return `LOST`.
         """
         lost = lock.lost
-        # The last lease before the end of --max-hold is not renewed.
-        last = time.monotonic() + max_hold - ttl
+        deadline = time.monotonic() + max_hold
         while True:
             with suppress(Empty):
-                if self._events.get(timeout=min(1.0, ttl / 30)) == 0:
+                if self._events.get(timeout=max(0.0, min(1.0, ttl / 30, deadline - time.monotonic()))) == 0:
                     break
                 self._suspend(lock)
-            if not lost.is_set() and lock.left() > ttl / 3:
+            over = time.monotonic() >= deadline
+            if not over and not lost.is_set() and lock.left() > ttl / 3:
                 continue
-            over = time.monotonic() > last
             reason = lost.reason or (
                 "the time of --max-hold is over" if over else "no server confirms it any more"
             )
@@ -289,7 +291,7 @@ class _Command:
             # In a thread, because it takes for ever if nobody reads it.
             reporting = threading.Thread(target=report, args=(text,), daemon=True)
             reporting.start()
-            grace = lock.left() - ttl / 10 if lock.held else min(_KILL_AFTER, ttl / 10)
+            grace = min(lock.left(), ttl / 3) - ttl / 10 if lock.held else min(_KILL_AFTER, ttl / 10)
             self._forward(signal.SIGTERM, None)
             self._waiter.join(max(0.0, grace))
             self._kill()

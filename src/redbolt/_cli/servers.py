@@ -14,7 +14,7 @@ from redbolt._clients.cluster import ClusterSeeds, read_slots
 from redbolt._clients.host_lists import Address
 from redbolt.node import Node
 
-__all__ = ["Server", "address", "reason", "servers"]
+__all__ = ["Server", "address", "reason", "server_for", "servers"]
 
 _LIMIT = 2.0  # seconds that a server may take to answer
 
@@ -70,6 +70,16 @@ def servers(url: str) -> Iterator[list[Server]]:
     finally:
         for server in found:
             server.client.connection_pool.disconnect()
+
+
+@contextmanager
+def server_for(url: str, key: bytes) -> Iterator[Server]:
+    """The one of `servers` that has a key."""
+    with servers(url) as found:
+        server = next((server for server in found if server.has(key)), None)
+        if server is None:
+            raise redis.ConnectionError("no server of the cluster has its slot")
+        yield server
 
 
 def _places(node: Node) -> list[tuple[Address | None, tuple[tuple[int, int], ...]]]:

@@ -11,12 +11,14 @@ from typing import Any
 from urllib.parse import unquote_to_bytes
 
 from redbolt._cli.held import Held, set_holder, shown
+from redbolt._cli.job_records import times_of
 from redbolt._zookeeper import recipe
 from redbolt._zookeeper.address import read_address
+from redbolt._zookeeper.jobs import clear_record, read_record
 from redbolt.errors import LockError
 from redbolt.zookeeper import Lock
 
-__all__ = ["address", "evict", "examine", "find", "matching"]
+__all__ = ["address", "evict", "examine", "find", "matching", "reset_job"]
 
 _LIMIT = 4.0  # seconds that the servers may take to answer
 logging.getLogger("kazoo").addHandler(logging.NullHandler())  # the command reports faults itself
@@ -33,6 +35,7 @@ def find(url: str, name: str | bytes) -> Held:
     held = Held(shown(lock._key), lock._hosts)
     try:
         places, data, _ = lock._answer(partial(recipe.queue_of, lock._session, lock._folder))
+        held.rests_until, held.next_run, held.last_run = times_of(read_record(lock))
     except LockError as error:
         held.error = str(error)
         return held
@@ -71,6 +74,14 @@ def evict(url: str, name: str | bytes, held: Held) -> bool:
     for place in _holders(places):
         lock._answer(partial(lock._session.remove, lock._folder, place.name))
     return True
+
+
+def reset_job(url: str, name: str | bytes) -> bool:
+    """Clear the record of a job. Returns whether there was one."""
+    lock = Lock(url, name, _LIMIT)
+    if record := read_record(lock):
+        clear_record(lock)
+    return bool(record)
 
 
 def examine(url: str) -> dict[str, Any]:

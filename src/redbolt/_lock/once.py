@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import random
 from collections.abc import Generator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Ask, OpenTracker, Sender, Sleep, Step
+from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.states import HolderState
 from redbolt._lock.backend import LockBackend
 from redbolt._profile.layout import CommandCall, StringLayout, companion
 from redbolt._profile.options import AcquireOptions
-from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS
-from redbolt._redis.quorum import GRANTED
+from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
+from redbolt._redis.quorum import GRANTED, YES
 from redbolt._waiting.queue import Reader
 from redbolt.errors import NodesUnavailable
 from redbolt.lease import Lease
 from redbolt.node import Node
 
-__all__ = ["OnceBackend", "OnceLayout", "Period"]
+__all__ = ["OnceBackend", "OnceLayout", "Period", "Schedule", "record_key"]
 
 _PAUSES: Final = (0.05, 0.1, 0.2)  # seconds at most, before the next try
 
@@ -29,21 +30,39 @@ class Period(NamedTuple):
     """How often a job runs, all in milliseconds.
 
     Attributes:
-        every: the period.
+        every: the period. For a cron schedule, the time until the run after the next one.
         least: for how long it does not run again after a run has begun, even if that has failed.
         early: by how much a run may come before it is due, since neither clocks nor schedulers are exact.
+        due: for a cron schedule, the time of the next run since 1970; otherwise 0.
     """
 
     every: int
     least: int
     early: int
+    due: int = 0
+
+    def period_at(self, now_ms: int) -> Period:
+        """A plain period is a `Schedule` that is the same at all times."""
+        return self
+
+
+class Schedule(Protocol):
+    """When a job runs."""
+
+    def period_at(self, now_ms: int) -> Period:
+        """The rules for a run that begins at this time of the servers, in milliseconds since 1970."""
+
+
+def record_key(key: bytes) -> bytes:
+    """The key that remembers the last run of a job."""
+    return companion("redbolt_once", key)
 
 
 class OnceLayout(StringLayout):
     """A string key with a token, and a second key that remembers the last run.
 
     Attributes:
-        period: how often the job runs.
+        schedule: when the job runs.
         began_ns: when the run has begun.
         done: whether it has succeeded.
     """
@@ -55,17 +74,23 @@ class OnceLayout(StringLayout):
     has_companions = True
     has_transactions = False
 
-    def __init__(self, key: bytes, nodes: tuple[Node, ...], period: Period) -> None:
-        self._memory = companion("redbolt_once", key)
-        self.period = period
-        self.extra = (self._memory, b"%d" % max(period.every, period.least))
+    def __init__(self, key: bytes, nodes: tuple[Node, ...], schedule: Schedule) -> None:
+        self._memory = record_key(key)
+        self.schedule = schedule
+        # A cron schedule gets its period in the acquire, which reads the servers' time.
+        self.set_period(schedule if isinstance(schedule, Period) else Period(0, 0, 0))
         self.began_ns = now_ns()
         self.done = False
 
+    def set_period(self, period: Period, time: bytes = b"") -> None:
+        """Set the rules of this run, and the time by which all servers judge it instead of their own."""
+        self._period = period
+        self.extra = (self._memory, b"%d" % max(period.every, period.least), time)
+
     def release(self, lease: Lease) -> CommandCall:
-        every, least, early = self.period
+        every, least, early, due = self._period
         held_ms = (now_ns() - self.began_ns) // 1_000_000
-        numbers = (every, least, held_ms, early, self.done)
+        numbers = (every, least, held_ms, early, (due or 1) if self.done else 0)
         return ONCE_RELEASE, (lease.value, self._memory, *(b"%d" % number for number in numbers))
 
 
@@ -73,6 +98,24 @@ class OnceBackend(LockBackend):
     """Tries again on several servers, unless a quorum remembers a run: of hosts that begin at the same moment
     each may get some of the servers, and nobody the quorum.
     """
+
+    layout: OnceLayout
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._needs_time = not isinstance(self.layout.schedule, Period)
+        self.has_shortcut &= not self._needs_time
+
+    def _choose_run(self, engine: Sender) -> Generator[Step, Any, None]:
+        """Find the scheduled time that this call belongs to, by the median of the servers' clocks."""
+        votes, layout = engine.votes(), self.layout
+        yield Ask(votes, SERVER_TIME, self.key, (), self.options.quorum, self.options.node_timeout_ns)
+        if votes.verdict != GRANTED:
+            raise unavailable_error(engine, votes, self.spec, "cannot acquire")
+        times = sorted(int(text) for vote, text in votes.outcomes() if vote == YES)
+        now_ms = times[(len(times) - 1) // 2]
+        layout.set_period(layout.schedule.period_at(now_ms), b"%d" % now_ms)
+        self.spec = self.spec._replace(extra=layout.extra)
 
     def granted(self, state: HolderState, owner: int, made: list[Lease], votes: Votes) -> None:
         super().granted(state, owner, made, votes)
@@ -90,7 +133,9 @@ class OnceBackend(LockBackend):
         started_ns: int = 0,
         reader: Reader | None = None,
     ) -> Generator[Step, Any, bool]:
-        memory, rest = self.layout.extra
+        if self._needs_time:
+            yield from self._choose_run(engine)
+        memory, rest = self.layout.extra[0], self.layout.extra[1:]
         for pause in _PAUSES if self.options.quorum > 1 else ():
             try:
                 if (yield from super().acquire(engine, open_tracker, state, owner, options, first, made)):
@@ -98,7 +143,7 @@ class OnceBackend(LockBackend):
             except NodesUnavailable:
                 pass
             votes = engine.votes()
-            yield Ask(votes, ONCE_RESTS, memory, (rest,), self.options.quorum, self.options.node_timeout_ns)
+            yield Ask(votes, ONCE_RESTS, memory, rest, self.options.quorum, self.options.node_timeout_ns)
             if votes.verdict == GRANTED:
                 return False
             yield Sleep(now_ns() + int(random.uniform(0.2, 1) * pause * 1e9))

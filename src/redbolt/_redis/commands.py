@@ -60,6 +60,7 @@ __all__ = [
     "REENTRANT_UNDO_HAND_OFF",
     "RELEASE",
     "RUN_AND_COMMIT",
+    "SERVER_TIME",
     "SET_TIME",
     "TTL",
     "TYPE",
@@ -385,19 +386,20 @@ COUNT_CHANGE = Command(47, "count change", Decoder.TEXT, script("count_change", 
 
 # ---- a string key with a token, and a second key that remembers when the job has run: `redbolt.once` ----
 
-# Arguments: 1 token, 2 the second key, 3 how long a job may rest in ms, 4 TTL in ms.
+# Arguments: 1 token, 2 the second key, 3 how long a job may rest in ms, 4 the time of the call or nothing,
+# 5 TTL in ms.
 ONCE_ACQUIRE = Command(
     48,
     "once acquire",
     Decoder.FLAG,
-    script("once_acquire", 1, 3, 4, keys=(2,)),
+    script("once_acquire", 1, 3, 5, 4, keys=(2,)),
     native=0,
     writes=True,
     tries=True,
     undo=1,
 )
 # Arguments: 1 token, 2 the second key, and in ms: 3 the period, 4 how long the job rests, 5 how long ago it
-# has begun, 6 how early the next run may be; 7 whether it has succeeded. It is its own undo: a node that gets
+# has begun, 6 how early the next run may be; 7 its outcome. It is its own undo: a node that gets
 # it later remembers the run, too.
 ONCE_RELEASE = Command(
     49,
@@ -419,8 +421,8 @@ COUNT_UNDO = Command(
 
 # ---- whether a job of `redbolt.once` has run ----
 
-# The key is what ONCE_RELEASE remembers. Arguments: 1 how long a job may rest in ms.
-ONCE_RESTS = Command(51, "once rests", Decoder.FLAG, script("once_rests", 1), native=0)
+# The key is what ONCE_RELEASE remembers. Arguments: 1 and 2 as 3 and 4 of ONCE_ACQUIRE.
+ONCE_RESTS = Command(51, "once rests", Decoder.FLAG, script("once_rests", 1, 2), native=0)
 
 # ---- a reentrant lock on several nodes ----
 
@@ -463,6 +465,10 @@ QUEUE_QUIT, QUEUE_LEAVE, QUEUE_CALL = (
     )
     for index, action in ((54, "quit"), (55, "leave"), (56, "call"))
 )
+
+# ---- the clock of the server, in ms since 1970 ----
+
+SERVER_TIME = Command(58, "server time", Decoder.TEXT, script("server_time"), native=0)
 
 _COMMANDS: tuple[Command, ...] = (
     ACQUIRE,
@@ -523,6 +529,7 @@ _COMMANDS: tuple[Command, ...] = (
     QUEUE_LEAVE,
     QUEUE_CALL,
     FAIR_KEEP,
+    SERVER_TIME,
 )
 
 IN_CLUSTER: Final = in_cluster(_COMMANDS)

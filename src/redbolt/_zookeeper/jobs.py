@@ -11,33 +11,57 @@ from kazoo.exceptions import NodeExistsError, NoNodeError
 from kazoo.protocol.serialization import CheckVersion, Create, GetData, SetData, Transaction
 
 from redbolt._backends import Backend
-from redbolt._lock.once import Period
+from redbolt._lock.once import Period, Schedule
 from redbolt._zookeeper.connection import Unavailable
 from redbolt._zookeeper.holding import SessionLock
 from redbolt._zookeeper.recipe import Contender, Waiter
 from redbolt.errors import ReleaseUnconfirmed, quoted
 
-__all__ = ["ZooKeeper"]
+__all__ = ["ZooKeeper", "clear_record", "read_record"]
+
+
+def _record_path(lock: SessionLock) -> str:
+    return f"{lock._folder}.once"  # a dot in a name is escaped
+
+
+def read_record(lock: SessionLock) -> bytes:
+    """The record of the job with this lock's name; empty if there is none."""
+
+    def read(until_ns: int) -> bytes:
+        try:
+            return lock._session.ask(GetData(_record_path(lock), None), until_ns)[0] or b""
+        except NoNodeError:
+            return b""
+
+    return lock._answer(read)
+
+
+def clear_record(lock: SessionLock) -> None:
+    """Empty that record. Its node stays, since a run that is under way writes to it."""
+    lock._answer(partial(lock._session.ask, SetData(_record_path(lock), b"", -1)))
 
 
 class _OnceLock(SessionLock):
-    """The lock of one run. A node beside its folder says from when on the job may run, and when it is due,
-    by the rules of ``once_release.lua``. The clock is the leader's, which dates each node.
+    """The lock of one run. A node beside its folder says from when on the job may run, when it is due and
+    when its last successful run began, by the rules of ``once_release.lua``. The clock is the leader's, which
+    dates each node.
     """
 
-    _period: ClassVar[Period]
+    _schedule: ClassVar[Schedule]
+    _period: Period
     _succeeded = False
-    _due_ms = 0
+    _due_ms = _last_ms = 0
 
     @property
     def _record(self) -> str:
-        return f"{self._folder}.once"  # a dot in a name is escaped
+        return _record_path(self)
 
     def _take(self, data: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
         super()._take(data, deadline_ns, waiter)
         if (contender := waiter.granted) is None:
             return
-        free_ms, self._due_ms = self._answer(self._last_run)
+        self._period = self._schedule.period_at(contender.created_ms)
+        free_ms, self._due_ms, self._last_ms = self._answer(self._last_run)
         rest_ms = free_ms - contender.created_ms
         if rest_ms > max(self._period.every, self._period.least):  # the clock was set back
             self._due_ms = 0
@@ -45,27 +69,31 @@ class _OnceLock(SessionLock):
             waiter.granted = None
             contender.withdraw()
 
-    def _last_run(self, until_ns: int) -> tuple[int, int]:
+    def _last_run(self, until_ns: int) -> tuple[int, int, int]:
         session, data = self._session, b""
         try:
             data = session.ask(GetData(self._record, None), until_ns)[0]
         except NoNodeError:
             with suppress(NodeExistsError):
                 session.ask(Create(self._record, b"", session.acl, 0), until_ns)
-        found = re.match(rb"(\d+) (\d+)", data or b"")
-        return (int(found[1]), int(found[2])) if found else (0, 0)
+        found = re.match(rb"(\d+) (\d+) ?(\d*)", data or b"")
+        return (int(found[1]), int(found[2]), int(found[3] or 0)) if found else (0, 0, 0)
+
+    def _note_success(self) -> None:
+        self._succeeded = True
 
     def _give_back(self, contender: Contender) -> None:
         period, began_ms, due_ms = self._period, contender.created_ms, self._due_ms
         free_ms = began_ms + period.least
-        if self._succeeded:
+        if self._succeeded and period.due:
+            free_ms, due_ms = max(free_ms, period.due - period.early), period.due
+        elif self._succeeded:
             if not began_ms + 2 * period.early - period.every < due_ms <= began_ms + period.early:
                 due_ms = began_ms
             due_ms += period.every
-            free_ms = max(free_ms, due_ms - period.early)
-        write = Transaction(
-            [CheckVersion(contender.path, -1), SetData(self._record, b"%d %d" % (free_ms, due_ms), -1)]
-        )
+            free_ms = max(free_ms, due_ms - period.early, began_ms + period.every // 3)
+        record = b"%d %d %d" % (free_ms, due_ms, began_ms if self._succeeded else self._last_ms)
+        write = Transaction([CheckVersion(contender.path, -1), SetData(self._record, record, -1)])
         try:
             outcome = contender.session.persist(partial(contender.session.ask, write))[-1]
         except Unavailable as error:
@@ -81,11 +109,8 @@ class ZooKeeper(Backend):
     modules = "redbolt.zookeeper", "redbolt.asyncio.zookeeper"
     has_leases = False
 
-    def once_type(self, base: Any, period: Period) -> Any:
-        return type("JobLock", (_OnceLock, base), {"_period": period})
-
-    def note_success(self, lock: Any) -> None:
-        lock._succeeded = True
+    def once_type(self, base: Any, schedule: Schedule) -> Any:
+        return type("JobLock", (_OnceLock, base), {"_schedule": schedule})
 
     def holder_state(self, lock: Any) -> Any:
         return lock._holders.current()
@@ -93,5 +118,5 @@ class ZooKeeper(Backend):
     def fence(self, lock: Any) -> Any:
         return lock.fence
 
-    def time_limits(self, lock: Any, ttl: float) -> tuple[float, float]:
-        return 0.6 * lock._session.timeout_ns / 1e9, lock._max_hold or float("inf")
+    def validity(self, lock: Any, ttl: float) -> float:
+        return 0.6 * int(lock._session.timeout_ns) / 1e9

@@ -1,0 +1,55 @@
+"""What the servers remember of a job's last run."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+from typing import Any
+
+import redis
+
+from redbolt._backends import is_zookeeper
+from redbolt._cli.servers import server_for
+from redbolt._lock.once import record_key
+
+__all__ = ["read_record", "reset_job", "times_of"]
+
+_RECORD = re.compile(rb"(\d{1,14}) (\d{1,14})(?: (\d{1,14}))?")
+_LAST = b":last"  # see once_release.lua
+
+
+def read_record(client: Any, name: bytes) -> bytes:
+    """The record of a job on Redis, in the form that it has on ZooKeeper; empty if there is none."""
+    key = record_key(name)
+    if not (record := _get(client, key)):
+        return b""
+    due, _, began = _get(client, key + _LAST).partition(b" ")
+    return b"%b %b" % (record, began) if record.endswith(b" " + due) else record
+
+
+def _get(client: Any, key: bytes) -> bytes:
+    try:
+        return client.get(key) or b""
+    except redis.ResponseError:  # the user may not read it
+        return b""
+
+
+def times_of(record: bytes) -> list[str | None]:
+    """From when on the job may run, when it is due, and when its last successful run began."""
+    found = _RECORD.fullmatch(record)
+    free, due, began = map(int, found.groups(b"0")) if found else (0, 0, 0)
+    return [
+        f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if ms else None
+        for ms in (free, max(free, due), began)
+    ]
+
+
+def reset_job(url: str, name: str | bytes) -> bool:
+    """Delete the record of a job. Returns whether there was one."""
+    if is_zookeeper(url):
+        from redbolt._cli import zookeeper
+
+        return zookeeper.reset_job(url, name)
+    key = name.encode() if isinstance(name, str) else name
+    with server_for(url, key) as server:
+        return bool(server.client.delete(record_key(key)))

@@ -1,0 +1,30 @@
+"""Checks the arguments that say when a job runs."""
+
+from __future__ import annotations
+
+from datetime import tzinfo
+
+from redbolt._base.arguments import Seconds, milliseconds
+from redbolt._base.durations import duration
+from redbolt._lock.once import Period, Schedule
+
+__all__ = ["schedule_of"]
+
+
+def schedule_of(
+    every: Seconds | str | None, cron: str | None, tz: str | tzinfo | None, at_least: Seconds | str = 0
+) -> Schedule:
+    """The schedule for these arguments of `redbolt.once`."""
+    least_ms = int(duration(at_least, "at_least", zero=True) * 1000)
+    if cron is not None and every is None:
+        from redbolt._jobs.cron import Cron  # needs an extra
+
+        return Cron(cron, tz, least_ms)
+    if cron is not None or every is None:
+        raise TypeError("a job needs exactly one of cron and every, such as cron='0 2 * * *' or every='24h'")
+    if tz is not None:
+        raise TypeError("tz needs cron: a period has no time zone")
+    if isinstance(every, str) and ("*" in every or every.startswith("@")):
+        raise ValueError(f"every must be a duration; for a cron expression write cron={every[:50]!r}")
+    every_ms = milliseconds(duration(every, "every"), "every")
+    return Period(every_ms, least_ms, every_ms // 10)

@@ -1,0 +1,159 @@
+"""`redbolt.once(cron=...)`: each scheduled time succeeds once."""
+
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
+
+import pytest
+
+import redbolt
+from redbolt._jobs.cron import Cron
+from tests.support import old_release
+from tests.support.clients import eventually, raw
+
+RECORD = "redbolt_once:{report}"
+BERLIN = ZoneInfo("Europe/Berlin")
+DAYS = [datetime(2027, 1, 1, tzinfo=BERLIN) + timedelta(days) for days in range(365)]
+YEARLY = {"cron": "@yearly", "node_timeout": 10}
+
+
+def ms(moment):
+    return int((datetime.fromisoformat(moment) if isinstance(moment, str) else moment).timestamp() * 1000)
+
+
+@pytest.fixture
+def travel(valkey, monkeypatch):
+    """Sets the date: the calendar and the record are shifted against the server's clock."""
+    real, ahead = Cron._after, 0
+    monkeypatch.setattr(Cron, "_after", lambda self, time_ms: real(self, time_ms + ahead) - ahead)
+
+    def to(time_ms):
+        nonlocal ahead
+        step = time_ms - int(time.time() * 1000) - ahead
+        ahead += step
+        if record := raw(valkey, "GET", RECORD):
+            raw(valkey, "SET", RECORD, " ".join(str(int(number) - step) for number in record.split()))
+
+    return to
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("cron", "times"),
+    [
+        ("0 2 * * 1-5", [day.replace(hour=2) for day in DAYS if day.weekday() < 5]),
+        ("0 2 * * *", [day.replace(hour=2) for day in DAYS]),  # missing in March, twice in October
+        ("@monthly", [day for day in DAYS if day.day == 1]),
+    ],
+)
+def test_a_year_of_early_late_and_repeated_calls(valkey, travel, cron, times):
+    job = redbolt.once(valkey.url, "report", cron=cron, tz=BERLIN, node_timeout=10)(lambda: True)
+    for count, moment in enumerate(times):
+        if count:
+            travel(ms(moment) - 120_000)
+            assert not job(), moment
+        start = ms(moment) + (-30_000, 0, 180_000, 20 * 3_600_000)[count % 4]
+        travel(start)
+        assert job(), moment
+        travel(start + 3_600_000)
+        assert not job(), moment
+
+
+@pytest.mark.parametrize(
+    ("cron", "now", "due"),
+    [
+        ("30 2 * * *", "03-28 01:00+01", "03-28 03:00+02"),
+        ("30 2 * * *", "10-31 02:10+01", "11-01 02:30+01"),
+        ("@hourly", "10-31 02:10+02", "10-31 02:00+01"),
+        (" @Daily\n", "01-01 23:58:59+01", "01-02 00:00+01"),
+        ("@daily", "01-01 23:59+01", "01-03 00:00+01"),
+        ("0,1 2 * * *", "01-01 02:00:53+01", "01-01 02:01+01"),
+        ("0 9 ? February Tuesday-FRI", "01-01 00:00+01", "02-02 09:00+01"),
+        ("0 9 * * sat-sun", "01-02 10:00+01", "01-03 09:00+01"),
+        ("0 9 * * 0-0", "01-01 00:00+01", "01-03 09:00+01"),
+        ("0 9 L * *", "02-01 00:00+01", "02-28 09:00+01"),
+    ],
+)
+def test_the_next_run(cron, now, due):
+    assert Cron(cron, "Europe/Berlin", 0).period_at(ms(f"2027-{now}")).due == ms(f"2027-{due}")
+
+
+def test_only_a_success_counts(job_of, kind, node):
+    once = redbolt.once(lambda: node.url, "report", engine=kind, **YEARLY)
+    with pytest.raises(ZeroDivisionError):
+        job_of(once, lambda _: 1 / 0)()
+    job = job_of(once, lambda _: "made")
+    assert [job(), job()] == ["made", None]
+    due = ms(f"{datetime.now(UTC).year + 1}-01-01 00:00Z")
+    assert raw(node, "GET", RECORD) == b"%d %d" % (due - 60_000, due)
+
+
+def test_concurrent_calls_on_several_servers(job_of, kind, valkeys):
+    job = job_of(redbolt.once([node.url for node in valkeys], "report", engine=kind, **YEARLY), bool)
+    with ThreadPoolExecutor(4) as hosts:
+        results = list(hosts.map(job, [1] * 4))
+    assert [*results, job()].count(True) == 1
+
+
+def test_a_clock_that_steps_back_across_the_scheduled_time(valkey, travel):
+    job = redbolt.once(valkey.url, "report", **YEARLY)(lambda: True)
+    travel(ms("2027-01-01 00:00Z"))
+    assert job()
+    travel(ms("2026-12-31 23:00Z"))
+    assert not job()
+
+
+def test_the_rest_ends_between_reading_the_clock_and_the_acquire(valkey, monkeypatch):
+    """The call belongs to the run that is done. It would not count for the next, which would run again."""
+    real = Cron.period_at
+
+    def period_at(self, now_ms):
+        raw(valkey, "SET", RECORD, f"{now_ms + 1} {now_ms + 60_001}")
+        eventually(lambda: time.time() * 1000 > now_ms + 2)
+        return real(self, now_ms)
+
+    monkeypatch.setattr(Cron, "period_at", period_at)
+    assert redbolt.once(valkey.url, "report", **YEARLY)(lambda: True)() is None
+
+
+@pytest.mark.slow
+def test_the_old_release_shares_lock_and_record(valkey):
+    def old(name, every):
+        job = f"redbolt.once({valkey.url!r}, {name!r}, {every!r}, node_timeout=10)(lambda: 1)"
+        return old_release.run("-c", f"import redbolt; print({job}())").strip()
+
+    new = redbolt.once(valkey.url, "{name}", **YEARLY)(old)
+    assert [old("first", "24h"), new("first", "24h")] == [b"1", None]
+    assert [new("second", "367d"), old("second", "367d")] == [b"None", b"None"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({}, "exactly one"),
+        ({"cron": "@daily", "every": 5}, "exactly one"),
+        ({"every": 5, "tz": "UTC"}, "tz needs cron"),
+        ({"every": "@daily"}, "write cron="),
+        ({"cron": 5}, "must be text"),
+        ({"cron": "1," * 1000}, "longer than"),
+        ({"cron": "0 0 2 * * *"}, "five fields"),
+        ({"cron": "0 24 * * *"}, "bad hour"),
+        ({"cron": "0 0 30 2 *"}, "bad day"),
+        ({"cron": "0 0 */31 2 1#5"}, "no date matches"),
+        ({"cron": "@daily", "tz": "Asia"}, "IANA"),
+        ({"cron": "@daily", "tz": ""}, "IANA"),
+        ({"cron": "@daily", "tz": 8}, "tzinfo"),
+    ],
+)
+def test_a_wrong_schedule_fails_before_a_server_is_needed(arguments, message):
+    with pytest.raises((ValueError, TypeError), match=message):
+        redbolt.once(lambda: 1 / 0, "report", **arguments)
+
+
+def test_the_missing_extra_is_named(monkeypatch):
+    monkeypatch.setitem(sys.modules, "cronsim", None)
+    monkeypatch.delitem(sys.modules, "redbolt._jobs.cron")
+    with pytest.raises(ModuleNotFoundError, match="extra 'cron'"):
+        redbolt.once(lambda: 1 / 0, "report", cron="@daily")
