@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
@@ -177,7 +178,7 @@ class Lock(SessionLock, _WithBlocks):
     def _caller(self) -> tuple[int, Any, str]:
         task = _calling_task()
         if task is not None:
-            owner, state = self._holders.state_of(task)
+            owner, state = self._holders.state_of(weakref.ref(task))
             return owner, state, task.get_name()
         if self._thread_local:
             raise RuntimeError("this lock belongs to tasks, and no task is running")
