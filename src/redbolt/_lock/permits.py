@@ -17,6 +17,7 @@ from redbolt._lock.base import LockBase
 from redbolt._operations.numbers import ask_number
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import PermitLayout
+from redbolt._redis.command import DERIVES_KEYS
 from redbolt._redis.commands import PERMIT_COUNT
 from redbolt._redis.packing import pack_command
 from redbolt.errors import quoted
@@ -54,7 +55,7 @@ class _SpecWithTotal(LockSpec):
 
     def votes(self, engine: Sender, commands: bytes = b"", count: int = 0) -> Votes:
         holders = (b"%b:timeout" if b"{" in self.key else b"{%b}:timeout") % self.key
-        total = pack_command((b"EVAL", _TOTAL, b"1", self.key, holders))
+        total = pack_command((b"EVAL", DERIVES_KEYS + _TOTAL, b"1", self.key, holders))
         return super().votes(engine, total + commands, count + 1)
 
 

@@ -9,7 +9,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Any, TypeAlias
 
-__all__ = ["KEY", "Command", "Decoder", "Part", "in_cluster", "script", "script_of_any"]
+__all__ = ["DERIVES_KEYS", "KEY", "Command", "Decoder", "Part", "in_cluster", "script", "script_of_any"]
 
 Part: TypeAlias = bytes | int
 """A part of a command: literal bytes, or the number of an argument. 0 is the key. A negative number: that
@@ -20,7 +20,7 @@ is the last part and the last argument of its command.
 KEY = 0
 _LUA = Path(__file__).parent / "lua"
 _INCLUDE = b"-- include "
-_DERIVES_KEYS = b"--!df flags=allow-undeclared-keys\n"  # Dragonfly refuses such a script without it
+DERIVES_KEYS = b"--!df flags=allow-undeclared-keys\n"  # Dragonfly refuses such a script without it
 
 
 def _read(path: str) -> bytes:
@@ -96,7 +96,7 @@ def script_of_any(name: str) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
 
 def _variants(name: str, *words: Part) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
     text = _code(f"{name}.lua")
-    return _of_text(_DERIVES_KEYS + text if b"is_apart(" in text else text, *words)
+    return _of_text(DERIVES_KEYS + text if b"is_apart(" in text else text, *words)
 
 
 def _code(file: str) -> bytes:
