@@ -106,7 +106,7 @@ cdef void conn_write(Connection* conn, const char* bytes, size_t length) noexcep
             return
     if conn.gathers:
         text_add(&conn.out, bytes, length)
-        conn.held_ns = 0
+        conn_end_hold(conn)
         conn.gathers = 2
         return
     conn_send(conn, bytes, length)
@@ -131,9 +131,28 @@ cdef bint conn_hold(Connection* conn, const char* bytes, size_t length, PendingR
     if not conn_add(conn, length, reply_slot):
         return False
     if conn.out.length == 0:
-        conn.held_ns = rb_now_ns() + HELD_NS
+        conn.held_ns = reply_slot.sent_ns + HELD_NS
     conn_queue(conn, bytes, length)
     return True
+
+
+cdef inline void conn_end_hold(Connection* conn) noexcept nogil:
+    """Note that held commands are sent now. If that is late, as after a blocked event loop, their time limits start
+    again. The mutex is held.
+    """
+    cdef PendingReply* reply_slot
+    cdef int64_t now
+    cdef uint32_t k
+    if not conn.held_ns:
+        return
+    now = rb_now_ns()
+    if now > conn.held_ns:
+        for k in range(conn.slots):
+            reply_slot = slot_at(conn, k)
+            if not reply_slot.request and reply_slot.sent_ns >= conn.held_ns - HELD_NS:
+                reply_slot.due_ns += now - reply_slot.sent_ns
+                reply_slot.sent_ns = now
+    conn.held_ns = 0
 
 
 cdef void conn_queue(Connection* conn, const char* bytes, size_t length) noexcept nogil:
@@ -157,7 +176,7 @@ cdef bint conn_add(Connection* conn, size_t length, PendingReply* reply_slot) no
 cdef void conn_flush(Connection* conn) noexcept nogil:
     """Send the queued output, as far as the socket accepts it. The mutex is held."""
     cdef ssize_t sent
-    conn.held_ns = 0
+    conn_end_hold(conn)
     while conn.out.length:
         sent = send(conn.fd, conn.out.bytes, conn.out.length, MSG_NOSIGNAL | MSG_DONTWAIT)
         if sent <= 0:

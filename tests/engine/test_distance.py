@@ -61,6 +61,22 @@ def test_a_first_acquire_and_a_release_after_idle_minutes(kind, api, away, clock
     asyncio.run(use())
 
 
+@pytest.mark.parametrize("timers_first", [False, True])
+def test_a_command_that_a_blocked_loop_held_back_is_timed_from_its_sending(kind, away, clock, timers_first):
+    [url] = away.nodes(0.15, count=1)
+    semaphore = redbolt.asyncio.PlainSemaphore(url, "name", engine=kind)
+
+    async def use():
+        await semaphore.set_permits(1)
+        assert await semaphore.acquire(blocking=False)  # its clean-up waits for the next command
+        clock(7)
+        if timers_first:
+            await asyncio.sleep(0.06)  # the loop's earlier timer sends it alone
+        assert await semaphore.release() == 1
+
+    asyncio.run(use())
+
+
 def side_by_side(use, cases):
     """Run a coroutine for each case in a thread of its own, since they mostly wait."""
     with ThreadPoolExecutor(len(cases)) as pool:

@@ -68,6 +68,7 @@ class LoopConnections:
         "_order",
         "_placeholder",
         "_pool",
+        "_posted",
         "_requests",
         "_size",
         "_thread",
@@ -101,6 +102,7 @@ class LoopConnections:
         self._answered: list[LoopRequest] = []  # requests with an answer that was not counted yet
         self._timers_ns = NEVER  # the adapter calls `run_timers` no later than this
         self._flush_by_ns = NEVER  # posted commands are sent no later than this
+        self._posted: list[Request] = []  # their time limits begin when they are sent
 
     # ---- requests of the loop ----
 
@@ -236,6 +238,7 @@ class LoopConnections:
             request.expires_ns = now + DELETE_LIFE_NS
             self._pool.follow(request, conn_set, not prepared.writes)
             self._engine.hold(conn_set, request, now)
+            self._posted.append(request)
             self._flush_by_ns = min(self._flush_by_ns, now + HOLD_NS)
             self._run_by(self._flush_by_ns)
         except BaseException:
@@ -547,6 +550,8 @@ class LoopConnections:
     def _send(self, conn_set: ConnectionSet) -> None:
         """Send all queued data."""
         self._flush_by_ns = NEVER
+        while self._posted:
+            self._posted.pop().due_ns = now_ns() + POST_LIMIT_NS
         conns = conn_set.conns
         with conn_set.lock:
             for at in self._order:
