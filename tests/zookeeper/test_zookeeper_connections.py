@@ -1,5 +1,6 @@
 """TLS, SASL, the settings of a client, and servers that fall silent or are away."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -8,6 +9,7 @@ from kazoo.client import KazooClient
 
 import redbolt
 from redbolt import NodesUnavailable, SetupError, zookeeper
+from redbolt._zookeeper.connection import _Handler
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
 from tests.support.tls import Certificate, TlsFront
@@ -67,4 +69,32 @@ def test_hundreds_of_calls_end_in_an_outage(server):
         finally:
             proxy.heal()
         eventually(lambda: lock.acquire(True, 10))
+        zookeeper.close()
+
+
+@pytest.mark.timing
+def test_locks_work_within_two_seconds_after_a_long_outage(server, monkeypatch):
+    failures = []
+    connect = _Handler.create_connection
+
+    def pause(seconds):
+        if len(failures) >= 15:
+            time.sleep(seconds)
+
+    def counted(*arguments, **options):
+        try:
+            return connect(*arguments, **options)
+        except OSError as error:
+            failures.append(error)
+            raise
+
+    monkeypatch.setattr(_Handler, "sleep_func", staticmethod(pause))
+    monkeypatch.setattr(_Handler, "create_connection", counted)
+    with FaultProxy((server.host, server.port)) as proxy:
+        with zookeeper.Lock(f"zk://127.0.0.1:{proxy.port}", "back") as lock:
+            proxy.refuse()
+        proxy.reset_connections()
+        eventually(lambda: len(failures) >= 15)  # the pauses have grown to their limit, and one begins
+        proxy.accept()
+        assert lock.acquire(blocking_timeout=2)
         zookeeper.close()
