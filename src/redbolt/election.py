@@ -10,7 +10,7 @@ from typing import Any, Final, Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
-from redbolt._jobs.leader import GRACE, LeaderBase
+from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt.errors import LockError, quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
@@ -34,12 +34,11 @@ class Leader(LeaderBase):
     ) -> None:
         self._on_lost = options.get("on_lost")
         super().__init__(client, name, on_change, {**options, "on_lost": self._lost})
-        self._changed = threading.Event()  # the lease was lost, or this object was closed
+        self._changed = threading.Event()  # the lease was lost, or given up
         self._leading = threading.Condition()
         self._closed = False
-        self._holds = False  # the lock, until it is given back
+        self._holds: Lease | None = None  # until it is given back
         self._watcher: threading.Thread | None = None
-        self._reported = False  # the watcher has reported the end of this lead, and the work has stopped
         self._thread = threading.Thread(target=self._work, name=f"redbolt leader {name!r}", daemon=True)
         self._thread.start()
 
@@ -48,12 +47,36 @@ class Leader(LeaderBase):
 
         Args:
             timeout: the longest waiting time in seconds. None (the default): no limit.
+
+        Raises:
+            SetupError: the latest attempt was refused, as for a wrong password. The candidate keeps trying.
         """
         limit = None if timeout is None else duration(timeout, "timeout", zero=True)
         if self._thread.is_alive():  # it does not exist in a child process
             with self._leading:
-                self._leading.wait_for(lambda: self.leads or self._closed, limit)
+                self._leading.wait_for(lambda: self.leads or self._closed or self._setup_error, limit)
+            if not self._closed:
+                self._check_setup()
         return self.leads
+
+    def step_down(self, pause: Seconds | str | None = None) -> None:
+        """Give the lead to another candidate, and stand again after a pause. Does nothing on a standby.
+
+        `leads` is false at once. The lock is released after ``on_change(False)``; outside of that callback,
+        the call waits for the release, for two seconds at most.
+
+        Args:
+            pause: seconds from the release to the next attempt. None (the default): 5, or more if ``sleep``
+                or ``retry`` makes candidates poll less often.
+        """
+        if not self._thread.is_alive():  # closed, or in a child process
+            return
+        with self._leading:
+            lease = self._lease
+            if self._resign(pause):
+                self._changed.set()
+                if not self._in_callback():
+                    self._leading.wait_for(lambda: self._holds is not lease, HAND_OVER)
 
     def close(self) -> None:
         """Give up the lead, and do not try again. Another process leads at once."""
@@ -61,8 +84,11 @@ class Leader(LeaderBase):
         self._changed.set()
         with self._leading:
             self._leading.notify_all()
-        if self._holds and threading.current_thread() not in (self._thread, self._watcher):
+        if self._holds is not None and not self._in_callback():
             self._thread.join()
+
+    def _in_callback(self) -> bool:
+        return threading.current_thread() in (self._thread, self._watcher)
 
     def __enter__(self) -> Self:
         return self
@@ -82,18 +108,21 @@ class Leader(LeaderBase):
 
     def _work(self) -> None:
         while not self._closed:
+            self._pause = 0.0
             try:
-                if not self._stand():
-                    continue
+                won = self.lock.acquire(blocking=False) if self._setup_error else self._stand()
             except LockError as error:
-                _log.warning("cannot stand for the lead: %s", error)
-                self._changed.clear()  # of the lead before
-                if not self._closed:
-                    self._changed.wait(_PAUSE)
-                continue
-            self._holds = True
-            self._lead()
-            self._holds = False
+                self._note_failure(error)
+                self._pause = _PAUSE
+            else:
+                self._setup_error = None
+                if won:
+                    self._holds = self._state.lease
+                    self._lead()
+                    self._holds = None
+            with self._leading:
+                self._leading.notify_all()
+                self._leading.wait_for(lambda: self._closed, self._pause)
 
     def _stand(self) -> bool:
         """Wait for the lead for a while. Pauses of polling may be longer than that, and `close` ends them."""
@@ -112,10 +141,9 @@ class Leader(LeaderBase):
         return False
 
     def _lead(self) -> None:
-        """Lead until the lock is lost, or until this object is closed."""
+        """Lead until the lock is lost or given up."""
         self._changed.clear()
         if not self._closed:
-            self._reported = False
             returned = threading.Event()
             self._watcher = threading.Thread(
                 target=self._watch, args=(returned,), name=f"{self._thread.name} watcher", daemon=True
@@ -123,11 +151,13 @@ class Leader(LeaderBase):
             with self._leading:  # the watcher must not find the lease missing
                 self._watcher.start()
                 self._lease = self._state.lease
-            self._notify(True)
-            returned.set()
+            failed = not self._notify(True)
+            with self._leading:
+                returned.set()
+                if failed:
+                    self.step_down()
             self._watcher.join()
-            if not self._reported:
-                self._notify(False)
+            self._notify(False)  # even if the watcher has: the callback may have started work since
         try:
             self.lock.release()
         except LockError as error:
@@ -144,15 +174,16 @@ class Leader(LeaderBase):
         self._lease = None
         if not returned.is_set():
             self._notify(False)
-            self._reported = returned.wait(GRACE)
 
-    def _notify(self, leads: bool) -> None:
-        if self._on_change is None:
-            return
+    def _notify(self, leads: bool) -> bool:
+        """Call ``on_change``. Returns False if it has failed."""
         try:
-            self._on_change(leads)
+            if self._on_change is not None:
+                self._on_change(leads)
         except BaseException:  # sys.exit() would end only this thread
             _log.exception("on_change of %r has failed", self)
+            return False
+        return True
 
 
 def leader(
@@ -175,7 +206,8 @@ def leader(
         name: what is led.
         on_change: called as ``on_change(True)`` when this process begins to lead, and as ``on_change(False)``
             when it has stopped, before another one can lead if it was closed. In a thread of its own.
-            If ``on_change(True)`` is still running then, ``on_change(False)`` is called in a second thread.
+            If ``on_change(True)`` is still running then, ``on_change(False)`` is called in a second thread,
+            and again when both have returned. If ``on_change(True)`` raises, the process steps down.
         options: further arguments of the lock, such as ``prefix`` or ``timeout`` with ``renew=True`` for
             another length of the lease.
 

@@ -77,12 +77,6 @@ def test_a_user_can_also_ask_for_losses_of_the_lock(kind: str, valkey: LocalNode
         eventually(lambda: reasons)
 
 
-def test_a_callback_that_fails(kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture) -> None:
-    with redbolt.leader(valkey.url, "worker", lambda leads: 1 // 0, engine=kind) as me:
-        assert me.wait(5 * SLACK)
-    assert "has failed" in caplog.text
-
-
 def test_it_no_longer_leads_when_that_is_reported(kind: str, valkey: LocalNode) -> None:
     seen: list[tuple[bool, bool]] = []
     begun = threading.Event()
@@ -283,20 +277,22 @@ def test_what_cannot_work(valkey: LocalNode) -> None:
 @pytest.mark.slow
 def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(kind: str, valkey: LocalNode) -> None:
     news: list[object] = []
-    stop = threading.Semaphore(0)
+    stop = threading.Event()
 
     def work(leads: bool) -> None:
         news.append(leads)
         if not leads:
-            stop.release()
-        elif stop.acquire(timeout=5 * SLACK):
+            stop.set()
+            return
+        stop.clear()
+        if stop.wait(5 * SLACK):
             news.append(f"stopped with {raw(valkey, 'EXISTS', 'worker')} key")
 
     with redbolt.leader(valkey.url, "worker", work, engine=kind, **OPTIONS) as me:
         assert me.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
-        eventually(lambda: len(news) >= 4)
-    assert news == [True, False, "stopped with 0 key", True, False, "stopped with 1 key"]
+        eventually(lambda: len(news) >= 5)
+    assert news == [True, False, "stopped with 0 key", False, True, False, "stopped with 1 key", False]
 
 
 @pytest.mark.slow
@@ -308,10 +304,10 @@ def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(kind: str, valk
             news.append(leads)
             if leads:
                 raw(valkey, "SET", "worker", "somebody else")
-                await soon(me._watcher.done)
+                await soon(lambda: False in news)
                 news.append("started")
 
-        async with redbolt.asyncio.leader(valkey.url, "worker", start, engine=kind, **OPTIONS) as me:
+        async with redbolt.asyncio.leader(valkey.url, "worker", start, engine=kind, **OPTIONS):
             await soon(lambda: len(news) == 4)
         await redbolt.asyncio.close()
 

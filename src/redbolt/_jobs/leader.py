@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from redbolt._backends import backend_of, servers_of
+from redbolt._base.arguments import Seconds
+from redbolt._base.durations import duration
 from redbolt._holders.labels import place_label
-from redbolt.errors import quoted
+from redbolt.errors import LockError, SetupError, quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
 from redbolt.retry import Retry
 
-__all__ = ["GRACE", "LeaderBase"]
+__all__ = ["GRACE", "HAND_OVER", "LeaderBase"]
 
+_log = logging.getLogger("redbolt")
 GRACE: Final = 0.5
-"""Seconds that ``on_change(True)`` gets to return: before ``on_change(False)`` may overlap it, and again
-after that call. If it takes longer then, it may have started work since, so the call is repeated.
-"""
+"""Seconds that ``on_change(True)`` gets to return before ``on_change(False)`` may overlap it."""
+HAND_OVER: Final = 2.0
+"""Seconds that ``step_down`` waits for the release at most: ``on_change`` may be waiting for its caller."""
+_HEAD_START: Final = 2.0  # seconds that the other candidates get, beyond their longest pause of polling
 _STANDBY: Final = Retry(backoff=1.5, max_delay=3.0)  # where it has to poll, a standby may do so for months
 
 
@@ -51,6 +56,8 @@ class LeaderBase:
         self._state.label = place_label("leader")
         self._on_change = on_change
         self._lease: Lease | None = None
+        self._pause = 0.0  # seconds between the end of this lead and the next attempt
+        self._setup_error: SetupError | None = None  # of the latest attempt
 
     def __repr__(self) -> str:
         return f"<Leader {quoted(self.lock.name)}, {'leads' if self.leads else 'does not lead'}>"
@@ -60,3 +67,25 @@ class LeaderBase:
         """Whether this process leads now, by the local clock. Ask again before each step of your work."""
         lease = self._lease
         return lease is not None and lease.held
+
+    def _resign(self, pause: Seconds | str | None = None) -> bool:
+        """Stop leading, and set the pause that follows. Returns whether there was a lead to end."""
+        seconds = self._default_pause() if pause is None else duration(pause, "pause", zero=True)
+        if not self.leads:
+            return False
+        self._pause, self._lease = seconds, None
+        return True
+
+    def _default_pause(self) -> float:
+        """Long enough for a candidate that polls, with the default settings or with those of this one."""
+        retry: Retry = self.lock.retry if self._backend.has_leases else _STANDBY
+        longest = retry.delay if retry.backoff is None else retry.max_delay
+        return max(longest, _STANDBY.max_delay) + _HEAD_START
+
+    def _note_failure(self, error: LockError) -> None:
+        _log.warning("cannot stand for the lead: %s", error)
+        self._setup_error = error if isinstance(error, SetupError) else None
+
+    def _check_setup(self) -> None:
+        if (error := self._setup_error) is not None:
+            raise error.with_traceback(None)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
-from redbolt._jobs.leader import GRACE, LeaderBase
+from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt.errors import LockError, quoted
 from redbolt.node import NodeLike
 
@@ -34,33 +35,54 @@ class Leader(LeaderBase):
         **options: Any,
     ) -> None:
         super().__init__(client, name, on_change, options)
-        self._leading = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._released = asyncio.Event()  # the lock of the latest lead
+        self._ending = False  # the work is being stopped, which `close` must not interrupt
+        self._term: asyncio.Task[None] | None = None  # ends with the lead
         self._task: asyncio.Task[None] | None = None
-        self._watcher: asyncio.Task[bool] | None = None
+        self._watcher: asyncio.Task[None] | None = None
 
     async def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until this process leads. Returns whether it does.
 
         Args:
             timeout: the longest waiting time in seconds. None (the default): no limit.
+
+        Raises:
+            SetupError: the latest attempt was refused, as for a wrong password. The candidate keeps trying.
         """
         limit = None if timeout is None else duration(timeout, "timeout", zero=True)
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 while not self.leads and self._task is not None:
-                    await self._leading.wait()
-                    if not self.leads:  # the lease has just ended
-                        await asyncio.sleep(0.01)
-        except TimeoutError:
-            pass
+                    self._check_setup()
+                    await self._changed.wait()
         return self.leads
+
+    def step_down(self, pause: Seconds | str | None = None) -> Awaitable[None]:
+        """Give the lead to another candidate; see `redbolt.election.Leader.step_down`.
+
+        The call itself ends the lead, so a plain callback can make it. Await the result to wait for the
+        release, for two seconds at most.
+        """
+        loop = asyncio.get_running_loop()
+        if self._resign(pause) and self._term is not None:
+            self._term.cancel()
+            if asyncio.current_task() not in (self._task, self._watcher):
+                return loop.create_task(_wait_for_release(self._released))
+        done: asyncio.Future[None] = loop.create_future()
+        done.set_result(None)
+        return done
 
     async def close(self) -> None:
         """Give up the lead, and do not try again. Another process leads at once."""
         task, self._task = self._task, None
-        self._leading.set()
+        self._wake_waiters()
         if task is not None:
-            task.cancel()
+            if not self._ending:
+                task.cancel()
+            elif asyncio.current_task() is task:
+                return
             if asyncio.current_task() is not self._watcher:  # the task waits for the watcher
                 await asyncio.wait([task])
 
@@ -79,57 +101,65 @@ class Leader(LeaderBase):
     async def _work(self) -> None:
         await asyncio.sleep(0)  # an eager task starts before `_task` is set
         while self._task is not None:
-            try:
-                await self.lock.acquire()
-            except LockError as error:
-                _log.warning("cannot stand for the lead: %s", error)
-                await asyncio.sleep(_PAUSE)
-                continue
-            try:
-                await self._lead()
-            finally:
-                await self._give_back()
+            self._pause = 0.0
+            if await self._stand():
+                self._released = asyncio.Event()
+                try:
+                    await self._lead()
+                finally:
+                    await self._give_back()
+                    self._ending = False
+                    self._released.set()
+            if self._task is not None:
+                await asyncio.sleep(self._pause)
+
+    async def _stand(self) -> bool:
+        """Wait for the lead; after a `SetupError`, only find out whether its cause is gone."""
+        try:
+            won = await self.lock.acquire(blocking=self._setup_error is None)
+            self._setup_error = None
+            if won:
+                return True
+        except LockError as error:
+            self._note_failure(error)
+            self._wake_waiters()
+        self._pause = _PAUSE
+        return False
 
     async def _lead(self) -> None:
-        """Lead until the lock is lost, or until the task is cancelled."""
+        """Lead until the lock is lost or given up, or until the task is cancelled."""
         self._lease = self._state.lease
-        self._leading.set()
+        self._wake_waiters()
         returned: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._watcher = watcher = asyncio.create_task(self._watch(returned))
+        self._term = term = asyncio.create_task(self._until_lost())
+        self._watcher = watcher = asyncio.create_task(self._watch(term, returned))
         try:
-            try:
-                await self._notify(True)
-            finally:
-                returned.set_result(None)
-            if self._task is not None:  # the callback may have swallowed the cancellation
-                await asyncio.wait([watcher])
+            if not await self._notify(True):
+                self._resign()
+            returned.set_result(None)
+            if self._task is not None and self._lease is not None:  # it may have swallowed a cancellation
+                await asyncio.wait([term])
         finally:
-            if self._lease is not None:
-                watcher.cancel()
-                self._step_down()
-            if not watcher.done():
-                await asyncio.wait([watcher])
-            if watcher.cancelled() or not watcher.result():
-                await self._notify(False)
+            self._lease, self._ending = None, True
+            returned.cancel()
+            term.cancel()
+            await asyncio.wait([watcher])
+            await self._notify(False)  # even if the watcher has: the callback may have started work since
 
-    async def _watch(self, returned: asyncio.Future[None]) -> bool:
-        """Wait for the loss of the lead, and report it if ``on_change(True)`` has not returned.
-
-        Returns whether it was reported and the work has stopped.
-        """
-        await asyncio.wait([returned], timeout=GRACE)
+    async def _until_lost(self) -> None:
         if await self.lock.lost.wait():
             _log.warning("the lead %s was lost: %s", quoted(self.lock.name), self.lock.lost.reason)
-        self._step_down()
-        if returned.done():
-            return False
-        await self._notify(False)
-        await asyncio.wait([returned], timeout=GRACE)
-        return returned.done()
 
-    def _step_down(self) -> None:
-        self._leading.clear()
-        self._lease = None
+    async def _watch(self, term: asyncio.Task[None], returned: asyncio.Future[None]) -> None:
+        """Wait for the end of the lead, and report it if ``on_change(True)`` has not returned."""
+        await asyncio.wait([returned], timeout=GRACE)
+        await asyncio.wait([term])
+        if not returned.done():
+            await self._notify(False)
+
+    def _wake_waiters(self) -> None:
+        self._changed.set()
+        self._changed.clear()
 
     async def _give_back(self) -> None:
         try:
@@ -137,9 +167,10 @@ class Leader(LeaderBase):
         except LockError as error:
             _log.debug("the lead was not given back: %s", error)
 
-    async def _notify(self, leads: bool) -> None:
+    async def _notify(self, leads: bool) -> bool:
+        """Call ``on_change``. Returns False if it has failed."""
         if self._on_change is None:
-            return
+            return True
         try:
             result = self._on_change(leads)
             if inspect.isawaitable(result):
@@ -149,6 +180,14 @@ class Leader(LeaderBase):
             if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                 raise
             _log.exception("on_change of %r has failed", self)  # or something that it awaits was cancelled
+            return False
+        return True
+
+
+async def _wait_for_release(released: asyncio.Event) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(HAND_OVER):
+            await released.wait()
 
 
 def leader(

@@ -1,0 +1,24 @@
+"""A leader steps down on ZooKeeper as it does on Redis."""
+
+import pytest
+
+from redbolt import SetupError, zookeeper
+from tests.jobs.test_step_down import LIMIT, TestOnEachBackend, api, call, election
+
+__all__ = ["TestOnEachBackend", "api", "election"]
+pytestmark = [pytest.mark.peers, pytest.mark.slow]
+
+
+@pytest.fixture
+def server(zookeepers):
+    yield {"client": zookeepers.url}
+    zookeeper.close()
+
+
+def test_wait_reports_a_wrong_password(election, zookeepers):
+    async def scenario(stand):
+        me = await stand(client=zookeepers.url.replace("//", "//shop:wrong@") + "?sasl=DIGEST-MD5")
+        with pytest.raises(SetupError, match="this login"):
+            await call(me.wait, LIMIT)
+
+    election(scenario)
