@@ -42,6 +42,7 @@ nav:
       - asyncio.md
       - decorator.md
       - jobs.md
+      - idempotent.md
       - leader.md
       - command-line.md
   - More types:

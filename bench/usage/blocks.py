@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -93,6 +94,7 @@ class Blocks(Table):
         yield from self._other_types(client)
         yield from self._sales(client)
         yield from self._awaited()
+        yield from self._repeated(client)
 
     def _entering(self, make: Make) -> Callable[[str], Caller]:
         return partial(Caller, call=block(self.prefix, make))
@@ -168,6 +170,36 @@ class Blocks(Table):
         yield Form(peer, entering(partial(client.lock, timeout=LEASE)))
         yield ours("async with Lock(client, name)", entering(partial(lock, client)), 3.5, peer)
         yield ours("async with Lock(url, name)", entering(partial(lock, self.url)), 3.5, peer)
+
+    def _repeated(self, client: Any) -> Iterator[Form]:
+        key, result = f"{self.prefix}:result", {"charge": "ch_17", "cents": 4200}
+        decorator = partial(redbolt.idempotent, name=self.prefix + ":pay:{request_id}")
+        async_client = self.async_client()
+
+        def pay(request_id: int) -> object:
+            return result
+
+        async def pay_async(request_id: int) -> object:
+            return result
+
+        def calling(function: Any, argument: object, name: str, awaited: bool = False) -> Row:
+            def call(number: int) -> Any:
+                return function(argument)
+
+            client.set(key, json.dumps(result))
+            return TaskCallers(name, call, 1, self.loop) if awaited else Caller(name, call)
+
+        peer = "redis-py: client.get(key)"
+        yield Form(peer, partial(calling, client.get, key))
+        yield ours("@idempotent, repeated call", partial(calling, decorator(client)(pay), 1), 1, peer)
+        checked = decorator(client, fingerprint=True)(pay)
+        yield ours("@idempotent with fingerprint, repeated call", partial(calling, checked, 2), 1, peer)
+        pure = partial(calling, decorator(client, engine="pure")(pay), 3)
+        yield Form("@idempotent, repeated call, pure engine", pure, peer, engine="pure")
+        peer, awaiting = "redis-py: await client.get(key)", partial(calling, awaited=True)
+        yield Form(peer, partial(awaiting, async_client.get, key))
+        repeated = partial(awaiting, decorator(async_client)(pay_async), 4)
+        yield ours("async @idempotent, repeated call", repeated, 1, peer)
 
     def run(self, step: Callable[[], None]) -> Result:
         try:

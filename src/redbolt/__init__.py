@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 from redbolt._engine import EngineChoice, engine
 from redbolt._engine import close_engines as close
 from redbolt.errors import (
+    FingerprintMismatch,
     LockError,
     LockLost,
     LockNotOwned,
@@ -13,6 +14,7 @@ from redbolt.errors import (
     NodesUnavailable,
     RedboltError,
     ReleaseUnconfirmed,
+    ResultUnavailable,
     SetupError,
     TransactionConflict,
     TransactionError,
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from redbolt._transaction.transaction import Transaction
     from redbolt.decorator import locked
     from redbolt.election import leader
+    from redbolt.idempotency import forget_result, idempotent
     from redbolt.jobs import once
     from redbolt.latch import CountDownLatch
     from redbolt.monitoring import observe, stats
@@ -46,6 +49,7 @@ __all__ = [
     "FairLock",
     "FencedLock",
     "Field",
+    "FingerprintMismatch",
     "Grant",
     "Lease",
     "Lock",
@@ -66,6 +70,7 @@ __all__ = [
     "ReentrantLock",
     "ReentrantRedLock",
     "ReleaseUnconfirmed",
+    "ResultUnavailable",
     "Retry",
     "Semaphore",
     "SetupError",
@@ -75,6 +80,8 @@ __all__ = [
     "close",
     "connect",
     "engine",
+    "forget_result",
+    "idempotent",
     "leader",
     "locked",
     "observe",
@@ -93,6 +100,8 @@ _LATER = {
     "Semaphore": "redbolt.semaphore",
     "Transaction": "redbolt._transaction.transaction",
     "connect": "redbolt.servers",
+    "forget_result": "redbolt.idempotency",
+    "idempotent": "redbolt.idempotency",
     "leader": "redbolt.election",
     "locked": "redbolt.decorator",
     "observe": "redbolt.monitoring",

@@ -9,6 +9,7 @@ from redis import exceptions as _redis
 from redbolt._redis.server_errors import is_setup_fault
 
 __all__ = [
+    "FingerprintMismatch",
     "LockError",
     "LockLost",
     "LockNotOwned",
@@ -16,6 +17,7 @@ __all__ = [
     "NodesUnavailable",
     "RedboltError",
     "ReleaseUnconfirmed",
+    "ResultUnavailable",
     "SetupError",
     "TransactionConflict",
     "TransactionError",
@@ -137,3 +139,13 @@ class TransactionConflict(TransactionError):
     """
 
     key: str = ""
+
+
+class FingerprintMismatch(LockError):
+    """An idempotent function has already run under this name with other arguments. It was not run again."""
+
+
+class ResultUnavailable(LockError):
+    """An idempotent function has run, but its result is too large, or cannot be encoded or decoded. Calls
+    with this name do not run it again.
+    """

@@ -33,6 +33,8 @@ SHOWS = {
         "4 deliveries: ['made', 'was made already', 'was made already', 'was made already']",
     ],
     "django_pay.py": ["5 clicks: [200, 409, 409, 409, 409]", "charged: 1 time(s)"],
+    "idempotency_key.py": ['20 requests got {"charge":1}\n', "another amount: 422", "charged: [4200]"],
+    "fill_cache.py": ["30 readers got {49}, queries: 1", "after a change: 39, queries: 2"],
 }  # fmt: skip
 """What each program prints: text, or a pattern if it has ``.*`` or ``..``."""
 

@@ -21,6 +21,7 @@ LAYERS = [
     "_transaction",
     "_lock",
     "_jobs",
+    "_idempotent",
 ]
 """From the lowest to the highest layer."""
 

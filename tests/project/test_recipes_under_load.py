@@ -119,3 +119,12 @@ def test_jobs_that_give_up(recipe, valkey, kind):
         list(workers.map(attempt, range(REQUESTS), timeout=LIMIT))
     assert runs(valkey) > 0
     assert raw(valkey, "EXISTS", name) == 0
+
+
+def test_a_celery_task_is_queued_once(recipe, valkey):
+    crowd = f"""
+from concurrent.futures import ThreadPoolExecutor
+assert len(set(ThreadPoolExecutor({WORKERS}).map(queue_invoice, [18] * {REQUESTS}))) == 1
+"""
+    subprocess.run([sys.executable, "-c", recipe("return send_invoice") + crowd], check=True, timeout=LIMIT)
+    assert raw(valkey, "LLEN", "celery") == runs(valkey) == 2  # the recipe's own order, and this one

@@ -15,7 +15,7 @@ from redbolt._jobs.naming import LockName, call_signature, name_maker
 from redbolt.errors import LockTimeout
 from redbolt.node import NodeLike
 
-__all__ = ["ServerSource", "Servers", "check_function", "guarded"]
+__all__ = ["ServerSource", "Servers", "check_function", "guarded", "run_plain"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -96,25 +96,16 @@ def guarded(
             raise
         return make_lock(named)
 
-    def run(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        result: Any = function(*args, **kwargs)
-        if result is not None and _is_still_to_run(function, result):
-            raise TypeError(
-                f"{getattr(function, '__qualname__', function)} would run only after its lock is released:"
-                " put the decorator right above an `async def`, or use a `with` statement inside a generator"
-            )
-        return result
-
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         lock = lock_for(args, kwargs)
         if waits:
             with lock:
-                return run(args, kwargs)
+                return run_plain(function, args, kwargs)
         if not _try_enter(lock):
             return skipped(lock)
         try:
-            result = run(args, kwargs)
+            result = run_plain(function, args, kwargs)
             succeeded(lock)
         except BaseException as error:
             if _is_good_exit(error):
@@ -146,6 +137,17 @@ def guarded(
     if isinstance(function, staticmethod):
         return staticmethod(call)
     return call_async if inspect.iscoroutinefunction(function) else call  # type: ignore[return-value]
+
+
+def run_plain(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call a function that must have done its work when it returns."""
+    result: Any = function(*args, **kwargs)
+    if result is not None and _is_still_to_run(function, result):
+        raise TypeError(
+            f"{getattr(function, '__qualname__', function)} would run only after its lock is released:"
+            " put the decorator right above an `async def`, or use a `with` statement inside a generator"
+        )
+    return result
 
 
 def _try_enter(lock: Any) -> object:

@@ -2,7 +2,10 @@
 
 from redbolt.errors import quoted
 
-__all__ = ["check_braces", "companion", "has_stray_braces"]
+__all__ = ["RESULT", "check_braces", "companion", "has_stray_braces"]
+
+RESULT = b"redbolt_result:"
+"""How the key of an idempotent function's result begins."""
 
 
 def companion(purpose: str, key: bytes) -> bytes:

@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 from redbolt._base.arguments import MAX_KEY
 from redbolt._engine import Engine, is_of_slot
-from redbolt._redis.keys import check_braces
+from redbolt._redis.keys import RESULT, check_braces
 from redbolt._redis.packing import pack_command
 from redbolt._transaction.commands import GET, HGET, MAX_BYTES, MAX_KEYS, SISMEMBER, TYPE, Item
 from redbolt.errors import quoted
@@ -82,7 +82,8 @@ class DataKeys:
         name, engine = key.encode() if isinstance(key, str) else key, self._engine
         if not name or len(name) > MAX_KEY:
             raise ValueError(f"a key must have from 1 to {MAX_KEY} bytes, not {len(name)}")
-        check_key(engine.nodes, key, name)
+        if not name.startswith(RESULT):  # the user's client never reads those
+            check_key(engine.nodes, key, name)
         if is_of_slot(engine) and not engine.has(name):
             raise ValueError(
                 f"{quoted(name)} is in another slot of the cluster than the lock {quoted(self.lock_key)}:"

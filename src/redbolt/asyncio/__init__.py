@@ -21,6 +21,7 @@ from redbolt.asyncio.lock import Lock, RedLock
 from redbolt.asyncio.locker import Locker
 from redbolt.asyncio.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedLock
 from redbolt.errors import (
+    FingerprintMismatch,
     LockError,
     LockLost,
     LockNotOwned,
@@ -28,6 +29,7 @@ from redbolt.errors import (
     NodesUnavailable,
     RedboltError,
     ReleaseUnconfirmed,
+    ResultUnavailable,
     SetupError,
     TransactionConflict,
     TransactionError,
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
     from redbolt._transaction.keys import Field, Member
     from redbolt._transaction.transaction import Transaction
     from redbolt.asyncio.election import leader
+    from redbolt.asyncio.idempotency import forget_result
     from redbolt.asyncio.latch import CountDownLatch
     from redbolt.asyncio.multi import MultiLock
     from redbolt.asyncio.plain_semaphore import PlainSemaphore
@@ -47,6 +50,7 @@ if TYPE_CHECKING:
     from redbolt.asyncio.semaphore import Semaphore
     from redbolt.asyncio.servers import connect
     from redbolt.decorator import locked
+    from redbolt.idempotency import idempotent
     from redbolt.jobs import once
     from redbolt.monitoring import observe, stats
 
@@ -56,6 +60,7 @@ __all__ = [
     "FairLock",
     "FencedLock",
     "Field",
+    "FingerprintMismatch",
     "Grant",
     "Lease",
     "Lock",
@@ -76,6 +81,7 @@ __all__ = [
     "ReentrantLock",
     "ReentrantRedLock",
     "ReleaseUnconfirmed",
+    "ResultUnavailable",
     "Retry",
     "Semaphore",
     "SetupError",
@@ -85,6 +91,8 @@ __all__ = [
     "close",
     "connect",
     "engine",
+    "forget_result",
+    "idempotent",
     "leader",
     "locked",
     "observe",
@@ -103,6 +111,8 @@ _LATER = {
     "Semaphore": "redbolt.asyncio.semaphore",
     "Transaction": "redbolt._transaction.transaction",
     "connect": "redbolt.asyncio.servers",
+    "forget_result": "redbolt.asyncio.idempotency",
+    "idempotent": "redbolt.idempotency",
     "leader": "redbolt.asyncio.election",
     "locked": "redbolt.decorator",
     "observe": "redbolt.monitoring",

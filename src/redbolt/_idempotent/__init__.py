@@ -1,0 +1,1 @@
+"""Functions that run once for each name, and whose results the server keeps."""

@@ -1,0 +1,99 @@
+"""How a result is kept on the server: a string ``kind:fingerprint:payload``."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any, Final, Protocol, TypeAlias
+
+from redbolt._redis.keys import RESULT
+from redbolt.errors import FingerprintMismatch, ResultUnavailable, quoted
+
+__all__ = ["MAX_NAME", "MAX_RESULT", "Codec", "RecordFormat", "record_key"]
+
+# Together they fit into a transaction, so no commit fails for its size after the function has run.
+MAX_NAME: Final = 4_000
+MAX_RESULT: Final = 190_000
+
+
+class Serializer(Protocol):
+    """An object such as the module `json`."""
+
+    def dumps(self, value: Any, /) -> str | bytes: ...
+    def loads(self, data: Any, /) -> Any: ...
+
+
+Codec: TypeAlias = Serializer | tuple[Callable[[Any], str | bytes], Callable[[Any], Any]]
+"""An object with ``dumps`` and ``loads``, or a pair of such functions."""
+_JSON: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode, json.JSONDecoder().decode
+
+
+def record_key(key: bytes) -> bytes:
+    """The key of a lock's record, in its cluster slot. Unlike with `companion`, ``a`` and ``{a}`` differ."""
+    if len(key) > MAX_NAME:
+        raise ValueError(f"the name of a result has at most {MAX_NAME:,} bytes, not {len(key):,}: hash it")
+    return (b"%b:%b" if b"{" in key else b"%b{%b}") % (RESULT, key)
+
+
+class RecordFormat:
+    """Converts results to records and back, with a codec or as JSON."""
+
+    def __init__(self, codec: Codec | None) -> None:
+        pair: Any = _JSON if codec is None else codec
+        if not isinstance(pair, (tuple, list)):
+            pair = getattr(codec, "dumps", None), getattr(codec, "loads", None)
+        if len(pair) != 2 or not all(map(callable, pair)):
+            raise TypeError(
+                "codec must have dumps and loads, as the module json does, or be a pair of such functions,"
+                f" not {codec!r}"
+            )
+        self._dumps, self._loads = pair
+
+    def encode(self, result: object, fingerprint: bytes) -> bytes:
+        """The record of a result. If that cannot be stored, the record has the reason in its place."""
+        try:
+            kind, data = b"bytes", self._dumps(result)
+            if isinstance(data, str):
+                kind, data = b"text", data.encode(errors="surrogatepass")
+            elif not isinstance(data, (bytes, bytearray)):
+                raise TypeError(f"the codec returned {type(data).__name__}, not str or bytes")
+        except Exception as error:
+            reason = f"cannot be encoded ({_described(error)}): return plain data, or pass a suitable codec="
+        else:
+            if len(data) <= MAX_RESULT:
+                return b":".join((kind, fingerprint, data))
+            reason = f"has {len(data):,} bytes, more than {MAX_RESULT:,}: store it elsewhere and return an ID"
+        return b":".join((b"error", fingerprint, reason.encode(errors="backslashreplace")))
+
+    def decode(self, record: bytes, fingerprint: bytes, key: bytes) -> Any:
+        """The result in the record of the lock ``key``.
+
+        Raises:
+            FingerprintMismatch, ResultUnavailable: see these.
+        """
+        parts = record.split(b":", 2)
+        if len(parts) != 3 or parts[0] not in (b"text", b"bytes", b"error"):
+            raise _unavailable(key, f"has an unknown format: check what writes {quoted(record_key(key))}")
+        kind, stored, data = parts
+        if fingerprint and stored and stored != fingerprint:
+            raise FingerprintMismatch(
+                f"{quoted(key)} has already run with other arguments: repeat those, or use a new name", key
+            )
+        if kind == b"error":
+            raise _unavailable(key, data.decode(errors="replace"))
+        try:
+            return self._loads(data.decode("utf-8", "surrogatepass") if kind == b"text" else data)
+        except Exception as error:
+            raise _unavailable(key, f"cannot be decoded ({_described(error)}): check codec=") from error
+
+
+def _described(error: Exception) -> str:
+    return f"{type(error).__name__}: {error!s:.300}"
+
+
+def _unavailable(key: bytes, reason: str) -> ResultUnavailable:
+    return ResultUnavailable(
+        f"{quoted(key)} has run, but its result {reason}. It runs again only after keep= has passed, or after"
+        " redbolt.forget_result()",
+        key,
+    )

@@ -1,0 +1,121 @@
+"""Gets the record of a name: reads it, or produces and stores it in a transaction.
+
+The transactions fetch the record instead of naming it at the start. Otherwise the queue on the server would
+send results by pub/sub, and a function could begin on a short reservation instead of a full lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from redbolt._backends import Backend, is_zookeeper
+from redbolt._engine import Votes
+from redbolt._engine.event_loop import loop_engine
+from redbolt._idempotent.records import record_key
+from redbolt._jobs.decorated import ServerSource
+from redbolt._redis.commands import EXISTS
+from redbolt._redis.packing import pack_command
+from redbolt._redis.quorum import GRANTED
+from redbolt.errors import LockTimeout
+from redbolt.node import NodeLike
+
+if TYPE_CHECKING:
+    from redbolt._lock.asyncio import AsyncLock
+    from redbolt._lock.sync import SyncLock
+
+__all__ = ["Server", "lock_maker", "read", "read_async", "run_once", "run_once_async"]
+
+Server: TypeAlias = NodeLike | Callable[[], NodeLike]
+
+
+def lock_maker(client: Server, options: dict[str, Any], *, for_tasks: bool) -> Callable[[str | bytes], Any]:
+    """Return what makes the lock of a name."""
+
+    def prepare(server: Any, plain: str) -> Callable[[str | bytes], Any]:
+        server, *more = (server,) if plain == "Lock" else server
+        if more or is_zookeeper(server):
+            raise TypeError(
+                "results are stored on one Redis or Valkey server: pass one URL or client, which may be that"
+                " of a cluster or of sentinels"
+            )
+        make = partial(Backend().module(for_tasks).Lock, server, **options)
+        make("name")  # checks the options
+        return make
+
+    return ServerSource(client).bind(prepare)
+
+
+def read(lock: SyncLock) -> bytes | None:
+    """The record, in one round trip and without acquiring the lock. None also after a fault or a redirection:
+    the transaction that follows waits for the server, or reports the cause.
+    """
+    engine, key = lock._engine, record_key(lock._key)
+    votes = engine.votes(pack_command((b"GET", key)), 1)
+    engine.round(votes, EXISTS, key, (), 1, lock._profile.options.node_timeout_ns)
+    return _record_in(votes)
+
+
+async def read_async(lock: AsyncLock) -> bytes | None:
+    """As `read`, for tasks."""
+    engine, key = loop_engine(lock._engine), record_key(lock._key)
+    votes = engine.votes(pack_command((b"GET", key)), 1)
+    try:
+        await engine.round(votes, EXISTS, key, (), 1, lock._profile.options.node_timeout_ns)
+    except BaseException:
+        engine.cancel(votes)
+        raise
+    return _record_in(votes)
+
+
+def _record_in(votes: Votes) -> bytes | None:
+    reply = votes.replies()[0][-1] if votes.verdict == GRANTED else None
+    return reply if isinstance(reply, bytes) else None
+
+
+def run_once(lock: SyncLock, produce: Callable[[], bytes], keep: float) -> bytes:
+    """Wait for the lock, and return the record. If there is none, produce it and store it for ``keep``."""
+    key, tx = record_key(lock._key), None
+    try:
+        with lock.transaction(decode=False) as tx:
+            record: bytes | None = tx.fetch(key)
+            if record is None:
+                record = produce()
+                tx.set(key, record, keep)
+    except LockTimeout:  # the holder may be a caller that only reads the record
+        if tx is not None or (record := read(lock)) is None:
+            raise
+    return record
+
+
+async def run_once_async(lock: AsyncLock, produce: Callable[[], Awaitable[bytes]], keep: float) -> bytes:
+    """As `run_once`, for tasks. Once the record is produced, a cancellation waits for the commit."""
+    key, tx = record_key(lock._key), None
+    try:
+        async with AsyncExitStack() as block:
+            tx = await block.enter_async_context(lock.transaction(decode=False))
+            record: bytes | None = await tx.fetch(key)
+            if record is None:
+                record = await produce()
+                tx.set(key, record, keep)
+                await _finish(block.aclose())
+    except LockTimeout:
+        if tx is not None or (record := await read_async(lock)) is None:
+            raise
+    return record
+
+
+async def _finish(commit: Coroutine[Any, Any, None]) -> None:
+    """Run a commit to its end. `asyncio.shield` would let the holder's task end first, and so its lease."""
+    task, cancellation = asyncio.create_task(commit), None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation from task.exception()
+    task.result()

@@ -1,0 +1,18 @@
+"""The results of idempotent functions, for tasks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from redbolt._idempotent.records import record_key
+from redbolt._idempotent.runs import Server, lock_maker
+
+__all__ = ["forget_result"]
+
+
+async def forget_result(client: Server, name: str | bytes, **options: Any) -> bool:
+    """Delete the result of an idempotent function; see `redbolt.forget_result`."""
+    lock = lock_maker(client, options, for_tasks=True)(name)
+    async with lock.transaction(decode=False) as tx:
+        tx.run("DEL", record_key(lock._key))
+    return bool(tx.results[0])
