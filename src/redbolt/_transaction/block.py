@@ -94,7 +94,7 @@ class BlockTransaction(Transaction):
     ) -> Generator[Step, Any, None]:
         """Acquire the lock, unless that is done, and read the data."""
         call, first = self._call, locks.first
-        reader = Place(call)
+        reader = Place(call) if call.items else None  # without one it never begins on a reservation
         report = AcquireReport(self._lock, first.state, self._began_ns) if self._began_ns else None
         if not first.made:
             options = call.options or self._lock._acquire_options()

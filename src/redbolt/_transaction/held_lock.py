@@ -80,7 +80,7 @@ class HeldLock:
         engine: Sender,
         open_tracker: OpenTracker,
         options: AcquireOptions,
-        reader: Reader,
+        reader: Reader | None,
         started_ns: int,
         first: Votes | None = None,
     ) -> Generator[Step, Any, bool]:
@@ -89,12 +89,13 @@ class HeldLock:
         """
         backend, state, queue = self.backend, self.state, self.backend.queue
         if first is None and not queue.waiters and not queue.is_busy and not queue.is_hot():
-            first = self.votes = backend.spec.votes(engine, reader.commands, reader.count)
+            reads = reader or Reader(b"", 0)
+            first = self.votes = backend.spec.votes(engine, reads.commands, reads.count)
             try:
                 queue.is_busy = True
                 if (yield Try(first, backend.arguments(state))):
                     backend.take(state, self.owner, self.made, first)
-                    reader.receive(first.token, first)
+                    reads.receive(first.token, first)
             finally:
                 queue.is_busy = False
                 if not self.made:

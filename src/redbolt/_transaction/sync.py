@@ -70,7 +70,7 @@ class SyncTransaction(BlockTransaction):
         fast, call, engine = self._fast_blocks(), self._call, self._lock._engine
         try:
             is_fast = fast is not None and fast.enter(self._lock, self._begun, call.commands, len(call.items))
-            if fast is not None and not self._begun and call.queue is None:
+            if fast is not None and not self._begun and call.queue is None and call.items:
                 reader = Reader(call.commands, len(call.items))
                 is_fast = enter_hot(self._lock, self._begun, call.options, reader)
             if is_fast and self._take_data():
