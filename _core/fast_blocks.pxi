@@ -76,7 +76,7 @@ cdef class FastBlocks:
         cdef dict attributes = vars_of(lock)
         cdef bytes key = attributes["_key"]
         cdef FastBlock block
-        cdef Place place
+        cdef SourceLine place
         if not (key and self.is_unused(key) and self.is_same_process() and self.has_plain_methods(attributes)):
             return None
         block = FastBlock.__new__(FastBlock)
@@ -130,7 +130,7 @@ cdef class FastBlock:
     cdef readonly Votes votes, release_votes
     cdef readonly object renewal, terms, layout, process_generation
     cdef readonly bint in_transaction, has_ended
-    cdef public object anchor, caller, outer, owner, state, lease, backend, latch
+    cdef public object anchor, caller, outer, owner, state, lease, lock_state, latch
 
     def __dealloc__(self):
         if self.is_open and self.blocks.holders is not None:  # its lock object is gone

@@ -42,7 +42,7 @@ cdef NodeState* node_new(object node) except NULL:
     state.plain_place = -1
     rb_mutex_init(&state.mutex)
     try:
-        PyObject_GetBuffer(_process.pace(node.identity), &pace, PyBUF_WRITABLE)
+        PyObject_GetBuffer(_process.next_connect_ns(node.identity), &pace, PyBUF_WRITABLE)
         state.apart_ns = <int64_t*>pace.buf
         PyBuffer_Release(&pace)  # it stays where it is
         if node.discovery is not None:

@@ -15,7 +15,7 @@ cdef list places = [None] * PLACES  # a direct-mapped cache
 
 
 @final
-cdef class Place:
+cdef class SourceLine:
     """One instruction of a function, with the label of its latest caller."""
 
     cdef object code, line, caller
@@ -24,14 +24,14 @@ cdef class Place:
     cdef bint is_between, is_skipped
 
 
-cdef Place place_of(shared, frame):
+cdef SourceLine place_of(shared, frame):
     """``shared`` is `redbolt._holders.fast_blocks.SHARED`."""
     code = frame_code(<PyFrameObject*>frame)
     cdef int instruction = PyFrame_GetLasti(<PyFrameObject*>frame)
     cdef size_t slot = (<size_t><void*>code + <size_t>instruction) % PLACES
-    cdef Place place = <Place>places[slot]
+    cdef SourceLine place = <SourceLine>places[slot]
     if place is None or place.code is not code or place.instruction != instruction:
-        place = Place.__new__(Place)
+        place = SourceLine.__new__(SourceLine)
         place.code, place.instruction, place.line = code, instruction, frame.f_lineno
         place.is_between = code.co_name in shared.between
         place.is_skipped = shared.skipped(frame.f_globals.get("__name__", ""))
@@ -39,7 +39,7 @@ cdef Place place_of(shared, frame):
     return place
 
 
-cdef bytes place_label(shared, caller, frame, Place place):
+cdef bytes place_label(shared, caller, frame, SourceLine place):
     """As `redbolt._holders.labels.place_label`, beginning at this frame and its place."""
     cdef bytes label
     while place.is_skipped:

@@ -101,12 +101,12 @@ def _clean(nodes: LocalNodes) -> LocalNodes:
         with Client(node) as client:
             assert client.ask("FLUSHALL") == OK
             assert client.ask("SCRIPT", "FLUSH") == OK
-    _forget_paces()
+    _forget_backoffs()
     return nodes
 
 
-def _forget_paces() -> None:
-    for pace in _process._paces.values():
+def _forget_backoffs() -> None:
+    for pace in _process._next_connects.values():
         pace[0] = 0
 
 
@@ -178,7 +178,7 @@ def _moved_clock() -> Iterator[Callable[[float], None]]:
         yield move
     finally:
         _clock.set_offset_ns(0)
-        _forget_paces()  # these times are on the moved clock, and would delay new connections
+        _forget_backoffs()  # these times are on the moved clock, and would delay new connections
 
 
 @pytest.fixture

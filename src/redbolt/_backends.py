@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from redbolt._clients.urls import several_servers
-from redbolt._lock.once import OnceBackend, OnceLayout, Schedule
+from redbolt._lock.once import OnceLayout, OnceState, Schedule
 from redbolt._profile.layout import Layout
 from redbolt.node import Node
 
@@ -36,24 +36,24 @@ class Backend:
         """A class of locks for one run each. After ``_note_success()``, the release remembers the run."""
 
         class JobLock(base):  # type: ignore[misc]
-            _backend_type = OnceBackend
+            _lock_state_type = OnceState
             _layout = OnceLayout
 
             def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
                 return OnceLayout(key, nodes, schedule)
 
             def _note_success(self) -> None:
-                self._backend.layout.done = True
+                self._lock_state.layout.done = True
 
         return JobLock
 
     def holder_state(self, lock: Any) -> Any:
         """The caller's `HolderState`."""
-        return lock._backend.holders.current()
+        return lock._lock_state.holders.current()
 
     def fence(self, lock: Any) -> Any:
         """The fence of a held lock; None if it has none."""
-        return lock.fence if lock._backend.options.fence else None
+        return lock.fence if lock._lock_state.options.fence else None
 
     def validity(self, lock: Any, ttl: float) -> float:
         """Seconds for which a lock with this ``timeout`` is valid after a renewal."""

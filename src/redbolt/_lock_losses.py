@@ -22,7 +22,7 @@ from redbolt.errors import LockError
 from redbolt.lease import Lease
 from redbolt.monitoring import Event, observe
 
-__all__ = ["LockLosses", "Place"]
+__all__ = ["LockLosses", "SourceLine"]
 
 _MOST: Final = 1000  # lines under a lock
 _OTHERS: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
@@ -165,7 +165,7 @@ _WRITES: Final = frozenset(
 Trace: TypeAlias = Callable[[FrameType, str, Any], Any]
 
 
-class Place(NamedTuple):
+class SourceLine(NamedTuple):
     """A line of code."""
 
     file: str
@@ -181,11 +181,11 @@ def _is_users(frame: FrameType) -> bool:
     return not (is_installed or file.startswith(("<", *_PACKAGES, *_OTHERS)))
 
 
-def _place(frame: FrameType | None) -> Place:
+def _place(frame: FrameType | None) -> SourceLine:
     """The innermost line that is no part of a library."""
     while frame is not None and frame.f_back is not None and not _is_users(frame):
         frame = frame.f_back
-    return Place("?", 0) if frame is None else Place(frame.f_code.co_filename, frame.f_lineno or 0)
+    return SourceLine("?", 0) if frame is None else SourceLine(frame.f_code.co_filename, frame.f_lineno or 0)
 
 
 class _Run:
@@ -197,17 +197,17 @@ class _Run:
         lost: whether the locks were taken away.
     """
 
-    def __init__(self, wanted: Place | None) -> None:
+    def __init__(self, wanted: SourceLine | None) -> None:
         self._wanted = wanted
         self._held: dict[int, tuple[Any, Lease]] = {}
         self.lost = False
-        self.places: dict[Place, None] = {}
-        self.found: list[tuple[Place, str]] = []
+        self.places: dict[SourceLine, None] = {}
+        self.found: list[tuple[SourceLine, str]] = []
 
     def note(self, event: Event) -> None:
         """Remember who holds what."""
         # On Python 3.11, `asyncio.wait_for` acquires in a task that is not the holder.
-        lease = event.lock._backend.holders.current().lease or event.lock._queue.lease
+        lease = event.lock._lock_state.holders.current().lease or event.lock._queue.lease
         if event.what == "acquired" and lease is not None:
             self._held[id(event.lock)] = event.lock, lease
         elif event.what in ("released", "lost"):
@@ -218,7 +218,7 @@ class _Run:
         if not _is_users(frame):
             return None
         if what == "line" and self._held and not self.lost:
-            place = Place(frame.f_code.co_filename, frame.f_lineno or 0)
+            place = SourceLine(frame.f_code.co_filename, frame.f_lineno or 0)
             self.places[place] = None
             if place == self._wanted:
                 self.lost = True
@@ -239,10 +239,10 @@ class _Run:
 
 def _take_away(lock: Any, lease: Lease) -> None:
     """Let a lease end as if the process had been paused for longer than it."""
-    command, arguments = lock._backend.layout.release(lease)
-    engine, options = lock._engine, lock._backend.options
+    command, arguments = lock._lock_state.layout.release(lease)
+    engine, options = lock._engine, lock._lock_state.options
     votes = engine.votes()
-    engine.round(votes, command, lock._backend.key, arguments, options.quorum, options.node_timeout_ns)
+    engine.round(votes, command, lock._lock_state.key, arguments, options.quorum, options.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise LockError("a server does not answer, so the lock could not be taken away")
     lease.shorten(now_ns())
@@ -286,7 +286,7 @@ class LockLosses:
             )
 
     def _run(
-        self, call: Callable[[], Any], wanted: Place | None, writes: tuple[tuple[Any, str], ...]
+        self, call: Callable[[], Any], wanted: SourceLine | None, writes: tuple[tuple[Any, str], ...]
     ) -> _Run:
         run = _Run(wanted)
         before = sys.gettrace()

@@ -128,7 +128,7 @@ class Leader(LeaderBase):
         """Wait for the lead for a while. Pauses of polling may be longer than that, and `close` ends them."""
         if self.lock.acquire(blocking_timeout=_TURN):
             return True
-        if not self._backend.has_leases:
+        if not self._lock_state.has_leases:
             return False
         retry, tries = self.lock.retry, 0
         while self.lock.waiting == "polling":

@@ -7,7 +7,7 @@ from functools import partial
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
-from redbolt._lock.counts import Counted, count_down, read_count, set_count, wait_until_open
+from redbolt._lock.counts import CounterBase, count_down, read_count, set_count, wait_until_open
 from redbolt._lock.sync import SyncLock
 from redbolt._profile.redisson import LatchLayout
 
@@ -18,7 +18,7 @@ class _CountLock(SyncLock):
     _layout = LatchLayout
 
 
-class CountDownLatch(Counted):
+class CountDownLatch(CounterBase):
     """Threads and processes wait until others have counted down to zero.
 
         latch = redbolt.CountDownLatch("redis://localhost:6379", "parts")
@@ -48,7 +48,7 @@ class CountDownLatch(Counted):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock = self._lock
-        return run(set_count(lock._backend, lock._engine, count), lock._engine, lock._client_error)
+        return run(set_count(lock._lock_state, lock._engine, count), lock._engine, lock._client_error)
 
     def count_down(self) -> int:
         """Lower the count by one, and return what is left. At zero, all who wait go on.
@@ -58,7 +58,7 @@ class CountDownLatch(Counted):
                 known whether the count was lowered.
         """
         lock = self._lock
-        return run(count_down(lock._backend, lock._engine), lock._engine, lock._client_error)
+        return run(count_down(lock._lock_state, lock._engine), lock._engine, lock._client_error)
 
     def count(self) -> int:
         """Ask the server for the count; 0 if the latch is open.
@@ -67,7 +67,7 @@ class CountDownLatch(Counted):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock = self._lock
-        return run(read_count(lock._backend, lock._engine), lock._engine, lock._client_error)
+        return run(read_count(lock._lock_state, lock._engine), lock._engine, lock._client_error)
 
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the count is zero.
@@ -84,5 +84,5 @@ class CountDownLatch(Counted):
         """
         lock = self._lock
         engine, options = lock._engine, lock._acquire_options(None, None, timeout, None, {})
-        steps = wait_until_open(lock._backend, engine, partial(tracker_for, engine), options)
+        steps = wait_until_open(lock._lock_state, engine, partial(tracker_for, engine), options)
         return run(steps, engine, lock._client_error)

@@ -326,7 +326,7 @@ class Lease:
         # Do not use `inherited`: a finalizer may call this in a forked child that is not yet initialized.
         if renewal is None or self._abandoned:
             return
-        if self.generation == process.generation and not process.is_unaware():
+        if self.generation == process.generation and not process.fork_is_pending():
             renewal.stop()
             self._abandoned = True
 

@@ -67,7 +67,7 @@ class MultiLock(MultiBase[SyncLock]):
         found = []
         for lock in [self.locks[index] for index in group]:
             state = lock._current()
-            found.append(Member(lock._backend, state, state.owner or process.owner()))
+            found.append(Member(lock._lock_state, state, state.owner or process.owner()))
         return found
 
     def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
@@ -180,7 +180,7 @@ class MultiLock(MultiBase[SyncLock]):
 
     def __enter__(self) -> Self:
         members = self._members(range(len(self.locks)))
-        undos = [undo_of(member.backend.engine, member) for member in members]
+        undos = [undo_of(member.lock_state.engine, member) for member in members]
         begun: list[Block] = []
         try:
             self._acquire_or_raise()
@@ -190,7 +190,7 @@ class MultiLock(MultiBase[SyncLock]):
             return self
         except BaseException:  # an interrupt may come after the acquire
             for member, block in zip(members, begun, strict=False):
-                member.backend.blocks.forget(block)
+                member.lock_state.blocks.forget(block)
             for undo in undos:
                 undo()
             raise

@@ -9,7 +9,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.released_at_end import ReleasedAtEnd
-from redbolt._lock.counts import Counted, add_permits, read_permits, set_permits, take_permits
+from redbolt._lock.counts import CounterBase, add_permits, read_permits, set_permits, take_permits
 from redbolt._lock.sync import SyncLock
 from redbolt._profile.redisson import CountLayout
 from redbolt.errors import LockTimeout
@@ -21,7 +21,7 @@ class _CountLock(SyncLock):
     _layout = CountLayout
 
 
-class PlainSemaphore(ReleasedAtEnd, Counted):
+class PlainSemaphore(ReleasedAtEnd, CounterBase):
     """A number of permits that threads and processes take and give back. A permit has no holder and no lease:
     if a program dies, its permits are gone until somebody calls `release`. Prefer `Semaphore`, unless you
     share this one with Redisson's RSemaphore.
@@ -44,7 +44,7 @@ class PlainSemaphore(ReleasedAtEnd, Counted):
             ValueError, TypeError: there must be at least one; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(set_permits(lock._backend, engine, permits), engine, lock._client_error)
+        return run(set_permits(lock._lock_state, engine, permits), engine, lock._client_error)
 
     def acquire(
         self, count: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -63,7 +63,7 @@ class PlainSemaphore(ReleasedAtEnd, Counted):
         lock, engine = self._lock, self._lock._engine
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
         return run(
-            take_permits(lock._backend, engine, partial(tracker_for, engine), options, count),
+            take_permits(lock._lock_state, engine, partial(tracker_for, engine), options, count),
             engine,
             lock._client_error,
         )
@@ -77,7 +77,7 @@ class PlainSemaphore(ReleasedAtEnd, Counted):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(add_permits(lock._backend, engine, count), engine, lock._client_error)
+        return run(add_permits(lock._lock_state, engine, count), engine, lock._client_error)
 
     def available(self) -> int:
         """Ask the server how many permits are free.
@@ -86,11 +86,11 @@ class PlainSemaphore(ReleasedAtEnd, Counted):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(read_permits(lock._backend, engine), engine, lock._client_error)
+        return run(read_permits(lock._lock_state, engine), engine, lock._client_error)
 
     def __enter__(self) -> Self:
         if not self.acquire():
             raise self._lock._client_error(
-                LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._backend.key)
+                LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._lock_state.key)
             )
         return self

@@ -41,7 +41,7 @@ class Semaphore(PermitLock, SyncLock):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         engine = self._engine
-        return run(count_permits(self._backend, engine, self._current()), engine, self._client_error)
+        return run(count_permits(self._lock_state, engine, self._current()), engine, self._client_error)
 
     def set_permits(self, permits: int) -> int:
         """Change how many permits there are. Those that are held stay held, even if there are fewer then.
@@ -54,4 +54,6 @@ class Semaphore(PermitLock, SyncLock):
             ValueError, TypeError: there must be at least one; nothing was sent.
         """
         engine = self._engine
-        return run(count_permits(self._backend, engine, self._current(), permits), engine, self._client_error)
+        return run(
+            count_permits(self._lock_state, engine, self._current(), permits), engine, self._client_error
+        )

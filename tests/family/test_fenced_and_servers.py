@@ -68,7 +68,7 @@ def test_connect_makes_all_types(kind: str, valkeys: LocalNodes, module: Any) ->
         }
         for face, lock in made.items():
             assert type(lock) is getattr(module, face)
-            assert lock._backend.key == b"shop:a"
+            assert lock._lock_state.key == b"shop:a"
             assert lock.engine_choice.name == kind
         assert type(r.read_write_lock("a")) is module.ReadWriteLock
         assert type(r.count_down_latch("a")) is module.CountDownLatch

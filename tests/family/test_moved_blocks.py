@@ -70,7 +70,7 @@ def test_a_task_keeps_nothing_for_each_name(kind, valkey, face):
         states = weakref.WeakSet()
         for number in range(50):
             async with getattr(redbolt.asyncio, face)(valkey.url, f"order:{number}", engine=kind) as lock:
-                states.add(lock._backend.holders.current())
+                states.add(lock._lock_state.holders.current())
         gc.collect()
         assert len(states) < 20
         assert len(asyncio.current_task()._callbacks) < 5

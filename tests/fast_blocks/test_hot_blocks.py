@@ -45,7 +45,7 @@ def test_it_needs_no_backend_and_has_a_full_lease(valkey, rival):
         assert isinstance(lock._fast_block, HotBlock)
         assert lock.left() > 15
         assert raw(valkey, "PTTL", rival.name) > 15_000
-    assert "_backend" not in vars(lock)
+    assert "_lock_state" not in vars(lock)
     rival.nothing_is_left()
 
 

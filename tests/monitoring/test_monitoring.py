@@ -236,7 +236,7 @@ def test_each_form_frees_the_lock_if_its_observer_is_interrupted(
     finally:
         stop()
     eventually(lambda: not actors.ask("EXISTS", name, "b"))
-    assert not events[0].lock._backend.is_held_by_anybody()
+    assert not events[0].lock._lock_state.is_held_by_anybody()
 
 
 def test_each_update_of_a_batch(kind: str, valkey: LocalNode, events: list[Event]) -> None:
@@ -260,7 +260,7 @@ def test_fast_blocks_stay_fast(actors: Actors, kind: str, events: list[Event]) -
     run_block(actors, one, lock)
     run_block(actors, one, lock.transaction("stock"), lambda tx: tx.set("stock", 1))
     assert len(events) == 4
-    assert "_backend" not in vars(lock)
+    assert "_lock_state" not in vars(lock)
 
 
 def test_methods_that_were_bound_before(actors: Actors, counting: None) -> None:

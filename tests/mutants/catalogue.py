@@ -112,7 +112,7 @@ MUTANTS = (
     ),
     _both(
         "a fast block is hidden from other lock objects",
-        Change("src/redbolt/_lock/promotion.py", "        backend_of(other)\n", "        pass\n"),
+        Change("src/redbolt/_lock/promotion.py", "        state_of(other)\n", "        pass\n"),
         tests=(f"{FAST_BLOCKS}::test_a_reentrant_lock_is_entered_again_through_another_object",),
     ),
     _both(

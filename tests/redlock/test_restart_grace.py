@@ -131,7 +131,7 @@ def test_a_lock_is_handed_on_by_a_young_server(kind: str, valkeys: LocalNodes) -
     key = raw(server, "GET", NAME)
     young = redbolt.Lock(server.url, NAME, 10, engine=kind, restart_grace=3600)
     votes = young._engine.votes()
-    target = young._backend.spec
+    target = young._lock_state.spec
     arguments = (target.key, b"next", 10_000, 1, 0, int(SLACK * 1e9), target.hand_off, (key,))
     assert young._engine.attempt(votes, *arguments)
     assert raw(server, "GET", NAME) == b"next"

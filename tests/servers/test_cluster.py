@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import redis
 import valkey
+from redbolt._lock.lock_state import LockState
 from redis.crc import key_slot
 
 import redbolt
@@ -23,7 +24,6 @@ from redbolt._engine.cluster import Cluster, SlotEngine
 from redbolt._engine.drivers import Sleep
 from redbolt._local.clients import ask
 from redbolt._local.cluster import info
-from redbolt._lock.backend import LockBackend
 from redbolt._pure.node_state import NodeState
 from redbolt.local import LocalCluster, LocalNode
 from tests.support.clients import SLACK, eventually, raw
@@ -210,7 +210,7 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
     move.begin()
     try:
         with monkeypatch.context() as late, pytest.raises(KeyboardInterrupt):
-            late.setattr(LockBackend, "granted", interrupt)
+            late.setattr(LockState, "granted", interrupt)
             if tasks:
                 asyncio.run(acquire())
             else:

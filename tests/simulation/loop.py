@@ -233,7 +233,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.callback(random.setstate, state)
         stack.callback(gc.enable)
         stack.enter_context(mock.patch.object(_clock, "_gettime_ns", world.clock))
-        stack.enter_context(mock.patch.object(_process, "pace", _own_pace))
+        stack.enter_context(mock.patch.object(_process, "next_connect_ns", _own_pace))
         stack.enter_context(mock.patch.object(pool.Pool, "_begin", ordered))
         stack.enter_context(mock.patch.object(agent.AGENT, "wake", mine.wake))
         stack.enter_context(mock.patch.object(agent.AGENT, "ident", threading.get_ident()))

@@ -16,10 +16,12 @@ def count(tx):
 
 @pytest.mark.parametrize("face", ["Lock"])
 def test_callers_that_are_served_create_no_backend(queue, monkeypatch):
-    created, new_backend = [], LockBase._new_backend
+    created, new_lock_state = [], LockBase._new_lock_state
     with queue.first():
         pending = [queue.update(count, "n")]
-        monkeypatch.setattr(LockBase, "_new_backend", lambda lock: created.append(lock) or new_backend(lock))
+        monkeypatch.setattr(
+            LockBase, "_new_lock_state", lambda lock: created.append(lock) or new_lock_state(lock)
+        )
         pending += [queue.update(count, "n") for _ in range(3)]
     assert [one.result(30) for one in pending] == [1, 2, 3, 4]
     assert not created

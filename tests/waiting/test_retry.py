@@ -19,7 +19,7 @@ import redbolt
 import redbolt._waiting.turn
 import redbolt.retry
 from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
-from redbolt._engine.drivers import LockSpec, Try, Wait
+from redbolt._engine.drivers import Attempt, LockSpec, Wait
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue, Waiter
@@ -110,7 +110,7 @@ class Virtual:
                 step = next(steps)
                 if isinstance(step, Wait):
                     self.now_s = max(self.now_s, step.until_ns / 1e9)
-                elif isinstance(step, Try):
+                elif isinstance(step, Attempt):
                     self.tries_s.append(self.now_s)
                     self.now_s += round_s
                     vars(step.votes).update(vars(votes(next(left))))

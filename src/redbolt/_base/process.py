@@ -17,15 +17,15 @@ __all__ = [
     "ThreadLocal",
     "check_process",
     "client_id",
+    "fork_is_pending",
     "forked",
     "generation",
     "is_subinterpreter",
-    "is_unaware",
+    "next_connect_ns",
     "number",
     "on_fork",
     "on_patch",
     "owner",
-    "pace",
     "patched_by",
     "thread_kind",
 ]
@@ -46,7 +46,7 @@ thread_kind = threading.local
 _patch_hooks: list[Callable[[], object]] = []
 _numbers = itertools.count(1)
 _client_ids: dict[Hashable, bytes] = {}
-_paces: dict[Hashable, memoryview] = {}
+_next_connects: dict[Hashable, memoryview] = {}
 
 
 class ThreadLocal(Generic[T]):
@@ -132,13 +132,13 @@ def client_id(nodes: Hashable) -> bytes:
     return known or _client_ids.setdefault(nodes, str(uuid.uuid4()).encode())
 
 
-def pace(server: Hashable) -> memoryview:
+def next_connect_ns(server: Hashable) -> memoryview:
     """When this process may next connect to a server, in ns, shared by all engines; 0 while the server is
     reachable. The memory is never freed, because the native engine keeps its address.
     """
     key = (_getpid(), server)
-    known = _paces.get(key)
-    return known or _paces.setdefault(key, memoryview(bytearray(8)).cast("q"))
+    known = _next_connects.get(key)
+    return known or _next_connects.setdefault(key, memoryview(bytearray(8)).cast("q"))
 
 
 def on_fork(hook: Callable[[], object]) -> None:
@@ -168,7 +168,7 @@ def _patched() -> None:
     thread_kind = threading.local
 
 
-def is_unaware() -> bool:
+def fork_is_pending() -> bool:
     """Whether this is a forked child in which the fork hooks have not run yet. For finalizers: in a child,
     those of objects of the parent's other threads run before any hook.
     """

@@ -14,7 +14,7 @@ from redbolt._backends import is_zookeeper
 from redbolt._base.tokens import read_client_id, read_label
 from redbolt._cli.job_records import read_record, times_of
 from redbolt._cli.servers import address, reason, server_for, servers
-from redbolt._profile.layout import companion
+from redbolt._profile.layout import related_key
 from redbolt._waiting.server_queue import keys_of_queue
 from redbolt.errors import quoted
 
@@ -182,7 +182,7 @@ def _read_owner(client: Any, held: Held, name: bytes, fields: dict[bytes, bytes]
     owner = next(filter(_OWNER.fullmatch, fields), None)
     if owner is None or not re.fullmatch(rb"\d{1,19}", fields[owner]):
         return
-    queue = companion("redisson_lock_queue", name)
+    queue = related_key("redisson_lock_queue", name)
     mode, size, waiting = _ask(client, [("HGET", name, "mode"), ("HLEN", name), ("LLEN", queue)])
     if not size or mode not in (None, b"read", b"write"):
         return

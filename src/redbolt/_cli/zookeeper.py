@@ -49,7 +49,7 @@ def find(url: str, name: str | bytes) -> Held:
     return held
 
 
-def _holders(places: list[recipe.Place]) -> list[recipe.Place]:
+def _holders(places: list[recipe.Position]) -> list[recipe.Position]:
     readers = next((at for at, place in enumerate(places) if place.kind != "read"), len(places))
     return places[: readers or 1]
 

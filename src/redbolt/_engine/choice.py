@@ -221,7 +221,7 @@ class _PythonFastPath:
 
     def acquire(self, votes: Votes, token: bytes | None = None, label: bytes = b"") -> bool | None:
         key, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra, _, _ = self.arguments
-        if not key or process.is_unaware():
+        if not key or process.fork_is_pending():
             return None
         if token is None and label:
             token = new_token(label)
@@ -230,7 +230,7 @@ class _PythonFastPath:
         )
 
     def release(self, args: tuple[bytes, ...], maybe_written: int) -> Votes | Literal[True] | None:
-        if process.is_unaware():
+        if process.fork_is_pending():
             return None
         key, _, quorum, _, node_timeout_ns, _, _, delete, latch = self.arguments
         votes = self.engine.votes()

@@ -114,7 +114,7 @@ __all__ = [
     "TTL_REPORTED",
     "UNANSWERED",
     "WRITABLE",
-    "Attempt",
+    "AttemptArguments",
     "Engine",
     "Event",
     "FastPath",
@@ -175,7 +175,9 @@ Event: TypeAlias = tuple[int, int, int, Any]
 """The kind of event, the index of the node, the id of the key, and a value."""
 
 
-Attempt: TypeAlias = "tuple[Votes, bytes, bytes | None, int, int, int, int, Command, tuple[bytes, ...], int]"
+AttemptArguments: TypeAlias = (
+    "tuple[Votes, bytes, bytes | None, int, int, int, int, Command, tuple[bytes, ...], int]"
+)
 """The arguments of an attempt."""
 
 
@@ -548,7 +550,7 @@ class KeyTracker(Protocol):
                 there is a KEY_CHANGED with the id of the channel.
         """
 
-    def wait(self, until_ns: int, attempt: Attempt | None = None) -> list[Event]:
+    def wait(self, until_ns: int, attempt: AttemptArguments | None = None) -> list[Event]:
         """Wait for events.
 
         Args:

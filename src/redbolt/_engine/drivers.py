@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, T
 
 from redbolt._base.clock import sleep_until
 from redbolt._clients.valkey_errors import ClientError, unchanged
-from redbolt._engine import Attempt, Engine, Event, Votes
+from redbolt._engine import AttemptArguments, Engine, Event, Votes
 from redbolt._redis.commands import ACQUIRE, COMMANDS, HAND_OFF, RELEASE, Command
 from redbolt.node import Node
 
@@ -18,19 +18,19 @@ if TYPE_CHECKING:
 
 __all__ = [
     "FENCE_COMMANDS",
-    "Ask",
+    "Attempt",
     "Listen",
     "LockSpec",
     "OpenTracker",
+    "Round",
     "Sender",
     "Sleep",
     "Step",
     "Tracker",
-    "Try",
     "Wait",
     "WakeEvent",
-    "drive",
     "run",
+    "run_async",
 ]  # fmt: skip
 
 FENCE_COMMANDS: Final = 4
@@ -142,7 +142,9 @@ class Tracker(Protocol):
     @property
     def attempt(self) -> Callable[..., bool | Awaitable[bool]]: ...
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None: ...
-    def wait(self, until_ns: int, attempt: Attempt | None = None) -> list[Event] | Awaitable[list[Event]]: ...
+    def wait(
+        self, until_ns: int, attempt: AttemptArguments | None = None
+    ) -> list[Event] | Awaitable[list[Event]]: ...
     def wake(self) -> None: ...
     def close(self) -> None: ...
 
@@ -152,7 +154,7 @@ OpenTracker: TypeAlias = Callable[[bool, Any], Tracker]
 """
 
 
-class Try(NamedTuple):
+class Attempt(NamedTuple):
     """Try once to acquire the lock; the result is in ``votes``. ``nodes`` is a bit mask of the nodes to ask.
     With ``tracker`` they also report changes of the key.
     """
@@ -163,7 +165,7 @@ class Try(NamedTuple):
     tracker: Tracker | None = None
 
 
-class Ask(NamedTuple):
+class Round(NamedTuple):
     """Run a command on all nodes; the result is in ``votes``."""
 
     votes: Votes
@@ -189,7 +191,7 @@ class Listen(NamedTuple):
 
     tracker: Tracker
     until_ns: int
-    attempt: Attempt | None = None
+    attempt: AttemptArguments | None = None
 
 
 class Sleep(NamedTuple):
@@ -198,7 +200,7 @@ class Sleep(NamedTuple):
     until_ns: int
 
 
-Step: TypeAlias = Try | Ask | Wait | Listen | Sleep
+Step: TypeAlias = Attempt | Round | Wait | Listen | Sleep
 
 
 def run(steps: Generator[Step, Any, T], engine: Engine, client_error: ClientError = unchanged) -> T:
@@ -212,7 +214,7 @@ def run(steps: Generator[Step, Any, T], engine: Engine, client_error: ClientErro
         while True:
             try:
                 outcome: object = None
-                if isinstance(step, Ask):
+                if isinstance(step, Round):
                     engine.round(*step)
                 else:
                     outcome = _perform(step, engine)
@@ -229,10 +231,10 @@ def run(steps: Generator[Step, Any, T], engine: Engine, client_error: ClientErro
         raise
 
 
-def _perform(step: Try | Wait | Listen | Sleep, engine: Engine) -> object:
+def _perform(step: Attempt | Wait | Listen | Sleep, engine: Engine) -> object:
     if isinstance(step, Wait):
         return step.wake_event.wait(step.until_ns)
-    if isinstance(step, Try):
+    if isinstance(step, Attempt):
         tracker = step.tracker or engine
         return tracker.attempt(step.votes, *step.arguments, step.nodes)
     if isinstance(step, Listen):
@@ -240,7 +242,7 @@ def _perform(step: Try | Wait | Listen | Sleep, engine: Engine) -> object:
     return sleep_until(step.until_ns)  # type: ignore[func-returns-value]
 
 
-async def drive(
+async def run_async(
     steps: Generator[Step, Any, T], engine: LoopEngine, client_error: ClientError = unchanged
 ) -> T:
     """Run ``steps`` to their end in the running task.
@@ -252,9 +254,9 @@ async def drive(
         while True:
             outcome: object = None
             try:
-                if isinstance(step, Ask):
+                if isinstance(step, Round):
                     await engine.round(*step)
-                elif isinstance(step, Try):
+                elif isinstance(step, Attempt):
                     tracker: Any = step.tracker or engine
                     outcome = await tracker.attempt(step.votes, *step.arguments, step.nodes)
                 elif isinstance(step, Wait):
@@ -265,9 +267,9 @@ async def drive(
                 else:
                     await engine.sleep_until(step.until_ns)
             except BaseException as error:
-                if isinstance(step, Ask):
+                if isinstance(step, Round):
                     engine.cancel(step.votes)
-                elif isinstance(step, Try):
+                elif isinstance(step, Attempt):
                     tracker.cancel(step.votes)
                 step = steps.throw(error)
             else:

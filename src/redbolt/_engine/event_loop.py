@@ -24,7 +24,7 @@ from redbolt._engine import (
     READABLE,
     TRACKING_LOST,
     WRITABLE,
-    Attempt,
+    AttemptArguments,
     Engine,
     Event,
     LoopConnections,
@@ -560,7 +560,7 @@ class Tracker(Listener):
         self._expect(key, channel)
         self._board.loop_connections().track(key, nodes, node_timeout_ns, channel)
 
-    async def wait(self, until_ns: int, attempt: Attempt | None = None) -> list[Event]:
+    async def wait(self, until_ns: int, attempt: AttemptArguments | None = None) -> list[Event]:
         """Wait for events, until ``until_ns`` or a `wake`."""
         if not self._events:
             await self._wake_event.wait(until_ns)

@@ -7,7 +7,7 @@ from collections.abc import Generator
 from typing import Any, Final, NamedTuple
 
 from redbolt._engine.contract import Votes
-from redbolt._engine.drivers import Ask, LockSpec, Sender, Step
+from redbolt._engine.drivers import LockSpec, Round, Sender, Step
 from redbolt._redis.commands import TYPE
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, YES
 from redbolt._redis.server_errors import REDIRECTION
@@ -101,6 +101,6 @@ def other_kind(found: str) -> str:
 def foreign_type(engine: Sender, spec: LockSpec) -> Generator[Step, Any, str]:
     """Ask for the type of the key. Returns its name if this lock makes no such keys, else an empty string."""
     votes = engine.votes()
-    yield Ask(votes, TYPE, spec.key, (), spec.quorum, spec.node_timeout_ns)
+    yield Round(votes, TYPE, spec.key, (), spec.quorum, spec.node_timeout_ns)
     types = {text for vote, text in votes.outcomes() if vote == YES}
     return ", ".join(sorted(types - {spec.redis_type, "none", ""}))

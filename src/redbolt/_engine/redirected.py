@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED
 from redbolt._redis.server_errors import MOVE_NS, REDIRECTION
@@ -42,7 +42,7 @@ def ask_until_served(
     until_ns = now_ns() + MOVE_NS
     while True:
         votes = new_votes()
-        yield Ask(votes, call[0], spec.key, call[1], spec.quorum, spec.node_timeout_ns)
+        yield Round(votes, call[0], spec.key, call[1], spec.quorum, spec.node_timeout_ns)
         if votes.verdict != GRANTED or not (cause := redirection(votes)):
             return votes
         if now_ns() >= until_ns:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from redbolt._base import process
-from redbolt._engine import TRACKING_LOST, Attempt, Engine, Event, KeyTracker, Votes, is_of_slot
+from redbolt._engine import TRACKING_LOST, AttemptArguments, Engine, Event, KeyTracker, Votes, is_of_slot
 from redbolt._engine.drivers import Tracker, WakeEvent
 from redbolt._redis.commands import ACQUIRE, Command
 
@@ -150,7 +150,7 @@ class _Shared(Listener):
         self._expect(key, channel)
         self._board.ask(key, nodes & (1 << len(self._board.engine.nodes)) - 1, node_timeout_ns, channel)
 
-    def wait(self, until_ns: int, attempt: Attempt | None = None) -> list[Event]:
+    def wait(self, until_ns: int, attempt: AttemptArguments | None = None) -> list[Event]:
         if not self._events:
             self._wake_event.wait(until_ns)
         return self._take()

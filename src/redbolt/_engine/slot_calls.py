@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from redbolt._base.clock import now_ns
 from redbolt._engine.cluster import UNDO_PAUSE_NS, SlotEngine, awaits_undo, patience_ns
-from redbolt._engine.contract import TRACKING_LOST, Attempt, Engine, Event, FastPath, Votes
+from redbolt._engine.contract import TRACKING_LOST, AttemptArguments, Engine, Event, FastPath, Votes
 from redbolt._engine.drivers import Tracker, WakeEvent
 from redbolt._redis.commands import IN_CLUSTER, RELEASE, Command
 from redbolt._redis.quorum import UNDECIDED
@@ -98,7 +98,7 @@ class SlotTracker:
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
         self._follow().track(key, nodes, node_timeout_ns, channel)
 
-    def wait(self, until_ns: int, attempt: Attempt | None = None) -> Any:
+    def wait(self, until_ns: int, attempt: AttemptArguments | None = None) -> Any:
         tracker = self._follow()
         if changes := self._changes():
             return changes
@@ -131,7 +131,7 @@ class _LoopTracker(SlotTracker):
     def cancel(self, votes: Votes) -> None:
         """Do nothing: a request that is cancelled ends by itself."""
 
-    async def wait(self, until_ns: int, attempt: Attempt | None = None) -> list[Event]:
+    async def wait(self, until_ns: int, attempt: AttemptArguments | None = None) -> list[Event]:
         tracker = self._follow()
         return self._changes() or await tracker.wait(until_ns, attempt)
 

@@ -104,14 +104,15 @@ class Blocks:
     """The open blocks of one lock object.
 
     Attributes:
-        overrun: by owner, leases that ended before they were released, while another holder has the lock.
+        expired_holders: by owner, leases that ended before they were released, while another holder has the
+            lock.
     """
 
-    __slots__ = ("_open", "overrun")
+    __slots__ = ("_open", "expired_holders")
 
     def __init__(self) -> None:
         self._open: list[Block] = []
-        self.overrun: dict[int, Lease] = {}
+        self.expired_holders: dict[int, Lease] = {}
 
     def __bool__(self) -> bool:
         return bool(self._open)

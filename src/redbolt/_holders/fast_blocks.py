@@ -54,7 +54,7 @@ class FastBlock(Protocol):
             is closed, the lease would be renewed forever.
         layout: that of the lock; None for a plain key.
         has_ended: whether `end` has succeeded.
-        backend: the one that it is being promoted to, so that an interrupted promotion can continue.
+        lock_state: the one that it is being promoted to, so that an interrupted promotion can continue.
     """
 
     key: bytes
@@ -70,7 +70,7 @@ class FastBlock(Protocol):
     anchor: object
     caller: Any
     layout: Any
-    backend: Any
+    lock_state: Any
     lease: Lease | None
 
     def attempt(self, sender: Sender) -> Any:

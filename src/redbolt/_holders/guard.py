@@ -135,7 +135,7 @@ class Guard(BlockGuard[Lease]):
     async def _release_lost(self) -> None:
         lock = self._lock
         state, owner, engine = lock._awaiting()
-        block = lock._backend.blocks.end(self._anchor, owner, state)
+        block = lock._lock_state.blocks.end(self._anchor, owner, state)
         try:
             if block is not None:
                 await lock._end(engine, block)

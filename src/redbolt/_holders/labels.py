@@ -21,7 +21,7 @@ from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, YES
 
 if TYPE_CHECKING:
-    from redbolt._lock.backend import LockBackend
+    from redbolt._lock.backend import LockState
 
 __all__ = ["Holder", "find_holder", "is_library", "label_for", "label_of", "place_label"]
 
@@ -99,7 +99,7 @@ class Holder:
         return f"{text}, {ends}"
 
 
-def find_holder(lock: LockBackend, engine: Sender) -> Generator[Step, Any, Holder | None]:
+def find_holder(lock: LockState, engine: Sender) -> Generator[Step, Any, Holder | None]:
     """Ask the servers who holds a lock.
 
     Returns:

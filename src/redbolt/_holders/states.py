@@ -124,8 +124,8 @@ class StatesByName(dict[Name, S]):
 
 # ---- leases by lock name ----
 
-Place: TypeAlias = tuple[frozenset[tuple[tuple[str, int], int]], bytes, int]
-_lone: weakref.WeakValueDictionary[Place, Lease] = weakref.WeakValueDictionary()
+LockId: TypeAlias = tuple[frozenset[tuple[tuple[str, int], int]], bytes, int]
+_lone: weakref.WeakValueDictionary[LockId, Lease] = weakref.WeakValueDictionary()
 
 
 def _servers(engine: Engine) -> frozenset[tuple[tuple[str, int], int]]:

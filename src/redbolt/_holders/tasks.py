@@ -24,8 +24,16 @@ from redbolt.errors import quoted
 from redbolt.lease import NEVER, Lease, Loss
 
 __all__ = [
-    "NOBODY", "Cell", "Cells", "Lost", "SharedCells", "TaskHolders", "holders_of_name", "holders_of_object",
-    "number_of", "running_task",
+    "NOBODY",
+    "Cells",
+    "Lost",
+    "SharedCells",
+    "TaskHolders",
+    "TaskState",
+    "holders_of_name",
+    "holders_of_object",
+    "number_of",
+    "running_task",
 ]  # fmt: skip
 
 _log = logging.getLogger("redbolt")
@@ -48,14 +56,14 @@ def number_of(task: Task[Any]) -> int:
     return number
 
 
-class Cell(HolderState):
+class TaskState(HolderState):
     """The holder state of one task, or of all tasks together if ``task`` is None. It ends with the task."""
 
-    __slots__ = ("_ends", "task", "whose")
+    __slots__ = ("_ends", "caller", "task")
 
     def __init__(self, task: Task[Any] | None = None) -> None:
         self.task: Callable[[], Task[Any] | None] = _no_task if task is None else weakref.ref(task)
-        self.whose: tuple[int, weakref.ref[LoopEngine]] | None = (
+        self.caller: tuple[int, weakref.ref[LoopEngine]] | None = (
             None  # the task's number and the engine of its loop
         )
         HolderState.__init__(self, 0)
@@ -73,7 +81,7 @@ class Cell(HolderState):
             cells.add(self)
 
 
-_renewing: weakref.WeakKeyDictionary[Task[Any], weakref.WeakSet[Cell]] = weakref.WeakKeyDictionary()
+_renewing: weakref.WeakKeyDictionary[Task[Any], weakref.WeakSet[TaskState]] = weakref.WeakKeyDictionary()
 
 
 def _no_task() -> None:
@@ -81,13 +89,13 @@ def _no_task() -> None:
 
 
 def _end(task: Task[Any]) -> None:
-    for cell in _renewing.pop(task, ()):
-        lease = None if cell.renewal_guard is None else cell.renewal_guard.lease
+    for task_state in _renewing.pop(task, ()):
+        lease = None if task_state.renewal_guard is None else task_state.renewal_guard.lease
         if lease is not None and not lease.blocks:  # a block in a generator may continue in another task
             lease.abandon()
 
 
-NOBODY: Final = Cell()
+NOBODY: Final = TaskState()
 """The holder state outside of tasks: it never has a lease."""
 
 
@@ -97,28 +105,28 @@ class Cells:
     __slots__ = ("_cells", "_last")
 
     def __init__(self) -> None:
-        self._cells: weakref.WeakKeyDictionary[Task[Any], Cell] = weakref.WeakKeyDictionary()
-        self._last: weakref.ref[Cell] | Callable[[], None] = (
+        self._cells: weakref.WeakKeyDictionary[Task[Any], TaskState] = weakref.WeakKeyDictionary()
+        self._last: weakref.ref[TaskState] | Callable[[], None] = (
             _no_task  # cache: the same one is usually needed again
         )
 
-    def of(self, task: Task[Any]) -> Cell:
+    def of(self, task: Task[Any]) -> TaskState:
         """The holder state of a task; created if there is none."""
         last = self._last()
         if last is not None and last.task() is task:
             return last
-        cell = self._cells.get(task)
-        if cell is None:
-            cell = self._cells[task] = Cell(task)
-        self._last = weakref.ref(cell)
-        return cell
+        task_state = self._cells.get(task)
+        if task_state is None:
+            task_state = self._cells[task] = TaskState(task)
+        self._last = weakref.ref(task_state)
+        return task_state
 
-    def find(self, task: Task[Any]) -> Cell:
+    def find(self, task: Task[Any]) -> TaskState:
         """The holder state of a task, for reading only; `NOBODY` if there is none."""
         return self._cells.get(task, NOBODY)
 
 
-_shared: weakref.WeakKeyDictionary[Task[Any], StatesByName[Cell]] = weakref.WeakKeyDictionary()
+_shared: weakref.WeakKeyDictionary[Task[Any], StatesByName[TaskState]] = weakref.WeakKeyDictionary()
 
 
 class SharedCells:
@@ -129,22 +137,22 @@ class SharedCells:
     def __init__(self, engine: Engine, key: bytes) -> None:
         self._name = name_of(engine, key)
 
-    def of(self, task: Task[Any]) -> Cell:
+    def of(self, task: Task[Any]) -> TaskState:
         """The holder state of a task; created if there is none."""
         cells = _shared.get(task)
         if cells is None:
             cells = _shared[task] = StatesByName()
-        return cells.get(self._name) or cells.add(self._name, Cell(task))
+        return cells.get(self._name) or cells.add(self._name, TaskState(task))
 
-    def find(self, task: Task[Any]) -> Cell:
+    def find(self, task: Task[Any]) -> TaskState:
         """The holder state of a task, for reading only; `NOBODY` if there is none."""
         cells = _shared.get(task)
         return NOBODY if cells is None else cells.get(self._name, NOBODY)
 
 
 class _CellsOf(Protocol):
-    def of(self, task: Task[Any]) -> Cell: ...
-    def find(self, task: Task[Any]) -> Cell: ...
+    def of(self, task: Task[Any]) -> TaskState: ...
+    def find(self, task: Task[Any]) -> TaskState: ...
 
 
 class TaskHolders:
@@ -156,9 +164,9 @@ class TaskHolders:
         """``cells``: the holder states of the tasks; None: all tasks share one state."""
         self._engine = engine
         self._cells = cells
-        self._all = Cell() if cells is None else NOBODY
+        self._all = TaskState() if cells is None else NOBODY
 
-    def current(self) -> Cell:
+    def current(self) -> TaskState:
         if self._cells is None:
             return self._all
         task = running_task()
@@ -168,26 +176,26 @@ class TaskHolders:
         task = running_task()
         return 0 if task is None else number_of(task)
 
-    def state_of(self, caller: weakref.ref[Task[Any]]) -> tuple[int, Cell]:
+    def state_of(self, caller: weakref.ref[Task[Any]]) -> tuple[int, TaskState]:
         task = caller()
         if task is None:  # it is being destroyed, or its block is in a generator that another task continues
-            return process.number(), self._all if self._cells is None else Cell()
+            return process.number(), self._all if self._cells is None else TaskState()
         return number_of(task), self._all if self._cells is None else self._cells.of(task)
 
-    def caller(self) -> tuple[Cell, int, LoopEngine] | None:
+    def caller(self) -> tuple[TaskState, int, LoopEngine] | None:
         """The running task's holder state and number, and the engine of its loop; None if no task runs."""
         task = running_task()
         if task is None:
             return None
         if self._cells is None:
             return self._all, number_of(task), loop_engine(self._engine)
-        cell = self._cells.of(task)
-        whose = cell.whose
-        if whose is None:
-            whose = cell.whose = number_of(task), weakref.ref(loop_engine(self._engine))
-        engine = whose[1]()
+        task_state = self._cells.of(task)
+        caller = task_state.caller
+        if caller is None:
+            caller = task_state.caller = number_of(task), weakref.ref(loop_engine(self._engine))
+        engine = caller[1]()
         assert engine is not None  # the loop runs
-        return cell, whose[0], engine
+        return task_state, caller[0], engine
 
     def is_inside(self, lease: Lease) -> bool:
         return True
@@ -197,7 +205,7 @@ class TaskHolders:
 
     def guard_renewal(self, state: HolderState, lease: Lease) -> None:
         state.guard_renewal(lease)
-        if isinstance(state, Cell):
+        if isinstance(state, TaskState):
             state.end_with_task()
 
 

@@ -8,12 +8,12 @@ from typing import Any, Generic, TypeVar
 from redbolt._base.arguments import Seconds, check_bool, seconds
 from redbolt.errors import LockTimeout, quoted
 
-__all__ = ["Together", "waiting_limits"]
+__all__ = ["MultiLockBase", "waiting_limits"]
 
 L = TypeVar("L")
 
 
-class Together(Generic[L]):
+class MultiLockBase(Generic[L]):
     """Several locks as one.
 
     Attributes:

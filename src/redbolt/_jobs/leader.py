@@ -46,12 +46,12 @@ class LeaderBase:
             raise TypeError(f"on_change must be callable or None, not {type(on_change).__name__}")
         # Any thread or task may ask the lock for its fence. A candidate waits for as long as it takes.
         options = {**options, "thread_local": False, "blocking": True, "blocking_timeout": None}
-        self._backend = backend_of(client)
-        if self._backend.has_leases and "sleep" not in options and options.get("retry") is None:
+        self._lock_state = backend_of(client)
+        if self._lock_state.has_leases and "sleep" not in options and options.get("retry") is None:
             options["retry"] = _STANDBY
         servers, plain = servers_of(client)
-        self.lock: Any = getattr(self._backend.module(self._for_tasks), plain)(servers, name, **options)
-        self._state = self._backend.holder_state(self.lock)
+        self.lock: Any = getattr(self._lock_state.module(self._for_tasks), plain)(servers, name, **options)
+        self._state = self._lock_state.holder_state(self.lock)
         # `holder` shows this call, and not a line of redbolt's thread or task.
         self._state.label = place_label("leader")
         self._on_change = on_change
@@ -78,7 +78,7 @@ class LeaderBase:
 
     def _default_pause(self) -> float:
         """Long enough for a candidate that polls, with the default settings or with those of this one."""
-        retry: Retry = self.lock.retry if self._backend.has_leases else _STANDBY
+        retry: Retry = self.lock.retry if self._lock_state.has_leases else _STANDBY
         longest = retry.delay if retry.backoff is None else retry.max_delay
         return max(longest, _STANDBY.max_delay) + _HEAD_START
 

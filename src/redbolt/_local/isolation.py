@@ -22,7 +22,7 @@ from redbolt._engine.choice import close_engines, engine_for
 from redbolt._local.nodes import LocalNode, LocalNodes
 from redbolt._lock.attributes import LAZY
 from redbolt._lock.base import LockBase
-from redbolt._lock.promotion import backend_of
+from redbolt._lock.promotion import state_of
 from redbolt._profile.profile import known
 from redbolt.compat.redis_py._common import Common
 from redbolt.compat.redis_py._library import library_for
@@ -135,15 +135,15 @@ def _existing_locks() -> list[Any]:
 
 def _is_held(lock: Any) -> bool:
     """Whether it has a lease."""
-    is_used = isinstance(lock, LockBase) and (lock._fast_block is not None or "_backend" in vars(lock))
-    return is_used and lock._backend.is_held_by_anybody()
+    is_used = isinstance(lock, LockBase) and (lock._fast_block is not None or "_lock_state" in vars(lock))
+    return is_used and lock._lock_state.is_held_by_anybody()
 
 
 def _swap(lock: Any, new: dict[str, Any]) -> dict[str, Any]:
     """Set or remove attributes, and return the argument that undoes it."""
     own = vars(lock)
     if own.get("_fast_block") is not None:
-        backend_of(lock)  # fast blocks are registered by name alone, whatever their server
+        state_of(lock)  # fast blocks are registered by name alone, whatever their server
     old = {name: own.get(name, _ABSENT) for name in new}
     for name, value in new.items():
         if value is _ABSENT:

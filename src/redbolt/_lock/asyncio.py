@@ -17,7 +17,7 @@ from redbolt._base import events, process
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Votes
-from redbolt._engine.drivers import Step, drive
+from redbolt._engine.drivers import Step, run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine, task_and_engine
 from redbolt._holders.blocks import Block, anchor_of_block, release_block
 from redbolt._holders.calls import await_calls
@@ -25,9 +25,9 @@ from redbolt._holders.guard import Guard
 from redbolt._holders.labels import Holder, find_holder
 from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
 from redbolt._holders.states import Holders, HolderState
-from redbolt._holders.tasks import Cell, Lost, holders_of_name, holders_of_object
-from redbolt._lock.attributes import Missing
-from redbolt._lock.backend import LockBackend
+from redbolt._holders.tasks import Lost, TaskState, holders_of_name, holders_of_object
+from redbolt._lock.attributes import UnsupportedMethod
+from redbolt._lock.backend import LockState
 from redbolt._lock.base import LockBase
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 __all__ = ["AsyncLock", "Guard", "Lost"]
 
 T = TypeVar("T")
-Caller: TypeAlias = tuple[Cell, int, LoopEngine]
+Caller: TypeAlias = tuple[TaskState, int, LoopEngine]
 """The calling task's holder state and number, and the engine of its loop."""
 
 
@@ -62,7 +62,7 @@ class AsyncLock(LockBase):
 
     def _caller(self) -> Caller | None:
         """The calling task; None if the call is made outside of a task, and a task awaits it later."""
-        holders: Any = self._backend.holders
+        holders: Any = self._lock_state.holders
         found: Caller | None = holders.caller()
         return found
 
@@ -131,34 +131,34 @@ class AsyncLock(LockBase):
     ) -> bool:
         state, owner, engine = caller or self._awaiting()
         options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
-        backend = self._backend
+        lock_state = self._lock_state
         votes: Votes | None = None
         made: list[Lease] = []
         report = AcquireReport(self, state) if events.observers else None
         try:
             # The lock is probably free.
-            is_wanted = backend.queue.waiters or backend.queue.hot_until_ns
-            if state.lease is None and token is None and not is_wanted and backend.has_shortcut:
-                votes = backend.spec.votes(engine)
+            is_wanted = lock_state.queue.waiters or lock_state.queue.hot_until_ns
+            if state.lease is None and token is None and not is_wanted and lock_state.has_fast_path:
+                votes = lock_state.spec.votes(engine)
                 try:
-                    granted = await engine.attempt(votes, *backend.arguments(state))
+                    granted = await engine.attempt(votes, *lock_state.arguments(state))
                 except BaseException:
                     engine.cancel(votes)
                     raise
                 if granted:
-                    backend.granted(state, owner, made, votes)
-                    if backend.options.fence and not made[0].fence_agreed:
-                        await drive(backend.agree(engine, made[0]), engine)
+                    lock_state.granted(state, owner, made, votes)
+                    if lock_state.options.fence and not made[0].fence_agreed:
+                        await run_async(lock_state.agree(engine, made[0]), engine)
                     if report is not None:
                         report.returned(True)
                     return True
-            steps = backend.acquire(engine, engine.tracker, state, owner, options, votes, made)
-            acquired = await drive(steps, engine)
+            steps = lock_state.acquire(engine, engine.tracker, state, owner, options, votes, made)
+            acquired = await run_async(steps, engine)
             if report is not None:
                 report.returned(acquired)
             return acquired
         except BaseException as error:
-            backend.undo(engine, state, votes, made)
+            lock_state.undo(engine, state, votes, made)
             if report is not None:
                 report.raised(error)
             self._client_error(error)
@@ -178,7 +178,7 @@ class AsyncLock(LockBase):
         """
         state, owner, _ = self._awaiting()
         try:
-            adopt(self._backend, state, owner, lease)
+            adopt(self._lock_state, state, owner, lease)
         except LockError as error:
             self._client_error(error)
             raise
@@ -200,22 +200,22 @@ class AsyncLock(LockBase):
 
     async def _released(self, caller: Caller | None) -> None:
         state, owner, engine = caller or self._awaiting()
-        await self._give_back(engine, state, self._backend.lease_of_caller(state, owner))
+        await self._release_lease(engine, state, self._lock_state.lease_of_caller(state, owner))
 
-    async def _give_back(
+    async def _release_lease(
         self, engine: LoopEngine, state: HolderState, lease: Lease | None, terms: Terms | None = None
     ) -> None:
         """Release a lease of this holder state."""
-        backend = self._backend
+        lock_state = self._lock_state
         votes: Votes | None = None
         begun = False
         report = ReleaseReport([(self, lease)]) if events.observers else None
         if lease is not None:
             process.check_process()
             try:
-                begun = backend.begin_release(state, lease)
+                begun = lock_state.begin_release(state, lease)
                 if begun:
-                    (command, args), spec = backend.layout.release(lease), backend.spec
+                    (command, args), spec = lock_state.layout.release(lease), lock_state.spec
                     votes = engine.votes()
                     await engine.round(
                         votes, command, spec.key, args, spec.quorum, spec.node_timeout_ns, lease.maybe_written
@@ -223,14 +223,14 @@ class AsyncLock(LockBase):
             except BaseException:
                 if votes is not None:
                     engine.cancel(votes)
-                backend.interrupt_release(state, lease)
+                lock_state.interrupt_release(state, lease)
                 raise
             finally:
-                if begun and backend.queue.waiters and not lease.ended:
-                    backend.queue.note_release(lease)
+                if begun and lock_state.queue.waiters and not lease.ended:
+                    lock_state.queue.note_release(lease)
             if votes is not None and votes.verdict == GRANTED:
                 try:
-                    backend.finish_release(engine, lease, votes.deleted > 0 or votes, True)
+                    lock_state.finish_release(engine, lease, votes.deleted > 0 or votes, True)
                 except LockError as error:
                     if report is not None:
                         report.ended(error)
@@ -239,8 +239,8 @@ class AsyncLock(LockBase):
                 if report is not None:
                     report.ended()
                 return
-        steps = backend.release(engine, state, lease, votes, terms)
-        await drive(steps if report is None else report.after(steps), engine, self._client_error)
+        steps = lock_state.release(engine, state, lease, votes, terms)
+        await run_async(steps if report is None else report.after(steps), engine, self._client_error)
 
     def _do(self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any) -> Coroutine[Any, Any, T]:
         """Run an operation on the calling task's holder state."""
@@ -249,11 +249,11 @@ class AsyncLock(LockBase):
             return self._do_later(steps, *arguments)
         state: HolderState
         state, owner, engine = caller
-        lost = None if self.thread_local else self._backend.blocks.overrun.get(owner)
+        lost = None if self.thread_local else self._lock_state.blocks.expired_holders.get(owner)
         if lost is not None:  # the task that awaits the result may be another one
             state = HolderState(0)
             state.lease = lost
-        return drive(steps(self._backend, engine, state, *arguments), engine, self._client_error)
+        return run_async(steps(self._lock_state, engine, state, *arguments), engine, self._client_error)
 
     async def _do_later(self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any) -> T:
         """As `_do`, for the task that awaits a call which was made outside of a task."""
@@ -300,7 +300,7 @@ class AsyncLock(LockBase):
         """
         self._check_named()
         engine = loop_engine(self._engine)
-        return await drive(self._backend.is_locked(engine), engine, self._client_error)
+        return await run_async(self._lock_state.is_locked(engine), engine, self._client_error)
 
     async def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; see `redbolt.Lock.holder`.
@@ -311,7 +311,7 @@ class AsyncLock(LockBase):
         """
         self._check_named()
         engine = loop_engine(self._engine)
-        return await drive(find_holder(self._backend, engine), engine, self._client_error)
+        return await run_async(find_holder(self._lock_state, engine), engine, self._client_error)
 
     def owned(self) -> Coroutine[Any, Any, bool]:
         """Ask the servers whether a quorum of them still has the token of the current lease; to be awaited.
@@ -319,7 +319,7 @@ class AsyncLock(LockBase):
         Raises:
             NodesUnavailable: too few nodes answered to decide.
         """
-        return self._do(LockBackend.is_owner)
+        return self._do(LockState.is_owner)
 
     def guard(self) -> Guard:
         """Return a context manager that cancels its block when the lease is lost.
@@ -388,7 +388,7 @@ class AsyncLock(LockBase):
         result: Coroutine[Any, Any, T] = module.update(function, module.Call((self,), keys, options, decode))
         return result
 
-    __enter__ = Missing("a lock of redbolt.asyncio is taken by 'async with', not by 'with'")
+    __enter__ = UnsupportedMethod("a lock of redbolt.asyncio is taken by 'async with', not by 'with'")
 
     _plain_methods = (("acquire", acquire), ("_acquire", _acquire), ("release", release))
 
@@ -413,19 +413,19 @@ class AsyncLock(LockBase):
 
     async def _continue_acquire(self, caller: Caller, first: Votes) -> bool:
         """Go on after the attempt of a block that could not be fast."""
-        (state, owner, engine), backend = caller, self._backend
+        (state, owner, engine), lock_state = caller, self._lock_state
         report = AcquireReport(self, state, first.started_ns) if events.observers else None
         made: list[Lease] = []
         try:
-            steps = backend.acquire(
+            steps = lock_state.acquire(
                 engine, engine.tracker, state, owner, self._acquire_options(), first, made
             )
-            acquired = await drive(steps, engine)
+            acquired = await run_async(steps, engine)
             if report is not None:
                 report.returned(acquired)
             return acquired
         except BaseException as error:
-            backend.undo(engine, state, first, made)
+            lock_state.undo(engine, state, first, made)
             if report is not None:
                 report.raised(error)
             self._client_error(error)
@@ -434,7 +434,7 @@ class AsyncLock(LockBase):
     async def _enter(self, anchor: object, caller: Caller | None, first: Votes | None = None) -> Self:
         """Begin a block, which is identified by its anchor."""
         state, owner, engine = caller = caller or self._awaiting()
-        backend = self._backend
+        lock_state = self._lock_state
         if first is not None:
             acquired = await self._continue_acquire(caller, first)
         elif getattr(self.acquire, "__func__", None) is _ACQUIRE:
@@ -443,12 +443,12 @@ class AsyncLock(LockBase):
             acquired = await _result(self.acquire())
         if not acquired:
             self._refused_by_mock(self.acquire)
-            await drive(backend.raise_timeout(engine), engine, self._client_error)
+            await run_async(lock_state.raise_timeout(engine), engine, self._client_error)
         lease = state.lease
         if lease is None:
             self._leaseless.append(owner)
             return self
-        backend.blocks.begin(Block(anchor, owner, state, lease, backend.options.terms))
+        lock_state.blocks.begin(Block(anchor, owner, state, lease, lock_state.options.terms))
         return self
 
     async def __aexit__(
@@ -464,22 +464,24 @@ class AsyncLock(LockBase):
             if block.release_votes is not None:
                 engine.cancel(block.release_votes)
             if (caller := self._caller()) is not None:
-                interrupt_release(self._backend, caller[0], block)
+                interrupt_release(self._lock_state, caller[0], block)
             raise
         if not block.is_released(engine):
             try:
-                await drive(continue_release(self._backend, engine, self._awaiting()[0], block), engine)
+                await run_async(
+                    continue_release(self._lock_state, engine, self._awaiting()[0], block), engine
+                )
             except LockError as problem:
                 if events.observers:
                     report_fast_release(self, block, problem)
-                self._not_clean(problem, error)
+                self._report_release_error(problem, error)
                 return
         if events.observers:
             report_fast_release(self, block)
 
     async def _exit(self, anchor: object, caller: Caller | None, error: BaseException | None) -> None:
         """End the block of this anchor."""
-        blocks = self._backend.blocks
+        blocks = self._lock_state.blocks
         if caller is None:  # the task is being destroyed: nothing can be awaited
             block = blocks.end_of(anchor)
             if block is not None:
@@ -497,22 +499,22 @@ class AsyncLock(LockBase):
             else:
                 await self._end(engine, block)
         except LockError as problem:
-            self._not_clean(problem, error)
+            self._report_release_error(problem, error)
 
     async def _end(self, engine: LoopEngine, block: Block) -> None:
         """Release the lease of a block, and the one that its task acquired in the block after a loss."""
-        is_plain = getattr(self.release, "__func__", None) is _RELEASE
-        release = self._give_back if is_plain else self._call_release
+        is_unmonitored = getattr(self.release, "__func__", None) is _RELEASE
+        release = self._release_lease if is_unmonitored else self._call_release
         await await_calls(release_block(block, partial(release, engine), self._lost_meanwhile))
 
     async def _call_release(
         self, engine: LoopEngine, state: HolderState, lease: Lease | None, terms: Terms | None
     ) -> None:
-        """As `_give_back`, through a replaced `release` if that would find the same lease."""
+        """As `_release_lease`, through a replaced `release` if that would find the same lease."""
         if lease is self.lease:
             await _result(self.release())
         else:
-            await self._give_back(engine, state, lease, terms)
+            await self._release_lease(engine, state, lease, terms)
 
 
 _ACQUIRE, _RELEASE = AsyncLock.acquire, AsyncLock.release

@@ -13,7 +13,7 @@ from redbolt._profile.options import retry_of
 if TYPE_CHECKING:
     from redbolt._lock.base import LockBase
 
-__all__ = ["COMPAT", "LAZY", "Lazy", "Missing", "reduced", "remade", "set_attribute", "unexpected"]
+__all__ = ["COMPAT", "LAZY", "Lazy", "UnsupportedMethod", "reduced", "remade", "set_attribute", "unexpected"]
 
 T = TypeVar("T")
 LAZY: Final = {"_fast_block"}
@@ -105,7 +105,7 @@ class _MissingError(TypeError, AttributeError):
     """
 
 
-class Missing:
+class UnsupportedMethod:
     """A special method that a class does not support, with a hint why."""
 
     def __init__(self, hint: str) -> None:
@@ -124,7 +124,7 @@ def reduced(lock: LockBase) -> tuple[Any, ...]:
     Raises:
         TypeError: the lock is held, and the copy would not be.
     """
-    if lock._backend.is_held_by_anybody():
+    if lock._lock_state.is_held_by_anybody():
         raise TypeError(
             f"{lock!r} is held, and what is made of it elsewhere would not be: release it before, or make the"
             " lock there"

@@ -15,7 +15,7 @@ from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine import Engine, FastPath, Votes, fast_path, is_of_slot
-from redbolt._engine.drivers import Arguments, Ask, LockSpec, OpenTracker, Sender, Step, Try
+from redbolt._engine.drivers import Arguments, Attempt, LockSpec, OpenTracker, Round, Sender, Step
 from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
 from redbolt._holders.blocks import Blocks
 from redbolt._holders.labels import find_holder, label_of
@@ -34,7 +34,7 @@ from redbolt._operations.fence import agree, count_again, counting, number_of
 from redbolt._operations.hand_off import hand_off
 from redbolt._operations.release import conclude, release
 from redbolt._operations.wait_for_renewal import wait_for_renewal
-from redbolt._profile.layout import Layout, companion
+from redbolt._profile.layout import Layout, related_key
 from redbolt._profile.options import NEVER, AcquireOptions, LockOptions
 from redbolt._redis.commands import DELETE_LATCH
 from redbolt._redis.quorum import GRANTED, REFUSED
@@ -49,13 +49,13 @@ from redbolt.lease import Hold, Lease, Terms
 if TYPE_CHECKING:
     from redbolt._lock.base import LockBase
 
-__all__ = ["LockBackend"]
+__all__ = ["LockState"]
 
 _MOST_OVERRUN = 64
 _SOON = 0.5  # a holder may wait for its own lease if it ends within this many seconds
 
 
-class LockBackend:
+class LockState:
     """The server operations of one lock object. Only `holders` distinguishes threads and tasks.
 
     Attributes:
@@ -64,10 +64,10 @@ class LockBackend:
         queue: the waiters for this lock in this process.
         blocks: the open ``with`` blocks of the lock object.
         watches: whether the agent monitors each lease, to renew it or to report its loss.
-        is_plain: whether the agent does not monitor the leases, the waiters of the process share one queue,
-            and there is neither a ``max_hold`` nor a fence.
-        has_company: whether further commands go along with an attempt.
-        has_shortcut: whether a free lock is acquired without `acquire`. Not with a fence on which several
+        is_unmonitored: whether the agent does not monitor the leases, the waiters of the process share one
+            queue, and there is neither a ``max_hold`` nor a fence.
+        sends_extra_commands: whether further commands go along with an attempt.
+        has_fast_path: whether a free lock is acquired without `acquire`. Not with a fence on which several
             nodes have to agree first.
     """
 
@@ -81,7 +81,7 @@ class LockBackend:
         self.engine = engine
         self.layout = layout
         self.holders = holders
-        fence = companion(layout.fence, key) if options.fence else b""
+        fence = related_key(layout.fence, key) if options.fence else b""
         self.spec = LockSpec(
             key, terms.lease_ms, options.quorum, terms.drift_ns, options.node_timeout_ns,
             layout.acquire, layout.extra, layout.redis_type,
@@ -100,15 +100,15 @@ class LockBackend:
         self._use = self.queue.name.use()
         self.blocks = Blocks()
         self.watches = terms.renewed or options.on_lost is not None
-        self.is_plain = (
+        self.is_unmonitored = (
             not self.watches
             and options.local_queue
             and terms.hold_ns == NEVER
             and not options.fence
             and not layout.side
         )
-        self.has_company = options.fence or options.replicas is not None
-        self.has_shortcut = not options.fence or options.quorum == 1
+        self.sends_extra_commands = options.fence or options.replicas is not None
+        self.has_fast_path = not options.fence or options.quorum == 1
         # A reentrant lock stays held without its lock object, and no fast block may overlook that.
         self.name_entry = self._use if layout.is_reentrant else None
         self.first_hold = [Hold.of(terms)] if layout.is_reentrant else None
@@ -213,7 +213,11 @@ class LockBackend:
         if first is None and (goes_first or self._may_try_at_once(engine, options)):
             first = spec.votes(engine)
             try:
-                if (yield Try(first, spec.arguments(new_token(label) if label and token is None else token))):
+                if (
+                    yield Attempt(
+                        first, spec.arguments(new_token(label) if label and token is None else token)
+                    )
+                ):
                     self.take(state, owner, made, first)
                     return True
             except BaseException:
@@ -233,7 +237,9 @@ class LockBackend:
                 self, engine, open_tracker, owner, options, first, started_ns, deadline_ns, got
             )
             return (yield from steps)
-        accepts_handoff = token is None and not self.has_company  # neither fence nor replicas come with it
+        accepts_handoff = (
+            token is None and not self.sends_extra_commands
+        )  # neither fence nor replicas come with it
         queue = self.queue if self.options.local_queue and not goes_first else self._new_queue(alone=True)
         while True:
             waiter = Waiter(spec, engine, owner, accepts_handoff, reader, label)
@@ -257,7 +263,7 @@ class LockBackend:
         """Record that the caller holds the lock after a granted attempt."""
         lease = Lease(self.key, self.spec.lease_ms, votes, owner, self.lock)
         made.append(lease)
-        if self.is_plain and self.queue.lease is None and not self.blocks.overrun:
+        if self.is_unmonitored and self.queue.lease is None and not self.blocks.expired_holders:
             lease.holds, lease.name_entry = self.first_hold, self.name_entry
             state.lease = self.queue.lease = lease
         else:
@@ -288,7 +294,9 @@ class LockBackend:
         before = queue.lease
         if before is not None and before is not lease:
             self.note_overrun(before, owner)
-        lease.special = lease.special or bool(self.blocks.overrun)  # the release then looks up the owner
+        lease.special = lease.special or bool(
+            self.blocks.expired_holders
+        )  # the release then looks up the owner
         self.record(state, lease)
 
     def record(self, state: HolderState, lease: Lease) -> None:
@@ -304,16 +312,16 @@ class LockBackend:
         """Record a previous holder that has not released the lock, and may not know that it lost the lock.
         ``owner`` is the next one.
         """
-        overrun = self.blocks.overrun
-        overrun.pop(owner, None)
+        expired_holders = self.blocks.expired_holders
+        expired_holders.pop(owner, None)
         if self.options.thread_local:
             is_open = before.is_claimed()
         else:  # its holder can still release it, and must not release the next one instead
             is_open = not before.inherited and (not before.ended or bool(before.found_lost))
         if before.owner != owner and is_open and before.is_of(self.lock):
-            if len(overrun) >= _MOST_OVERRUN:
-                overrun.pop(next(iter(overrun)), None)
-            overrun[before.owner] = before
+            if len(expired_holders) >= _MOST_OVERRUN:
+                expired_holders.pop(next(iter(expired_holders)), None)
+            expired_holders[before.owner] = before
             before.special = True
 
     def undo(self, engine: Sender, state: HolderState, votes: Votes | None, made: list[Lease]) -> None:
@@ -380,7 +388,7 @@ class LockBackend:
             lock = lease.lock
             if lease.left() <= _SOON and not lease.renewed:
                 continue
-            if lock is not None and lock.thread_local and lock._backend.is_held_by(owner, lease):
+            if lock is not None and lock.thread_local and lock._lock_state.is_held_by(owner, lease):
                 raise LockError(
                     f"lock {self.key!r} is held by this caller already, by another lock object: it would"
                     " wait for itself",
@@ -397,7 +405,7 @@ class LockBackend:
             if until_ns != NEVER:
                 lease.renewal.shorten(until_ns)  # an adopted lease may be longer
         else:
-            self.engage(lease, terms, until_ns)
+            self.start_renewal(lease, terms, until_ns)
         on_lost = self.options.on_lost
         if on_lost is not None:
             # The agent must not refer to the callback: the lock could then never be garbage-collected.
@@ -409,7 +417,7 @@ class LockBackend:
         """Have the listeners of a lease called when it is lost."""
         losses_of(self.engine).listen(lease, _notify)
 
-    def engage(self, lease: Lease, terms: Terms, until_ns: int) -> None:
+    def start_renewal(self, lease: Lease, terms: Terms, until_ns: int) -> None:
         """Let the agent renew a lease on these terms, or only monitor it."""
         renew, restore = (self.layout.renew, self.layout.restore) if terms.renewed else (None, None)
         started_ns, length_ms, valid_until_ns = lease.started_ns, lease.length_ms, lease.valid_until_ns
@@ -433,8 +441,8 @@ class LockBackend:
         the lease of the next holder. ``owner`` is the number of the caller, if another task may run this.
         """
         lease, thread_local = state.lease, self.options.thread_local
-        if self.blocks.overrun and not thread_local:
-            return self.blocks.overrun.get(self.holders.number() if owner is None else owner, lease)
+        if self.blocks.expired_holders and not thread_local:
+            return self.blocks.expired_holders.get(self.holders.number() if owner is None else owner, lease)
         if lease is not None and lease.blocks and thread_local and not self.holders.is_inside(lease):
             return None
         return lease
@@ -446,7 +454,7 @@ class LockBackend:
     def lease_of_others(self) -> Lease | None:
         """Return a lease that another thread or task has acquired with this object and not released."""
         owner = self.holders.number()
-        for lease in (self.queue.lease, *self.blocks.overrun.values()):
+        for lease in (self.queue.lease, *self.blocks.expired_holders.values()):
             if (
                 lease is not None
                 and lease.owner not in (owner, 0)
@@ -513,7 +521,7 @@ class LockBackend:
         if lease.ended and lease.found_lost:
             if self.queue.ticket and self.queue.lease is lease:
                 self.queue.ticket.leave(engine, self.queue)
-            self.blocks.overrun.pop(lease.owner, None)
+            self.blocks.expired_holders.pop(lease.owner, None)
             raise LockLost(f"lock {self.key!r} was lost before it was released: {lease.found_lost}", self.key)
         if lease.count > 1:
             yield from release_once(self, engine, state, lease, terms or self.options.terms)
@@ -546,7 +554,7 @@ class LockBackend:
                 leaving = None if ticket is None else ticket.leaving()
                 votes = engine.votes() if leaving is None else engine.votes(leaving.commands, 1)
                 command, args = call
-                yield Ask(
+                yield Round(
                     votes, command, self.key, args, self.options.quorum, node_timeout_ns, lease.maybe_written
                 )
                 if ticket is not None:
@@ -557,7 +565,7 @@ class LockBackend:
                 first = False
         except ReleaseUnconfirmed as error:
             if not lost:
-                self._take_back(state, lease)
+                self._keep_for_retry(state, lease)
                 raise
             if queue.waiters:
                 queue.note_release(lease)
@@ -593,7 +601,7 @@ class LockBackend:
             queue.lease = None
         return True
 
-    def keep(self, state: HolderState, lease: Lease) -> None:
+    def cancel_release(self, state: HolderState, lease: Lease) -> None:
         """Return the lease to its holder, because no command was sent after `begin_release`."""
         lease.release_unknown = False
         state.lease = lease
@@ -604,17 +612,17 @@ class LockBackend:
         """
         if self.queue.lease is lease:
             self.queue.lease = None
-        if self.blocks.overrun:
-            self.blocks.overrun.pop(lease.owner, None)
+        if self.blocks.expired_holders:
+            self.blocks.expired_holders.pop(lease.owner, None)
         state.drop(lease)
 
     def interrupt_release(self, state: HolderState, lease: Lease) -> None:
         """Restore the holder's lease after an interrupted release, so that the release can be retried."""
         lease.abandon()
         if not lease.ended:
-            self._take_back(state, lease)
+            self._keep_for_retry(state, lease)
 
-    def _take_back(self, state: HolderState, lease: Lease) -> None:
+    def _keep_for_retry(self, state: HolderState, lease: Lease) -> None:
         """Have the next release by the holder of this lease repeat the one that has failed."""
         if state.lease is None:
             state.lease = lease
@@ -657,7 +665,7 @@ class LockBackend:
         votes = engine.votes()
         enough = len(engine.nodes) - self.options.quorum + 1
         command, args = self.layout.is_locked
-        yield Ask(votes, command, self.key, args, enough, self.options.node_timeout_ns)
+        yield Round(votes, command, self.key, args, enough, self.options.node_timeout_ns)
         if votes.verdict in (GRANTED, REFUSED):
             return votes.verdict == GRANTED
         raise unavailable_error(engine, votes, self.spec, "cannot tell who holds")
@@ -669,7 +677,7 @@ class LockBackend:
             return False
         votes = engine.votes()
         command, args = self.layout.is_owner(lease)
-        yield Ask(votes, command, self.key, args, self.options.quorum, self.options.node_timeout_ns)
+        yield Round(votes, command, self.key, args, self.options.quorum, self.options.node_timeout_ns)
         if votes.verdict in (GRANTED, REFUSED):
             return votes.verdict == GRANTED and lease.held
         raise unavailable_error(engine, votes, self.spec, "cannot tell who holds")

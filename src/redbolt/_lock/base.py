@@ -18,9 +18,9 @@ from redbolt._holders.fast_blocks import FastBlock, FastBlocks
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._holders.states import Holders
 from redbolt._lock.attributes import LAZY, Lazy, reduced, set_attribute, unexpected
-from redbolt._lock.backend import LockBackend
+from redbolt._lock.backend import LockState
 from redbolt._lock.hand_over import hand_over
-from redbolt._lock.promotion import backend_of
+from redbolt._lock.promotion import state_of
 from redbolt._profile import fast
 from redbolt._profile.layout import Layout, StringLayout
 from redbolt._profile.options import (
@@ -67,7 +67,7 @@ class LockBase(ABC):
     retry: Retry
     engine_choice: EngineChoice
     _layout: ClassVar[type[Layout]] = StringLayout
-    _backend_type: ClassVar[type[LockBackend]] = LockBackend
+    _lock_state_type: ClassVar[type[LockState]] = LockState
     _blocks_threads: ClassVar[bool]
     _construct: ClassVar[Callable[..., None]]  # redbolt's constructor; a derived class may have another
     _option_names: ClassVar[tuple[str, ...]] = OPTIONS
@@ -148,7 +148,7 @@ class LockBase(ABC):
     def _new_profile(cls, nodes: tuple[Node, ...], options: tuple[Any, ...], key: bytes) -> Profile:
         given = dict(zip(cls._option_names, options, strict=True))
         profile = Profile(cls._layout, nodes, given, key)
-        if cls._backend_type is LockBackend or cls._layout.is_shared:
+        if cls._lock_state_type is LockState or cls._layout.is_shared:
             profile.attributes["_fast_blocks"] = fast.blocks_for(
                 profile, cls, cls._plain_methods, cls._layout
             )
@@ -179,24 +179,26 @@ class LockBase(ABC):
         return {**profile.given, "client": profile.nodes[0], "name": self.name, "on_lost": self._on_lost}
 
     @Lazy
-    def _backend(self) -> LockBackend:
-        return backend_of(self)
+    def _lock_state(self) -> LockState:
+        return state_of(self)
 
     @Lazy
     def _queue(self) -> Queue:
-        return self._backend.queue
+        return self._lock_state.queue
 
     @Lazy
     def _leaseless(self) -> list[int]:
         """The owners of blocks for which a replaced `acquire` has reported success without a lease."""
         return []
 
-    def _new_backend(self) -> LockBackend:
+    def _new_lock_state(self) -> LockState:
         engine, options = self._engine, self._profile.options
         if self._on_lost is not None:  # the holds of a reentrant lock tell lock objects apart by their terms
             options = options._replace(on_lost=self._on_lost, terms=Terms(*options.terms))
         layout = self._make_layout(self._key, engine.nodes)
-        return self._backend_type(self, options, engine, layout, self._make_holders(engine, options, layout))
+        return self._lock_state_type(
+            self, options, engine, layout, self._make_holders(engine, options, layout)
+        )
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
         """How the lock is stored."""
@@ -232,15 +234,15 @@ class LockBase(ABC):
         """The current lease (with ``thread_local``, that of the caller), even if it has expired. None if
         there is none.
         """
-        backend = self._backend
-        return backend.lease_of_caller(backend.holders.current())
+        lock_state = self._lock_state
+        return lock_state.lease_of_caller(lock_state.holders.current())
 
     @property
     def fence(self) -> int | None:
         """The fencing number of the current lease, which is higher than that of every holder before. None if
         there is no lease. The lock must have been made with ``fence=True``.
         """
-        if not self._backend.options.fence:
+        if not self._lock_state.options.fence:
             raise AttributeError(f"this {type(self).__name__} has no fence: make it with fence=True")
         lease = self.lease
         return None if lease is None else lease.fence
@@ -288,12 +290,12 @@ class LockBase(ABC):
         Raises:
             LockNotOwned: another thread or task holds the lock. A loss would not be reported to the caller.
         """
-        lease, backend = self.lease, self._backend
-        if lease is None and backend.lease_of_others() is not None:
+        lease, lock_state = self.lease, self._lock_state
+        if lease is None and lock_state.lease_of_others() is not None:
             error = LockNotOwned(
-                f"lock {backend.key!r} is held by another {backend.holders.noun}: read lock.lost there, and"
-                " pass it on",
-                backend.key,
+                f"lock {lock_state.key!r} is held by another {lock_state.holders.noun}: read lock.lost there,"
+                " and pass it on",
+                lock_state.key,
             )
             raise self._client_error(error)
         return lease
@@ -345,7 +347,7 @@ class LockBase(ABC):
 
     def _hand_over(self, lease: Lease) -> None:
         try:
-            hand_over(self._backend, lease)
+            hand_over(self._lock_state, lease)
         except LockError as error:
             self._client_error(error)
             raise
@@ -362,7 +364,7 @@ class LockBase(ABC):
         self._client_error(error)
         return error
 
-    def _not_clean(self, problem: LockError, error: BaseException | None) -> None:
+    def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
         """Report a failed release after a ``with`` block. ``error``, the exception of the block, is kept."""
         if error is not None:
             error.add_note(f"and the lock was not released cleanly: {problem}")

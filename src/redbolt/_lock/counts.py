@@ -9,18 +9,18 @@ from typing import Any
 from redbolt._base.arguments import Seconds, whole
 from redbolt._engine.drivers import OpenTracker, Sender, Step
 from redbolt._holders.states import HolderState
-from redbolt._lock.backend import LockBackend
+from redbolt._lock.backend import LockState
 from redbolt._lock.base import LockBase
 from redbolt._lock.permits import check_permits
 from redbolt._operations.numbers import ask_number
-from redbolt._profile.layout import companion
+from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_LATCH, LATCH_COUNT
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
 
 __all__ = [
-    "Counted", "add_permits", "count_down", "read_count", "read_permits", "set_count", "set_permits",
+    "CounterBase", "add_permits", "count_down", "read_count", "read_permits", "set_count", "set_permits",
     "take_permits", "wait_until_open",
 ]  # fmt: skip
 
@@ -28,7 +28,7 @@ _LEASE = 30.0
 """Whoever has waited holds nothing, so this only says for how long a wait bears an outage of the server."""
 
 
-class Counted:
+class CounterBase:
     """An object that is only a number on the server: its constructor, and the lock that waits for it."""
 
     _lock_type: type[LockBase]
@@ -52,14 +52,14 @@ class Counted:
 
 
 def wait_until_open(
-    latch: LockBackend, engine: Sender, open_tracker: OpenTracker, options: AcquireOptions
+    latch: LockState, engine: Sender, open_tracker: OpenTracker, options: AcquireOptions
 ) -> Generator[Step, Any, bool]:
     """Wait until the count is zero. Returns whether it is."""
     state = HolderState(0)  # for this call alone: nothing is held afterwards
     return (yield from latch.acquire(engine, open_tracker, state, latch.holders.number(), options, None, []))
 
 
-def set_count(latch: LockBackend, engine: Sender, count: int) -> Generator[Step, Any, bool]:
+def set_count(latch: LockState, engine: Sender, count: int) -> Generator[Step, Any, bool]:
     """Set the count if there is none. Returns whether it was set."""
     count = whole(count, "count")
     if not 0 < count < 1 << 63:
@@ -67,18 +67,18 @@ def set_count(latch: LockBackend, engine: Sender, count: int) -> Generator[Step,
     return bool((yield from ask_number(engine, latch.spec, LATCH_COUNT, b"set", b"%d" % count)))
 
 
-def count_down(latch: LockBackend, engine: Sender) -> Generator[Step, Any, int]:
+def count_down(latch: LockState, engine: Sender) -> Generator[Step, Any, int]:
     """Lower the count by one. Returns what is left."""
     return (yield from ask_number(engine, latch.spec, LATCH_COUNT, b"down", b""))
 
 
-def read_count(latch: LockBackend, engine: Sender) -> Generator[Step, Any, int]:
+def read_count(latch: LockState, engine: Sender) -> Generator[Step, Any, int]:
     """The count."""
     return (yield from ask_number(engine, latch.spec, LATCH_COUNT, b"get", b""))
 
 
 def take_permits(
-    semaphore: LockBackend, engine: Sender, open_tracker: OpenTracker, options: AcquireOptions, count: int
+    semaphore: LockState, engine: Sender, open_tracker: OpenTracker, options: AcquireOptions, count: int
 ) -> Generator[Step, Any, bool]:
     """Take some permits, and wait until there are so many. Returns whether the caller has them."""
     made: list[Lease] = []
@@ -96,22 +96,22 @@ def take_permits(
             taking.spec.undo(engine, lease.value, lease.maybe_written)
         raise
     for lease in made:  # nobody undoes it any more
-        engine.post(DELETE_LATCH, companion("redbolt_taken", semaphore.key) + b":" + lease.value, ())
+        engine.post(DELETE_LATCH, related_key("redbolt_taken", semaphore.key) + b":" + lease.value, ())
     return acquired
 
 
-def set_permits(semaphore: LockBackend, engine: Sender, permits: int) -> Generator[Step, Any, bool]:
+def set_permits(semaphore: LockState, engine: Sender, permits: int) -> Generator[Step, Any, bool]:
     """Set the number of permits if there is none. Returns whether it was set."""
     number = b"%d" % check_permits(permits)
     return bool((yield from ask_number(engine, semaphore.spec, COUNT_CHANGE, b"set", number)))
 
 
-def add_permits(semaphore: LockBackend, engine: Sender, count: int) -> Generator[Step, Any, int]:
+def add_permits(semaphore: LockState, engine: Sender, count: int) -> Generator[Step, Any, int]:
     """Give permits back, or add new ones. Returns how many are free."""
     number = b"%d" % check_permits(count)
     return (yield from ask_number(engine, semaphore.spec, COUNT_CHANGE, b"add", number))
 
 
-def read_permits(semaphore: LockBackend, engine: Sender) -> Generator[Step, Any, int]:
+def read_permits(semaphore: LockState, engine: Sender) -> Generator[Step, Any, int]:
     """How many permits are free."""
     return (yield from ask_number(engine, semaphore.spec, COUNT_CHANGE, b"get", b""))

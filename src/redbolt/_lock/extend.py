@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbolt._base.arguments import Seconds, check_bool, milliseconds
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Ask, Sender, Step
+from redbolt._engine.drivers import Round, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.states import HolderState
 from redbolt._operations.wait_for_renewal import wait_for_renewal
@@ -17,13 +17,13 @@ from redbolt.errors import LockLost
 from redbolt.lease import Lease
 
 if TYPE_CHECKING:
-    from redbolt._lock.backend import LockBackend
+    from redbolt._lock.backend import LockState
 
 __all__ = ["extend", "reacquire"]
 
 
 def extend(
-    lock: LockBackend, engine: Sender, state: HolderState, additional_time: Seconds, replace_ttl: bool
+    lock: LockState, engine: Sender, state: HolderState, additional_time: Seconds, replace_ttl: bool
 ) -> Generator[Step, Any, bool]:
     """Add to the remaining time of the caller's lease, or replace it."""
     length_ms = milliseconds(additional_time, "additional_time")
@@ -45,7 +45,7 @@ def extend(
     return done
 
 
-def reacquire(lock: LockBackend, engine: Sender, state: HolderState) -> Generator[Step, Any, bool]:
+def reacquire(lock: LockState, engine: Sender, state: HolderState) -> Generator[Step, Any, bool]:
     """Reset the caller's lease to its full length."""
     lease = lock.required(lock.lease_of_caller(state), "reacquire")
 
@@ -58,7 +58,7 @@ def reacquire(lock: LockBackend, engine: Sender, state: HolderState) -> Generato
 
 
 def _without_renewals(
-    lock: LockBackend, engine: Sender, lease: Lease, length: Callable[[int], int]
+    lock: LockState, engine: Sender, lease: Lease, length: Callable[[int], int]
 ) -> Generator[Step, Any, bool]:
     """Set the TTL of the key while renewal by the agent is paused."""
     renewal = lease.renewal
@@ -74,7 +74,7 @@ def _without_renewals(
 
 
 def _set_ttl(
-    lock: LockBackend, engine: Sender, lease: Lease, length_ms: int, now: int
+    lock: LockState, engine: Sender, lease: Lease, length_ms: int, now: int
 ) -> Generator[Step, Any, bool]:
     options = lock.options
     drift = drift_ns(length_ms, options.drift_factor)
@@ -84,7 +84,7 @@ def _set_ttl(
     votes = lock.spec.confirmed(engine)
     command, args = lock.layout.extend(lease, length_ms)
     try:
-        yield Ask(votes, command, lock.key, args, options.quorum, options.node_timeout_ns)
+        yield Round(votes, command, lock.key, args, options.quorum, options.node_timeout_ns)
     except BaseException:
         lease.doubt(now, validity_end_ns(now, length_ms, drift))
         raise

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._engine import MAX_KEY, Engine, Votes
-from redbolt._engine.drivers import Ask, LockSpec, OpenTracker, Sender, Step, Try, Wait
+from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, Wait
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
@@ -28,7 +28,7 @@ from redbolt._waiting.turn import wait_for_turn
 from redbolt.lease import Lease
 
 if TYPE_CHECKING:
-    from redbolt._lock.backend import LockBackend
+    from redbolt._lock.backend import LockState
 
 __all__ = ["wait_in_server_queue"]
 
@@ -120,7 +120,7 @@ class _Crowd:
     def _keep(self, engine: Sender, spec: LockSpec, tokens: list[bytes]) -> Generator[Step, Any, list[str]]:
         """Confirm some places. Returns the words of the reply; see ``fair_keep.lua``."""
         votes = engine.votes()
-        yield Ask(votes, FAIR_KEEP, spec.key, (b"\n".join(tokens), *spec.extra), 1, spec.node_timeout_ns)
+        yield Round(votes, FAIR_KEEP, spec.key, (b"\n".join(tokens), *spec.extra), 1, spec.node_timeout_ns)
         self.fault = None if votes.verdict == GRANTED else votes
         return votes.outcomes()[0][1].split() if votes.verdict == GRANTED else []
 
@@ -140,7 +140,7 @@ process.on_fork(_crowds.clear)
 
 
 def wait_in_server_queue(
-    lock: LockBackend,
+    lock: LockState,
     engine: Sender,
     open_tracker: OpenTracker,
     owner: int,
@@ -180,7 +180,7 @@ def wait_in_server_queue(
             if now_ns() < until_ns:
                 may_have_place = True
                 votes = queue.last_votes = spec.votes(engine)
-                if (yield Try(votes, spec.arguments(token))):
+                if (yield Attempt(votes, spec.arguments(token))):
                     got(votes)
                     acquired = True
                     return True

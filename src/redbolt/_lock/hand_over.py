@@ -10,19 +10,19 @@ from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
 from redbolt.lease import Lease
 
 if TYPE_CHECKING:
-    from redbolt._lock.backend import LockBackend
+    from redbolt._lock.backend import LockState
 
 __all__ = ["adopt", "hand_over"]
 
 
-def _part_with(lock: LockBackend, state: HolderState, lease: Lease) -> None:
+def _part_with(lock: LockState, state: HolderState, lease: Lease) -> None:
     """Detach a lease from its holder without ending it."""
     state.drop(lease)
     if lock.queue.lease is lease:
         lock.queue.lease = None
 
 
-def hand_over(lock: LockBackend, lease: Lease) -> None:
+def hand_over(lock: LockState, lease: Lease) -> None:
     """Detach the caller's lease, so that another thread or task can adopt it; see `Lease.hand_over`."""
     state = lock.holders.current()
     if lock.required(lock.lease_of_caller(state), "hand over") is not lease:
@@ -41,7 +41,7 @@ def hand_over(lock: LockBackend, lease: Lease) -> None:
         raise
 
 
-def adopt(lock: LockBackend, state: HolderState, owner: int, lease: Lease) -> None:
+def adopt(lock: LockState, state: HolderState, owner: int, lease: Lease) -> None:
     """The caller becomes the holder of a lease that was handed over."""
     place = lease.offered
     if place is None:

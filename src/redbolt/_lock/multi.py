@@ -15,12 +15,12 @@ from typing import Any, NamedTuple, TypeVar
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._engine import Engine, is_of_slot
-from redbolt._engine.drivers import Ask, LockSpec, Sender, Step, Try
+from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step
 from redbolt._holders.blocks import Block
 from redbolt._holders.reports import AcquireReport, ReleaseReport
 from redbolt._holders.states import HolderState
-from redbolt._holders.together import Together
-from redbolt._lock.backend import LockBackend
+from redbolt._holders.together import MultiLockBase
+from redbolt._lock.backend import LockState
 from redbolt._lock.base import LockBase
 from redbolt._lock.extend import reacquire
 from redbolt._profile.layout import StringLayout
@@ -53,31 +53,31 @@ _sharded: weakref.WeakSet[Engine] = weakref.WeakSet()  # their server is a proxy
 class Member(NamedTuple):
     """One of the locks, and what the caller holds through it."""
 
-    backend: LockBackend
+    lock_state: LockState
     state: HolderState
     owner: int
 
     @property
     def lock(self) -> LockBase:
         """The lock object."""
-        lock = self.backend.lock()
+        lock = self.lock_state.lock()
         assert lock is not None  # the MultiLock refers to it
         return lock
 
     def valid_lease(self) -> Lease | None:
         """The caller's lease, if it is held according to the local clock."""
         lease = self.state.lease
-        return lease if lease is not None and self.backend.is_held_by(self.owner, lease) else None
+        return lease if lease is not None and self.lock_state.is_held_by(self.owner, lease) else None
 
     def is_kept(self) -> bool:
         """Whether the caller has not lost what it has just acquired. A mocked acquire leaves no lease."""
         if self.state.lease is None:
-            return self.backend.options.thread_local  # otherwise another holder may have come and gone
+            return self.lock_state.options.thread_local  # otherwise another holder may have come and gone
         return self.valid_lease() is not None
 
 
-class MultiBase(Together[L]):
-    """Several locks on Redis or Valkey as one; see `Together`.
+class MultiBase(MultiLockBase[L]):
+    """Several locks on Redis or Valkey as one; see `MultiLockBase`.
 
     Attributes:
         groups: the indexes of the locks, those of one server together.
@@ -100,7 +100,7 @@ class MultiBase(Together[L]):
         lock._check_named()
         servers = sorted(str((node.identity, node.db)) for node in lock.nodes)
         slot = lock._engine.slot if is_of_slot(lock._engine) else 0
-        return "".join(servers), slot, lock._backend.key, lock._backend.layout.acquire.index
+        return "".join(servers), slot, lock._lock_state.key, lock._lock_state.layout.acquire.index
 
     def _call(self, keys: Sequence[object], decode: bool | None, acquire_all: Callable[[], Any]) -> Call[L]:
         """The checked arguments of a transaction.
@@ -117,7 +117,7 @@ class MultiBase(Together[L]):
                     "a transaction is one script, so its locks must be on one server, and in a cluster in one"
                     f" slot (give their names the same part in braces): {first!r} and {lock!r} are not"
                 )
-            if lock._backend.spec.confirmation != first._backend.spec.confirmation:
+            if lock._lock_state.spec.confirmation != first._lock_state.spec.confirmation:
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
         return Call(self.locks, keys, None, decode, acquire_all)
 
@@ -125,12 +125,12 @@ class MultiBase(Together[L]):
         return for_clients_of(self.locks, error)
 
     def _timeout(self) -> BaseException:
-        return self._client_error(self._not_acquired([lock._backend.key for lock in self.locks]))
+        return self._client_error(self._not_acquired([lock._lock_state.key for lock in self.locks]))
 
 
 def undo_of(engine: Sender, member: Member) -> Callable[[], None]:
     """A function that undoes what the caller acquires from now on."""
-    backend, state, owner = member
+    lock_state, state, owner = member
     before = state.lease
     count, holds = (0, None) if before is None else (before.count, before.holds)
 
@@ -139,7 +139,7 @@ def undo_of(engine: Sender, member: Member) -> Callable[[], None]:
         if before is not None and lease is before:
             before.count, before.holds = count, holds
         elif lease is not None and lease.owner == owner:
-            backend.undo(engine, state, None, [lease])
+            lock_state.undo(engine, state, None, [lease])
 
     return undo
 
@@ -148,16 +148,16 @@ def begin_blocks(anchor: object, members: Sequence[Member], begun: list[Block]) 
     """Begin a block for each lock that the caller has just acquired. Each is first added to ``begun``, so
     that an interrupt can undo it.
     """
-    for backend, state, owner in members:
+    for lock_state, state, owner in members:
         if state.lease is None:  # a test has replaced `acquire`
             return
-        begun.append(Block(anchor, owner, state, state.lease, backend.options.terms))
-        backend.blocks.begin(begun[-1])
+        begun.append(Block(anchor, owner, state, state.lease, lock_state.options.terms))
+        lock_state.blocks.begin(begun[-1])
 
 
 def end_blocks(anchor: object, members: Sequence[Member]) -> list[Block | None]:
     """Remove the block of each lock; see `Blocks.end`."""
-    return [backend.blocks.end(anchor, owner, state) for backend, state, owner in members]
+    return [lock_state.blocks.end(anchor, owner, state) for lock_state, state, owner in members]
 
 
 def holds_blocks(members: Sequence[Member], blocks: Sequence[Block | None]) -> bool:
@@ -170,21 +170,21 @@ def refresh(engine: Sender, member: Member, age_ns: int) -> Generator[Step, Any,
     """Have the servers confirm a lock that was granted ``age_ns`` ago, and restart its lease, unless the
     grant is fresh. Return whether the caller still holds it.
     """
-    backend, state, _ = member
-    lease, lease_ms = member.valid_lease(), backend.spec.lease_ms
+    lock_state, state, _ = member
+    lease, lease_ms = member.valid_lease(), lock_state.spec.lease_ms
     if lease is None or age_ns < min(_FRESH_NS, lease_ms * 10_000):
         return member.is_kept()
     if lease.renewed or lease.left() * 1000 > lease_ms:  # an outer hold may have a longer lease
-        return (yield from backend.is_owner(engine, state))
+        return (yield from lock_state.is_owner(engine, state))
     try:
-        return (yield from reacquire(backend, engine, state))
+        return (yield from reacquire(lock_state, engine, state))
     except LockLost:
         return False
 
 
 def _others(members: Sequence[Member]) -> tuple[bytes, ...]:
     """The keys behind the first one, as arguments of the commands for several keys."""
-    keys = [member.backend.key for member in members]
+    keys = [member.lock_state.key for member in members]
     return tuple(keys[1:] + keys[:1] * (MOST_AT_ONCE - len(keys)))
 
 
@@ -197,15 +197,15 @@ def take_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step, A
     are read back in the same round trip, each by a command of its own, and the grant counts only if all have
     the token.
     """
-    first = members[0].backend
-    for backend, state, _ in members:
+    first = members[0].lock_state
+    for lock_state, state, _ in members:
         if (
-            backend.engine is not first.engine
-            or type(backend.layout) is not StringLayout
-            or backend.spec[1:5] != first.spec[1:5]
-            or backend.options.fence
-            or backend.spec.confirmation != first.spec.confirmation
-            or backend.queue.waiters
+            lock_state.engine is not first.engine
+            or type(lock_state.layout) is not StringLayout
+            or lock_state.spec[1:5] != first.spec[1:5]
+            or lock_state.options.fence
+            or lock_state.spec.confirmation != first.spec.confirmation
+            or lock_state.queue.waiters
             or state.lease is not None
         ):
             return False
@@ -213,28 +213,28 @@ def take_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step, A
         return False
     spec: LockSpec = first.spec._replace(command=MULTI_ACQUIRE, extra=_others(members))
     unsure = () if is_of_slot(first.engine) else members[1:]
-    reads = [pack_command((b"GETRANGE", member.backend.key, b"0", _TOKEN_END)) for member in unsure]
+    reads = [pack_command((b"GETRANGE", member.lock_state.key, b"0", _TOKEN_END)) for member in unsure]
     votes = spec.votes(engine, b"".join(reads), len(reads))
     made: list[list[Lease]] = [[] for _ in members]
     reports = [AcquireReport(member.lock, member.state) for member in members] if events.observers else ()
     try:
-        if not (yield Try(votes, spec.arguments(None))):
+        if not (yield Attempt(votes, spec.arguments(None))):
             return False
         if reads and votes.replies()[0][: len(reads)] != [votes.token] * len(reads):
             _sharded.add(first.engine)
             undone, arguments = engine.votes(), (votes.token, *spec.extra)
-            yield Ask(
+            yield Round(
                 undone, MULTI_RELEASE, spec.key, arguments, 1, spec.node_timeout_ns, votes.maybe_written
             )
             return False
-        for (backend, state, owner), lease in zip(members, made, strict=True):
-            backend.granted(state, owner, lease, votes)
+        for (lock_state, state, owner), lease in zip(members, made, strict=True):
+            lock_state.granted(state, owner, lease, votes)
         for report in reports:
             report.returned(True)
         return True
     except BaseException:
-        for (backend, state, _), lease in zip(members, made, strict=True):
-            backend.undo(engine, state, None, lease)
+        for (lock_state, state, _), lease in zip(members, made, strict=True):
+            lock_state.undo(engine, state, None, lease)
         if votes.verdict == GRANTED:
             spec.undo(engine, votes.token, votes.maybe_written)
         raise
@@ -258,32 +258,32 @@ def release_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step
     try:
         for member, lease in zip(members, leases, strict=True):
             assert lease is not None
-            if not member.backend.begin_release(member.state, lease):
+            if not member.lock_state.begin_release(member.state, lease):
                 break
             begun.append((member, lease))
         if len(begun) < len(members):
             for member, lease in begun:
-                member.backend.keep(member.state, lease)
+                member.lock_state.cancel_release(member.state, lease)
             return False
-        votes, spec = engine.votes(), members[0].backend.spec
+        votes, spec = engine.votes(), members[0].lock_state.spec
         arguments = (first.value, *_others(members))
-        yield Ask(votes, MULTI_RELEASE, spec.key, arguments, 1, spec.node_timeout_ns, first.maybe_written)
+        yield Round(votes, MULTI_RELEASE, spec.key, arguments, 1, spec.node_timeout_ns, first.maybe_written)
     except BaseException:
         for member, lease in begun:
-            member.backend.interrupt_release(member.state, lease)
+            member.lock_state.interrupt_release(member.state, lease)
         raise
     for member, lease in begun:
         if votes.verdict == GRANTED:
             lease.end()
-            member.backend.forget_loss(lease)
-            member.backend.queue.note_release(lease)
+            member.lock_state.forget_loss(lease)
+            member.lock_state.queue.note_release(lease)
         else:
-            member.backend.interrupt_release(member.state, lease)
+            member.lock_state.interrupt_release(member.state, lease)
     if votes.verdict != GRANTED:
         return False
     error = None
     if not votes.deleted:
-        names = ", ".join(quoted(member.backend.key) for member in members)
+        names = ", ".join(quoted(member.lock_state.key) for member in members)
         error = LockLost(f"one of the locks {names} was lost before they were released", spec.key)
     if report is not None:
         report.ended(error)

@@ -8,11 +8,11 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Ask, OpenTracker, Sender, Sleep, Step
+from redbolt._engine.drivers import OpenTracker, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.states import HolderState
-from redbolt._lock.backend import LockBackend
-from redbolt._profile.layout import CommandCall, StringLayout, companion
+from redbolt._lock.backend import LockState
+from redbolt._profile.layout import CommandCall, StringLayout, related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
 from redbolt._redis.quorum import GRANTED, YES
@@ -21,7 +21,7 @@ from redbolt.errors import NodesUnavailable
 from redbolt.lease import Lease
 from redbolt.node import Node
 
-__all__ = ["OnceBackend", "OnceLayout", "Period", "Schedule", "record_key"]
+__all__ = ["OnceLayout", "OnceState", "Period", "Schedule", "record_key"]
 
 _PAUSES: Final = (0.05, 0.1, 0.2)  # seconds at most, before the next try
 
@@ -55,7 +55,7 @@ class Schedule(Protocol):
 
 def record_key(key: bytes) -> bytes:
     """The key that remembers the last run of a job."""
-    return companion("redbolt_once", key)
+    return related_key("redbolt_once", key)
 
 
 class OnceLayout(StringLayout):
@@ -94,7 +94,7 @@ class OnceLayout(StringLayout):
         return ONCE_RELEASE, (lease.value, self._memory, *(b"%d" % number for number in numbers))
 
 
-class OnceBackend(LockBackend):
+class OnceState(LockState):
     """Tries again on several servers, unless a quorum remembers a run: of hosts that begin at the same moment
     each may get some of the servers, and nobody the quorum.
     """
@@ -104,12 +104,12 @@ class OnceBackend(LockBackend):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._needs_time = not isinstance(self.layout.schedule, Period)
-        self.has_shortcut &= not self._needs_time
+        self.has_fast_path &= not self._needs_time
 
     def _choose_run(self, engine: Sender) -> Generator[Step, Any, None]:
         """Find the scheduled time that this call belongs to, by the median of the servers' clocks."""
         votes, layout = engine.votes(), self.layout
-        yield Ask(votes, SERVER_TIME, self.key, (), self.options.quorum, self.options.node_timeout_ns)
+        yield Round(votes, SERVER_TIME, self.key, (), self.options.quorum, self.options.node_timeout_ns)
         if votes.verdict != GRANTED:
             raise unavailable_error(engine, votes, self.spec, "cannot acquire")
         times = sorted(int(text) for vote, text in votes.outcomes() if vote == YES)
@@ -143,7 +143,7 @@ class OnceBackend(LockBackend):
             except NodesUnavailable:
                 pass
             votes = engine.votes()
-            yield Ask(votes, ONCE_RESTS, memory, rest, self.options.quorum, self.options.node_timeout_ns)
+            yield Round(votes, ONCE_RESTS, memory, rest, self.options.quorum, self.options.node_timeout_ns)
             if votes.verdict == GRANTED:
                 return False
             yield Sleep(now_ns() + int(random.uniform(0.2, 1) * pause * 1e9))

@@ -12,7 +12,7 @@ from redbolt._base.arguments import Seconds, check_bool, whole
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Sender, Step
 from redbolt._holders.states import HolderState
-from redbolt._lock.backend import LockBackend
+from redbolt._lock.backend import LockState
 from redbolt._lock.base import LockBase
 from redbolt._operations.numbers import ask_number
 from redbolt._profile.layout import Layout
@@ -59,21 +59,21 @@ class _SpecWithTotal(LockSpec):
         return super().votes(engine, total + commands, count + 1)
 
 
-class _PermitBackend(LockBackend):
+class _PermitState(LockState):
     """Compares ``permits`` with the server's total at the first grant, and lets an idle counter expire."""
 
     def __init__(self, lock: PermitLock, *arguments: Any) -> None:
         super().__init__(lock, *arguments)
         self._permits, self._expire_idle = lock.permits, lock._expire_idle
         self._totals = lock._totals
-        self._usual = self.spec, self.has_company
+        self._usual = self.spec, self.sends_extra_commands
         if not self._totals:
-            self.spec, self.has_company = _SpecWithTotal(*self.spec), True
+            self.spec, self.sends_extra_commands = _SpecWithTotal(*self.spec), True
 
     def granted(self, state: HolderState, owner: int, made: list[Lease], votes: Votes) -> None:
         super().granted(state, owner, made, votes)
         if type(self.spec) is _SpecWithTotal:
-            self.spec, self.has_company = self._usual
+            self.spec, self.sends_extra_commands = self._usual
             for replies in votes.replies():
                 for reply in replies:
                     if isinstance(reply, bytes) and reply.startswith(b"permits "):
@@ -104,7 +104,7 @@ class PermitLock(LockBase):
     _expire_idle: bool
     _totals: set[int]
     _layout = PermitLayout
-    _backend_type = _PermitBackend
+    _lock_state_type = _PermitState
 
     def __init__(
         self,
@@ -135,7 +135,7 @@ class PermitLock(LockBase):
 
 
 def count_permits(
-    lock: LockBackend, engine: Sender, state: HolderState, permits: int | None = None
+    lock: LockState, engine: Sender, state: HolderState, permits: int | None = None
 ) -> Generator[Step, Any, int]:
     """How many permits are free; with a number, after there are so many in all."""
     wanted = b"" if permits is None else b"%d" % check_permits(permits)

@@ -12,13 +12,13 @@ from redbolt._profile.options import AcquireOptions
 from redbolt.errors import LockError
 
 if TYPE_CHECKING:
-    from redbolt._lock.backend import LockBackend
+    from redbolt._lock.backend import LockState
 
 __all__ = ["beside_other_side"]
 
 
 def beside_other_side(
-    lock: LockBackend, owner: int, options: AcquireOptions, first: Votes | None
+    lock: LockState, owner: int, options: AcquireOptions, first: Votes | None
 ) -> tuple[LockSpec, Votes | None]:
     """What to acquire on this side of a read-write lock, if the caller has the other side: who writes may
     read as well. Also returns the votes of the earlier attempt, if they still count.

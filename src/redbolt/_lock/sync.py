@@ -21,7 +21,7 @@ from redbolt._holders.labels import Holder, find_holder, label_of
 from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
 from redbolt._holders.states import Holders, HolderState
 from redbolt._holders.threads import holders_of_name, holders_of_object
-from redbolt._lock.attributes import Lazy, Missing
+from redbolt._lock.attributes import Lazy, UnsupportedMethod
 from redbolt._lock.base import LockBase
 from redbolt._lock.extend import extend, reacquire
 from redbolt._lock.hand_over import adopt
@@ -54,11 +54,11 @@ class SyncLock(LockBase):
 
     @Lazy
     def _current(self) -> Callable[[], HolderState]:
-        return self._backend.holders.current
+        return self._lock_state.holders.current
 
     @Lazy
     def _fast_path(self) -> FastPath:
-        return self._backend.fast_path()
+        return self._lock_state.fast_path()
 
     def _loss_of(self, lease: Lease | None) -> Lost:
         return Lost(lease)
@@ -110,26 +110,26 @@ class SyncLock(LockBase):
             or unknown
         ):
             options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
-        backend, engine = self._backend, self._engine
-        state = backend.holders.current()
+        lock_state, engine = self._lock_state, self._engine
+        state = lock_state.holders.current()
         owner = state.owner or process.owner()
         votes: Votes | None = None
         made: list[Lease] = []
         report = AcquireReport(self, state) if events.observers else None
         try:
             # The lock is probably free.
-            is_wanted = backend.queue.waiters or backend.queue.hot_until_ns
-            if state.lease is None and token is None and not is_wanted and backend.has_shortcut:
-                has_company, make = backend.has_company, backend.spec.new_token
-                votes = backend.spec.votes(engine) if has_company else engine.votes()
-                if backend.layout.labels_tokens:
+            is_wanted = lock_state.queue.waiters or lock_state.queue.hot_until_ns
+            if state.lease is None and token is None and not is_wanted and lock_state.has_fast_path:
+                sends_extra_commands, make = lock_state.sends_extra_commands, lock_state.spec.new_token
+                votes = lock_state.spec.votes(engine) if sends_extra_commands else engine.votes()
+                if lock_state.layout.labels_tokens:
                     granted = self._fast_path.acquire(votes, None, state.label or label_of(state))
                 else:
                     granted = self._fast_path.acquire(votes, None if make is None else make())
                 if granted:
-                    backend.granted(state, owner, made, votes)
-                    if has_company and backend.options.fence and not made[0].fence_agreed:
-                        run(backend.agree(engine, made[0]), engine)
+                    lock_state.granted(state, owner, made, votes)
+                    if sends_extra_commands and lock_state.options.fence and not made[0].fence_agreed:
+                        run(lock_state.agree(engine, made[0]), engine)
                     if report is not None:
                         report.returned(True)
                     return True
@@ -137,13 +137,15 @@ class SyncLock(LockBase):
                     votes = None
             if options is None:
                 options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
-            steps = backend.acquire(engine, partial(tracker_for, engine), state, owner, options, votes, made)
+            steps = lock_state.acquire(
+                engine, partial(tracker_for, engine), state, owner, options, votes, made
+            )
             acquired = run(steps, engine)
             if report is not None:
                 report.returned(acquired)
             return acquired
         except BaseException as error:
-            backend.undo(engine, state, votes, made)
+            lock_state.undo(engine, state, votes, made)
             if report is not None:
                 report.raised(error)
             self._client_error(error)
@@ -161,7 +163,7 @@ class SyncLock(LockBase):
             ValueError: the lease belongs to another lock.
         """
         try:
-            adopt(self._backend, self._current(), self._backend.holders.number(), lease)
+            adopt(self._lock_state, self._current(), self._lock_state.holders.number(), lease)
         except LockError as error:
             self._client_error(error)
             raise
@@ -181,39 +183,39 @@ class SyncLock(LockBase):
         state = self._current()
         lease = state.lease
         if lease is None or lease.special:
-            lease = self._backend.lease_of_caller(state)
-        self._give_back(state, lease)
+            lease = self._lock_state.lease_of_caller(state)
+        self._release_lease(state, lease)
 
-    def _give_back(self, state: HolderState, lease: Lease | None, terms: Terms | None = None) -> None:
+    def _release_lease(self, state: HolderState, lease: Lease | None, terms: Terms | None = None) -> None:
         """Release a lease that this holder state had."""
-        backend = self._backend
-        queue = backend.queue
+        lock_state = self._lock_state
+        queue = lock_state.queue
         votes: Votes | Literal[True] | None = None
         begun = False
         report = ReleaseReport([(self, lease)]) if events.observers else None
         if lease is not None:
             try:
-                begun = backend.begin_release(state, lease)
+                begun = lock_state.begin_release(state, lease)
                 if begun:
                     maybe_written = lease.first_written if lease.renewal is None else lease.maybe_written
-                    votes = self._fast_path.release(backend.layout.release(lease)[1], maybe_written)
+                    votes = self._fast_path.release(lock_state.layout.release(lease)[1], maybe_written)
             except BaseException:
-                backend.interrupt_release(state, lease)
+                lock_state.interrupt_release(state, lease)
                 raise
             finally:
                 if begun and queue.waiters and not lease.ended:
                     queue.note_release(lease)
             if votes is True:
                 lease.end()
-                if backend.watches:
-                    backend.forget_loss(lease)
+                if lock_state.watches:
+                    lock_state.forget_loss(lease)
                 if report is not None:
                     report.ended()
                 return
             if begun and votes is None:
-                backend.keep(state, lease)
+                lock_state.cancel_release(state, lease)
         engine = self._engine
-        steps = backend.release(engine, state, lease, None if votes is True else votes, terms)
+        steps = lock_state.release(engine, state, lease, None if votes is True else votes, terms)
         run(steps if report is None else report.after(steps), engine, self._client_error)
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
@@ -237,7 +239,7 @@ class SyncLock(LockBase):
         """
         engine = self._engine
         return run(
-            extend(self._backend, engine, self._current(), additional_time, replace_ttl),
+            extend(self._lock_state, engine, self._current(), additional_time, replace_ttl),
             engine,
             self._client_error,
         )
@@ -252,7 +254,7 @@ class SyncLock(LockBase):
             LockNotOwned, LockLost, NodesUnavailable: as in `extend`.
         """
         engine = self._engine
-        return run(reacquire(self._backend, engine, self._current()), engine, self._client_error)
+        return run(reacquire(self._lock_state, engine, self._current()), engine, self._client_error)
 
     def locked(self) -> bool:
         """Ask the servers whether the lock is held, so that an attempt to acquire it now would fail.
@@ -262,7 +264,7 @@ class SyncLock(LockBase):
         """
         self._check_named()
         engine = self._engine
-        return run(self._backend.is_locked(engine), engine, self._client_error)
+        return run(self._lock_state.is_locked(engine), engine, self._client_error)
 
     def holder(self) -> Holder | None:
         """Ask the servers who holds the lock: which process on which host, where in its code, since when and
@@ -274,7 +276,7 @@ class SyncLock(LockBase):
         """
         self._check_named()
         engine = self._engine
-        return run(find_holder(self._backend, engine), engine, self._client_error)
+        return run(find_holder(self._lock_state, engine), engine, self._client_error)
 
     def owned(self) -> bool:
         """Ask the servers whether a quorum of them still has the token of the current lease.
@@ -283,7 +285,7 @@ class SyncLock(LockBase):
             NodesUnavailable: too few nodes answered to decide.
         """
         engine = self._engine
-        return run(self._backend.is_owner(engine, self._current()), engine, self._client_error)
+        return run(self._lock_state.is_owner(engine, self._current()), engine, self._client_error)
 
     def transaction(
         self,
@@ -372,8 +374,8 @@ class SyncLock(LockBase):
                 if began_ns:
                     events.report("acquired", self, began_ns)
                 return self
-            backend = self._backend
-            current, owner = backend.holders.current(), backend.holders.number()
+            lock_state = self._lock_state
+            current, owner = lock_state.holders.current(), lock_state.holders.number()
             before = current.lease
             count = 0 if before is None else before.count
             state = current
@@ -381,33 +383,33 @@ class SyncLock(LockBase):
                 report = AcquireReport(self, state, began_ns) if began_ns else None
                 options, tracker = self._acquire_options(), partial(tracker_for, engine)
                 acquired = run(
-                    backend.acquire(engine, tracker, state, owner, options, begun[0].votes, made), engine
+                    lock_state.acquire(engine, tracker, state, owner, options, begun[0].votes, made), engine
                 )
             else:
                 acquired = self.acquire()
             if not acquired:
                 self._refused_by_mock(self.acquire)
-                run(backend.raise_timeout(engine), engine)
+                run(lock_state.raise_timeout(engine), engine)
             if report is not None:
                 report.returned(True)
             lease = state.lease
             if lease is None:
                 self._leaseless.append(owner)
                 return self
-            block = Block(anchor_of_block(), owner, state, lease, backend.options.terms)
-            backend.blocks.begin(block)
+            block = Block(anchor_of_block(), owner, state, lease, lock_state.options.terms)
+            lock_state.blocks.begin(block)
             enter_context(block)
             return self
         except BaseException as error:  # undo what this call has acquired before it was interrupted
             if block is not None:
-                backend.blocks.forget(block)
+                lock_state.blocks.forget(block)
             if state is not None:
                 lease = state.lease
                 if before is not None and lease is before:
                     before.count = count
                 elif lease is not None and lease.owner == owner:
                     made = [lease]
-                backend.undo(engine, state, None, made)
+                lock_state.undo(engine, state, None, made)
             if begun and not made:
                 withdraw(self, engine, begun[0])
             if report is not None:
@@ -421,47 +423,49 @@ class SyncLock(LockBase):
         fast = self._fast_block
         try:
             if fast is None or not fast.exit(self):
-                backend = self._backend
-                state = backend.holders.current()
+                lock_state = self._lock_state
+                state = lock_state.holders.current()
                 if fast is None or not fast.has_ended:
-                    owner, block = backend.holders.number(), None
+                    owner, block = lock_state.holders.number(), None
                     if owner in vars(self).get("_leaseless", ()):
                         self._leaseless.remove(owner)
                     else:
-                        block = backend.blocks.end(anchor_of_block(), owner, state)
+                        block = lock_state.blocks.end(anchor_of_block(), owner, state)
                     if block is None:
                         self.release()
                     else:
                         leave_context(block)
                         self._end(block)
                     return
-                run(continue_release(backend, self._engine, state, fast), self._engine)
+                run(continue_release(lock_state, self._engine, state, fast), self._engine)
         except LockError as problem:
             if events.observers and fast is not None and fast.has_ended:
                 report_fast_release(self, fast, problem)
-            self._not_clean(problem, error)
+            self._report_release_error(problem, error)
         except BaseException:
             if fast is not None and fast.has_ended:
-                interrupt_release(self._backend, self._current(), fast)
+                interrupt_release(self._lock_state, self._current(), fast)
             raise
         else:
             if events.observers:
                 report_fast_release(self, fast)
 
-    __aenter__ = Missing("this lock blocks its thread; for 'async with' take the one in redbolt.asyncio")
+    __aenter__ = UnsupportedMethod(
+        "this lock blocks its thread; for 'async with' take the one in redbolt.asyncio"
+    )
 
     def _end(self, block: Block) -> None:
         """Release the lease of a block, and one that its caller acquired inside the block after a loss."""
-        is_plain = getattr(self.release, "__func__", None) is _RELEASE
-        release = self._give_back if is_plain else self._call_release
+        is_unmonitored = getattr(self.release, "__func__", None) is _RELEASE
+        release = self._release_lease if is_unmonitored else self._call_release
         make_calls(release_block(block, release, self._lost_meanwhile))
 
     def _call_release(self, state: HolderState, lease: Lease | None, terms: Terms | None) -> None:
-        """As `_give_back`, through a replaced `release` if that would find the same lease."""
+        """As `_release_lease`, through a replaced `release` if that would find the same lease."""
         if lease is self.lease:
             self.release()
         else:
-            self._give_back(state, lease, terms)
+            self._release_lease(state, lease, terms)
 
 
 _RELEASE = SyncLock.release

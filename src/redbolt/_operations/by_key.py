@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from redbolt._base.clock import now_ns
 from redbolt._clients.valkey_errors import ClientError
 from redbolt._engine import Engine, Votes
-from redbolt._engine.drivers import Ask, LockSpec, OpenTracker, Sender, Step, Try, run
+from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, run
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._operations.release import release
@@ -81,7 +81,7 @@ class ByKey:
         target = self._target(key, lease_ms)
         votes = sender.votes()
         mine.append(votes)
-        if (yield Try(votes, target.arguments(None))):
+        if (yield Attempt(votes, target.arguments(None))):
             return True
 
         def granted(votes: Votes | Lease) -> None:
@@ -111,7 +111,7 @@ class ByKey:
         """
         target = self._target(key, 0)
         votes = sender.votes()
-        yield Ask(votes, RELEASE, key, (token,), self._quorum, self._limit_ns)
+        yield Round(votes, RELEASE, key, (token,), self._quorum, self._limit_ns)
         if votes.verdict != GRANTED:
             yield from release(sender, target, (RELEASE, (token,)), -1, votes, votes.started_ns)
             return True  # an earlier delete may have removed the token
@@ -125,7 +125,7 @@ class ByKey:
         """
         target = self._target(key, length_ms)
         votes = sender.votes()
-        yield Ask(votes, EXTEND, key, (token, b"%d" % length_ms), self._quorum, self._limit_ns)
+        yield Round(votes, EXTEND, key, (token, b"%d" % length_ms), self._quorum, self._limit_ns)
         if votes.verdict not in (GRANTED, REFUSED):
             raise unavailable_error(sender, votes, target, "cannot extend")
         if votes.verdict == GRANTED and now_ns() < votes.started_ns + length_ms * 1_000_000 - target.drift_ns:

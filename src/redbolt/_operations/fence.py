@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from redbolt._engine import Votes
-from redbolt._engine.drivers import FENCE_COMMANDS, Ask, LockSpec, Sender, Step
+from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Round, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served
 from redbolt._redis.command import script
@@ -114,6 +114,6 @@ def agree(engine: Sender, spec: LockSpec, number: int) -> Generator[Step, Any, N
         )
     votes = engine.votes()
     arguments = b"%d" % number, _LIFE_MS
-    yield Ask(votes, RAISE_FENCE, spec.fence, arguments, spec.quorum, spec.node_timeout_ns)
+    yield Round(votes, RAISE_FENCE, spec.fence, arguments, spec.quorum, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, spec, "cannot agree on a fence for")

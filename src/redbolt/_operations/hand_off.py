@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Sender, Step, Try
+from redbolt._engine.drivers import Attempt, LockSpec, Sender, Step
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.quorum import GRANTED, NO, OPEN, YES
 from redbolt._redis.timeouts import longest_ns, shortened_ns
@@ -57,7 +57,7 @@ def hand_off(
             spec.key, waiter.new_token(), spec.lease_ms, max(spec.quorum, target.quorum), spec.drift_ns,
             target.node_timeout_ns, spec.hand_off, (*spec.extra, lease.value),
         )  # fmt: skip
-        yield Try(votes, arguments)
+        yield Attempt(votes, arguments)
         if votes.verdict != GRANTED:
             queue.return_to_front(waiter)
             meant.clear()
@@ -128,4 +128,4 @@ def _restore(
         back = engine.votes()
         successor.touch(lost)  # before the token is written there
         enough = spec._replace(quorum=lost.bit_count(), node_timeout_ns=node_timeout_ns)
-        yield Try(back, enough.arguments(successor.value), lost)
+        yield Attempt(back, enough.arguments(successor.value), lost)

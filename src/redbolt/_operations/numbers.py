@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any
 
-from redbolt._engine.drivers import Ask, LockSpec, Sender, Step
+from redbolt._engine.drivers import LockSpec, Round, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED
@@ -23,7 +23,7 @@ def ask_number(
         NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
     """
     votes = engine.votes()
-    yield Ask(votes, command, spec.key, arguments, 1, spec.node_timeout_ns)
+    yield Round(votes, command, spec.key, arguments, 1, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, spec, "cannot count")
     [(_, text)] = votes.outcomes()

@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.commands import Command
@@ -28,7 +28,7 @@ Extend: TypeAlias = Callable[[Lease, int], tuple[Command, tuple[bytes, ...]]]
 
 
 def set_count(
-    engine: Sender, target: LockSpec, lease: Lease, extend: Extend, engage: Callable[[], object]
+    engine: Sender, target: LockSpec, lease: Lease, extend: Extend, start_renewal: Callable[[], object]
 ) -> Generator[Step, None, Votes]:
     """Set the hold count and the TTL on the server to the count of the lease and the lease length of
     ``target``. The TTL is not set shorter than a remaining hold has extended it to. Then ``engage()`` has the
@@ -47,11 +47,11 @@ def set_count(
         lease.shorten(validity_end_ns(now_ns(), target.lease_ms, target.drift_ns))
         votes = engine.votes()
         command, args = extend(lease, target.lease_ms)
-        yield Ask(votes, command, target.key, args, target.quorum, target.node_timeout_ns)
+        yield Round(votes, command, target.key, args, target.quorum, target.node_timeout_ns)
         valid_until_ns = validity_end_ns(votes.started_ns, target.lease_ms, target.drift_ns)
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
             lease.renew(votes.started_ns, target.lease_ms, valid_until_ns)
-            engage()
+            start_renewal()
         elif votes.verdict == UNDECIDED and votes.maybe_written:
             lease.doubt(votes.started_ns, valid_until_ns)
         return votes
@@ -67,7 +67,7 @@ def reenter(
     retry: Retry,
     deadline_ns: int | None,
     extend: Extend,
-    engage: Callable[[], object],
+    start_renewal: Callable[[], object],
 ) -> Generator[Step, None, bool]:
     """Add one hold. If that fails, the caller restores the count.
 
@@ -82,7 +82,7 @@ def reenter(
     tries = 0
     lease.count += 1
     while lease.held:
-        votes = yield from set_count(engine, target, lease, extend, engage)
+        votes = yield from set_count(engine, target, lease, extend, start_renewal)
         if votes.verdict == GRANTED and lease.held:
             return True
         if votes.verdict != UNDECIDED:  # refused, or too late: no validity is left

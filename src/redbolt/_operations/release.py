@@ -8,7 +8,7 @@ from collections.abc import Generator
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
 from redbolt._redis.commands import RELEASE, UNDO_HAND_OFF, Command
 from redbolt._redis.quorum import GRANTED
@@ -92,6 +92,6 @@ def release(
         votes = engine.votes()
         command, args = drop
         timeout_ns = shortened_ns(target.node_timeout_ns, spent_ns)
-        yield Ask(votes, command, target.key, args, target.quorum, timeout_ns, maybe_written)
+        yield Round(votes, command, target.key, args, target.quorum, timeout_ns, maybe_written)
         if votes.verdict == GRANTED:
             return votes

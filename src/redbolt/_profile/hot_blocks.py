@@ -2,7 +2,7 @@
 
 All workers wait while one of them runs Python between its wake-up and its release. So it waits by the general
 algorithm, but holds the lock as a fast block. Its key has a queue, and rule 1 of
-`redbolt._holders.fast_blocks` is that no backend and no other waiter uses that.
+`redbolt._holders.fast_blocks` is that no lock state and no other waiter uses that.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def enter_hot(
     block = HotBlock(lock, None, anchor_of_block(3), reader is not None)
     profile, spec = queue.last_spec
     if profile is not lock._profile or (block.layout is not None and block.layout.extra != spec.extra):
-        spec = lock._new_backend().spec
+        spec = lock._new_lock_state().spec
         queue.last_spec = lock._profile, spec
     if not spec.has_queue:
         return False

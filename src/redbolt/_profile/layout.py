@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import ClassVar, TypeAlias
 
 from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, Command
-from redbolt._redis.keys import companion
+from redbolt._redis.keys import related_key
 from redbolt.lease import Lease
 from redbolt.node import Node
 
-__all__ = ["CommandCall", "Layout", "StringLayout", "companion"]
+__all__ = ["CommandCall", "Layout", "StringLayout", "related_key"]
 
 CommandCall: TypeAlias = tuple[Command, tuple[bytes, ...]]
 """A command and its arguments after the key."""

@@ -71,7 +71,7 @@ class PythonBlock:
     layout: Any = None
     outer: Any = None
     caller: Any
-    latch = owner = state = backend = _kept_lock = None
+    latch = owner = state = lock_state = _kept_lock = None
     has_ended = _is_open = False
 
     def __init__(self, lock: Any, task: Any, anchor: object, in_transaction: bool) -> None:
@@ -149,7 +149,7 @@ class PythonBlock:
         return max(0, (self.renewal or self.votes).valid_until_ns - now_ns()) / 1e9
 
     def _is_same_process(self) -> bool:
-        is_child = self.process_generation != process.generation or process.is_unaware()
+        is_child = self.process_generation != process.generation or process.fork_is_pending()
         return not is_child and threading.local is self._thread_kind
 
     def end(self, lock: Any) -> bool:

@@ -7,7 +7,7 @@ from typing import ClassVar, Final
 from redbolt._base import process
 from redbolt._base.tokens import client_id, read_client_id
 from redbolt._engine import MAX_KEY
-from redbolt._profile.layout import CommandCall, Layout, companion
+from redbolt._profile.layout import CommandCall, Layout, related_key
 from redbolt._redis.commands import (
     COUNT_ACQUIRE,
     DELETE_LATCH,
@@ -116,7 +116,7 @@ class RedissonLayout(_OwnersLayout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         self._nodes = nodes
-        self.channel = channel = companion("redisson_lock__channel", key)
+        self.channel = channel = related_key("redisson_lock__channel", key)
         self.extra = (channel,)
         if len(channel) + 32 > MAX_KEY:  # the length of a latch's name
             raise ValueError(f"prefix and name are too long: {len(key)} bytes leave no room for more")
@@ -182,7 +182,7 @@ class _ReadWriteLayout(_OwnersLayout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         self._nodes = nodes
-        self.channel = companion("redisson_rwlock", key)
+        self.channel = related_key("redisson_rwlock", key)
 
     def release(self, lease: Lease) -> CommandCall:
         return self.delete, (lease.value,)
@@ -244,7 +244,7 @@ class PermitLayout(Layout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...], permits: int) -> None:
         self.extra = (b"%d" % permits,)
-        self.channel = companion("redisson_sc", key)
+        self.channel = related_key("redisson_sc", key)
 
     def release(self, lease: Lease) -> CommandCall:
         return PERMIT_RELEASE, (lease.value,)
@@ -270,7 +270,7 @@ class CountLayout(Layout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         self.extra = (b"1",)
-        self.channel = companion("redisson_sc", key)
+        self.channel = related_key("redisson_sc", key)
 
 
 class LatchLayout(Layout):

@@ -126,7 +126,7 @@ class Engine:
     def __del__(self, over: Callable[[], bool] = sys.is_finalizing) -> None:
         """No reference is left: have the agent close the connections."""
         pool = None if over() else getattr(self, "_pool", None)
-        if pool is not None and pool.conn_sets and not process.is_unaware():
+        if pool is not None and pool.conn_sets and not process.fork_is_pending():
             pool.closed_ns = now_ns()
             pool.wake()
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
-from redbolt._engine import KEY_CHANGED, MAX_KEY, TRACKING_LOST, Attempt, Event, Votes
+from redbolt._engine import KEY_CHANGED, MAX_KEY, TRACKING_LOST, AttemptArguments, Event, Votes
 from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.request import Request, TtlQuery, key_id_of
 from redbolt._pure.resp import PREPARED
@@ -121,7 +121,7 @@ class KeyTracker:
             self.give_up()
             raise
 
-    def wait(self, until_ns: int, attempt: Attempt | None = None) -> list[Event]:
+    def wait(self, until_ns: int, attempt: AttemptArguments | None = None) -> list[Event]:
         """Return the reported events as soon as there are any; none at ``until_ns``, or after a `wake`.
 
         If ``attempt`` is given, it is made as soon as its key has changed.
@@ -135,7 +135,7 @@ class KeyTracker:
                 self._engine.attempt(*attempt)
         return events
 
-    def _is_about(self, event: Event, attempt: Attempt) -> bool:
+    def _is_about(self, event: Event, attempt: AttemptArguments) -> bool:
         what, index, key_id, _ = event
         return what == KEY_CHANGED and bool(attempt[9] >> index & 1) and key_id in (0, key_id_of(attempt[1]))
 

@@ -492,7 +492,7 @@ class LoopConnections:
 
     def _is_foreign(self) -> bool:
         """Whether it belongs to the parent process. For methods that must not raise an error."""
-        return process.is_unaware() or self._generation != process.generation
+        return process.fork_is_pending() or self._generation != process.generation
 
     def _is_within(self, conn_set: ConnectionSet) -> bool:
         """Whether the calling thread holds a lock. A finalizer must not send then."""

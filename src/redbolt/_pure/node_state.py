@@ -89,7 +89,7 @@ class NodeState:
         self.unconfirmed = False  # it has ended a connection, and sent no reply since
         self.back_off_ns = 0
         self._next_ns = 0
-        self._apart = process.pace(self.config.identity)
+        self._apart = process.next_connect_ns(self.config.identity)
         self.moved_ns = 0  # connections that were opened earlier lead to another server
         self._turned_ns = 0  # when `moved_ns` was last set to a time
         self.forget()

@@ -451,7 +451,7 @@ def _on_offset(offset_ns: int) -> None:
 
 def _at_exit() -> None:
     """Let the agent send the pending undos before it ends with the interpreter."""
-    if process.is_unaware():
+    if process.fork_is_pending():
         return
     until_ns = now_ns() + _FAREWELL_NS
     owing = [pool for pool in list(_pools) if pool.maintenance.owes()]

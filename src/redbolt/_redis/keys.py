@@ -2,19 +2,19 @@
 
 from redbolt.errors import quoted
 
-__all__ = ["RESULT", "check_braces", "companion", "has_stray_braces"]
+__all__ = ["RESULT", "check_braces", "has_stray_braces", "related_key"]
 
 RESULT = b"redbolt_result:"
 """How the key of an idempotent function's result begins."""
 
 
-def companion(purpose: str, key: bytes) -> bytes:
+def related_key(purpose: str, key: bytes) -> bytes:
     """The name of another key or channel of a lock, in the same cluster slot as its key."""
     return b"%b:%b" % (purpose.encode(), key) if b"{" in key else b"%b:{%b}" % (purpose.encode(), key)
 
 
 def has_stray_braces(key: bytes) -> bool:
-    """Whether a key has braces that are no hash tag, so that a `companion` is in another slot after all."""
+    """Whether a key has braces that are no hash tag, so that a `related_key` is in another slot after all."""
     start = key.find(b"{")
     return b"}" in key if start < 0 else key.find(b"}", start) <= start + 1
 

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from redbolt._base import events
-from redbolt._engine.drivers import Sender, Step, drive
+from redbolt._engine.drivers import Sender, Step, run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.labels import place_label
 from redbolt._holders.tasks import number_of, running_task
@@ -32,14 +32,14 @@ T = TypeVar("T")
 
 async def _perform(call: Call[AsyncLock], steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
     of_loop = loop_engine(call.locks[0]._engine)
-    return await drive(steps(of_loop), of_loop, call.client_error)
+    return await run_async(steps(of_loop), of_loop, call.client_error)
 
 
 def _of_caller(call: Call[AsyncLock]) -> HeldLocks:
     locks = []
     for lock in call.locks:
         state, owner, _ = lock._awaiting()
-        locks.append(HeldLock(lock._backend, state, owner))
+        locks.append(HeldLock(lock._lock_state, state, owner))
         locks[-1].check_not_held()
     return HeldLocks(locks)
 
@@ -89,7 +89,7 @@ class AsyncTransaction(BlockTransaction):
             if self._call.acquire_all is not None:
                 await self._call.acquire_all()
                 locks.take_over()
-            await drive(self._begin(engine, engine.tracker, locks), engine)
+            await run_async(self._begin(engine, engine.tracker, locks), engine)
             return self
         except BaseException as problem:
             self._abort(engine)
@@ -107,7 +107,7 @@ class AsyncTransaction(BlockTransaction):
         engine = loop_engine(self._lock._engine)
         try:
             steps = self._end(engine, error)
-            await drive(self._release_report().after(steps) if events.observers else steps, engine)
+            await run_async(self._release_report().after(steps) if events.observers else steps, engine)
         except BaseException as problem:
             self._abort(engine)
             self._call.client_error(problem)
@@ -142,11 +142,11 @@ async def _update(pending: Update) -> Any:
             steps = pending.follow(engine, engine.tracker, number_of(task), place_label(task.get_name()))
             try:
                 if steps is not None:
-                    await drive(steps, engine)
+                    await run_async(steps, engine)
             except LockError as error:
                 problem = error
         if not pending.is_done():
-            await drive(pending.steps(engine, engine.tracker, problem), engine)
+            await run_async(pending.steps(engine, engine.tracker, problem), engine)
     except BaseException as error:
         pending.abort(engine)
         call.client_error(error)

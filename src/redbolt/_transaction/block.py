@@ -13,9 +13,9 @@ from redbolt._holders.fast_blocks import FastBlocks, lease_of
 from redbolt._holders.reports import AcquireReport, ReleaseReport
 from redbolt._holders.states import HolderState
 from redbolt._profile.hot_blocks import HotBlock
-from redbolt._profile.layout import companion
+from redbolt._profile.layout import related_key
 from redbolt._redis.quorum import GRANTED
-from redbolt._transaction.call import Call, Place
+from redbolt._transaction.call import Call, QueueEntry
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.held_lock import HeldLock
 from redbolt._transaction.keys import Key
@@ -65,10 +65,10 @@ class BlockTransaction(Transaction):
         """The locks. A fast block is promoted for that."""
         if self._locks is not None:
             return self._locks
-        backend, fast = self._lock._backend, self._begun[0] if self._begun else None
+        lock_state, fast = self._lock._lock_state, self._begun[0] if self._begun else None
         if fast is not None and (fast.has_ended or fast.lease is not None):
-            lock = HeldLock(backend, fast.state or HolderState(0), fast.owner or 0)
-            lock.made.append(lease_of(fast, lock.owner, backend.lock))
+            lock = HeldLock(lock_state, fast.state or HolderState(0), fast.owner or 0)
+            lock.made.append(lease_of(fast, lock.owner, lock_state.lock))
             locks, lock.block = HeldLocks([lock]), fast
             locks.begin()
         else:
@@ -94,13 +94,13 @@ class BlockTransaction(Transaction):
     ) -> Generator[Step, Any, None]:
         """Acquire the lock, unless that is done, and read the data."""
         call, first = self._call, locks.first
-        reader = Place(call) if call.items else None  # without one it never begins on a reservation
+        reader = QueueEntry(call) if call.items else None  # without one it never begins on a reservation
         report = AcquireReport(self._lock, first.state, self._began_ns) if self._began_ns else None
         if not first.made:
             options = call.options or self._lock._acquire_options()
             try:
                 if not (yield from first.acquire(engine, open_tracker, options, reader, 0, first.votes)):
-                    yield from first.backend.raise_timeout(engine)
+                    yield from first.lock_state.raise_timeout(engine)
             except LockError as error:
                 if report is not None:
                     report.raised(error)
@@ -159,7 +159,7 @@ class BlockTransaction(Transaction):
                     locks = self._held()
                     locks.end_blocks()
                     locks.check_holder()
-                    commit = self._commit = Commit(locks.first.backend.spec)
+                    commit = self._commit = Commit(locks.first.lock_state.spec)
                     yield from locks.commit(engine, commit, changes, self._seen)
                 if self._asked:
                     self._take_results(commit.replies())
@@ -173,7 +173,7 @@ class BlockTransaction(Transaction):
     def _prepare_fast_commit(self) -> bytes:
         """End the fast block for its commit. Returns the name of the receipt; empty if it is promoted."""
         fast, lock, name = self._begun[0], self._lock, unused_receipt_name()
-        script, receipt = Script(self._changes, self._seen, 1), companion("redbolt_commit", fast.key) + name
+        script, receipt = Script(self._changes, self._seen, 1), related_key("redbolt_commit", fast.key) + name
         channel = b"" if fast.layout is None else fast.layout.channel
         arguments = script.arguments(1, (receipt,), (fast.value, channel, b"", b""))
         if not fast.end(lock):

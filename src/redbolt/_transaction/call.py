@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbolt._lock.base import LockBase
     from redbolt._transaction.update import Update
 
-__all__ = ["Call", "Place", "for_clients_of"]
+__all__ = ["Call", "QueueEntry", "for_clients_of"]
 
 
 L = TypeVar("L", bound="LockBase")
@@ -104,7 +104,7 @@ class Call(Generic[L]):
                 continue
             place = waiter.reader
             if (
-                isinstance(place, Place)
+                isinstance(place, QueueEntry)
                 and place.call.locks[0]._profile is lock._profile
                 and waiter.accepts_handoff
             ):
@@ -112,7 +112,7 @@ class Call(Generic[L]):
                 return
 
 
-class Place(Reader):
+class QueueEntry(Reader):
     """A transaction in the queue of its lock. ``update`` is its `Update`; None for a ``with`` block."""
 
     __slots__ = ("call", "update")

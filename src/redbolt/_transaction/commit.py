@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Ask, LockSpec, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
 from redbolt._engine.redirected import redirection
 from redbolt._redis.packing import MAX_PACKED, pack_command
@@ -96,7 +96,7 @@ class Commit:
             waits = spec.confirmation and not shortfall
             votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
             self.requests += 1
-            yield Ask(votes, self._script.command, spec.key, self._arguments, 1, spec.node_timeout_ns)
+            yield Round(votes, self._script.command, spec.key, self._arguments, 1, spec.node_timeout_ns)
             text = votes.outcomes()[0][1]
             if self.written is not None:  # another caller was faster
                 break

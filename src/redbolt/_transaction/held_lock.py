@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import OpenTracker, Sender, Step, Try
+from redbolt._engine.drivers import Attempt, OpenTracker, Sender, Step
 from redbolt._holders.blocks import Block, enter_context
 from redbolt._holders.states import HolderState
 from redbolt._profile.options import AcquireOptions
@@ -20,7 +20,7 @@ from redbolt.errors import LockError
 from redbolt.lease import Lease
 
 if TYPE_CHECKING:
-    from redbolt._lock.backend import LockBackend
+    from redbolt._lock.backend import LockState
 
 __all__ = ["HeldLock"]
 
@@ -50,8 +50,8 @@ class HeldLock:
     _next_lease: Lease | None = None
     _is_over = False
 
-    def __init__(self, backend: LockBackend, state: HolderState, owner: int) -> None:
-        self.backend = backend
+    def __init__(self, lock_state: LockState, state: HolderState, owner: int) -> None:
+        self.lock_state = lock_state
         self.state = state
         self.owner = owner
         self._lease_before = state.lease
@@ -67,12 +67,12 @@ class HeldLock:
 
     def check_not_held(self) -> None:
         """Raise LockError if the caller holds the lock already."""
-        backend, state, owner = self.backend, self.state, self.owner
-        if state.lease is not None and backend.is_held_by(owner, state.lease):
+        lock_state, state, owner = self.lock_state, self.state, self.owner
+        if state.lease is not None and lock_state.is_held_by(owner, state.lease):
             raise LockError(
-                f"lock {backend.key!r} is held by this caller already: a transaction acquires it itself, and"
-                " cannot be inside another block of the lock",
-                backend.key,
+                f"lock {lock_state.key!r} is held by this caller already: a transaction acquires it itself,"
+                " and cannot be inside another block of the lock",
+                lock_state.key,
             )
 
     def acquire(
@@ -87,24 +87,24 @@ class HeldLock:
         """Acquire the lock, and with it the reader's data if that is possible. False if it stays taken, or if
         its holder has served the reader. ``first`` are the votes of an earlier attempt.
         """
-        backend, state, queue = self.backend, self.state, self.backend.queue
+        lock_state, state, queue = self.lock_state, self.state, self.lock_state.queue
         if first is None and not queue.waiters and not queue.is_busy and not queue.is_hot():
             reads = reader or Reader(b"", 0)
-            first = self.votes = backend.spec.votes(engine, reads.commands, reads.count)
+            first = self.votes = lock_state.spec.votes(engine, reads.commands, reads.count)
             try:
                 queue.is_busy = True
-                if (yield Try(first, backend.arguments(state))):
-                    backend.take(state, self.owner, self.made, first)
+                if (yield Attempt(first, lock_state.arguments(state))):
+                    lock_state.take(state, self.owner, self.made, first)
                     reads.receive(first.token, first)
             finally:
                 queue.is_busy = False
                 if not self.made:
                     queue.wake_first()
         if self.made:
-            if backend.options.fence and not self.lease.fence_agreed:
-                yield from backend.agree(engine, self.lease)
+            if lock_state.options.fence and not self.lease.fence_agreed:
+                yield from lock_state.agree(engine, self.lease)
             return True
-        steps = backend.acquire(
+        steps = lock_state.acquire(
             engine, open_tracker, state, self.owner, options, first, self.made, started_ns, reader
         )
         return (yield from steps)
@@ -123,8 +123,8 @@ class HeldLock:
     def begin_block(self) -> None:
         """Record that a ``with`` block owns the lease, in whatever thread or task it goes on."""
         if self.block is None:
-            self.block = Block(self, self.owner, self.state, self.lease, self.backend.options.terms)
-            self.backend.blocks.begin(self.block)
+            self.block = Block(self, self.owner, self.state, self.lease, self.lock_state.options.terms)
+            self.lock_state.blocks.begin(self.block)
             enter_context(self.block)
 
     # ---- commit ----
@@ -133,16 +133,16 @@ class HeldLock:
         """Take the lease from its holder, and reserve the next waiter. Returns the lock's words in the
         script.
         """
-        backend, lease, queue = self.backend, self.lease, self.backend.queue
-        hands_off = queue.waiters and queue.handoffs < backend.options.max_handoffs and lease.held
+        lock_state, lease, queue = self.lock_state, self.lease, self.lock_state.queue
+        hands_off = queue.waiters and queue.handoffs < lock_state.options.max_handoffs and lease.held
         queue.is_busy = True
-        backend.forget(self.state, lease)
+        lock_state.forget(self.state, lease)
         lease.abandon()
         waiter = queue.reserve(self._successor) if hands_off else None
         if waiter is None:
-            return lease.value, backend.spec.channel, b"", b""
+            return lease.value, lock_state.spec.channel, b"", b""
         self._next_token = waiter.new_token()
-        return lease.value, backend.spec.channel, self._next_token, b"%d" % waiter.target.lease_ms
+        return lease.value, lock_state.spec.channel, self._next_token, b"%d" % waiter.target.lease_ms
 
     @property
     def successor(self) -> Waiter | None:
@@ -154,9 +154,9 @@ class HeldLock:
         """Whether the commit has given the lock to the successor."""
         return self._next_lease is not None
 
-    def keep(self) -> None:
+    def cancel_release(self) -> None:
         """The server has refused the commit, and the lock is still held."""
-        queue = self.backend.queue
+        queue = self.lock_state.queue
         queue.lease = self.lease
         queue.is_busy = False
         self._next_token = b""
@@ -191,17 +191,17 @@ class HeldLock:
         """Release the lock as a plain block does."""
         lease = self.lease
         lease.in_transaction, lease.count = False, 1
-        yield from self.backend.release(engine, self.state, lease)
+        yield from self.lock_state.release(engine, self.state, lease)
         self._is_over = True
 
     def abort(self, engine: Sender) -> None:
         """Let go of the lock without waiting for a reply. May be called again, and at any point."""
-        backend = self.backend
+        lock_state = self.lock_state
         self.take_over()
         if not self.made:
-            backend.undo(engine, self.state, self.votes, self.made)
+            lock_state.undo(engine, self.state, self.votes, self.made)
             return
-        lease, spec = self.lease, backend.spec
+        lease, spec = self.lease, lock_state.spec
         if self._is_over or lease.generation != process.generation:
             return
         lease.end()
@@ -214,14 +214,14 @@ class HeldLock:
             engine.undo(
                 spec.key, self._next_token, -1, COMMANDS[spec.hand_off.undo], (*spec.extra, lease.value)
             )
-        backend.forget(self.state, lease)
+        lock_state.forget(self.state, lease)
         self._finish()
 
     def _finish(self) -> None:
         """End the lease, and let the next waiter of the process go on."""
-        lease, queue = self.lease, self.backend.queue
+        lease, queue = self.lease, self.lock_state.queue
         lease.end()
-        self.backend.forget_loss(lease)
+        self.lock_state.forget_loss(lease)
         queue.is_busy = False
         if self._next_lease is not None:
             queue.give(self._successor[0], self._next_lease)
@@ -232,5 +232,5 @@ class HeldLock:
 
     def _return_successor(self) -> None:
         for waiter in self._successor:
-            self.backend.queue.return_to_front(waiter)
+            self.lock_state.queue.return_to_front(waiter)
         self._successor.clear()

@@ -19,7 +19,7 @@ from redbolt._engine.outcomes import causes, unavailable_error
 from redbolt._engine.redirected import ask_until_served, redirection
 from redbolt._holders.blocks import leave_context
 from redbolt._holders.reports import ReleaseReport
-from redbolt._profile.layout import companion
+from redbolt._profile.layout import related_key
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import MAX_BYTES, TYPE, Data, Item
@@ -75,23 +75,27 @@ class HeldLocks:
         """
         if not items:
             return {}
-        backend, lease = self.first.backend, self.first.lease
+        lock_state, lease = self.first.lock_state, self.first.lease
         votes = None if reader is None else reader.received_with(lease.value)
         if votes is None or redirection(votes):
             reads = partial(engine.votes, reading(items), len(items))
-            votes = yield from ask_until_served(engine, backend.spec, backend.layout.is_owner(lease), reads)
+            votes = yield from ask_until_served(
+                engine, lock_state.spec, lock_state.layout.is_owner(lease), reads
+            )
             if votes.verdict == REFUSED:
                 lease.lose()
-                raise LockLost(f"lock {backend.key!r} was lost before its data could be read", backend.key)
+                raise LockLost(
+                    f"lock {lock_state.key!r} was lost before its data could be read", lock_state.key
+                )
             if votes.verdict != GRANTED:
                 if any("too long" in cause for cause in causes(engine, votes).values()):
                     raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes: its keys hold more")
-                raise unavailable_error(engine, votes, backend.spec, "cannot read the data of")
+                raise unavailable_error(engine, votes, lock_state.spec, "cannot read the data of")
         if (
             not lease.held
         ):  # the reads follow the check of the token, and another holder may have come between
-            raise LockLost(f"lock {backend.key!r} was lost before its data could be read", backend.key)
-        return data_of(backend.key, items, votes)
+            raise LockLost(f"lock {lock_state.key!r} was lost before its data could be read", lock_state.key)
+        return data_of(lock_state.key, items, votes)
 
     def release_report(self, sources: Sequence[Source]) -> ReleaseReport:
         """What reports their release, as that of these lock objects."""
@@ -102,12 +106,12 @@ class HeldLocks:
         for lock in reversed(self.locks):
             if lock.block is not None:
                 leave_context(lock.block)
-                lock.backend.blocks.forget(lock.block)
+                lock.lock_state.blocks.forget(lock.block)
 
     def check_holder(self) -> None:
         """Raise LockError if the user's code has left the locks in a state that permits no commit."""
         for lock in self.locks:
-            lease, key = lock.lease, lock.backend.key
+            lease, key = lock.lease, lock.lock_state.key
             if lease.inherited:
                 raise LockNotOwned(
                     f"the transaction on lock {key!r} belongs to the parent of this process", key
@@ -141,11 +145,11 @@ class HeldLocks:
         keys: list[bytes] = []
         holders: list[bytes] = []
         for lock in self.locks:
-            keys.append(lock.backend.key)
+            keys.append(lock.lock_state.key)
             holders += lock.begin_commit()
             if lock.successor is not None:
                 lock.successor.note_holder(engine)
-        receipt_key = companion("redbolt_commit", keys[0]) + self._receipt_name
+        receipt_key = related_key("redbolt_commit", keys[0]) + self._receipt_name
         try:
             commit.prepare(
                 script, receipt_key, script.arguments(self._commits, [*keys[1:], receipt_key], holders)
@@ -156,7 +160,7 @@ class HeldLocks:
         waiter = self.first.successor
         votes = reader = None
         if waiter is None and len(self.locks) == 1:
-            yield from commit.resolve_and_leave(engine, self.first.backend.queue)
+            yield from commit.resolve_and_leave(engine, self.first.lock_state.queue)
         else:
             if waiter is not None and waiter.reader is not None and commit.fits(waiter.reader):
                 reader = waiter.reader
@@ -187,7 +191,7 @@ class HeldLocks:
 
     def _keep(self) -> None:
         for lock in self.locks:
-            lock.keep()
+            lock.cancel_release()
 
     def release(self, engine: Sender, error: BaseException | None = None) -> Generator[Step, Any, None]:
         """Release the locks that are still held, and write nothing. A problem is raised, or added to the

@@ -34,9 +34,9 @@ T = TypeVar("T")
 def _of_caller(call: Call[SyncLock]) -> HeldLocks:
     locks = []
     for lock in call.locks:
-        backend = lock._backend
-        state = backend.holders.current()
-        locks.append(HeldLock(backend, state, state.owner or backend.holders.number()))
+        lock_state = lock._lock_state
+        state = lock_state.holders.current()
+        locks.append(HeldLock(lock_state, state, state.owner or lock_state.holders.number()))
         locks[-1].check_not_held()
     return HeldLocks(locks)
 
@@ -110,8 +110,8 @@ class _Update(Update):
 
 def _owner(lock: SyncLock) -> int:
     """The number of the calling thread. A holder state from before a fork keeps the one that it had."""
-    has_state = "_backend" in vars(lock) or lock._layout.is_reentrant
-    return lock._backend.holders.number() if has_state else process.owner()
+    has_state = "_lock_state" in vars(lock) or lock._layout.is_reentrant
+    return lock._lock_state.holders.number() if has_state else process.owner()
 
 
 def update(function: Callable[[Transaction], T], call: Call[SyncLock]) -> T:

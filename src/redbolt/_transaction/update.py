@@ -28,7 +28,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import OpenTracker, Sender, Step
 from redbolt._holders.reports import AcquireReport, outcome_of_release
 from redbolt._holders.states import leases_of
-from redbolt._transaction.call import Call, Place
+from redbolt._transaction.call import Call, QueueEntry
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS, Data, Item
 from redbolt._transaction.commit import Commit
@@ -111,7 +111,7 @@ class Update(ABC):
         self.call = call
         self.context = copy_context()
         self.locks: HeldLocks | None = None
-        self._place: Place | None = None
+        self._place: QueueEntry | None = None
         self._waiter: Waiter | None = None  # of `follow`
         self._commit: Commit | None = None  # of the batch that it leads
         self._has_written = False
@@ -137,8 +137,9 @@ class Update(ABC):
     def follow(
         self, engine: Sender, open_tracker: OpenTracker, owner: int, label: bytes
     ) -> Generator[Step, Any, bool] | None:
-        """The steps that wait behind other transactions, without a backend. None if the caller has no reason
-        to wait there. Unless it `is_done` afterwards, `steps` has to follow, with their LockError if any.
+        """The steps that wait behind other transactions, without a lock state. None if the caller has no
+        reason to wait there. Unless it `is_done` afterwards, `steps` has to follow, with their LockError if
+        any.
         """
         call = self.call
         lock, queue, spec = call.locks[0], call.queue, call.spec
@@ -150,7 +151,7 @@ class Update(ABC):
             if lease.owner == owner:
                 return None
         started_ns = self._started_ns = now_ns()
-        place = self._place = Place(call, self)
+        place = self._place = QueueEntry(call, self)
         waiter = self._waiter = Waiter(
             spec, engine, owner, True, place, label if lock._layout.labels_tokens else b""
         )
@@ -161,7 +162,7 @@ class Update(ABC):
 
     def _take(self, got: Votes | Lease) -> None:
         first = self.held().first
-        first.backend.take(first.state, first.owner, first.made, got)
+        first.lock_state.take(first.state, first.owner, first.made, got)
 
     def is_done(self) -> bool:
         """Whether a holder has written the function, and the caller has nothing to release."""
@@ -176,7 +177,7 @@ class Update(ABC):
         first = locks.first
         started_ns = self._started_ns = self._started_ns or now_ns()
         options = self.call.options or self.call.locks[0]._acquire_options()
-        place = self._place = self._place or Place(self.call, self)
+        place = self._place = self._place or QueueEntry(self.call, self)
         has_waited = waiter is not None and (not waiter.dismissed or place.run is not None)
         is_reported = events.observers and self.call.acquire_all is None  # a MultiLock reports its own
         report = AcquireReport(self.call.locks[0], first.state, started_ns) if is_reported else None
@@ -196,11 +197,11 @@ class Update(ABC):
                     report.raised(problem)
                 raise problem
             if place.run is not None:
-                place = self._place = Place(self.call, self)
+                place = self._place = QueueEntry(self.call, self)
             elif not first.made:
                 if report is not None:
                     report.returned(False)
-                yield from first.backend.raise_timeout(engine)
+                yield from first.lock_state.raise_timeout(engine)
         locks.begin()
         if report is not None:
             report.returned(True)
@@ -223,7 +224,7 @@ class Update(ABC):
         events.report(outcome_of_release(error), lock, ran_ns, 0, getattr(error, "causes", None))
 
     @staticmethod
-    def _was_served(engine: Sender, place: Place) -> Generator[Step, Any, bool]:
+    def _was_served(engine: Sender, place: QueueEntry) -> Generator[Step, Any, bool]:
         """Whether the function is part of a holder's commit that was written, or may be."""
         run = place.run
         if run is None:
@@ -270,12 +271,12 @@ class Update(ABC):
 
     # ---- the holder ----
 
-    def _lead(self, engine: Sender, locks: HeldLocks, place: Place) -> Generator[Step, Any, None]:
+    def _lead(self, engine: Sender, locks: HeldLocks, place: QueueEntry) -> Generator[Step, Any, None]:
         """Run and commit a batch that begins with the own function."""
         most = MAX_BATCH - 1 if len(locks.locks) == 1 else 0
         for runs in range(1, MAX_RUNS + 1):
             waiters, items = self._waiting_behind(locks, most)
-            commit = self._commit = Commit(locks.first.backend.spec)
+            commit = self._commit = Commit(locks.first.lock_state.spec)
             try:
                 data = yield from locks.read(engine, items, None if waiters or runs > 1 else place)
                 changes, seen = self._run_batch(engine, locks, commit, place, waiters, data)
@@ -303,15 +304,15 @@ class Update(ABC):
 
     def _waiting_behind(
         self, locks: HeldLocks, most: int
-    ) -> tuple[list[tuple[Waiter, Place]], dict[Item, None]]:
+    ) -> tuple[list[tuple[Waiter, QueueEntry]], dict[Item, None]]:
         """The updates at the front of the queue that may join the batch, and all that the batch reads."""
-        backend, items = locks.first.backend, dict(self.call.items)
-        found: list[tuple[Waiter, Place]] = []
-        for waiter in backend.queue.front(most):
+        lock_state, items = locks.first.lock_state, dict(self.call.items)
+        found: list[tuple[Waiter, QueueEntry]] = []
+        for waiter in lock_state.queue.front(most):
             place = waiter.reader
-            if not isinstance(place, Place) or place.update is None:
+            if not isinstance(place, QueueEntry) or place.update is None:
                 break
-            if waiter.target.confirmation != backend.spec.confirmation:
+            if waiter.target.confirmation != lock_state.spec.confirmation:
                 break
             if len(items) + place.count > MAX_KEYS:
                 break
@@ -325,12 +326,12 @@ class Update(ABC):
         engine: Sender,
         locks: HeldLocks,
         commit: Commit,
-        own: Place,
-        waiters: list[tuple[Waiter, Place]],
+        own: QueueEntry,
+        waiters: list[tuple[Waiter, QueueEntry]],
         data: Data,
     ) -> tuple[Changes, Data]:
         """Run the functions in order. Returns what they write, and the values of the server that they use."""
-        queue, lease, changes = locks.first.backend.queue, locks.first.lease, Changes()
+        queue, lease, changes = locks.first.lock_state.queue, locks.first.lease, Changes()
         seen: Data = {}
         run = own.run = _Run(self, commit)
         run._execute(data, changes)
@@ -367,7 +368,7 @@ class Update(ABC):
             return
         commit.discard()
         if commit.written is False:
-            self.locks.first.backend.queue.return_to_front(*served)
+            self.locks.first.lock_state.queue.return_to_front(*served)
         else:
             for waiter in served:
                 waiter.dismiss()

@@ -21,7 +21,7 @@ from redbolt._engine import (
     NODE_READY,
     TRACKING_LOST,
     TTL_REPORTED,
-    Attempt,
+    AttemptArguments,
     Event,
     Votes,
 )
@@ -297,7 +297,7 @@ class Notifications:
             and now >= self._in_vain_ns + _GAP_NS
         )
 
-    def listen(self, until_ns: int, attempt: Attempt | None = None) -> Generator[Step, Any, int]:
+    def listen(self, until_ns: int, attempt: AttemptArguments | None = None) -> Generator[Step, Any, int]:
         """Wait until ``until_ns`` or an event. Returns when to try because of the events, or `_NEVER`. The
         tracker may make ``attempt`` as soon as the key has changed.
         """

@@ -7,7 +7,7 @@ from hashlib import sha1
 from typing import Any, Final
 
 from redbolt._redis.commands import QUEUE_LEAVE
-from redbolt._redis.keys import companion
+from redbolt._redis.keys import related_key
 from redbolt._redis.packing import pack_command, unpack_commands
 
 __all__ = ["QueueFormat", "format_of", "keys_of_queue", "values_of"]
@@ -17,7 +17,7 @@ _MOST_CACHED: Final = 64
 
 def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
     """The keys of the tickets and of the sleepers."""
-    tickets = companion("redbolt_queue", key)
+    tickets = related_key("redbolt_queue", key)
     if b"{" in key:  # the locks "a" and "{a}" must not serve each other's waiters
         tickets += b":tickets"
     return tickets, tickets + b":sleepers"

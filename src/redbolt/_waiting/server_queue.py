@@ -36,7 +36,7 @@ from redbolt._engine import (
     Votes,
     is_of_slot,
 )
-from redbolt._engine.drivers import OpenTracker, Sender, Step, Try, Wait
+from redbolt._engine.drivers import Attempt, OpenTracker, Sender, Step, Wait
 from redbolt._redis.commands import ACQUIRE, HAND_OFF, QUEUE_CALL, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT
 from redbolt._redis.keys import has_stray_braces
 from redbolt._redis.quorum import GRANTED, drift_ns, validity_end_ns
@@ -207,7 +207,7 @@ class Ticket:
             sleeper = b"%b %d %d %b" % (mailbox.channel, self._joins, self._reserved_ms, self._format.digest)
         extra = (*self._keys, self._arrival, sleeper)
         self._is_listed = True
-        yield Try(
+        yield Attempt(
             votes,
             (spec.key, self._value, _LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN, extra),
             1 << self._node,
@@ -349,7 +349,7 @@ class Ticket:
         reader, self._has_tried = None if self._has_tried else reader, True
         votes = spec.votes(engine) if reader is None else spec.votes(engine, reader.commands, reader.count)
         try:
-            if not (yield Try(votes, arguments)):
+            if not (yield Attempt(votes, arguments)):
                 return False
             if reader is not None:
                 reader.receive(votes.token, votes)

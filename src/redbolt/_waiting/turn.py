@@ -18,8 +18,8 @@ from typing import Any, Final, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
-from redbolt._engine import Attempt, Votes
-from redbolt._engine.drivers import Ask, LockSpec, OpenTracker, Sender, Step, Try, Wait
+from redbolt._engine import AttemptArguments, Votes
+from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, Wait
 from redbolt._engine.outcomes import (
     CombinedVotes,
     causes,
@@ -335,7 +335,7 @@ class _Turn:
         schedule, notifications = self.schedule, self.notifications
         schedule.check_soon(now, notifications.differs())
         votes: Votes | None = None
-        ready: Attempt | None = None  # without rivals, all nodes are asked at once
+        ready: AttemptArguments | None = None  # without rivals, all nodes are asked at once
         if notifications.answers_at_once() and not (self.token and self.engine.pending(self.token)):
             votes = self.spec.votes(self.engine)
             ready = (votes, *self.spec.arguments(self.token), -1)
@@ -369,7 +369,7 @@ class _Turn:
     def _check_all_nodes(self) -> Generator[Step, Any, None]:
         """Ask whether a quorum is free, although the first node says no."""
         votes, spec = self.engine.votes(), self.spec
-        yield Ask(votes, TTL, spec.key, (), spec.quorum, spec.node_timeout_ns)
+        yield Round(votes, TTL, spec.key, (), spec.quorum, spec.node_timeout_ns)
         if votes.verdict == GRANTED:
             self.asks_all_at_once = True
             self.schedule.retry_at_ns = now_ns()  # not 0, which leaves the lock to a holder in this process
@@ -402,10 +402,10 @@ class _Turn:
             at_once = schedule.last_try_made or self.asks_all_at_once or not self.notifications.listens()
             first = -1 if at_once else self.notifications.first_node()
             if first < 0:
-                yield Try(votes, spec.arguments(self.token), -1, self.notifications.tracker(-1))
+                yield Attempt(votes, spec.arguments(self.token), -1, self.notifications.tracker(-1))
             else:
                 alone = spec._replace(quorum=1)
-                yield Try(
+                yield Attempt(
                     votes, alone.arguments(self.token), 1 << first, self.notifications.tracker(1 << first)
                 )
             return (yield from self._conclude(votes, first, counts))
@@ -426,7 +426,7 @@ class _Turn:
                 if votes.verdict == GRANTED:
                     others = spec.votes(engine)
                     rest = spec._replace(quorum=spec.quorum - 1, node_timeout_ns=self._time_for_others_ns())
-                    yield Try(
+                    yield Attempt(
                         others, rest.arguments(votes.token), (1 << len(engine.nodes)) - 1 - (1 << first)
                     )
                     both = combined(votes, others)

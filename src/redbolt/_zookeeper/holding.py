@@ -51,7 +51,7 @@ class SessionLock(ZooKeeperBase):
         """Set ``waiter.granted``, unless the lock stays taken."""
         recipe.acquire(self._session, self._folder, self._rule, data, deadline_ns, waiter, self._keeps_folder)
 
-    def _give_back(self, contender: Contender) -> None:
+    def _release_lease(self, contender: Contender) -> None:
         recipe.release(contender)
 
     # ---- acquiring ----
@@ -137,7 +137,7 @@ class SessionLock(ZooKeeperBase):
         try:
             _drop(state, claim)
             if not contender.claims and not contender.ended:
-                yield partial(self._call, partial(self._give_back, contender))
+                yield partial(self._call, partial(self._release_lease, contender))
             elif contender.reason:
                 raise self._lost_error(contender.reason)
         except LockError as error:

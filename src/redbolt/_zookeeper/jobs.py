@@ -82,7 +82,7 @@ class _OnceLock(SessionLock):
     def _note_success(self) -> None:
         self._succeeded = True
 
-    def _give_back(self, contender: Contender) -> None:
+    def _release_lease(self, contender: Contender) -> None:
         period, began_ms, due_ms = self._period, contender.created_ms, self._due_ms
         free_ms = began_ms + period.least
         if self._succeeded and period.due:
@@ -98,7 +98,7 @@ class _OnceLock(SessionLock):
             outcome = contender.session.persist(partial(contender.session.ask, write))[-1]
         except Unavailable as error:
             outcome = error
-        super()._give_back(contender)
+        super()._release_lease(contender)
         if isinstance(outcome, Exception):
             raise ReleaseUnconfirmed(f"the run of {quoted(self.name)} may not be recorded: {outcome!r}")
 

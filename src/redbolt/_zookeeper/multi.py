@@ -9,7 +9,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Operations, acquire_all, release_all
 from redbolt._holders.released_at_end import report_release_error
-from redbolt._holders.together import Together
+from redbolt._holders.together import MultiLockBase
 from redbolt._zookeeper.holding import SessionLock
 from redbolt.errors import LockError
 
@@ -18,8 +18,8 @@ __all__ = ["MultiBase"]
 L = TypeVar("L", bound=SessionLock)
 
 
-class MultiBase(Together[L]):
-    """Several locks on ZooKeeper as one; see `Together`."""
+class MultiBase(MultiLockBase[L]):
+    """Several locks on ZooKeeper as one; see `MultiLockBase`."""
 
     __slots__ = ()
 

@@ -25,7 +25,7 @@ from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed
 
 __all__ = [
     "Contender",
-    "Place",
+    "Position",
     "Rule",
     "Waiter",
     "acquire",
@@ -49,7 +49,7 @@ class _CreateContainer(Create2):  # type: ignore[misc]
     type = 19
 
 
-class Place(NamedTuple):
+class Position(NamedTuple):
     """A node in the folder of a lock: its number, its kind and its name."""
 
     number: int
@@ -70,12 +70,12 @@ class Rule(NamedTuple):
     behind: frozenset[str]
     permits: int = 1
 
-    def rivals(self, places: list[Place]) -> list[Place]:
+    def rivals(self, places: list[Position]) -> list[Position]:
         """Those that it may have to wait for."""
         kinds = {"lock", "write", "read"} if self.kind == "lock" else self.behind
         return [one for one in places if ("write" if one.kind == "lock" else one.kind) in kinds]
 
-    def free(self, places: list[Place]) -> int:
+    def free(self, places: list[Position]) -> int:
         """How many permits these contenders leave."""
         return max(0, self.permits - len(self.rivals(places)))
 
@@ -186,17 +186,17 @@ def folder_of(root: str, name: str | bytes) -> str:
     return f"{root}/{quote(name, safe=':@,~ ').replace('.', '%2E')}"
 
 
-def contenders(session: Session, folder: str, until_ns: int) -> list[Place]:
+def contenders(session: Session, folder: str, until_ns: int) -> list[Position]:
     """All nodes of a lock, in the order in which they came."""
     return _places(session.children(folder, until_ns))
 
 
-def _places(children: list[str]) -> list[Place]:
+def _places(children: list[str]) -> list[Position]:
     nodes = filter(None, map(_NODE.search, children))
-    return sorted([Place(int(node[3]), node[1] or _FOREIGN[node[2]], node.string) for node in nodes])
+    return sorted([Position(int(node[3]), node[1] or _FOREIGN[node[2]], node.string) for node in nodes])
 
 
-def queue_of(session: Session, folder: str, until_ns: int) -> tuple[list[Place], bytes, int]:
+def queue_of(session: Session, folder: str, until_ns: int) -> tuple[list[Position], bytes, int]:
     """The contenders, and the data and time of creation of the first."""
     places = contenders(session, folder, until_ns)
     for at, place in enumerate(places):
@@ -298,7 +298,7 @@ def _make_folder(session: Session, folder: str, permanent: bool, until_ns: int) 
         pass
 
 
-def _before(me: Contender, places: list[Place]) -> list[Place]:
+def _before(me: Contender, places: list[Position]) -> list[Position]:
     """Find the path of a contender, and return those before it."""
     for at, place in enumerate(places):
         if place.name.startswith(me.mark):
@@ -323,7 +323,7 @@ def _confirm(me: Contender, stat: Any, until_ns: int) -> None:
     me.fence, me.created_ms = stat.czxid, stat.ctime
 
 
-def _wait(me: Contender, rivals: list[Place], rule: Rule, deadline_ns: int | None, waiter: Waiter) -> None:
+def _wait(me: Contender, rivals: list[Position], rule: Rule, deadline_ns: int | None, waiter: Waiter) -> None:
     """Wait until the contenders before have changed."""
     session = me.session
     until_ns = now_ns() + _CHECK_NS if deadline_ns is None else min(deadline_ns, now_ns() + _CHECK_NS)

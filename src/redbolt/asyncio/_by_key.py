@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from redbolt._engine import Votes
-from redbolt._engine.drivers import drive
+from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import LoopEngine
 from redbolt._operations.by_key import ByKey
 from redbolt.retry import Retry
@@ -27,7 +27,7 @@ async def acquire_by_key(
     """As `ByKey.acquire`, in the running task."""
     mine: list[Votes] = []
     try:
-        got = await drive(
+        got = await run_async(
             by_key.taking(engine, engine.tracker, key, lease_ms, retry, mine), engine, by_key.client_error
         )
         return result(mine[-1] if got else None)

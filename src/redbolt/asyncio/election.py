@@ -107,7 +107,7 @@ class Leader(LeaderBase):
                 try:
                     await self._lead()
                 finally:
-                    await self._give_back()
+                    await self._release_lease()
                     self._ending = False
                     self._released.set()
             if self._task is not None:
@@ -161,7 +161,7 @@ class Leader(LeaderBase):
         self._changed.set()
         self._changed.clear()
 
-    async def _give_back(self) -> None:
+    async def _release_lease(self) -> None:
         try:
             await self.lock.release()
         except LockError as error:

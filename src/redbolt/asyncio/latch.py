@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import drive
+from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.counts import Counted, count_down, read_count, set_count, wait_until_open
+from redbolt._lock.counts import CounterBase, count_down, read_count, set_count, wait_until_open
 from redbolt._profile.redisson import LatchLayout
 
 __all__ = ["CountDownLatch"]
@@ -16,7 +16,7 @@ class _CountLock(AsyncLock):
     _layout = LatchLayout
 
 
-class CountDownLatch(Counted):
+class CountDownLatch(CounterBase):
     """Tasks and processes wait until others have counted down to zero; see `redbolt.CountDownLatch`.
 
     Args:
@@ -40,7 +40,7 @@ class CountDownLatch(Counted):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(set_count(lock._backend, engine, count), engine, lock._client_error)
+        return await run_async(set_count(lock._lock_state, engine, count), engine, lock._client_error)
 
     async def count_down(self) -> int:
         """Lower the count by one, and return what is left. At zero, all who wait go on.
@@ -50,7 +50,7 @@ class CountDownLatch(Counted):
                 known whether the count was lowered.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(count_down(lock._backend, engine), engine, lock._client_error)
+        return await run_async(count_down(lock._lock_state, engine), engine, lock._client_error)
 
     async def count(self) -> int:
         """Ask the server for the count; 0 if the latch is open.
@@ -59,7 +59,7 @@ class CountDownLatch(Counted):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(read_count(lock._backend, engine), engine, lock._client_error)
+        return await run_async(read_count(lock._lock_state, engine), engine, lock._client_error)
 
     async def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the count is zero.
@@ -76,6 +76,6 @@ class CountDownLatch(Counted):
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
         options = lock._acquire_options(None, None, timeout, None, {})
-        return await drive(
-            wait_until_open(lock._backend, engine, engine.tracker, options), engine, lock._client_error
+        return await run_async(
+            wait_until_open(lock._lock_state, engine, engine.tracker, options), engine, lock._client_error
         )

@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 from typing import Any, overload
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import drive
+from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
@@ -85,7 +85,7 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await drive(self._unlock(engine, resource, token), engine, self._client_error)
+        return await run_async(self._unlock(engine, resource, token), engine, self._client_error)
 
     @overload
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> Coroutine[Any, Any, bool]: ...
@@ -116,4 +116,6 @@ class RedLock(QuorumLock, Lock):
 
     async def _extend_by_token(self, resource: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
         engine = loop_engine(self._engine)
-        return await drive(self._extend_resource(engine, resource, token, ttl_ms), engine, self._client_error)
+        return await run_async(
+            self._extend_resource(engine, resource, token, ttl_ms), engine, self._client_error
+        )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbolt._engine.drivers import drive
+from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt.asyncio._by_key import acquire_by_key
 from redbolt.locker import Keys, token_of
@@ -61,7 +61,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await drive(self._release(engine, key, token), engine, self._client_error)
+        return await run_async(self._release(engine, key, token), engine, self._client_error)
 
     async def extend(self, key: str | bytes, token: str | bytes, seconds: float) -> bool:
         """Set the remaining time of the lease on a key.
@@ -79,4 +79,4 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await drive(self._extend(engine, key, token, seconds), engine, self._client_error)
+        return await run_async(self._extend(engine, key, token, seconds), engine, self._client_error)

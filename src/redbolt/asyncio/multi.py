@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import drive
+from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import LoopEngine
 from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.calls import await_calls
@@ -59,7 +59,7 @@ class MultiLock(MultiBase[AsyncLock]):
         return [lock._awaiting() for lock in self.locks]
 
     def _members(self, callers: list[Caller], group: Sequence[int]) -> tuple[LoopEngine, list[Member]]:
-        found = [Member(self.locks[index]._backend, *callers[index][:2]) for index in group]
+        found = [Member(self.locks[index]._lock_state, *callers[index][:2]) for index in group]
         return callers[group[0]][2], found
 
     def acquire(
@@ -80,11 +80,11 @@ class MultiLock(MultiBase[AsyncLock]):
 
         def at_once(group: Group) -> Coroutine[Any, Any, bool]:
             engine, members = self._members(callers, group)
-            return drive(take_at_once(engine, members), engine, self._client_error)
+            return run_async(take_at_once(engine, members), engine, self._client_error)
 
         def refreshed(index: int, age_ns: int) -> Coroutine[Any, Any, bool]:
             engine = callers[index][2]
-            return drive(refresh(engine, every[index], age_ns), engine, self._client_error)
+            return run_async(refresh(engine, every[index], age_ns), engine, self._client_error)
 
         _, every = self._members(callers, range(len(locks)))
         operations = Operations(
@@ -107,7 +107,7 @@ class MultiLock(MultiBase[AsyncLock]):
 
         def at_once(group: Group) -> Coroutine[Any, Any, bool]:
             engine, members = self._members(callers, group)
-            return drive(release_at_once(engine, members), engine, self._client_error)
+            return run_async(release_at_once(engine, members), engine, self._client_error)
 
         return await_calls(
             release_all(self.groups, at_once, lambda index: locks[index]._released(callers[index]))

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Self
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import drive
+from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.released_at_end import AsyncReleasedAtEnd
 from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.counts import Counted, add_permits, read_permits, set_permits, take_permits
+from redbolt._lock.counts import CounterBase, add_permits, read_permits, set_permits, take_permits
 from redbolt._profile.redisson import CountLayout
 from redbolt.errors import LockTimeout
 
@@ -20,7 +20,7 @@ class _CountLock(AsyncLock):
     _layout = CountLayout
 
 
-class PlainSemaphore(AsyncReleasedAtEnd, Counted):
+class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
     """A number of permits that tasks and processes take and give back. A permit has no holder and no lease:
     if a program dies, its permits are gone until somebody calls `release`. Prefer `Semaphore`, unless you
     share this one with Redisson's RSemaphore.
@@ -43,7 +43,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, Counted):
             ValueError, TypeError: there must be at least one; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(set_permits(lock._backend, engine, permits), engine, lock._client_error)
+        return await run_async(set_permits(lock._lock_state, engine, permits), engine, lock._client_error)
 
     async def acquire(
         self, count: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -61,8 +61,8 @@ class PlainSemaphore(AsyncReleasedAtEnd, Counted):
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
-        return await drive(
-            take_permits(lock._backend, engine, engine.tracker, options, count), engine, lock._client_error
+        return await run_async(
+            take_permits(lock._lock_state, engine, engine.tracker, options, count), engine, lock._client_error
         )
 
     async def release(self, count: int = 1) -> int:
@@ -74,7 +74,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, Counted):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(add_permits(lock._backend, engine, count), engine, lock._client_error)
+        return await run_async(add_permits(lock._lock_state, engine, count), engine, lock._client_error)
 
     async def available(self) -> int:
         """Ask the server how many permits are free.
@@ -83,11 +83,11 @@ class PlainSemaphore(AsyncReleasedAtEnd, Counted):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await drive(read_permits(lock._backend, engine), engine, lock._client_error)
+        return await run_async(read_permits(lock._lock_state, engine), engine, lock._client_error)
 
     async def __aenter__(self) -> Self:
         if not await self.acquire():
             raise self._lock._client_error(
-                LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._backend.key)
+                LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._lock_state.key)
             )
         return self

@@ -14,7 +14,7 @@ from redis.asyncio import Redis
 from redis.exceptions import LockError, LockNotOwnedError
 
 from redbolt._engine import Votes
-from redbolt._engine.drivers import drive
+from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
@@ -101,7 +101,7 @@ class AsyncLock(Common[Redis]):
         engine = loop_engine(self._engine)  # now: a discarded coroutine may end outside its loop
         maybe = token is None
         if not maybe:
-            await drive(self._conclude(value, engine), engine)
+            await run_async(self._conclude(value, engine), engine)
         try:
             while not await self.do_acquire(value):
                 maybe = False
@@ -282,7 +282,7 @@ class AsyncLock(Common[Redis]):
         if votes.verdict != UNDECIDED:
             return votes
         try:
-            return await drive(self._ask(question, engine, votes), engine)
+            return await run_async(self._ask(question, engine, votes), engine)
         except self._fault as error:
             first = error
         return await self._insist(first, lambda after: self._ask(question, engine), engine)
@@ -302,7 +302,7 @@ class AsyncLock(Common[Redis]):
                 first = False
                 raise error
             try:
-                return await drive(again(error), engine)
+                return await run_async(again(error), engine)
             except self._fault as another:
                 error = another
                 raise

@@ -19,7 +19,7 @@ from redis.exceptions import LockError
 from redbolt._base.clock import now_ns
 from redbolt._base.redirects import redirect, redirects
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Ask, Sender, Sleep, Step, Try
+from redbolt._engine.drivers import Attempt, Round, Sender, Sleep, Step
 from redbolt._operations.release import after_hang_up
 from redbolt._redis.commands import (
     ACQUIRE,
@@ -202,7 +202,7 @@ class Common(ABC, Generic[C]):
             yield from self._wait_while(engine.unavailable, _MOMENT_NS)
         votes = engine.votes()
         try:
-            yield Try(votes, arguments)
+            yield Attempt(votes, arguments)
         except BaseException:
             if votes.verdict == GRANTED:
                 engine.undo(arguments[0], token)
@@ -221,7 +221,7 @@ class Common(ABC, Generic[C]):
         command, args = question
         if votes is None:
             votes = engine.votes()
-            yield Ask(votes, command, self._key(), args, 1, self._limit_ns)
+            yield Round(votes, command, self._key(), args, 1, self._limit_ns)
             if votes.verdict != UNDECIDED:
                 return votes
         if scripted := after_hang_up(question, votes):
