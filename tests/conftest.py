@@ -24,7 +24,7 @@ from tests.support.clients import Client, eventually, fd_count, thread_count
 from tests.support.event_loops import LOOPS
 from tests.support.resp import OK
 from tests.support.tasks import Tasks
-from tests.support.waiting import FACES
+from tests.support.waiting import LOCK_TYPES
 
 pytest_plugins = ["tests.support.selection", "tests.support.real_time"]
 
@@ -35,11 +35,11 @@ SERVERS = {"valkey": None, "redis": "redis-server"}
 asyncio.constants.DEBUG_STACK_DEPTH = 2
 
 
-def _engine_line(kind: str) -> str:
+def _engine_line(engine_kind: str) -> str:
     try:
-        return str(choose(kind))
+        return str(choose(engine_kind))
     except ImportError as error:
-        return f"{kind} MISSING ({error})"
+        return f"{engine_kind} MISSING ({error})"
 
 
 def pytest_report_header() -> list[str]:
@@ -56,7 +56,7 @@ if (
 
 
 @pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> str:
+def engine_kind(request: pytest.FixtureRequest) -> str:
     """Each engine in turn. A missing engine is an error, not a skip, so that its tests are never left out."""
     name: str = request.param
     choose(name)
@@ -134,33 +134,33 @@ def valkey(valkeys: LocalNodes) -> LocalNode:
     return valkeys[0]
 
 
-@pytest.fixture(params=FACES)
-def place(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
+@pytest.fixture(params=LOCK_TYPES)
+def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
     """The servers for each kind of lock for tasks in turn. Tests for threads define their own fixture."""
-    with Tasks(request.param, kind, list(valkeys)) as made:
+    with Tasks(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
 @pytest.fixture
-def plain(kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
-    """Like `place`, but only for a `redbolt.asyncio.Lock`."""
-    with Tasks("Lock", kind, list(valkeys)) as made:
+def plain(engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
+    """Like `deployment`, but only for a `redbolt.asyncio.Lock`."""
+    with Tasks("Lock", engine_kind, list(valkeys)) as made:
         yield made
 
 
 @pytest.fixture
-def reentrant(kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
-    """Like `place`, but only for a `redbolt.asyncio.ReentrantLock`."""
-    with Tasks("ReentrantLock", kind, list(valkeys)) as made:
+def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
+    """Like `deployment`, but only for a `redbolt.asyncio.ReentrantLock`."""
+    with Tasks("ReentrantLock", engine_kind, list(valkeys)) as made:
         yield made
 
 
 @pytest.fixture
-def engine_of(kind: str) -> Callable[..., Engine]:
+def engine_of(engine_kind: str) -> Callable[..., Engine]:
     """Make an engine for some URLs: ``engine_of(url, ...)``."""
 
     def make(*urls: str) -> Engine:
-        return engine_for(tuple(redbolt.Node.from_url(url) for url in urls), kind)
+        return engine_for(tuple(redbolt.Node.from_url(url) for url in urls), engine_kind)
 
     return make
 
@@ -223,8 +223,8 @@ def _agents_running(_five_valkeys: LocalNodes) -> None:
     that reports lost leases end sooner than usual.
     """
     pytest.MonkeyPatch().setattr(losses, "_LINGER_NS", 20_000_000)
-    for kind in KINDS:
-        lock = redbolt.Lock(_five_valkeys[0].url, "warm-up", engine=kind)
+    for engine_kind in KINDS:
+        lock = redbolt.Lock(_five_valkeys[0].url, "warm-up", engine=engine_kind)
         lock.acquire()
         lock.release()
         redbolt.close()  # hands its connections to the agent

@@ -128,11 +128,13 @@ class Server(threading.Thread):
                 pass
 
 
-def ask(kind: str, path: Path, number: int, command: Command) -> tuple[int, str]:
+def ask(engine_kind: str, path: Path, number: int, command: Command) -> tuple[int, str]:
     """Send a command with a new engine, and return its vote and the text of the vote."""
-    name = path.with_name(f"{kind} {number}")  # a new path, so that the engine knows nothing of the server
+    name = path.with_name(
+        f"{engine_kind} {number}"
+    )  # a new path, so that the engine knows nothing of the server
     name.symlink_to(path)
-    engine = engine_for((Node(path=str(name)),), kind)
+    engine = engine_for((Node(path=str(name)),), engine_kind)
     votes = engine.votes()
     if command.tries:
         engine.attempt(votes, KEY, TOKEN, 10_000, 1, 0, LIMIT_NS, command, ARGS[command])
@@ -157,7 +159,10 @@ def main() -> int:
             command, data = rng.choice(list(ARGS)), answer(rng)
             cuts = sorted(rng.sample(range(len(data) + 1), min(len(data), rng.choice((0, 0, 1, 2, 5)))))
             server.pieces = [data[start:stop] for start, stop in itertools.pairwise([0, *cuts, len(data)])]
-            said = {kind: ask(kind, path, seed - first, command) for kind in ("native", "pure")}
+            said = {
+                engine_kind: ask(engine_kind, path, seed - first, command)
+                for engine_kind in ("native", "pure")
+            }
             seen[("open", "yes", "no", "fault")[said["native"][0]]] += 1
             if len({vote for vote, _ in said.values()} | {OPEN}) > 2:
                 print(f"seed {seed}: {command.name} was answered {server.pieces}, and that is {said}")

@@ -41,19 +41,19 @@ def proxies(_five_valkeys: LocalNodes) -> Iterator[Sequence[FaultProxy]]:
         proxy.close()
 
 
-@pytest.mark.parametrize(("face", "operation"), cells(), ids=lambda word: word.replace(" ", "-"))
+@pytest.mark.parametrize(("lock_type", "operation"), cells(), ids=lambda word: word.replace(" ", "-"))
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("loop_kind", LOOPS)
 def test_a_call_cancelled_at_any_await_leaves_nothing_behind(
-    kind: str,
+    engine_kind: str,
     loop_kind: str,
     path: str,
-    face: str,
+    lock_type: str,
     operation: str,
     valkeys: LocalNodes,
     proxies: Sequence[FaultProxy],
 ) -> None:
-    cell = Cell(face, operation, kind, loop_kind, valkeys, proxies if path == "delayed" else ())
+    cell = Cell(lock_type, operation, engine_kind, loop_kind, valkeys, proxies if path == "delayed" else ())
     for rounds in range(1, ROUNDS + 1):
         figures = cell.run(CANCELS)
         assert figures.cancels == rounds * CANCELS
@@ -65,13 +65,13 @@ def test_a_call_cancelled_at_any_await_leaves_nothing_behind(
 @pytest.mark.parametrize("count", [1, 5])
 @pytest.mark.parametrize("loop_kind", LOOPS)
 def test_a_cancelled_release_that_did_not_come_through_is_called_again(
-    kind: str, loop_kind: str, valkeys: LocalNodes, proxies: Sequence[FaultProxy], count: int
+    engine_kind: str, loop_kind: str, valkeys: LocalNodes, proxies: Sequence[FaultProxy], count: int
 ) -> None:
     servers, between = list(valkeys)[:count], proxies[:count]
 
     @on_loop
     async def use(loop_kind: str) -> None:
-        lock = client(between, kind)()
+        lock = client(between, engine_kind)()
         assert await lock.acquire()
         await soon(lambda: None not in found(servers), what="every server has the key")
         for proxy in between:
@@ -125,12 +125,12 @@ def servers(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[LocalNo
     return list(valkeys)[:count]
 
 
-def client(servers: Sequence[Any], kind: str) -> LockAt:
+def client(servers: Sequence[Any], engine_kind: str) -> LockAt:
     """A function that makes locks, which share their connections."""
     urls = [server.url for server in servers]
 
     def lock(name: str = "name", timeout: float = 10, **options: Any) -> Lock:
-        options = {"engine": kind, "node_timeout": LIMIT, **options}
+        options = {"engine": engine_kind, "node_timeout": LIMIT, **options}
         if len(urls) == 1:
             return Lock(urls[0], name, timeout, **options)
         return RedLock(urls, name, timeout, **options)
@@ -146,9 +146,9 @@ def found(servers: Sequence[Any], key: str = "name") -> set[Any]:
 # redis/redis-py 3847
 @pytest.mark.slow
 def test_a_lock_can_be_released_after_a_cancelled_release(
-    kind: str, loop_kind: str, servers: list[LocalNode]
+    engine_kind: str, loop_kind: str, servers: list[LocalNode]
 ) -> None:
-    a = client(servers, kind)
+    a = client(servers, engine_kind)
 
     @on_loop
     async def use(loop_kind: str) -> None:
@@ -179,10 +179,10 @@ def test_a_lock_can_be_released_after_a_cancelled_release(
 # redis/redis-py 2665, 2624
 @pytest.mark.slow
 def test_a_cancelled_command_left_its_reply_for_the_next_caller(
-    kind: str, loop_kind: str, servers: list[LocalNode]
+    engine_kind: str, loop_kind: str, servers: list[LocalNode]
 ) -> None:
     proxies = [FaultProxy(server) for server in servers]
-    a = client(proxies, kind)
+    a = client(proxies, engine_kind)
 
     async def acquire(lock: Lock) -> tuple[bool, bool]:
         granted = await lock.acquire(blocking=False)
@@ -224,10 +224,10 @@ def test_a_cancelled_command_left_its_reply_for_the_next_caller(
 # joanvila/aioredlock PR 96, 59, 64
 @pytest.mark.parametrize("everything", [False, True])
 def test_cleanup_of_a_failed_acquire_ran_in_the_background_after_the_client_was_closed(
-    kind: str, loop_kind: str, servers: list[LocalNode], everything: bool
+    engine_kind: str, loop_kind: str, servers: list[LocalNode], everything: bool
 ) -> None:
     quorum = {"quorum": 5} if len(servers) > 1 else {}
-    a = client(servers, kind)
+    a = client(servers, engine_kind)
     raw(servers[0], "SET", "name", "B", "PX", 60_000)  # the others, if there are any, vote yes
 
     @on_loop
@@ -257,9 +257,9 @@ def test_cleanup_of_a_failed_acquire_ran_in_the_background_after_the_client_was_
 @pytest.mark.timing
 @pytest.mark.parametrize("way", ["timeout", "wait_for", "group"])
 def test_the_release_used_the_cancelled_context_of_its_caller(
-    kind: str, loop_kind: str, servers: list[LocalNode], way: str
+    engine_kind: str, loop_kind: str, servers: list[LocalNode], way: str
 ) -> None:
-    a = client(servers, kind)
+    a = client(servers, engine_kind)
 
     async def body() -> None:
         async with a():
@@ -294,9 +294,9 @@ def test_the_release_used_the_cancelled_context_of_its_caller(
 @pytest.mark.slow
 @pytest.mark.timing
 def test_who_waited_in_vain_got_the_error_of_the_deadline(
-    kind: str, loop_kind: str, servers: list[LocalNode]
+    engine_kind: str, loop_kind: str, servers: list[LocalNode]
 ) -> None:
-    a = client(servers, kind)
+    a = client(servers, engine_kind)
     for server in servers:
         raw(server, "SET", "name", "B", "PX", 60_000)
 

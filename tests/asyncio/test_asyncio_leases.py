@@ -39,8 +39,8 @@ Clock = Callable[[float], None]
 
 
 @pytest.fixture
-def cut(kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
-    with Cut("RedLock", kind, list(valkeys)) as made:
+def cut(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+    with Cut("RedLock", engine_kind, list(valkeys)) as made:
         yield made
 
 
@@ -59,8 +59,8 @@ async def renewed(lease: Lease, times: int) -> None:
 class Witness:
     """A lock that is renewed, and is due after those that were acquired before it."""
 
-    def __init__(self, place: Tasks) -> None:
-        self.lock = place.lock("witness", timeout=None)
+    def __init__(self, deployment: Tasks) -> None:
+        self.lock = deployment.lock("witness", timeout=None)
         self.lease: Lease
 
     async def __aenter__(self) -> Witness:
@@ -78,9 +78,9 @@ class Witness:
         await renewed(self.lease, seen + 1)
 
 
-def delete(place: Tasks) -> None:
+def delete(deployment: Tasks) -> None:
     """Delete the key on all servers."""
-    for server in place.servers:
+    for server in deployment.servers:
         raw(server, "DEL", NAME)
 
 
@@ -88,74 +88,74 @@ def delete(place: Tasks) -> None:
 
 
 @in_tasks
-async def test_without_a_timeout_it_is_renewed(place: Tasks, clock: Clock, loop_kind: str) -> None:
-    async with place.lock(timeout=None) as lock:
+async def test_without_a_timeout_it_is_renewed(deployment: Tasks, clock: Clock, loop_kind: str) -> None:
+    async with deployment.lock(timeout=None) as lock:
         lease = lease_of(lock)
         for number in (1, 2, 3):
-            age(place)
+            age(deployment)
             clock(8)
             assert renewals(lease) == number - 1
             clock(2.1)
             await renewed(lease, number)
-            await soon(lambda: is_young(place))
+            await soon(lambda: is_young(deployment))
             assert 29 - SLACK < lock.left() < 30
         assert await lock.owned()
         assert await refused(lock)
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_with_a_timeout_it_is_not(place: Tasks, clock: Clock) -> None:
-    async with place.lock(timeout=30) as lock, Witness(place) as witness:
+async def test_with_a_timeout_it_is_not(deployment: Tasks, clock: Clock) -> None:
+    async with deployment.lock(timeout=30) as lock, Witness(deployment) as witness:
         assert lease_of(lock).renewal is None
         await witness.sees_a_renewal(clock)
         assert lock.left() < 20
 
 
-async def _ends(place: Tasks, clock: Clock, lease: Lease) -> None:
+async def _ends(deployment: Tasks, clock: Clock, lease: Lease) -> None:
     """Check that a lease is not renewed any more."""
     before = renewals(lease)
-    age(place)
-    async with Witness(place) as witness:
+    age(deployment)
+    async with Witness(deployment) as witness:
         await witness.sees_a_renewal(clock)
         await witness.sees_a_renewal(clock)
     assert renewals(lease) == before
-    assert all(raw(server, "PTTL", NAME) <= 12_000 for server in place.servers)
+    assert all(raw(server, "PTTL", NAME) <= 12_000 for server in deployment.servers)
 
 
 @in_tasks
-async def test_it_ends_with_the_release(place: Tasks, clock: Clock) -> None:
-    lock = place.lock(timeout=None)
+async def test_it_ends_with_the_release(deployment: Tasks, clock: Clock) -> None:
+    lock = deployment.lock(timeout=None)
     await lock.acquire()
     lease = lease_of(lock)
     await lock.release()
-    async with Witness(place) as witness:
+    async with Witness(deployment) as witness:
         await witness.sees_a_renewal(clock)
     assert renewals(lease) == 0
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-@pytest.mark.parametrize("face", ["Lock", "RedLock"])
+@pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
 @pytest.mark.parametrize("owned", [True, False], ids=["of the task", "of all tasks"])
 @in_tasks
 async def test_it_ends_with_the_lock_object(
-    kind: str, face: str, owned: bool, valkeys: LocalNodes, clock: Clock
+    engine_kind: str, lock_type: str, owned: bool, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    with Tasks(face, kind, list(valkeys)) as place:
-        lock: AnyLock | None = place.lock(timeout=None, thread_local=owned)
+    with Tasks(lock_type, engine_kind, list(valkeys)) as deployment:
+        lock: AnyLock | None = deployment.lock(timeout=None, thread_local=owned)
         assert lock is not None
         await lock.acquire()
         lease = lease_of(lock)
         lock = None
         gc.collect()
-        await _ends(place, clock, lease)
+        await _ends(deployment, clock, lease)
 
 
 @pytest.mark.parametrize("keeps", [True, False], ids=["kept", "forgotten"])
 @in_tasks
-async def test_it_ends_with_the_task(place: Tasks, clock: Clock, keeps: bool, loop_kind: str) -> None:
+async def test_it_ends_with_the_task(deployment: Tasks, clock: Clock, keeps: bool, loop_kind: str) -> None:
     """Also if the finished task is still referenced. The lock object exists all the time."""
-    lock, leases = place.lock(timeout=None), []
+    lock, leases = deployment.lock(timeout=None), []
 
     async def work() -> None:
         await lock.acquire()
@@ -168,18 +168,18 @@ async def test_it_ends_with_the_task(place: Tasks, clock: Clock, keeps: bool, lo
         task = None
         gc.collect()
     await turns()
-    await _ends(place, clock, leases[0])
+    await _ends(deployment, clock, leases[0])
     assert task is None or task.done()
     assert lock.lease is None
 
 
-@pytest.mark.parametrize("face", ["Lock", "RedLock"])
+@pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
 @in_tasks
 async def test_the_hold_of_all_tasks_outlives_the_one(
-    kind: str, face: str, valkeys: LocalNodes, clock: Clock
+    engine_kind: str, lock_type: str, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    with Tasks(face, kind, list(valkeys)) as place:
-        lock = place.lock(timeout=None, thread_local=False)
+    with Tasks(lock_type, engine_kind, list(valkeys)) as deployment:
+        lock = deployment.lock(timeout=None, thread_local=False)
         await otherwise(lock.acquire)
         gc.collect()
         await turns()
@@ -187,13 +187,15 @@ async def test_the_hold_of_all_tasks_outlives_the_one(
         await renewed(lease_of(lock), 1)
         assert lock.held
         await lock.release()
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_a_lease_that_was_handed_on_is_renewed_for_the_next_task(place: Tasks, clock: Clock) -> None:
+async def test_a_lease_that_was_handed_on_is_renewed_for_the_next_task(
+    deployment: Tasks, clock: Clock
+) -> None:
     """The renewal does not end with the first task."""
-    first, second = Hand(place.lock(timeout=None)), Hand(place.lock(timeout=None))
+    first, second = Hand(deployment.lock(timeout=None)), Hand(deployment.lock(timeout=None))
     await first.inside()
     await second.in_line()
     await first.let_go()
@@ -203,13 +205,15 @@ async def test_a_lease_that_was_handed_on_is_renewed_for_the_next_task(place: Ta
     await renewed(lease, 1)
     assert lease.held
     await second.let_go()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_it_is_held_for_so_long_at_most(place: Tasks, clock: Clock) -> None:
+async def test_it_is_held_for_so_long_at_most(deployment: Tasks, clock: Clock) -> None:
     told: list[str] = []
-    lock = place.lock(timeout=12, renew=True, max_hold=24, on_lost=lambda lease, reason: told.append(reason))
+    lock = deployment.lock(
+        timeout=12, renew=True, max_hold=24, on_lost=lambda lease, reason: told.append(reason)
+    )
     await lock.acquire()
     lease = lease_of(lock)
     for number in (1, 2, 3):
@@ -229,9 +233,9 @@ async def test_it_is_held_for_so_long_at_most(place: Tasks, clock: Clock) -> Non
 
 
 @in_tasks
-async def test_a_loss_is_waited_for(place: Tasks, clock: Clock, loop_kind: str) -> None:
+async def test_a_loss_is_waited_for(deployment: Tasks, clock: Clock, loop_kind: str) -> None:
     """The task that holds the lock can wait, and so can others."""
-    lock = place.lock(timeout=None)
+    lock = deployment.lock(timeout=None)
     await lock.acquire()
     lost, until_ns = lock.lost, lease_of(lock).valid_until_ns
     assert isinstance(lost, Lost)
@@ -239,7 +243,7 @@ async def test_a_loss_is_waited_for(place: Tasks, clock: Clock, loop_kind: str) 
     assert lost.reason == ""
     waiting = [asyncio.create_task(one.wait()) for one in (lost, lock.lost, lease_of(lock).lost, lost)]
     await turns(5)
-    delete(place)
+    delete(deployment)
     assert not any(task.done() for task in waiting)
     clock(DUE)
     assert await asyncio.gather(*waiting) == [True] * 4
@@ -256,9 +260,9 @@ async def test_a_loss_is_waited_for(place: Tasks, clock: Clock, loop_kind: str) 
 
 
 @in_tasks
-async def test_a_lease_that_runs_out_is_waited_for(place: Tasks, clock: Clock, loop_kind: str) -> None:
+async def test_a_lease_that_runs_out_is_waited_for(deployment: Tasks, clock: Clock, loop_kind: str) -> None:
     """If the lease is extended meanwhile, it is lost later."""
-    lock = place.lock(timeout=10)
+    lock = deployment.lock(timeout=10)
     await lock.acquire()
     waiting = asyncio.create_task(lock.lost.wait())
     await turns(3)
@@ -269,13 +273,13 @@ async def test_a_lease_that_runs_out_is_waited_for(place: Tasks, clock: Clock, l
     clock(9.5)
     assert await asyncio.wait_for(waiting, 5 * SLACK) is True
     assert lock.lost.reason == RAN_OUT
-    delete(place)
+    delete(deployment)
 
 
 @pytest.mark.parametrize("timeout", [None, 30], ids=["renewed", "fixed"])
 @in_tasks
-async def test_a_release_ends_the_waiting(place: Tasks, timeout: float | None) -> None:
-    lock = place.lock(timeout=timeout)
+async def test_a_release_ends_the_waiting(deployment: Tasks, timeout: float | None) -> None:
+    lock = deployment.lock(timeout=timeout)
     await lock.acquire()
     lost = lock.lost
     waiting = [
@@ -286,16 +290,16 @@ async def test_a_release_ends_the_waiting(place: Tasks, timeout: float | None) -
     assert await asyncio.wait_for(asyncio.gather(*waiting), 5 * SLACK) == [False] * 3
     assert await lost.wait() is False
     assert await lock.lost.wait() is False  # there is no lease
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_a_hand_off_ends_the_waiting(place: Tasks) -> None:
+async def test_a_hand_off_ends_the_waiting(deployment: Tasks) -> None:
     """The next task gets another lease."""
-    lock = place.lock(timeout=None)
+    lock = deployment.lock(timeout=None)
     await lock.acquire()
     waiting = asyncio.create_task(lock.lost.wait())
-    other = Hand(place.lock(timeout=None))
+    other = Hand(deployment.lock(timeout=None))
     await other.in_line()
     await lock.release()
     assert (await other.inside()).held
@@ -304,8 +308,8 @@ async def test_a_hand_off_ends_the_waiting(place: Tasks) -> None:
 
 
 @in_tasks
-async def test_the_waiting_for_a_loss_has_a_limit(place: Tasks, clock: Clock) -> None:
-    async with place.lock(timeout=None) as lock:
+async def test_the_waiting_for_a_loss_has_a_limit(deployment: Tasks, clock: Clock) -> None:
+    async with deployment.lock(timeout=None) as lock:
         assert await lock.lost.wait(0) is False
         assert await lock.lost.wait(0.01) is False
         waiting = asyncio.create_task(lock.lost.wait(5))
@@ -368,20 +372,20 @@ class Told:
 @pytest.mark.parametrize("way", ["deleted", "ran out"])
 @in_tasks
 async def test_on_lost_is_called_once_in_the_event_loop(
-    place: Tasks, clock: Clock, form: str, way: str, loop_kind: str
+    deployment: Tasks, clock: Clock, form: str, way: str, loop_kind: str
 ) -> None:
     told = Told()
-    lock = place.lock(timeout=None if way == "deleted" else 30, on_lost=getattr(told, form))
+    lock = deployment.lock(timeout=None if way == "deleted" else 30, on_lost=getattr(told, form))
     await lock.acquire()
     lease = lease_of(lock)
     if way == "deleted":
-        delete(place)
+        delete(deployment)
         clock(DUE)
     else:
         clock(30)
     assert await told.once() == (lease, GONE if way == "deleted" else RAN_OUT)
     assert not lock.held
-    delete(place)
+    delete(deployment)
     with pytest.raises(LockLost):
         await lock.release()
     async with lock:
@@ -390,13 +394,13 @@ async def test_on_lost_is_called_once_in_the_event_loop(
 
 
 @in_tasks
-async def test_on_lost_is_not_called_for_a_released_lock(place: Tasks, clock: Clock) -> None:
+async def test_on_lost_is_not_called_for_a_released_lock(deployment: Tasks, clock: Clock) -> None:
     told = Told()
-    lock = place.lock(timeout=None, on_lost=told.note)
+    lock = deployment.lock(timeout=None, on_lost=told.note)
     for _ in range(3):
         async with lock:
             pass
-    async with Witness(place) as witness:
+    async with Witness(deployment) as witness:
         await witness.sees_a_renewal(clock)
     assert not told.calls
 
@@ -449,14 +453,16 @@ async def handed(lock: AnyLock) -> Lease:
 
 @pytest.mark.parametrize("other", [True, False], ids=["another object", "the same object"])
 @in_tasks
-async def test_a_lease_goes_to_another_task(place: Tasks, clock: Clock, other: bool, loop_kind: str) -> None:
+async def test_a_lease_goes_to_another_task(
+    deployment: Tasks, clock: Clock, other: bool, loop_kind: str
+) -> None:
     """The lease is renewed all the time, also after the first task has ended."""
-    first = place.lock(timeout=None)
+    first = deployment.lock(timeout=None)
     lease = await otherwise(lambda: handed(first))
     await turns()
     clock(DUE)
     await renewed(lease, 1)
-    lock = place.lock(timeout=None) if other else first
+    lock = deployment.lock(timeout=None) if other else first
     lock.adopt(lease)
     assert lock.lease is lease
     assert lock.held
@@ -464,12 +470,12 @@ async def test_a_lease_goes_to_another_task(place: Tasks, clock: Clock, other: b
     await renewed(lease, 2)
     assert await lock.owned()
     await lock.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_a_lease_can_be_handed_over_to_a_thread_and_back(place: Tasks, clock: Clock) -> None:
-    mine, theirs = place.lock(timeout=None), place.thread_lock(timeout=None)
+async def test_a_lease_can_be_handed_over_to_a_thread_and_back(deployment: Tasks, clock: Clock) -> None:
+    mine, theirs = deployment.lock(timeout=None), deployment.thread_lock(timeout=None)
     lease = await handed(mine)
 
     def work() -> Lease:
@@ -480,13 +486,13 @@ async def test_a_lease_can_be_handed_over_to_a_thread_and_back(place: Tasks, clo
         return lease.hand_over()
 
     assert await asyncio.to_thread(work) is lease
-    assert token_on(place.servers[0]) == lease.token
+    assert token_on(deployment.servers[0]) == lease.token
     mine.adopt(lease)
     clock(DUE)
     await renewed(lease, 1)
     await mine.release()
-    nothing_left(place.servers)
-    theirs_alone = place.thread_lock(timeout=30)
+    nothing_left(deployment.servers)
+    theirs_alone = deployment.thread_lock(timeout=30)
 
     def take() -> Lease:
         theirs_alone.acquire()
@@ -494,16 +500,18 @@ async def test_a_lease_can_be_handed_over_to_a_thread_and_back(place: Tasks, clo
         assert held is not None
         return held.hand_over()
 
-    fixed = place.lock(timeout=30)
+    fixed = deployment.lock(timeout=30)
     fixed.adopt(InBackground(take).result())
     assert fixed.held
     await fixed.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_an_adopted_lease_ends_with_the_task_that_has_adopted_it(place: Tasks, clock: Clock) -> None:
-    first = place.lock(timeout=None)
+async def test_an_adopted_lease_ends_with_the_task_that_has_adopted_it(
+    deployment: Tasks, clock: Clock
+) -> None:
+    first = deployment.lock(timeout=None)
     lease = await handed(first)
 
     async def work() -> None:
@@ -512,12 +520,12 @@ async def test_an_adopted_lease_ends_with_the_task_that_has_adopted_it(place: Ta
     task = asyncio.create_task(work())
     await task
     await turns()
-    await _ends(place, clock, lease)
+    await _ends(deployment, clock, lease)
 
 
 @in_tasks
-async def test_a_lease_cannot_be_adopted(place: Tasks, clock: Clock) -> None:
-    lock, other = place.lock(timeout=None), place.lock(timeout=None)
+async def test_a_lease_cannot_be_adopted(deployment: Tasks, clock: Clock) -> None:
+    lock, other = deployment.lock(timeout=None), deployment.lock(timeout=None)
     await lock.acquire()
     lease = lease_of(lock)
     with pytest.raises(LockError, match="was not handed over"):
@@ -526,12 +534,12 @@ async def test_a_lease_cannot_be_adopted(place: Tasks, clock: Clock) -> None:
         await otherwise(lambda: _hand_over(lease))
     lease.hand_over()
     with pytest.raises(ValueError, match="is not one of lock"):
-        place.lock("other").adopt(lease)
+        deployment.lock("other").adopt(lease)
     lock.adopt(lease)
     with pytest.raises(LockError, match="was not handed over"):
         await otherwise(lambda: _adopt(other, lease))
     lease.hand_over()
-    delete(place)
+    delete(deployment)
     clock(DUE)
     await soon(lambda: lease.lost_reason)
     with pytest.raises(LockLost, match=GONE):
@@ -559,12 +567,12 @@ async def test_who_holds_the_lock_adopts_no_other_lease(plain: Tasks) -> None:
 
 
 @in_tasks
-async def test_a_loss_is_reported_to_the_lock_that_adopted_the_lease(place: Tasks, clock: Clock) -> None:
+async def test_a_loss_is_reported_to_the_lock_that_adopted_the_lease(deployment: Tasks, clock: Clock) -> None:
     first, second = Told(), Told()
-    lease = await otherwise(lambda: handed(place.lock(timeout=None, on_lost=first.note)))
-    lock = place.lock(timeout=None, on_lost=second.note)
+    lease = await otherwise(lambda: handed(deployment.lock(timeout=None, on_lost=first.note)))
+    lock = deployment.lock(timeout=None, on_lost=second.note)
     lock.adopt(lease)
-    delete(place)
+    delete(deployment)
     clock(DUE)
     assert await second.once() == (lease, GONE)
     assert not first.calls
@@ -591,25 +599,25 @@ async def for_ever() -> None:
 
 
 @in_tasks
-async def test_a_guard_acquires_and_releases_the_lock(place: Tasks, loop_kind: str) -> None:
+async def test_a_guard_acquires_and_releases_the_lock(deployment: Tasks, loop_kind: str) -> None:
     for timeout in (None, 30):
-        lock = place.lock(timeout=timeout)
+        lock = deployment.lock(timeout=timeout)
         async with lock.guard() as lease:
             assert lease is lock.lease
             assert lock.held
             assert await refused(lock)
         assert lock.lease is None
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
         with pytest.raises(ZeroDivisionError):
             async with lock.guard():
                 1 / 0
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
     await no_cancel_is_left()
 
 
 @in_tasks
-async def test_a_guard_of_what_is_held(place: Tasks) -> None:
-    lock = place.lock()
+async def test_a_guard_of_what_is_held(deployment: Tasks) -> None:
+    lock = deployment.lock()
     async with lock:
         async with lock.guard() as lease:
             assert lease is lock.lease
@@ -623,7 +631,7 @@ async def test_a_guard_of_what_is_held(place: Tasks) -> None:
             async with lock.guard():
                 1 / 0
         assert lock.held
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
@@ -653,11 +661,11 @@ async def test_a_guard_that_cannot_begin(plain: Tasks, clock: Clock) -> None:
 WAYS = {"deleted": GONE, "ran out": RAN_OUT}
 
 
-async def lose(place: Tasks, way: str, clock: Clock) -> None:
+async def lose(deployment: Tasks, way: str, clock: Clock) -> None:
     """Make a lease be lost: its key is deleted, or it runs out."""
     await turns()
     if way == "deleted":
-        delete(place)
+        delete(deployment)
         clock(DUE)
     else:
         clock(30)
@@ -671,15 +679,15 @@ def timeout_for(way: str) -> float | None:
 @pytest.mark.parametrize("way", WAYS)
 @in_tasks
 async def test_the_body_is_cancelled_when_the_lease_is_lost(
-    place: Tasks, clock: Clock, way: str, held: bool, loop_kind: str
+    deployment: Tasks, clock: Clock, way: str, held: bool, loop_kind: str
 ) -> None:
-    lock = place.lock(timeout=timeout_for(way))
+    lock = deployment.lock(timeout=timeout_for(way))
     if held:
         await lock.acquire()
     seen: list[str] = []
     with pytest.raises(LockLost, match=f"was lost while its block ran: {WAYS[way]}") as caught:
         async with lock.guard():
-            losing = asyncio.create_task(lose(place, way, clock))
+            losing = asyncio.create_task(lose(deployment, way, clock))
             try:
                 await for_ever()
             except CancelledError:
@@ -691,11 +699,11 @@ async def test_the_body_is_cancelled_when_the_lease_is_lost(
     await no_cancel_is_left()
     await losing
     if held:
-        delete(place)
+        delete(deployment)
         with pytest.raises(LockLost):
             await lock.release()
     assert lock.lease is None
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
@@ -726,9 +734,9 @@ async def test_a_guard_reports_the_loss_if_its_body_swallows_the_cancellation(
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
 @in_tasks
-async def test_a_lease_that_is_lost_in_the_last_moment(place: Tasks, clock: Clock, held: bool) -> None:
+async def test_a_lease_that_is_lost_in_the_last_moment(deployment: Tasks, clock: Clock, held: bool) -> None:
     """The body ends before it can be cancelled."""
-    lock = place.lock(timeout=30)
+    lock = deployment.lock(timeout=30)
     if held:
         await lock.acquire()
     with pytest.raises(LockLost, match=f"was lost while its block ran: {RAN_OUT}"):
@@ -736,14 +744,14 @@ async def test_a_lease_that_is_lost_in_the_last_moment(place: Tasks, clock: Cloc
             await asyncio.sleep(0)
             clock(30)
     await no_cancel_is_left()
-    delete(place)
+    delete(deployment)
 
 
 @in_tasks
-async def test_a_lease_that_is_extended_is_not_lost(place: Tasks, clock: Clock) -> None:
-    async with place.lock(timeout=10).guard(), Witness(place):
+async def test_a_lease_that_is_extended_is_not_lost(deployment: Tasks, clock: Clock) -> None:
+    async with deployment.lock(timeout=10).guard(), Witness(deployment):
         pass
-    lock = place.lock(timeout=10)
+    lock = deployment.lock(timeout=10)
     async with lock.guard():
         await lock.extend(30, replace_ttl=True)
         clock(12)
@@ -776,8 +784,8 @@ async def test_a_guard_without_its_servers(cut: Cut, clock: Clock) -> None:
 
 
 @in_tasks
-async def test_a_cancellation_by_others_is_left_alone(place: Tasks, loop_kind: str) -> None:
-    lock = place.lock(timeout=None)
+async def test_a_cancellation_by_others_is_left_alone(deployment: Tasks, loop_kind: str) -> None:
+    lock = deployment.lock(timeout=None)
 
     async def work() -> None:
         async with lock.guard():
@@ -792,7 +800,7 @@ async def test_a_cancellation_by_others_is_left_alone(place: Tasks, loop_kind: s
         await task
     assert task.cancelled()
     assert task.cancelling() == 1
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
@@ -1018,7 +1026,7 @@ async def test_a_lock_released_in_its_guard(plain: Tasks) -> None:
     nothing_left(plain.servers)
 
 
-def test_a_guard_without_a_task(kind: str, valkeys: LocalNodes) -> None:
-    guard = Lock(valkeys[0].url, NAME, engine=kind).guard()
+def test_a_guard_without_a_task(engine_kind: str, valkeys: LocalNodes) -> None:
+    guard = Lock(valkeys[0].url, NAME, engine=engine_kind).guard()
     with pytest.raises(RuntimeError, match="belongs to a task"):
         guard.__aenter__().send(None)

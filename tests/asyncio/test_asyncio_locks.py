@@ -33,24 +33,24 @@ from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
 from tests.support.tasks import LIMIT, AnyLock, Cut, Hand, Tasks, in_tasks, lease_of, otherwise, refused
 from tests.support.waiters import nothing_left, writes
-from tests.support.waiting import FACES, NAME, OWNER
+from tests.support.waiting import LOCK_TYPES, NAME, OWNER
 
 NOT_OWNED = "it is not held by this caller"
 
 
-@pytest.fixture(params=FACES)
-def cut(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+@pytest.fixture(params=LOCK_TYPES)
+def cut(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
     """The servers of a lock, for each API class, which can be disconnected."""
-    with Cut(request.param, kind, list(valkeys)) as made:
+    with Cut(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
 class Quiet:
     """Checks that the servers of a place get no command that writes."""
 
-    def __init__(self, place: Tasks) -> None:
+    def __init__(self, deployment: Tasks) -> None:
         self._stack = ExitStack()
-        self._all = [self._stack.enter_context(Monitor(server)) for server in place.servers]
+        self._all = [self._stack.enter_context(Monitor(server)) for server in deployment.servers]
 
     def __enter__(self) -> Quiet:
         return self
@@ -63,23 +63,23 @@ class Quiet:
             self._stack.close()
 
 
-async def everywhere(place: Tasks) -> None:
+async def everywhere(deployment: Tasks) -> None:
     """Wait until each server has the key, also those that were not needed for the quorum."""
-    await soon(lambda: all(raw(server, "EXISTS", NAME) for server in place.servers))
+    await soon(lambda: all(raw(server, "EXISTS", NAME) for server in deployment.servers))
 
 
-def delete(place: Tasks) -> None:
+def delete(deployment: Tasks) -> None:
     """Delete the key on all servers."""
-    place.stranger.ask(["DEL", NAME])
+    deployment.stranger.ask(["DEL", NAME])
 
 
 # ---- every method, without errors ----
 
 
 @in_tasks
-async def test_what_a_holder_can_do(place: Tasks, loop_kind: str) -> None:
-    lock = place.lock()
-    assert repr(lock).startswith(f"<{place.face} b'{NAME}' on ")
+async def test_what_a_holder_can_do(deployment: Tasks, loop_kind: str) -> None:
+    lock = deployment.lock()
+    assert repr(lock).startswith(f"<{deployment.lock_type} b'{NAME}' on ")
     assert await lock.locked() is False
     assert await lock.owned() is False
     assert await lock.acquire() is True
@@ -101,35 +101,35 @@ async def test_what_a_holder_can_do(place: Tasks, loop_kind: str) -> None:
     assert await lock.acquire(token=f"{OWNER}mine") is True
     assert lease_of(lock).token == f"{OWNER}mine".encode()
     await lock.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
 async def test_acquire_returns_false_while_another_client_holds_the_lock(
-    place: Tasks, loop_kind: str
+    deployment: Tasks, loop_kind: str
 ) -> None:
-    place.take()
-    lock = place.lock()
+    deployment.take()
+    lock = deployment.lock()
     assert await lock.acquire(blocking=False) is False
     assert await lock.acquire(blocking_timeout=0) is False
     assert await lock.acquire(blocking_timeout=0.05) is False
-    assert await place.lock(blocking=False).acquire() is False
+    assert await deployment.lock(blocking=False).acquire() is False
     assert await lock.locked() is True
     assert await lock.owned() is False
     assert lock.lease is None
-    place.free()
+    deployment.free()
     assert await lock.locked() is False
 
 
 @in_tasks
-async def test_a_client_of_redis_py_for_asyncio(kind: str, valkey: LocalNode) -> None:
+async def test_a_client_of_redis_py_for_asyncio(engine_kind: str, valkey: LocalNode) -> None:
     client = redis.asyncio.Redis.from_url(valkey.url, socket_timeout=LIMIT)
     async with (
-        Lock(client, NAME, 10, engine=kind),
-        RedLock([client], "other", 10, engine=kind, node_timeout=PATIENT),
+        Lock(client, NAME, 10, engine=engine_kind),
+        RedLock([client], "other", 10, engine=engine_kind, node_timeout=PATIENT),
     ):
         assert sorted(raw(valkey, "KEYS", "*")) == [NAME.encode(), b"other"]
-    assert await Locker(client, engine=kind).acquire("third") is not None
+    assert await Locker(client, engine=engine_kind).acquire("third") is not None
     await client.aclose()
 
 
@@ -137,10 +137,10 @@ async def test_a_client_of_redis_py_for_asyncio(kind: str, valkey: LocalNode) ->
 
 
 @in_tasks
-async def test_release_and_extend_without_the_lock_raise_lock_not_owned(place: Tasks) -> None:
-    lock = place.lock()
-    place.take()
-    with Quiet(place):
+async def test_release_and_extend_without_the_lock_raise_lock_not_owned(deployment: Tasks) -> None:
+    lock = deployment.lock()
+    deployment.take()
+    with Quiet(deployment):
         for call in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             with pytest.raises(LockNotOwned, match=NOT_OWNED) as caught:
                 await call()
@@ -161,11 +161,11 @@ WRONG: list[tuple[Callable[[Any], Coroutine[Any, Any, Any]], type[Exception]]] =
 
 
 @in_tasks
-async def test_arguments_that_cannot_work(place: Tasks) -> None:
+async def test_arguments_that_cannot_work(deployment: Tasks) -> None:
     """Nothing is sent, and a lock that is held stays held."""
-    held, free = place.lock(), place.lock("free")
+    held, free = deployment.lock(), deployment.lock("free")
     await held.acquire()
-    with Quiet(place):
+    with Quiet(deployment):
         for call, error in WRONG:
             for lock in (held, free):
                 with pytest.raises(error):
@@ -179,22 +179,22 @@ async def test_arguments_that_cannot_work(place: Tasks) -> None:
 @pytest.mark.parametrize("call", ["release", "reacquire", "extend"])
 @in_tasks
 async def test_a_lease_that_is_lost(
-    place: Tasks, clock: Callable[[float], None], way: str, call: str
+    deployment: Tasks, clock: Callable[[float], None], way: str, call: str
 ) -> None:
-    lock = place.lock()
+    lock = deployment.lock()
     await lock.acquire()
-    await everywhere(place)
+    await everywhere(deployment)
     if way == "deleted":
-        delete(place)
+        delete(deployment)
     else:
         clock(11)
         if call == "release":
-            delete(place)  # as the server does when the TTL is over
+            delete(deployment)  # as the server does when the TTL is over
     with pytest.raises(LockLost):
         await getattr(lock, call)(*[1][: call == "extend"])
     assert not lock.held
     assert await lock.owned() is False
-    delete(place)
+    delete(deployment)
 
 
 @pytest.mark.slow
@@ -245,11 +245,11 @@ async def _released(lock: AnyLock) -> None:
 @pytest.mark.slow
 @pytest.mark.timing
 @in_tasks
-async def test_a_release_is_confirmed_soon_after_an_outage(kind: str, valkeys: LocalNodes) -> None:
+async def test_a_release_is_confirmed_soon_after_an_outage(engine_kind: str, valkeys: LocalNodes) -> None:
     """The pending undo is under way already, and the release does not wait for its reply in vain."""
     took = []
     for _ in range(3):
-        with Cut("Lock", kind, list(valkeys)) as cut:
+        with Cut("Lock", engine_kind, list(valkeys)) as cut:
             lock = cut.lock()
             await lock.acquire()
             cut.cut()
@@ -287,13 +287,13 @@ async def test_nodes_that_do_not_answer(cut: Cut, clock: Callable[[float], None]
 
 
 @in_tasks
-async def test_servers_that_are_not_set_up_for_it(kind: str, valkeys: LocalNodes) -> None:
+async def test_servers_that_are_not_set_up_for_it(engine_kind: str, valkeys: LocalNodes) -> None:
     """A wrong password is an error at once: waiting does not help."""
-    for face in FACES:
-        servers = list(valkeys)[: FACES[face]]
+    for lock_type in LOCK_TYPES:
+        servers = list(valkeys)[: LOCK_TYPES[lock_type]]
         urls = [server.url.replace("//", "//:wrong@") for server in servers]
-        with Tasks(face, kind, servers, urls) as place:
-            lock = place.lock()
+        with Tasks(lock_type, engine_kind, servers, urls) as deployment:
+            lock = deployment.lock()
             for call in (lock.acquire, lock.locked):
                 with pytest.raises(SetupError, match="not set up for it"):
                     await call()
@@ -303,15 +303,15 @@ async def test_servers_that_are_not_set_up_for_it(kind: str, valkeys: LocalNodes
 
 
 @in_tasks
-async def test_two_tasks_with_one_object(place: Tasks, loop_kind: str) -> None:
+async def test_two_tasks_with_one_object(deployment: Tasks, loop_kind: str) -> None:
     """In redis-py 416 the release by one task released the lock of the other."""
-    lock = place.lock()
+    lock = deployment.lock()
     holder = Hand(lock)
     lease = await holder.inside()
     assert lock.lease is None
     assert not lock.held
     assert lock.left() == 0.0
-    with Quiet(place):
+    with Quiet(deployment):
         for call in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             with pytest.raises(LockNotOwned):
                 await call()
@@ -324,46 +324,48 @@ async def test_two_tasks_with_one_object(place: Tasks, loop_kind: str) -> None:
 
 @in_tasks
 async def test_releasing_an_expired_lease_does_not_free_the_next_holders_lock(
-    place: Tasks, clock: Callable[[float], None]
+    deployment: Tasks, clock: Callable[[float], None]
 ) -> None:
-    lock = place.lock(timeout=1)
+    lock = deployment.lock(timeout=1)
     first = Hand(lock)
     await first.inside()
-    await everywhere(place)
+    await everywhere(deployment)
     clock(1)
-    delete(place)  # as the server does when the TTL is over
-    second = Hand(place.lock() if place.face == "ReentrantLock" else lock)
+    delete(deployment)  # as the server does when the TTL is over
+    second = Hand(deployment.lock() if deployment.lock_type == "ReentrantLock" else lock)
     lease = await second.inside()
     with pytest.raises(LockLost):
         await first.let_go()
-    assert lease.held or place.face != "ReentrantLock"
-    assert await refused(place.lock())
+    assert lease.held or deployment.lock_type != "ReentrantLock"
+    assert await refused(deployment.lock())
     assert await second.let_go()
 
 
 @in_tasks
-async def test_the_same_task_twice(place: Tasks) -> None:
-    lock = place.lock()
+async def test_the_same_task_twice(deployment: Tasks) -> None:
+    lock = deployment.lock()
     await lock.acquire()
-    if place.face == "ReentrantLock":
+    if deployment.lock_type == "ReentrantLock":
         assert await lock.acquire() is True
         await lock.release()
     else:
         with (
-            Quiet(place),
+            Quiet(deployment),
             pytest.raises(LockError, match="is held by this caller already, and is not reentrant"),
         ):
             await lock.acquire()
     assert lock.held
     await lock.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-@pytest.mark.parametrize("face", ["Lock", "RedLock"])
+@pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
 @in_tasks
-async def test_a_hold_of_all_tasks(face: str, kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
-    with Tasks(face, kind, list(valkeys)) as place:
-        lock = place.lock(thread_local=False)
+async def test_a_hold_of_all_tasks(
+    lock_type: str, engine_kind: str, valkeys: LocalNodes, loop_kind: str
+) -> None:
+    with Tasks(lock_type, engine_kind, list(valkeys)) as deployment:
+        lock = deployment.lock(thread_local=False)
         assert await otherwise(lock.acquire)
         assert lock.held
         assert await lock.owned()
@@ -377,13 +379,13 @@ async def test_a_hold_of_all_tasks(face: str, kind: str, valkeys: LocalNodes, lo
         with pytest.raises(LockError, match="already"):
             await lock.acquire()
         await lock.release()
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_the_lock_belongs_to_the_task_that_calls_acquire(place: Tasks, loop_kind: str) -> None:
+async def test_the_lock_belongs_to_the_task_that_calls_acquire(deployment: Tasks, loop_kind: str) -> None:
     """Whichever task runs the call."""
-    lock = place.lock()
+    lock = deployment.lock()
 
     async def by_timeout() -> bool:
         async with asyncio.timeout(LIMIT):
@@ -415,12 +417,14 @@ async def test_the_lock_belongs_to_the_task_that_calls_acquire(place: Tasks, loo
     assert lock.held
     releasing = lock.release()
     await otherwise(lambda: releasing)
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits_it(place: Tasks) -> None:
-    lock = place.lock()
+async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits_it(
+    deployment: Tasks,
+) -> None:
+    lock = deployment.lock()
     loop = asyncio.get_running_loop()
     calls: list[Any] = []
 
@@ -432,7 +436,7 @@ async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits
             lock.adopt(lease)
         calls.extend([lock.acquire(), lock.owned(), lock.extend(5), lock.release(), lock.release()])
 
-    other = place.lock("other")
+    other = deployment.lock("other")
     await other.acquire()
     lease = lease_of(other)
     loop.call_soon(call)
@@ -447,11 +451,11 @@ async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits
     await releasing
     assert not lock.held
     await other.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_calls_without_a_loop(place: Tasks, loop_kind: str) -> None:
-    lock = place.lock()
+def test_calls_without_a_loop(deployment: Tasks, loop_kind: str) -> None:
+    lock = deployment.lock()
     assert (lock.lease, lock.held) == (None, False)
     for make in (lock.acquire, lock.release, lock.owned, lambda: lock.extend(1), lock.locked):
         calling = make()
@@ -466,13 +470,13 @@ def test_calls_without_a_loop(place: Tasks, loop_kind: str) -> None:
         await redbolt.asyncio.close()
 
     run(main, loop_kind)
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_tasks_and_threads_exclude_one_another(place: Tasks, loop_kind: str) -> None:
+async def test_tasks_and_threads_exclude_one_another(deployment: Tasks, loop_kind: str) -> None:
     """Also if both are in one thread."""
-    mine, theirs = place.lock(), place.thread_lock()
+    mine, theirs = deployment.lock(), deployment.thread_lock()
     await mine.acquire()
     assert not theirs.acquire(blocking=False)
     assert not await asyncio.to_thread(theirs.acquire, blocking=False)
@@ -485,7 +489,7 @@ async def test_tasks_and_threads_exclude_one_another(place: Tasks, loop_kind: st
     with pytest.raises(LockNotOwned):
         await mine.release()
     theirs.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 # ---- reentrant ----
@@ -564,8 +568,10 @@ async def test_a_lock_is_freed_by_force(reentrant: Tasks, loop_kind: str) -> Non
 
 
 @in_tasks
-async def test_force_unlock_raises_if_the_servers_are_unreachable(kind: str, valkeys: LocalNodes) -> None:
-    with Cut("ReentrantLock", kind, list(valkeys)) as cut:
+async def test_force_unlock_raises_if_the_servers_are_unreachable(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
+    with Cut("ReentrantLock", engine_kind, list(valkeys)) as cut:
         lock = cut.lock()
         assert isinstance(lock, ReentrantLock)
         cut.cut()
@@ -573,17 +579,17 @@ async def test_force_unlock_raises_if_the_servers_are_unreachable(kind: str, val
             await lock.force_unlock()
 
 
-def test_a_reentrant_lock_always_belongs_to_a_task(kind: str, valkey: LocalNode) -> None:
+def test_a_reentrant_lock_always_belongs_to_a_task(engine_kind: str, valkey: LocalNode) -> None:
     with pytest.raises(ValueError, match="thread_local must be True"):
-        ReentrantLock(valkey.url, NAME, thread_local=False, engine=kind)
+        ReentrantLock(valkey.url, NAME, thread_local=False, engine=engine_kind)
 
 
 # ---- async with ----
 
 
 @in_tasks
-async def test_a_block(place: Tasks, loop_kind: str) -> None:
-    lock = place.lock()
+async def test_a_block(deployment: Tasks, loop_kind: str) -> None:
+    lock = deployment.lock()
     for _ in range(2):
         async with lock as entered:
             assert entered is lock
@@ -600,29 +606,29 @@ async def test_a_block(place: Tasks, loop_kind: str) -> None:
 
 
 @in_tasks
-async def test_a_block_that_cannot_begin(place: Tasks) -> None:
-    place.take()
-    for lock in (place.lock(blocking_timeout=0.05), place.lock(blocking=False)):
+async def test_a_block_that_cannot_begin(deployment: Tasks) -> None:
+    deployment.take()
+    for lock in (deployment.lock(blocking_timeout=0.05), deployment.lock(blocking=False)):
         with pytest.raises(LockTimeout) as caught:
             async with lock:
                 raise AssertionError("the lock is taken")
         assert str(caught.value).startswith(
             f"lock '{NAME}' was not acquired in the time given: somebody else holds it: "
         )
-    delete(place)
-    found = "string" if place.face == "ReentrantLock" else "list"
+    delete(deployment)
+    found = "string" if deployment.lock_type == "ReentrantLock" else "list"
     command = ["SET", NAME, "text"] if found == "string" else ["RPUSH", NAME, "text"]
-    place.stranger.ask(command)
+    deployment.stranger.ask(command)
     with pytest.raises(LockTimeout, match=f"its key holds a {found}"):
-        async with place.lock(blocking=False):
+        async with deployment.lock(blocking=False):
             raise AssertionError("the key is none of ours")
 
 
 @in_tasks
-async def test_a_block_that_is_entered_twice(place: Tasks) -> None:
-    lock = place.lock()
+async def test_a_block_that_is_entered_twice(deployment: Tasks) -> None:
+    lock = deployment.lock()
     async with lock:
-        if place.face == "ReentrantLock":
+        if deployment.lock_type == "ReentrantLock":
             async with lock:
                 assert lock.hold_count == 2  # type: ignore[union-attr]
         else:
@@ -630,7 +636,7 @@ async def test_a_block_that_is_entered_twice(place: Tasks) -> None:
                 async with lock:
                     raise AssertionError("it is not reentrant")
         assert lock.held
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.parametrize("way", ["deleted", "ran out", "released"])
@@ -674,23 +680,25 @@ async def test_a_block_whose_lock_is_lost(
 
 @in_tasks
 async def test_a_block_raises_lock_lost_if_its_lease_expired(
-    place: Tasks, clock: Callable[[float], None]
+    deployment: Tasks, clock: Callable[[float], None]
 ) -> None:
     """Also if the key still exists, because the clock of the server was not moved."""
     with pytest.raises(LockLost, match="was lost while its block ran: it ran out"):
-        async with place.lock():
+        async with deployment.lock():
             clock(11)
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 # ---- by key ----
 
 
 @pytest.fixture(params=[1, 5])
-def locker(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Locker:
+def locker(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Locker:
     """For one node, and for several."""
     urls = [node.url for node in valkeys][: request.param]
-    return Locker(urls if request.param > 1 else urls[0], prefix="lock:", node_timeout=LIMIT, engine=kind)
+    return Locker(
+        urls if request.param > 1 else urls[0], prefix="lock:", node_timeout=LIMIT, engine=engine_kind
+    )
 
 
 @in_tasks
@@ -713,8 +721,8 @@ async def test_a_locker(locker: Locker, valkeys: LocalNodes, loop_kind: str) -> 
 
 
 @in_tasks
-async def test_a_locker_tries_so_often(kind: str, valkey: LocalNode) -> None:
-    locker = Locker(valkey.url, node_timeout=LIMIT, engine=kind)
+async def test_a_locker_tries_so_often(engine_kind: str, valkey: LocalNode) -> None:
+    locker = Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind)
     raw(valkey, "SET", "key", "text")
     for times in (1, 3):
         with Monitor(valkey) as monitor:
@@ -727,20 +735,20 @@ async def test_a_locker_tries_so_often(kind: str, valkey: LocalNode) -> None:
 
 
 @in_tasks
-async def test_a_locker_and_a_lock_exclude_one_another(kind: str, valkey: LocalNode) -> None:
-    locker = Locker(valkey.url, node_timeout=LIMIT, engine=kind)
-    async with Lock(valkey.url, "key", 10, engine=kind):
+async def test_a_locker_and_a_lock_exclude_one_another(engine_kind: str, valkey: LocalNode) -> None:
+    locker = Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind)
+    async with Lock(valkey.url, "key", 10, engine=engine_kind):
         assert await locker.acquire("key", retry_times=1) is None
     token = await locker.acquire("key")
     assert token is not None
-    assert not await Lock(valkey.url, "key", 10, engine=kind).acquire(blocking=False)
+    assert not await Lock(valkey.url, "key", 10, engine=engine_kind).acquire(blocking=False)
     assert await locker.release("key", token)
 
 
 @in_tasks
-async def test_a_locker_without_its_servers(kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
-    with Cut("RedLock", kind, list(valkeys)) as cut:
-        locker = Locker(cut.urls, node_timeout=LIMIT, engine=kind)
+async def test_a_locker_without_its_servers(engine_kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
+    with Cut("RedLock", engine_kind, list(valkeys)) as cut:
+        locker = Locker(cut.urls, node_timeout=LIMIT, engine=engine_kind)
         token = await locker.acquire("key")
         assert token is not None
         cut.cut()
@@ -750,7 +758,7 @@ async def test_a_locker_without_its_servers(kind: str, valkeys: LocalNodes, loop
             await locker.extend("key", token, 10)
         with pytest.raises(ReleaseUnconfirmed):
             await locker.release("key", token)
-        wrong = Locker(valkeys[0].url.replace("//", "//:wrong@"), engine=kind)
+        wrong = Locker(valkeys[0].url.replace("//", "//:wrong@"), engine=engine_kind)
         with pytest.raises(SetupError):
             await wrong.acquire("key", retry_times=1)
         with pytest.raises(SetupError):
@@ -779,8 +787,8 @@ async def test_a_locker_with_arguments_that_cannot_work(locker: Locker) -> None:
 
 
 @in_tasks
-async def test_the_manager_style(kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
-    manager = RedLock([node.url for node in valkeys], prefix="lock:", node_timeout=LIMIT, engine=kind)
+async def test_the_manager_style(engine_kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
+    manager = RedLock([node.url for node in valkeys], prefix="lock:", node_timeout=LIMIT, engine=engine_kind)
     granted = await manager.lock("resource", 10_000)
     assert granted["validity"] is True
     assert 8000 < granted["validity_ms"] < 10_000
@@ -797,9 +805,9 @@ async def test_the_manager_style(kind: str, valkeys: LocalNodes, loop_kind: str)
 
 
 @in_tasks
-async def test_the_manager_style_is_refused(kind: str, valkeys: LocalNodes) -> None:
+async def test_the_manager_style_is_refused(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [node.url for node in valkeys]
-    manager = RedLock(urls, node_timeout=LIMIT, retry_count=2, retry_delay=0.001, engine=kind)
+    manager = RedLock(urls, node_timeout=LIMIT, retry_count=2, retry_delay=0.001, engine=engine_kind)
     first = await manager.lock("resource", 10_000)
     assert first["validity"]
     assert await manager.lock("resource", 10_000) == {
@@ -820,16 +828,16 @@ async def test_the_manager_style_is_refused(kind: str, valkeys: LocalNodes) -> N
     with pytest.raises(TypeError):
         await manager.unlock("resource", 5)  # type: ignore[arg-type]
     assert await manager.unlock("resource", first["token"] or "")
-    named = RedLock(urls, NAME, 10, node_timeout=LIMIT, engine=kind)
+    named = RedLock(urls, NAME, 10, node_timeout=LIMIT, engine=engine_kind)
     async with named:
         assert await named.extend(additional_time=5)
         assert await named.extend(5, True)
 
 
 @in_tasks
-async def test_the_manager_style_without_its_servers(kind: str, valkeys: LocalNodes) -> None:
-    with Cut("RedLock", kind, list(valkeys)) as cut:
-        manager = RedLock(cut.urls, node_timeout=LIMIT, retry_count=2, retry_delay=0.001, engine=kind)
+async def test_the_manager_style_without_its_servers(engine_kind: str, valkeys: LocalNodes) -> None:
+    with Cut("RedLock", engine_kind, list(valkeys)) as cut:
+        manager = RedLock(cut.urls, node_timeout=LIMIT, retry_count=2, retry_delay=0.001, engine=engine_kind)
         token = (await manager.lock("resource", 10_000))["token"] or ""
         cut.cut()
         with pytest.raises(NodesUnavailable):
@@ -841,12 +849,12 @@ async def test_the_manager_style_without_its_servers(kind: str, valkeys: LocalNo
 
 
 @in_tasks
-async def test_a_token_can_be_released_by_any_thread_or_task(kind: str, valkey: LocalNode) -> None:
+async def test_a_token_can_be_released_by_any_thread_or_task(engine_kind: str, valkey: LocalNode) -> None:
     """A token is valid in every thread and task."""
-    token = await Locker(valkey.url, node_timeout=LIMIT, engine=kind).acquire("key")
+    token = await Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind).acquire("key")
     assert token is not None
-    theirs = redbolt.Locker(valkey.url, node_timeout=LIMIT, engine=kind)
+    theirs = redbolt.Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind)
     assert await asyncio.to_thread(theirs.release, "key", token)
     token = InBackground(lambda: theirs.acquire("key")).result()
     assert token is not None
-    assert await Locker(valkey.url, node_timeout=LIMIT, engine=kind).release("key", token)
+    assert await Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind).release("key", token)

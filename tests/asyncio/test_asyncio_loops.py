@@ -87,9 +87,9 @@ def _nobody_complains(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 
 
 def lock_at(
-    urls: Sequence[str], kind: str, name: str = "name", timeout: float | None = 10, **options: Any
+    urls: Sequence[str], engine_kind: str, name: str = "name", timeout: float | None = 10, **options: Any
 ) -> AnyLock:
-    options = {"engine": kind, "node_timeout": LIMIT, **options}
+    options = {"engine": engine_kind, "node_timeout": LIMIT, **options}
     return (
         Lock(urls[0], name, timeout, **options) if len(urls) == 1 else RedLock(urls, name, timeout, **options)
     )
@@ -130,9 +130,9 @@ def no_key_is_left(urls: Sequence[str], limit: float = 2.0) -> None:
 
 
 @pytest.mark.slow
-def test_the_same_locks_in_one_loop_after_another(kind: str, loop_kind: str, urls: list[str]) -> None:
-    lock, other = lock_at(urls, kind), lock_at(urls, kind, "other", None)
-    counted = ReentrantLock(urls[0], "counted", 10, engine=kind)
+def test_the_same_locks_in_one_loop_after_another(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    lock, other = lock_at(urls, engine_kind), lock_at(urls, engine_kind, "other", None)
+    counted = ReentrantLock(urls[0], "counted", 10, engine=engine_kind)
 
     async def use() -> None:
         async def with_it(one: AnyLock) -> None:
@@ -149,8 +149,8 @@ def test_the_same_locks_in_one_loop_after_another(kind: str, loop_kind: str, url
 
 
 @pytest.mark.slow
-def test_a_lock_that_a_task_of_the_last_loop_held(kind: str, loop_kind: str, urls: list[str]) -> None:
-    lock = lock_at(urls, kind, timeout=0.5)
+def test_a_lock_that_a_task_of_the_last_loop_held(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    lock = lock_at(urls, engine_kind, timeout=0.5)
 
     async def take() -> None:
         assert lock.lease is None  # another task held it
@@ -163,9 +163,9 @@ def test_a_lock_that_a_task_of_the_last_loop_held(kind: str, loop_kind: str, url
 
 
 def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(
-    kind: str, loop_kind: str, urls: list[str]
+    engine_kind: str, loop_kind: str, urls: list[str]
 ) -> None:
-    lock = lock_at(urls, kind, timeout=0.3, renew=True)
+    lock = lock_at(urls, engine_kind, timeout=0.3, renew=True)
 
     async def take() -> None:
         assert await lock.acquire()
@@ -176,8 +176,8 @@ def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(
     eventually(lambda: not keys(urls), 2, "it ends with its lease")
 
 
-def test_shared_leases_live_on_in_the_next_loop(kind: str, loop_kind: str, urls: list[str]) -> None:
-    lock = lock_at(urls, kind, thread_local=False)
+def test_shared_leases_live_on_in_the_next_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    lock = lock_at(urls, engine_kind, thread_local=False)
     assert run(lock.acquire(), loop_kind) is True
     assert lock.held
     assert run(lock.extend(20), loop_kind) is True
@@ -185,11 +185,11 @@ def test_shared_leases_live_on_in_the_next_loop(kind: str, loop_kind: str, urls:
     no_key_is_left(urls)
 
 
-def test_connections_go_with_their_loop(kind: str, loop_kind: str, urls: list[str]) -> None:
+def test_connections_go_with_their_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
     """Also if neither `redbolt.close` nor `redbolt.asyncio.close` is called."""
 
     async def use(count: int) -> None:
-        async with lock_at(urls, kind):
+        async with lock_at(urls, engine_kind):
             assert connections(urls) > before
 
     redbolt.close()
@@ -203,13 +203,13 @@ def test_connections_go_with_their_loop(kind: str, loop_kind: str, urls: list[st
 @pytest.mark.slow
 @pytest.mark.parametrize("debug", [False, True])
 def test_many_loops_one_after_another_leave_nothing(
-    kind: str, loop_kind: str, urls: list[str], debug: bool
+    engine_kind: str, loop_kind: str, urls: list[str], debug: bool
 ) -> None:
-    lock = lock_at(urls, kind)
+    lock = lock_at(urls, engine_kind)
 
     async def use() -> None:
         async with lock:
-            waiting = asyncio.create_task(lock_at(urls, kind).acquire())
+            waiting = asyncio.create_task(lock_at(urls, engine_kind).acquire())
             while not lock._queue.waiters:
                 await asyncio.sleep(0)
             waiting.cancel()
@@ -232,7 +232,7 @@ def test_many_loops_one_after_another_leave_nothing(
 
 
 def test_loop_connections_do_not_keep_context_values_alive(
-    kind: str, loop_kind: str, urls: list[str]
+    engine_kind: str, loop_kind: str, urls: list[str]
 ) -> None:
     """The connections of a loop outlive the task that has opened them, and have callbacks of their own."""
 
@@ -244,10 +244,10 @@ def test_loop_connections_do_not_keep_context_values_alive(
     async def first(waits: bool) -> weakref.ref[Value]:
         value = Value()
         variable.set(value)
-        lock = lock_at(urls, kind)
+        lock = lock_at(urls, engine_kind)
         async with lock:
             if waits:
-                await lock_at(urls, kind).acquire(blocking_timeout=0.05)
+                await lock_at(urls, engine_kind).acquire(blocking_timeout=0.05)
         return weakref.ref(value)
 
     async def use() -> None:
@@ -255,7 +255,7 @@ def test_loop_connections_do_not_keep_context_values_alive(
         await asyncio.sleep(0.01)
         gc.collect()
         assert [ref() for ref in known] == [None, None]
-        async with lock_at(urls, kind):  # the connections still exist
+        async with lock_at(urls, engine_kind):  # the connections still exist
             pass
 
     run(use(), loop_kind, debug=False)  # in debug mode, handles keep the stack of their creation
@@ -264,12 +264,12 @@ def test_loop_connections_do_not_keep_context_values_alive(
 # ---- several loops at a time ----
 
 
-def test_loops_in_several_threads(kind: str, loop_kind: str, urls: list[str]) -> None:
+def test_loops_in_several_threads(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
     shared = [0]
     inside: list[int] = []
 
     async def work(number: int) -> None:
-        lock, own = lock_at(urls, kind), lock_at(urls, kind, f"own {number}")
+        lock, own = lock_at(urls, engine_kind), lock_at(urls, engine_kind, f"own {number}")
 
         async def one() -> None:
             async with lock:
@@ -294,11 +294,13 @@ def test_loops_in_several_threads(kind: str, loop_kind: str, urls: list[str]) ->
     no_key_is_left(urls)
 
 
-def test_one_lock_object_for_loops_and_threads_at_once(kind: str, loop_kind: str, urls: list[str]) -> None:
-    lock = lock_at(urls, kind)
+def test_one_lock_object_for_loops_and_threads_at_once(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
+    lock = lock_at(urls, engine_kind)
     sync = (redbolt.Lock if len(urls) == 1 else redbolt.RedLock)(
         urls[0] if len(urls) == 1 else urls,
-        "name", 10, engine=kind, node_timeout=LIMIT,
+        "name", 10, engine=engine_kind, node_timeout=LIMIT,
     )  # fmt: skip
     count = [0]
 
@@ -363,26 +365,26 @@ async def started(call: Coroutine[Any, Any, Any], turns: int) -> asyncio.Task[An
 
 @pytest.mark.parametrize("turns", [1, 2, 3, 5])
 def test_a_loop_that_is_closed_with_a_try_in_flight(
-    kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], turns: int
+    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], turns: int
 ) -> None:
     async def state() -> None:
-        async with lock_at(slow_urls, kind, "before"):  # opens the connections
+        async with lock_at(slow_urls, engine_kind, "before"):  # opens the connections
             pass
-        await started(lock_at(slow_urls, kind).acquire(), turns)
+        await started(lock_at(slow_urls, engine_kind).acquire(), turns)
 
     closed_in(state, loop_kind)
     time.sleep(0.05)  # the attempt has arrived by now, if it was sent
     no_key_is_left(urls)
-    with redbolt.Lock(urls[0], "name", 10, blocking=False, engine=kind):
+    with redbolt.Lock(urls[0], "name", 10, blocking=False, engine=engine_kind):
         pass
 
 
 @pytest.mark.parametrize("turns", [1, 2, 3, 5])
 def test_a_loop_that_is_closed_with_a_release_under_way(
-    kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], turns: int
+    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], turns: int
 ) -> None:
     async def state() -> None:
-        lock = lock_at(slow_urls, kind)
+        lock = lock_at(slow_urls, engine_kind)
         assert await lock.acquire()
         await started(lock.release(), turns)
 
@@ -392,10 +394,10 @@ def test_a_loop_that_is_closed_with_a_release_under_way(
 
 @pytest.mark.parametrize("verb", ["acquire", "release"])
 def test_a_call_closed_in_the_last_loop_iteration_leaves_no_key(
-    kind: str, loop_kind: str, urls: list[str], verb: str
+    engine_kind: str, loop_kind: str, urls: list[str], verb: str
 ) -> None:
     """The undo does not wait for the next turn of the loop."""
-    lock = lock_at(urls, kind, thread_local=False)
+    lock = lock_at(urls, engine_kind, thread_local=False)
 
     async def state() -> None:
         async with lock:
@@ -423,15 +425,15 @@ def test_a_call_closed_in_the_last_loop_iteration_leaves_no_key(
 
 @pytest.mark.parametrize("waiters", [1, 3])
 def test_a_loop_that_is_closed_while_tasks_wait(
-    kind: str, loop_kind: str, urls: list[str], waiters: int
+    engine_kind: str, loop_kind: str, urls: list[str], waiters: int
 ) -> None:
     for url in urls:
         raw(url, "SET", "name", "somebody else's", "PX", 60_000)
-    lock = lock_at(urls, kind)
+    lock = lock_at(urls, engine_kind)
 
     async def state() -> None:
         for _ in range(waiters):
-            await started(lock_at(urls, kind).acquire(), 1)
+            await started(lock_at(urls, engine_kind).acquire(), 1)
         await soon(lambda: len(lock._queue.waiters) == waiters)
         await asyncio.sleep(0.02)
 
@@ -451,18 +453,18 @@ def test_a_loop_that_is_closed_while_tasks_wait(
 
 
 def test_a_loop_that_is_closed_between_a_holder_and_a_waiter_of_another_one(
-    kind: str, loop_kind: str, urls: list[str]
+    engine_kind: str, loop_kind: str, urls: list[str]
 ) -> None:
     """A waiter in a running loop gets the lock, although the waiter before it has ended with its loop."""
-    holder = lock_at(urls, kind, thread_local=False)
+    holder = lock_at(urls, engine_kind, thread_local=False)
     assert run(holder.acquire(), loop_kind)
 
     async def state() -> None:
-        await started(lock_at(urls, kind).acquire(), 1)
+        await started(lock_at(urls, engine_kind).acquire(), 1)
         await soon(lambda: len(holder._queue.waiters) == 1)
 
     async def take() -> None:
-        async with lock_at(urls, kind):
+        async with lock_at(urls, engine_kind):
             pass
 
     in_line = threading.Event()
@@ -485,9 +487,11 @@ def test_a_loop_that_is_closed_between_a_holder_and_a_waiter_of_another_one(
 
 
 @pytest.mark.parametrize("form", ["lock", "transaction"])
-def test_a_loop_that_is_closed_while_a_lock_is_held(kind, loop_kind, urls, form) -> None:
+def test_a_loop_that_is_closed_while_a_lock_is_held(engine_kind, loop_kind, urls, form) -> None:
     # If another test has left a queue for the name, the block is not a fast one.
-    lock = lock_at(urls if form == "lock" else urls[:1], kind, uuid.uuid4().hex, timeout=0.8, renew=True)
+    lock = lock_at(
+        urls if form == "lock" else urls[:1], engine_kind, uuid.uuid4().hex, timeout=0.8, renew=True
+    )
     is_fast = []
 
     async def state() -> None:
@@ -504,8 +508,10 @@ def test_a_loop_that_is_closed_while_a_lock_is_held(kind, loop_kind, urls, form)
 
 
 @pytest.mark.parametrize("thread_local", [True, False])
-def test_a_block_in_a_generator_outlives_the_task_that_began_it(kind, loop_kind, urls, thread_local) -> None:
-    lock = lock_at(urls, kind, uuid.uuid4().hex, None, thread_local=thread_local)
+def test_a_block_in_a_generator_outlives_the_task_that_began_it(
+    engine_kind, loop_kind, urls, thread_local
+) -> None:
+    lock = lock_at(urls, engine_kind, uuid.uuid4().hex, None, thread_local=thread_local)
 
     async def rows():
         async with lock:
@@ -527,29 +533,29 @@ def test_a_block_in_a_generator_outlives_the_task_that_began_it(kind, loop_kind,
 # ---- close ----
 
 
-async def idle(urls: list[str], kind: str) -> list[asyncio.Task[Any]]:
-    async with lock_at(urls, kind):
+async def idle(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    async with lock_at(urls, engine_kind):
         pass
     return []
 
 
-async def fresh(urls: list[str], kind: str) -> list[asyncio.Task[Any]]:
+async def fresh(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
     return []
 
 
-async def trying(urls: list[str], kind: str) -> list[asyncio.Task[Any]]:
-    await idle(urls, kind)
-    return [await started(take_and_release(urls, kind), random.randint(0, 4))]
+async def trying(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    await idle(urls, engine_kind)
+    return [await started(take_and_release(urls, engine_kind), random.randint(0, 4))]
 
 
-async def releasing(urls: list[str], kind: str) -> list[asyncio.Task[Any]]:
-    lock = lock_at(urls, kind)
+async def releasing(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    lock = lock_at(urls, engine_kind)
     assert await lock.acquire()
     return [await started(lock.release(), random.randint(0, 4))]
 
 
-async def extending(urls: list[str], kind: str) -> list[asyncio.Task[Any]]:
-    lock = lock_at(urls, kind)
+async def extending(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    lock = lock_at(urls, engine_kind)
     assert await lock.acquire()
 
     async def extend_and_release() -> None:
@@ -571,18 +577,18 @@ async def extending(urls: list[str], kind: str) -> list[asyncio.Task[Any]]:
     return [asyncio.create_task(after())]
 
 
-async def waiting(urls: list[str], kind: str) -> list[asyncio.Task[Any]]:
+async def waiting(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
     for url in urls:
         raw(url, "SET", "name", "somebody else's", "PX", 60_000)
-    tasks = [asyncio.create_task(take_and_release(urls, kind)) for _ in range(2)]
-    queue = lock_at(urls, kind)._queue
+    tasks = [asyncio.create_task(take_and_release(urls, engine_kind)) for _ in range(2)]
+    queue = lock_at(urls, engine_kind)._queue
     await soon(lambda: len(queue.waiters) == 2)
     await asyncio.sleep(random.choice((0, 0, 0.01)))
     return tasks
 
 
-async def take_and_release(urls: list[str], kind: str) -> None:
-    async with lock_at(urls, kind, sleep=0.02):
+async def take_and_release(urls: list[str], engine_kind: str) -> None:
+    async with lock_at(urls, engine_kind, sleep=0.02):
         pass
 
 
@@ -610,12 +616,16 @@ async def _twice() -> None:
 @pytest.mark.parametrize("close", [_by_loop, _by_all, _by_thread, _twice])
 @pytest.mark.parametrize("state", STATES)
 def test_close_in_the_middle(
-    kind: str, loop_kind: str, urls: list[str], state: str, close: Callable[[], Coroutine[Any, Any, None]]
+    engine_kind: str,
+    loop_kind: str,
+    urls: list[str],
+    state: str,
+    close: Callable[[], Coroutine[Any, Any, None]],
 ) -> None:
     """Calls that are under way fail, or go on with new connections. Afterwards everything works as before."""
 
     async def use() -> None:
-        tasks = await STATES[state](urls, kind)
+        tasks = await STATES[state](urls, engine_kind)
         await close()
         for url in urls:
             if raw(url, "GET", "name") == b"somebody else's":
@@ -627,7 +637,7 @@ def test_close_in_the_middle(
         await soon(lambda: not keys(urls) or (state == "extending"), what="no key is left")
         for url in urls:
             raw(url, "DEL", "name")
-        async with lock_at(urls, kind):
+        async with lock_at(urls, engine_kind):
             assert keys(urls) - {b"redbolt_queue:{name}"} == {b"name"}
         await soon(lambda: not keys(urls), what="no key is left")
 
@@ -639,13 +649,13 @@ def test_close_in_the_middle(
 
 @pytest.mark.parametrize("close", [_by_loop, _by_all, _by_thread])
 def test_close_retires_connections(
-    kind: str, loop_kind: str, urls: list[str], close: Callable[[], Coroutine[Any, Any, None]]
+    engine_kind: str, loop_kind: str, urls: list[str], close: Callable[[], Coroutine[Any, Any, None]]
 ) -> None:
     """It closes the connections of a loop, and those on which its tasks get notifications."""
 
     async def use() -> None:
-        async with lock_at(urls, kind):
-            waiter = asyncio.ensure_future(lock_at(urls, kind).acquire())
+        async with lock_at(urls, engine_kind):
+            waiter = asyncio.ensure_future(lock_at(urls, engine_kind).acquire())
             await soon(lambda: connections(urls) > before + len(urls), what="the waiter listens")
             waiter.cancel()
             await asyncio.wait([waiter])
@@ -654,17 +664,17 @@ def test_close_retires_connections(
         if len(urls) == 1 and close is _by_loop:
             agent = 1  # that does not close the connections of the agent
         await soon(lambda: connections(urls) <= before + agent, what="they are closed")
-        async with lock_at(urls, kind):
+        async with lock_at(urls, engine_kind):
             pass
 
-    with redbolt.Lock(urls[0], "before", 10, engine=kind):  # the agent has connections of its own
+    with redbolt.Lock(urls[0], "before", 10, engine=engine_kind):  # the agent has connections of its own
         pass
     redbolt.close()
     before = settled(lambda: connections(urls))
     run(use(), loop_kind)
 
 
-def test_close_while_other_loops_run(kind: str, loop_kind: str, urls: list[str]) -> None:
+def test_close_while_other_loops_run(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
     over = threading.Event()
     problems: list[BaseException] = []
 
@@ -672,7 +682,9 @@ def test_close_while_other_loops_run(kind: str, loop_kind: str, urls: list[str])
         count = 0
         while not over.is_set():
             try:
-                async with lock_at(urls, kind, f"name {number % 2}", sleep=0.01, raise_on_release_error=True):
+                async with lock_at(
+                    urls, engine_kind, f"name {number % 2}", sleep=0.01, raise_on_release_error=True
+                ):
                     await asyncio.sleep(0)
                 count += 1
             except (NodesUnavailable, ReleaseUnconfirmed):
@@ -695,9 +707,11 @@ def test_close_while_other_loops_run(kind: str, loop_kind: str, urls: list[str])
 # ---- coroutines that do not run to their end ----
 
 
-def test_a_call_that_is_never_awaited_has_no_effect(kind: str, loop_kind: str, urls: list[str]) -> None:
+def test_a_call_that_is_never_awaited_has_no_effect(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
     async def use() -> None:
-        lock = lock_at(urls, kind)
+        lock = lock_at(urls, engine_kind)
         lock.acquire().close()
         assert lock.lease is None
         assert not keys(urls)
@@ -714,12 +728,12 @@ def test_a_call_that_is_never_awaited_has_no_effect(kind: str, loop_kind: str, u
 @pytest.mark.parametrize("steps", [1, 2, 3])
 @pytest.mark.parametrize("how", ["closed", "dropped", "closed in another thread"])
 def test_an_acquire_abandoned_before_its_reply_is_undone(
-    kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], how: str, steps: int
+    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], how: str, steps: int
 ) -> None:
     async def use() -> None:
-        async with lock_at(slow_urls, kind, "before"):  # opens the connections
+        async with lock_at(slow_urls, engine_kind, "before"):  # opens the connections
             pass
-        lock = lock_at(slow_urls, kind)
+        lock = lock_at(slow_urls, engine_kind)
         call = lock.acquire()
         awaited = call.send(None)
         for _ in range(steps - 1):
@@ -744,10 +758,10 @@ def test_an_acquire_abandoned_before_its_reply_is_undone(
 
 @pytest.mark.parametrize("how", ["closed", "dropped"])
 def test_an_abandoned_waiting_acquire_leaves_the_queue(
-    kind: str, loop_kind: str, urls: list[str], how: str
+    engine_kind: str, loop_kind: str, urls: list[str], how: str
 ) -> None:
     async def use() -> None:
-        lock, other = lock_at(urls, kind), lock_at(urls, kind)
+        lock, other = lock_at(urls, engine_kind), lock_at(urls, engine_kind)
         async with lock:
             # Without a limit this raises LockError, because the task would wait for itself.
             call = other.acquire(blocking_timeout=LIMIT)
@@ -758,7 +772,7 @@ def test_an_abandoned_waiting_acquire_leaves_the_queue(
                 await asyncio.wait([awaited], timeout=LIMIT)
                 awaited._asyncio_future_blocking = False
                 awaited = call.send(None)
-            behind = asyncio.create_task(take_and_release(urls, kind))
+            behind = asyncio.create_task(take_and_release(urls, engine_kind))
             await soon(lambda: len(other._queue.waiters) == 2)
             if how == "closed":
                 call.close()
@@ -792,7 +806,7 @@ ENDS = {
 
 @pytest.mark.parametrize("how", ENDS)
 def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
-    kind: str, loop_kind: str, valkeys: LocalNodes, how: str
+    engine_kind: str, loop_kind: str, valkeys: LocalNodes, how: str
 ) -> None:
     if loop_kind == "uvloop" and how == "by SIGINT in run_forever":
         pytest.skip("there uvloop itself may leave a handle open, and say so")
@@ -801,7 +815,7 @@ def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
     environment = {"PYTHONASYNCIODEBUG": random.choice(("", "1"))}
     flags = ("-W", "error", "-X", "dev") if random.random() < 0.5 else ("-W", "error")
     with program(
-        "loops", "end", flags, environment, urls=urls, kind=kind, loop_kind=loop_kind, how=how
+        "loops", "end", flags, environment, urls=urls, engine_kind=engine_kind, loop_kind=loop_kind, how=how
     ) as process:
         expect(process, "held")
         started = time.monotonic()
@@ -822,8 +836,8 @@ def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
         no_key_is_left(urls)
 
 
-def test_a_fork_in_a_running_loop(kind: str, loop_kind: str, urls: list[str]) -> None:
-    with program("loops", "fork", urls=urls, kind=kind, loop_kind=loop_kind) as process:
+def test_a_fork_in_a_running_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    with program("loops", "fork", urls=urls, engine_kind=engine_kind, loop_kind=loop_kind) as process:
         result = json.loads(finish(process))
     assert result["child"] == {
         "held": False, "sync": True, "async": True, "refused": False, "release": "not owned",

@@ -44,9 +44,9 @@ MANY = 2000
 class Monitors:
     """Monitors of all servers of a place."""
 
-    def __init__(self, place: Tasks) -> None:
+    def __init__(self, deployment: Tasks) -> None:
         self._stack = ExitStack()
-        self._all = [self._stack.enter_context(Monitor(server)) for server in place.servers]
+        self._all = [self._stack.enter_context(Monitor(server)) for server in deployment.servers]
 
     def __enter__(self) -> Monitors:
         return self
@@ -76,7 +76,7 @@ def waiter(lock: AnyLock) -> asyncio.Task[float]:
 
 
 @in_tasks
-async def test_first_come_first_served(place: Tasks, loop_kind: str) -> None:
+async def test_first_come_first_served(deployment: Tasks, loop_kind: str) -> None:
     served: list[int] = []
 
     async def work(number: int, lock: AnyLock) -> None:
@@ -84,39 +84,39 @@ async def test_first_come_first_served(place: Tasks, loop_kind: str) -> None:
             served.append(number)
             await asyncio.sleep(0)
 
-    shared = place.lock()
-    holder = Hand(place.lock())
+    shared = deployment.lock()
+    holder = Hand(deployment.lock())
     await holder.inside()
     working = []
     for number in range(10):
-        lock = shared if number % 2 else place.lock()
+        lock = shared if number % 2 else deployment.lock()
         working.append(asyncio.create_task(work(number, lock)))
         await soon(lambda number=number: len(shared._queue.waiters) == number + 1)  # type: ignore[misc]
     await holder.let_go()
     await asyncio.gather(*working)
     assert served == list(range(10))
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.parametrize("renewed", [False, True], ids=["fixed", "renewed"])
 @pytest.mark.parametrize("way", ["task to task", "task to thread", "thread to task"])
 @in_tasks
-async def test_it_is_handed_on(place: Tasks, way: str, renewed: bool) -> None:
+async def test_it_is_handed_on(deployment: Tasks, way: str, renewed: bool) -> None:
     """One compare-and-set on each server exchanges the token."""
     timeout = None if renewed else 10
-    mine, theirs = place.lock(timeout=timeout), place.thread_lock(timeout=timeout)
+    mine, theirs = deployment.lock(timeout=timeout), deployment.thread_lock(timeout=timeout)
     holds = Holder(theirs) if way == "thread to task" else Hand(mine)
     old = holds.lease if isinstance(holds, Holder) else await holds.inside()
     stay = Stay()
     if way == "task to thread":
-        thread = Waiters(place.thread_lock).join(0, theirs, inside=stay)
+        thread = Waiters(deployment.thread_lock).join(0, theirs, inside=stay)
         await soon(lambda: mine._queue.waiters[0].tracker is not None)
     else:
-        waits = Hand(place.lock(timeout=timeout))
+        waits = Hand(deployment.lock(timeout=timeout))
         await waits.first()
     token = old.token
-    await soon(lambda: all(calls(server, "PTTL") for server in place.in_order()[:1]))
-    with Monitors(place) as monitors:
+    await soon(lambda: all(calls(server, "PTTL") for server in deployment.in_order()[:1]))
+    with Monitors(deployment) as monitors:
         let_go = holds.let_go()
         if way == "task to thread":
             assert await let_go  # type: ignore[misc]
@@ -127,14 +127,14 @@ async def test_it_is_handed_on(place: Tasks, way: str, renewed: bool) -> None:
         if way == "task to task":
             assert await let_go  # type: ignore[misc]
         expected = ["hand off"]
-        await soon(lambda: raw(place.servers[0], "EXISTS", NAME))
+        await soon(lambda: raw(deployment.servers[0], "EXISTS", NAME))
         told = monitors.told()
         for _ in range(100):  # servers that were not needed for the quorum may be late
             if told == [expected] * len(told):
                 break
             await asyncio.sleep(0.01 * SLACK)
             told = [one + more for one, more in zip(told, monitors.told(), strict=True)]
-        assert told == [expected] * len(place.servers)
+        assert told == [expected] * len(deployment.servers)
     assert new.held
     assert new.token != token
     assert not old.held
@@ -145,18 +145,18 @@ async def test_it_is_handed_on(place: Tasks, way: str, renewed: bool) -> None:
         await waits.let_go()
     if isinstance(holds, Holder):
         await asyncio.to_thread(holds.releasing.result)
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.parametrize("most", [0, 1, 3])
 @in_tasks
-async def test_so_many_in_a_row_and_then_a_real_release(place: Tasks, most: int) -> None:
-    with Monitor(place.in_order()[0]) as monitor:
-        holder = Hand(place.lock(max_handoffs=most))
+async def test_so_many_in_a_row_and_then_a_real_release(deployment: Tasks, most: int) -> None:
+    with Monitor(deployment.in_order()[0]) as monitor:
+        holder = Hand(deployment.lock(max_handoffs=most))
         await holder.inside()
         waiting = []
         for number in range(7):
-            waiting.append(Hand(place.lock(max_handoffs=most)))
+            waiting.append(Hand(deployment.lock(max_handoffs=most)))
             waiting[-1].let_go()
             await waiting[-1].in_line(number + 1)
         await holder.let_go()
@@ -171,20 +171,20 @@ async def test_so_many_in_a_row_and_then_a_real_release(place: Tasks, most: int)
             run = 0
     assert max(runs) == most
     assert sum(runs) <= 7 - 7 // (most + 1)
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @in_tasks
-async def test_no_lock_is_handed_off_without_the_local_queue(place: Tasks) -> None:
-    holder = Hand(place.lock(local_queue=False))
+async def test_no_lock_is_handed_off_without_the_local_queue(deployment: Tasks) -> None:
+    holder = Hand(deployment.lock(local_queue=False))
     await holder.inside()
-    with Monitors(place) as monitors:
-        waiting = [waiter(place.lock(local_queue=False)) for _ in range(3)]
-        await soon(lambda: place.looks() >= 3)
+    with Monitors(deployment) as monitors:
+        waiting = [waiter(deployment.lock(local_queue=False)) for _ in range(3)]
+        await soon(lambda: deployment.looks() >= 3)
         await holder.let_go()
         await asyncio.gather(*waiting)
         assert not any("hand off" in told for told in monitors.told())
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 # ---- time limits ----
@@ -192,17 +192,17 @@ async def test_no_lock_is_handed_off_without_the_local_queue(place: Tasks) -> No
 
 @pytest.mark.timing
 @in_tasks
-async def test_the_waiting_time_is_over(place: Tasks, loop_kind: str) -> None:
+async def test_the_waiting_time_is_over(deployment: Tasks, loop_kind: str) -> None:
     """For the first waiter, and for one behind it."""
-    place.take()
+    deployment.take()
     started = time.monotonic()
 
     async def wait(seconds: float) -> float:
-        assert await place.lock().acquire(blocking_timeout=seconds) is False
+        assert await deployment.lock().acquire(blocking_timeout=seconds) is False
         return time.monotonic() - started
 
     first = asyncio.create_task(wait(0.3))
-    queue = place.lock()._queue
+    queue = deployment.lock()._queue
     await soon(lambda: len(queue.waiters) == 1)
     second = asyncio.create_task(wait(0.25))
     for took, least in ((await second, 0.25), (await first, 0.3)):
@@ -216,16 +216,18 @@ async def test_the_waiting_time_is_over(place: Tasks, loop_kind: str) -> None:
 
 
 @in_tasks
-async def test_the_waiting_time_is_over_by_the_clock(place: Tasks, clock: Callable[[float], None]) -> None:
+async def test_the_waiting_time_is_over_by_the_clock(
+    deployment: Tasks, clock: Callable[[float], None]
+) -> None:
     """Also for a waiter that polls, and for one that waits behind another in the queue."""
-    place.take()
-    new = partial(place.lock, timeout=10_000, node_timeout=2000)  # a request may be under way at a jump
+    deployment.take()
+    new = partial(deployment.lock, timeout=10_000, node_timeout=2000)  # a request may be under way at a jump
     locks = [new(), new(), new("other", waiting="polling"), new("third")]
-    place.take(name="other")
-    place.take(name="third")
+    deployment.take(name="other")
+    deployment.take(name="third")
     waiting = [asyncio.create_task(lock.acquire(blocking_timeout=1000)) for lock in locks]
     await soon(lambda: len(locks[0]._queue.waiters) == 2 and locks[3]._queue.waiters)
-    await place.hears(1)
+    await deployment.hears(1)
     assert not any(task.done() for task in waiting)
     clock(500)
     await asyncio.sleep(0.05)
@@ -240,36 +242,36 @@ async def test_the_waiting_time_is_over_by_the_clock(place: Tasks, clock: Callab
 @pytest.mark.slow
 @in_tasks
 async def test_the_clock_is_moved_over_the_end_of_the_lease(
-    place: Tasks, clock: Callable[[float], None]
+    deployment: Tasks, clock: Callable[[float], None]
 ) -> None:
     """The key still exists: an attempt is refused, and the waiting goes on."""
-    place.take(ttl_ms=20_000)
-    before = place.looks()
-    waiting = waiter(place.lock())
-    await place.hears(before)
+    deployment.take(ttl_ms=20_000)
+    before = deployment.looks()
+    waiting = waiter(deployment.lock())
+    await deployment.hears(before)
     for _ in range(3):
-        looks, deadline = place.looks(), time.monotonic() + 5 * SLACK
+        looks, deadline = deployment.looks(), time.monotonic() + 5 * SLACK
         pause = 0.02
-        while place.looks() <= looks:  # the waiter may not have read the TTL yet
+        while deployment.looks() <= looks:  # the waiter may not have read the TTL yet
             assert time.monotonic() < deadline
             clock(21)
             await asyncio.sleep(pause)
             pause *= 2  # each move times out the requests in flight, so leave them more and more time
         assert not waiting.done()
-    freed = place.free(publish=False)
+    freed = deployment.free(publish=False)
     assert await waiting - freed < SOON
 
 
 @in_tasks
-async def test_so_many_tries(place: Tasks) -> None:
-    place.take()
-    first = place.in_order()[0]
+async def test_so_many_tries(deployment: Tasks) -> None:
+    deployment.take()
+    first = deployment.in_order()[0]
     for count in (1, 3):
         before = calls(first, "SET", "HSETNX", "EVALSHA", "EVAL")
-        lock = place.lock(retry=Retry(count, 0.005))
+        lock = deployment.lock(retry=Retry(count, 0.005))
         assert await lock.acquire() is False
         tries = calls(first, "SET", "EVALSHA", "EVAL") - before
-        assert count <= tries <= count + (place.face != "Lock"), (
+        assert count <= tries <= count + (deployment.lock_type != "Lock"), (
             "a script may be unknown at first, a vote split"
         )
 
@@ -278,15 +280,15 @@ async def test_so_many_tries(place: Tasks) -> None:
 
 
 @in_tasks
-async def test_a_release_by_another_client_wakes_the_waiting_task(place: Tasks, loop_kind: str) -> None:
-    lock = place.lock()
+async def test_a_release_by_another_client_wakes_the_waiting_task(deployment: Tasks, loop_kind: str) -> None:
+    lock = deployment.lock()
     assert lock.waiting == "tracking"
     for number in range(5):
-        place.take(token=f"token {number}")
-        looks = place.looks()
+        deployment.take(token=f"token {number}")
+        looks = deployment.looks()
         waiting = waiter(lock)
-        await place.hears(looks)
-        freed = place.free(publish=False)
+        await deployment.hears(looks)
+        freed = deployment.free(publish=False)
         assert await waiting - freed < SOON
     assert lock.waiting.reason == "the best that there is"
 
@@ -317,28 +319,28 @@ async def test_both_ways_at_once(reentrant: Tasks) -> None:
 
 
 @in_tasks
-async def test_polling(place: Tasks) -> None:
-    place.take()
-    lock = place.lock(waiting="polling", sleep=0.01)
+async def test_polling(deployment: Tasks) -> None:
+    deployment.take()
+    lock = deployment.lock(waiting="polling", sleep=0.01)
     waiting = waiter(lock)
-    first = place.in_order()[0]
+    first = deployment.in_order()[0]
     await soon(lambda: calls(first, "SET", "EVALSHA", "EVAL") > 5)
     assert calls(first, "PTTL", "SUBSCRIBE") == 0
-    freed = place.free()
+    freed = deployment.free()
     assert await waiting - freed < SOON
     assert lock.waiting == "polling"
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
 @in_tasks
-async def test_servers_that_lack_a_way(kind: str, face: str, limit: str) -> None:
+async def test_servers_that_lack_a_way(engine_kind: str, lock_type: str, limit: str) -> None:
     background, has_channels = LIMITS[limit]
-    by_channel = has_channels and face == "ReentrantLock"
-    make = Lock if face == "Lock" else ReentrantLock
+    by_channel = has_channels and lock_type == "ReentrantLock"
+    make = Lock if lock_type == "Lock" else ReentrantLock
     with Limited(background) as server:
         url = server.node.url
-        lock = make(url, NAME, 10, sleep=60 if by_channel else 0.01, node_timeout=LIMIT, engine=kind)
+        lock = make(url, NAME, 10, sleep=60 if by_channel else 0.01, node_timeout=LIMIT, engine=engine_kind)
         waiting = waiter(lock)
         way = "channel" if by_channel else "polling"
         await soon(lambda: lock.waiting == way)
@@ -350,7 +352,7 @@ async def test_servers_that_lack_a_way(kind: str, face: str, limit: str) -> None
         server.publish(f"redisson_lock__channel:{{{NAME}}}")
         assert await waiting - freed < SOON
         server.taken = True
-        forced = make(url, NAME, 10, node_timeout=LIMIT, engine=kind, waiting="tracking")
+        forced = make(url, NAME, 10, node_timeout=LIMIT, engine=engine_kind, waiting="tracking")
         with pytest.raises(SetupError, match="does not know or permit waiting by tracking"):
             await forced.acquire()
         assert await forced.acquire(blocking=False) is False
@@ -376,7 +378,7 @@ async def test_a_server_that_is_restarted(plain: Tasks, loop_kind: str) -> None:
     started = time.monotonic()
     await asyncio.gather(*waiting)
     assert time.monotonic() - started < 3 * SLACK
-    with Tasks("Lock", plain.kind, [server]) as again:
+    with Tasks("Lock", plain.engine_kind, [server]) as again:
         again.take()
         waits = waiter(again.lock())
         await again.hears()
@@ -387,24 +389,24 @@ async def test_a_server_that_is_restarted(plain: Tasks, loop_kind: str) -> None:
 @pytest.mark.timing
 @pytest.mark.slow
 @in_tasks
-async def test_a_server_that_stands_still(kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
+async def test_a_server_that_stands_still(engine_kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
     """It is the server that sends the notifications."""
     limit = 0.2 * SLACK
-    with Tasks("RedLock", kind, list(valkeys)) as place:
-        still = place.in_order()[0]
+    with Tasks("RedLock", engine_kind, list(valkeys)) as deployment:
+        still = deployment.in_order()[0]
         assert isinstance(still, LocalNode)
-        place.take()
-        waiting = [waiter(place.lock(node_timeout=limit)) for _ in range(3)]
-        await place.hears()
+        deployment.take()
+        waiting = [waiter(deployment.lock(node_timeout=limit)) for _ in range(3)]
+        await deployment.hears()
         still.pause()
-        for server in place.servers:
+        for server in deployment.servers:
             if server is not still:
                 raw(server, "DEL", NAME)
         started = time.monotonic()
         await asyncio.gather(*waiting)
         assert time.monotonic() - started < 10 * limit + SOON
-        async with place.lock(node_timeout=limit) as lock:
-            waits = Hand(place.lock(node_timeout=limit))
+        async with deployment.lock(node_timeout=limit) as lock:
+            waits = Hand(deployment.lock(node_timeout=limit))
             await waits.in_line()
             assert lock.held
         await waits.inside()
@@ -467,11 +469,11 @@ async def test_hundreds_listen_to_channels_on_one_connection(reentrant: Tasks) -
 
 @pytest.mark.slow
 @in_tasks
-async def test_tasks_share_one_connection_to_each_node(place: Tasks, loop_kind: str) -> None:
-    before = [connections(server) for server in place.servers]
+async def test_tasks_share_one_connection_to_each_node(deployment: Tasks, loop_kind: str) -> None:
+    before = [connections(server) for server in deployment.servers]
 
     async def work(number: int) -> None:
-        async with place.lock(f"name {number}") as lock:
+        async with deployment.lock(f"name {number}") as lock:
             assert await lock.extend(5)
             assert await lock.owned()
             arrived.append(number)
@@ -483,10 +485,10 @@ async def test_tasks_share_one_connection_to_each_node(place: Tasks, loop_kind: 
     everybody = asyncio.Event()
     working = [asyncio.create_task(work(number)) for number in range(100)]
     await everybody.wait()
-    found = [connections(server, there) for server, there in zip(place.servers, before, strict=True)]
-    assert [len(one) for one in found] == [1] * len(place.servers)
+    found = [connections(server, there) for server, there in zip(deployment.servers, before, strict=True)]
+    assert [len(one) for one in found] == [1] * len(deployment.servers)
     await asyncio.gather(*working)
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 class Account:
@@ -520,60 +522,63 @@ class Account:
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout", [20, None], ids=["fixed", "renewed"])
 @in_tasks
-async def test_nothing_is_oversold(place: Tasks, timeout: float | None) -> None:
+async def test_nothing_is_oversold(deployment: Tasks, timeout: float | None) -> None:
     account = Account()
-    shared = place.lock(timeout=timeout)
-    locks = [shared if number % 3 else place.lock(timeout=timeout) for number in range(100)]
+    shared = deployment.lock(timeout=timeout)
+    locks = [shared if number % 3 else deployment.lock(timeout=timeout) for number in range(100)]
     await asyncio.gather(*[account.add(lock) for lock in locks])
     assert account.count == 100
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", [True, False], ids=["line", "no line"])
 @in_tasks
-async def test_nothing_is_oversold_by_tasks_and_threads(place: Tasks, line: bool) -> None:
+async def test_nothing_is_oversold_by_tasks_and_threads(deployment: Tasks, line: bool) -> None:
     account = Account()
     options = {"timeout": 20, "sleep": 0.1, "local_queue": line}
 
     def work() -> None:
-        lock = place.thread_lock(**options)  # type: ignore[arg-type]
+        lock = deployment.thread_lock(**options)  # type: ignore[arg-type]
         for _ in range(10):
             account.add_in_thread(lock)
 
     threads = [InBackground(work) for _ in range(4)]
-    lock = place.lock(**options)  # type: ignore[arg-type]
+    lock = deployment.lock(**options)  # type: ignore[arg-type]
     for _ in range(2):
         await asyncio.gather(*[account.add(lock) for _ in range(20)])
     for thread in threads:
         await asyncio.to_thread(thread.result, 30)
     assert account.count == 80
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.slow
 @in_tasks
-async def test_a_round_of_a_task_is_not_held_up_by_those_that_wait(place: Tasks) -> None:
+async def test_a_round_of_a_task_is_not_held_up_by_those_that_wait(deployment: Tasks) -> None:
     """The waiters have a connection of their own."""
-    place.take()
-    waiting = [waiter(place.lock()) for _ in range(20)]
-    await place.hears()
+    deployment.take()
+    waiting = [waiter(deployment.lock()) for _ in range(20)]
+    await deployment.hears()
     for _ in range(20):
-        async with place.lock("other") as lock:
+        async with deployment.lock("other") as lock:
             assert lease_of(lock).held
             assert await refused(lock)
             assert not await otherwise(lock.owned)
     assert not any(task.done() for task in waiting)
-    place.free()
+    deployment.free()
     await asyncio.gather(*waiting)
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_the_property_waiting_is_that_of_the_threads(kind: str, valkeys: LocalNodes) -> None:
+def test_the_property_waiting_is_that_of_the_threads(engine_kind: str, valkeys: LocalNodes) -> None:
     """Threads and tasks share the queue."""
     urls = [node.url for node in valkeys]
-    mine = [Lock(urls[0], NAME, engine=kind), RedLock(urls, NAME, engine=kind)]
-    theirs = [redbolt.Lock(urls[0], NAME, engine=kind), redbolt.RedLock(urls, NAME, engine=kind)]
+    mine = [Lock(urls[0], NAME, engine=engine_kind), RedLock(urls, NAME, engine=engine_kind)]
+    theirs = [
+        redbolt.Lock(urls[0], NAME, engine=engine_kind),
+        redbolt.RedLock(urls, NAME, engine=engine_kind),
+    ]
     for one, other in zip(mine, theirs, strict=True):
         assert one._queue is other._queue
         assert one.waiting == "tracking"

@@ -48,9 +48,9 @@ def run(work: Coroutine[Any, Any, T]) -> tuple[T, list[str]]:
 
 
 @pytest.fixture
-def make(kind: str, valkey: LocalNode) -> Any:
+def make(engine_kind: str, valkey: LocalNode) -> Any:
     def lock(name: str) -> redbolt.asyncio.Lock:
-        return redbolt.asyncio.Lock(valkey.url, name, 10, engine=kind, node_timeout=5 * SLACK)
+        return redbolt.asyncio.Lock(valkey.url, name, 10, engine=engine_kind, node_timeout=5 * SLACK)
 
     return lock
 

@@ -190,10 +190,10 @@ def test_the_renew_worker_times_out_if_a_lock_is_not_granted(monkeypatch: pytest
 
 
 def test_renewals_and_losses_of_redbolts_leases_are_counted(
-    kind: str, valkeys: LocalNodes, clock: Callable[[float], None]
+    engine_kind: str, valkeys: LocalNodes, clock: Callable[[float], None]
 ) -> None:
     urls = [node.url for node in valkeys]
-    crowd = CROWDS["redbolt"](urls, {"engine": kind}, 3600)
+    crowd = CROWDS["redbolt"](urls, {"engine": engine_kind}, 3600)
     for name in "abc":
         eventually(lambda name=name: crowd.acquire(f"{KEY}:{name}"), 10, "it is granted")  # type: ignore[misc]
     assert not crowd.acquire(f"{KEY}:a")
@@ -316,8 +316,8 @@ def test_the_cpu_of_servers_is_the_sum(valkeys: LocalNodes) -> None:
 # ---- its processes ----
 
 
-def test_a_row_of_redbolt(kind: str, valkeys: LocalNodes) -> None:
-    crowd = Crowd("redbolt", Program("redbolt", {"engine": kind}), [*valkeys], SMALL)
+def test_a_row_of_redbolt(engine_kind: str, valkeys: LocalNodes) -> None:
+    crowd = Crowd("redbolt", Program("redbolt", {"engine": engine_kind}), [*valkeys], SMALL)
     try:
         row = crowd.run(KEY)
         assert (row["row"], row["nodes"], row["leases"], row["lost"]) == ("redbolt", 5, 3, 0)
@@ -519,12 +519,12 @@ def test_a_row_that_breaks_or_is_missing_does_not_stop_the_others(
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_cycle_is_of_a_renewed_or_a_fixed_lease_of_the_same_length(
-    kind: str, valkeys: LocalNodes, count: int
+    engine_kind: str, valkeys: LocalNodes, count: int
 ) -> None:
     urls = [node.url for node in valkeys][:count]
     for renewed in (False, True):
-        row = Cycle(urls, KEY, kind, renewed)
-        assert row.name == Cycle.title("Lock" if count == 1 else "RedLock", kind, renewed)
+        row = Cycle(urls, KEY, engine_kind, renewed)
+        assert row.name == Cycle.title("Lock" if count == 1 else "RedLock", engine_kind, renewed)
         assert len(row.run(60 * SLACK, 5).took_ns) == 5
         with row._lock:
             assert (row._lock.lease.renewal is not None) == renewed
@@ -534,15 +534,15 @@ def test_a_cycle_is_of_a_renewed_or_a_fixed_lease_of_the_same_length(
 
 
 def test_a_row_whose_lock_ignores_the_renewal_setting_is_rejected(
-    kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+    engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usual = redbolt.Lock
     monkeypatch.setattr(redbolt, "Lock", lambda *args, **words: usual(*args, **words | {"renew": False}))
-    with pytest.raises(RuntimeError, match=f"redbolt Lock, {kind}, renewed: the lease is not renewed"):
-        Cycle([valkey.url], KEY, kind, renewed=True)
+    with pytest.raises(RuntimeError, match=f"redbolt Lock, {engine_kind}, renewed: the lease is not renewed"):
+        Cycle([valkey.url], KEY, engine_kind, renewed=True)
     monkeypatch.setattr(redbolt, "Lock", lambda *args, **words: usual(*args, **words | {"renew": True}))
-    with pytest.raises(RuntimeError, match=f"redbolt Lock, {kind}, fixed: the lease is renewed"):
-        Cycle([valkey.url], KEY, kind, renewed=False)
+    with pytest.raises(RuntimeError, match=f"redbolt Lock, {engine_kind}, fixed: the lease is renewed"):
+        Cycle([valkey.url], KEY, engine_kind, renewed=False)
 
 
 @pytest.mark.parametrize(("count", "what"), [(1, "Lock"), (5, "RedLock")])
@@ -585,7 +585,9 @@ def test_a_tiny_run_has_every_figure(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert held["title"].startswith("20 renewed leases of 3 s, held for 4.5 s (the quick form")
     for scenario in (held, one, five):
         assert scenario["title"] in out
-    assert [row["row"] for row in held["rows"]] == [f"redbolt RedLock, {kind}" for kind in ("native", "pure")]
+    assert [row["row"] for row in held["rows"]] == [
+        f"redbolt RedLock, {engine_kind}" for engine_kind in ("native", "pure")
+    ]
     for row in held["rows"]:
         assert (row["leases"], row["lost"]) == (20, 0)
         assert row["least"] >= 2
@@ -596,7 +598,9 @@ def test_a_tiny_run_has_every_figure(tmp_path: Path, capsys: pytest.CaptureFixtu
     for scenario, what in ((one, "Lock"), (five, "RedLock")):
         assert f"cycle of a renewed lease, {'1 node' if what == 'Lock' else '5 nodes'}" in scenario["title"]
         assert [row["row"] for row in scenario["rows"]] == [
-            Cycle.title(what, kind, renewed) for kind in ("native", "pure") for renewed in (False, True)
+            Cycle.title(what, engine_kind, renewed)
+            for engine_kind in ("native", "pure")
+            for renewed in (False, True)
         ]
         assert all(row["p50_us"] > 0 for row in scenario["rows"])
     assert "command: python -m bench renew --quick" in out

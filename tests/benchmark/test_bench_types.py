@@ -25,9 +25,9 @@ def test_every_type_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert command.main(options) == 0
     one, several = json.loads(out.read_text())["scenarios"]
     rows = {row["row"]: row for row in one["rows"]}
-    for kind in ("native", "pure"):
+    for engine_kind in ("native", "pure"):
         for what in OF_REDISSON:
-            assert rows[f"redbolt {what}, {kind}"]["of_lock"]["median"] > 0
+            assert rows[f"redbolt {what}, {engine_kind}"]["of_lock"]["median"] > 0
     assert "there is no Java here" in rows["Redisson"]["missing"]
     assert "of_lock" in {key for row in several["rows"] for key in row}
 

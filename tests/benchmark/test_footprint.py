@@ -20,12 +20,12 @@ The sanitizer finds smaller leaks of the core; see `make sanitize`.
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_repeated_node_faults_leak_no_memory(kind: str, fault: str, valkeys: LocalNodes) -> None:
+def test_repeated_node_faults_leak_no_memory(engine_kind: str, fault: str, valkeys: LocalNodes) -> None:
     """The process uses locks from threads and tasks while three of five nodes fail, and afterwards."""
     measured = []
     with (
-        Field(valkeys, 5, 3, fault, kind) as field,
-        program("footprint", "rounds", urls=field.urls, kind=kind, times=ROUNDS) as process,
+        Field(valkeys, 5, 3, fault, engine_kind) as field,
+        program("footprint", "rounds", urls=field.urls, engine_kind=engine_kind, times=ROUNDS) as process,
     ):
         assert process.stdout is not None
         for _ in range(ROUNDS):

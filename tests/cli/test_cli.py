@@ -45,10 +45,10 @@ def test_who(call, valkey: LocalNode) -> None:
     assert found["place"].startswith("test_cli.py:")
 
 
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
-def test_who_counts_waiters_and_ls_omits_their_queue(call, valkey: LocalNode, face) -> None:
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
+def test_who_counts_waiters_and_ls_omits_their_queue(call, valkey: LocalNode, lock_type) -> None:
     with Rivals("threads", None, [valkey]) as rivals:
-        rivals.face = face
+        rivals.lock_type = lock_type
         line = [rivals.holder(), rivals.waiter(), rivals.waiter()]
         assert ", 2 waiting" in call("who", "name").output
         assert json.loads(call("ls", "--json").output)["name"] == "name"
@@ -229,9 +229,9 @@ def test_servers_that_repeat_passwords(call, command: list[str]) -> None:
     assert "secret" not in done.output
 
 
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
-def test_unlock(call, valkey: LocalNode, face: str) -> None:
-    lock = getattr(redbolt, face)(valkey.url, "job", 60)
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
+def test_unlock(call, valkey: LocalNode, lock_type: str) -> None:
+    lock = getattr(redbolt, lock_type)(valkey.url, "job", 60)
     assert call("unlock", "job").exit_code == 1
     lock.acquire()
     refused = call("unlock", "job", input="n\n")
@@ -239,7 +239,7 @@ def test_unlock(call, valkey: LocalNode, face: str) -> None:
     assert "Release it?" in refused.output
     assert lock.owned()
     got = threading.Event()
-    other = getattr(redbolt, face)(valkey.url, "job", 60, sleep=60, local_queue=False)
+    other = getattr(redbolt, lock_type)(valkey.url, "job", 60, sleep=60, local_queue=False)
     waiting = threading.Thread(target=lambda: other.acquire() and (got.set(), other.release()))
     waiting.start()
     eventually(lambda: other.waiting == "tracking")
@@ -268,11 +268,11 @@ def test_unlock_wakes_the_first_in_the_queue(call, valkey: LocalNode) -> None:
         waiting.join()
 
 
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
 def test_unlock_spares_who_came_during_the_question(
-    call, valkey: LocalNode, face: str, monkeypatch: pytest.MonkeyPatch
+    call, valkey: LocalNode, lock_type: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first, second = (getattr(redbolt, face)(valkey.url, "job", 60) for _ in range(2))
+    first, second = (getattr(redbolt, lock_type)(valkey.url, "job", 60) for _ in range(2))
     first.acquire()
 
     def confirm(*args: object, **options: object) -> None:

@@ -48,62 +48,64 @@ def test_an_async_block_takes_few_calls(valkey):
     assert 0 < len(min(runs, key=len)) <= 31
 
 
-def test_the_token_is_a_random_uuid(client, kind):
+def test_the_token_is_a_random_uuid(client, engine_kind):
     tokens = set()
     for _ in range(40):
-        with Lock(client, "name", engine=kind):
+        with Lock(client, "name", engine=engine_kind):
             tokens.add(client.get("name").decode())
     assert [uuid.UUID(token).version for token in tokens] == [4] * 40
 
 
 @pytest.mark.parametrize("method", ["do_acquire", "do_release"])
-def test_a_method_patched_on_the_class_is_called(client, kind, method):
+def test_a_method_patched_on_the_class_is_called(client, engine_kind, method):
     patch = mock.patch.object(Lock, method, autospec=True, side_effect=getattr(Lock, method))
-    with patch as spy, Lock(client, "name", engine=kind) as lock:
+    with patch as spy, Lock(client, "name", engine=engine_kind) as lock:
         token = lock.local.token
     spy.assert_called_once_with(lock, token)
 
 
 @pytest.mark.parametrize("owner", ["client", "pool"])
-def test_a_replaced_encoder_makes_the_key(client, kind, owner):
+def test_a_replaced_encoder_makes_the_key(client, engine_kind, owner):
     encoder = client.get_encoder()
     encoder.encoding = "latin-1"
     (client if owner == "client" else client.connection_pool).get_encoder = lambda: encoder
-    with Lock(client, "é", engine=kind):
+    with Lock(client, "é", engine=engine_kind):
         assert client.exists(b"\xe9")
 
 
-def test_changed_settings_count_for_the_next_lock(client, kind):
+def test_changed_settings_count_for_the_next_lock(client, engine_kind):
     settings = client.connection_pool.connection_kwargs
-    with Lock(client, "é", engine=kind):
+    with Lock(client, "é", engine=engine_kind):
         settings["encoding"] = "latin-1"
-        with Lock(client, "é", blocking=False, engine=kind):
+        with Lock(client, "é", blocking=False, engine=engine_kind):
             assert client.exists(b"\xe9")
             settings["db"] = 1
-            assert not Lock(client, "é", engine=kind).locked()
+            assert not Lock(client, "é", engine=engine_kind).locked()
     settings["socket_timeout"] = 7
-    assert Lock(client, "name", engine=kind)._limit_ns == 7_000_000_000
+    assert Lock(client, "name", engine=engine_kind)._limit_ns == 7_000_000_000
 
 
 def test_a_changed_environment_counts_for_the_next_lock(client, monkeypatch):
-    for kind in ("native", "pure"):
-        monkeypatch.setenv("REDBOLT_ENGINE", kind)
-        assert Lock(client, "name").engine_choice.name == kind
+    for engine_kind in ("native", "pure"):
+        monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+        assert Lock(client, "name").engine_choice.name == engine_kind
 
 
-def test_a_closed_engine_is_not_used_again(client, kind):
-    first = Lock(client, "name", engine=kind)
+def test_a_closed_engine_is_not_used_again(client, engine_kind):
+    first = Lock(client, "name", engine=engine_kind)
     close_engines()
-    assert Lock(client, "name", engine=kind)._engine is not first._engine
+    assert Lock(client, "name", engine=engine_kind)._engine is not first._engine
 
 
-def test_the_caches_are_bounded_and_keep_no_client_alive(client, valkey, kind, monkeypatch):
+def test_the_caches_are_bounded_and_keep_no_client_alive(client, valkey, engine_kind, monkeypatch):
     monkeypatch.setattr(_route, "_MOST", 3)
-    Lock(client, "name", engine=kind)  # as in redis-py, the scripts of the class refer to its first client
+    Lock(
+        client, "name", engine=engine_kind
+    )  # as in redis-py, the scripts of the class refer to its first client
     clients = weakref.WeakSet()
     for number in range(8):
         other = type("Client", (redis.Redis,), {}).from_url(valkey.url, client_name=f"worker-{number}")
-        Lock(other, "name", engine=kind)
+        Lock(other, "name", engine=engine_kind)
         clients.add(other)
     del other
     gc.collect()

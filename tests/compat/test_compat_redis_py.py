@@ -52,8 +52,8 @@ def connect() -> Iterator[Connect]:
 
 
 @pytest.fixture
-def ours(kind: str) -> Make:
-    return functools.partial(redis_py.Lock, engine=kind)
+def ours(engine_kind: str) -> Make:
+    return functools.partial(redis_py.Lock, engine=engine_kind)
 
 
 @pytest.fixture
@@ -468,8 +468,8 @@ def test_both_exclude_each_other(ours: Make, client: redis.Redis) -> None:
             holder.release()
 
 
-def test_a_client_makes_it(kind: str, client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+def test_a_client_makes_it(engine_kind: str, client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     lock = client.lock("name", timeout=5, sleep=0.2, blocking=False, lock_class=compat.redis_py.Lock)
     assert isinstance(lock, redis_py.Lock)
     assert (lock.timeout, lock.sleep, lock.blocking) == (5, 0.2, False)
@@ -479,9 +479,9 @@ def test_a_client_makes_it(kind: str, client: redis.Redis, monkeypatch: pytest.M
 
 
 def test_a_client_makes_a_lock_of_redbolt(
-    kind: str, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
+    engine_kind: str, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     lock: Any = client.lock("name", blocking_timeout=0, lock_class=redbolt.Lock)
     assert isinstance(lock, redbolt.Lock)
     with lock:
@@ -513,19 +513,19 @@ def test_it_needs_a_client(what: Any) -> None:
         redis_py.Lock(what, "name")
 
 
-def test_a_client_of_a_derived_class(kind: str, valkey: LocalNode) -> None:
+def test_a_client_of_a_derived_class(engine_kind: str, valkey: LocalNode) -> None:
     class Special(redis.Redis):
         pass
 
     with Special(valkey.host, valkey.port) as special:
-        with redis_py.Lock(special, "name", timeout=5, engine=kind):
+        with redis_py.Lock(special, "name", timeout=5, engine=engine_kind):
             assert special.exists("name")
 
 
 # ---- override points ----
 
 
-def test_overridden_steps(kind: str, client: redis.Redis) -> None:
+def test_overridden_steps(engine_kind: str, client: redis.Redis) -> None:
     class Named(redis_py.Lock):
         calls: list[tuple[Any, ...]]
 
@@ -545,7 +545,7 @@ def test_overridden_steps(kind: str, client: redis.Redis) -> None:
             self.calls.append(("reacquire",))
             return True
 
-    lock = Named(client, "name", timeout=3, engine=kind)
+    lock = Named(client, "name", timeout=3, engine=engine_kind)
     assert lock.acquire(token="t")
     assert client.get("own:name") == b"t"
     assert not client.exists("name")
@@ -564,7 +564,9 @@ def _spied(client: redis.Redis) -> Any:
 
 
 @pytest.mark.parametrize("base_first", [True, False])
-def test_scripts_of_a_subclass_run_by_the_client(base_first: bool, kind: str, client: redis.Redis) -> None:
+def test_scripts_of_a_subclass_run_by_the_client(
+    base_first: bool, engine_kind: str, client: redis.Redis
+) -> None:
     class Base(redis_py.Lock):
         pass
 
@@ -575,7 +577,7 @@ def test_scripts_of_a_subclass_run_by_the_client(base_first: bool, kind: str, cl
 
     if base_first:  # then the subclass inherits its scripts
         Base(client, "name")
-    lock = Scripted(client, "name", timeout=9, engine=kind)
+    lock = Scripted(client, "name", timeout=9, engine=engine_kind)
     assert lock.acquire(token="t")
     assert lock.extend(1.5)
     assert lock.extend(1.5, replace_ttl=True)
@@ -588,17 +590,17 @@ def test_scripts_of_a_subclass_run_by_the_client(base_first: bool, kind: str, cl
         *(b"name", b"t"),
     ]
     assert client.exists("name")  # its script deletes nothing
-    plain = Base(client, "other", timeout=9, engine=kind)
+    plain = Base(client, "other", timeout=9, engine=engine_kind)
     with plain:
         plain.extend(1)
     assert len(_spied(client)) == 13
 
 
-def test_a_script_that_returns_0_raises_lock_not_owned_error(kind: str, client: redis.Redis) -> None:
+def test_a_script_that_returns_0_raises_lock_not_owned_error(engine_kind: str, client: redis.Redis) -> None:
     class Denied(redis_py.Lock):
         LUA_RELEASE_SCRIPT = LUA_EXTEND_SCRIPT = LUA_REACQUIRE_SCRIPT = SPY % 0
 
-    lock = Denied(client, "name", timeout=9, engine=kind)
+    lock = Denied(client, "name", timeout=9, engine=engine_kind)
     lock.acquire()
     for call in (lambda: lock.extend(1), lock.reacquire, lock.release):
         with pytest.raises(redis.exceptions.LockNotOwnedError) as caught:
@@ -606,7 +608,7 @@ def test_a_script_that_returns_0_raises_lock_not_owned_error(kind: str, client: 
         assert caught.value.lock_name == "name"
 
 
-def test_registered_scripts_of_ones_own(kind: str, client: redis.Redis) -> None:
+def test_registered_scripts_of_ones_own(engine_kind: str, client: redis.Redis) -> None:
     calls: list[dict[str, Any]] = []
 
     def script(**call: Any) -> int:
@@ -616,7 +618,7 @@ def test_registered_scripts_of_ones_own(kind: str, client: redis.Redis) -> None:
     class Own(redis_py.Lock):
         lua_release = lua_extend = lua_reacquire = staticmethod(script)
 
-    lock = Own(client, "name", timeout=9, engine=kind)
+    lock = Own(client, "name", timeout=9, engine=engine_kind)
     lock.acquire(token="t")
     lock.extend(1)
     lock.reacquire()
@@ -628,7 +630,7 @@ def test_registered_scripts_of_ones_own(kind: str, client: redis.Redis) -> None:
     ]
 
 
-def test_scripts_are_registered_once_per_class(kind: str, client: redis.Redis) -> None:
+def test_scripts_are_registered_once_per_class(engine_kind: str, client: redis.Redis) -> None:
     class Mine(redis_py.Lock):
         lua_release: Any = None
         lua_extend: Any = None
@@ -639,9 +641,9 @@ def test_scripts_are_registered_once_per_class(kind: str, client: redis.Redis) -
             Mine.registered += 1
             super().register_scripts()
 
-    first = Mine(client, "name", engine=kind)
+    first = Mine(client, "name", engine=engine_kind)
     scripts: tuple[Any, ...] = (first.lua_release, first.lua_extend, first.lua_reacquire)
-    second = Mine(client, "name", engine=kind)
+    second = Mine(client, "name", engine=engine_kind)
     assert Mine.registered == 2
     assert (Mine.lua_release, Mine.lua_extend, Mine.lua_reacquire) == scripts
     assert [one.script for one in scripts] == [
@@ -703,13 +705,13 @@ def test_no_server_there(ours: Make, connect: Connect, nodes: LocalNodes) -> Non
     nodes[0].kill()
     told = _errors(ours, connect(nodes[0]))
     assert told == _errors(redis.lock.Lock, connect(nodes[0]))
-    assert {kind for kind, _ in told} == {redis.exceptions.ConnectionError}
+    assert {error_type for error_type, _ in told} == {redis.exceptions.ConnectionError}
 
 
 def test_an_unresponsive_server_raises_timeout_error(ours: Make, connect: Connect, valkey: LocalNode) -> None:
     with paused(valkey):
         told = _errors(ours, connect(valkey, socket_timeout=LIMIT))
-    assert {kind for kind, _ in told} == {redis.exceptions.TimeoutError}
+    assert {error_type for error_type, _ in told} == {redis.exceptions.TimeoutError}
 
 
 def _taken(lock: Any) -> bool:
@@ -751,7 +753,7 @@ def test_the_password_is_wrong(password: str, ours: Make, connect: Connect) -> N
         told = _errors(ours, client)
         assert told == _errors(redis.lock.Lock, client)
         redbolt.close()
-    assert {kind for kind, _ in told} == {redis.exceptions.AuthenticationError}
+    assert {error_type for error_type, _ in told} == {redis.exceptions.AuthenticationError}
 
 
 def test_no_permission(ours: Make, connect: Connect, valkey: LocalNode) -> None:
@@ -763,8 +765,8 @@ def test_no_permission(ours: Make, connect: Connect, valkey: LocalNode) -> None:
     finally:
         raw(valkey, "ACL", "DELUSER", "reader")
     assert told[0] == reference[0]  # the other calls use different commands
-    assert {kind for kind, _ in told} == {kind for kind, _ in reference}
-    assert {kind for kind, _ in told} == {redis.exceptions.NoPermissionError}
+    assert {error_type for error_type, _ in told} == {error_type for error_type, _ in reference}
+    assert {error_type for error_type, _ in told} == {redis.exceptions.NoPermissionError}
 
 
 @pytest.mark.parametrize(
@@ -981,21 +983,23 @@ class Interrupted(BaseException):
     pass
 
 
-def test_an_interrupt_after_the_key_is_set_leaves_no_key(kind: str, client: redis.Redis) -> None:
+def test_an_interrupt_after_the_key_is_set_leaves_no_key(engine_kind: str, client: redis.Redis) -> None:
     class Late(redis_py.Lock):
         def do_acquire(self, token: bytes) -> bool:
             assert super().do_acquire(token)
             raise Interrupted
 
-    lock = Late(client, "name", engine=kind)
+    lock = Late(client, "name", engine=engine_kind)
     with pytest.raises(Interrupted):
         lock.acquire()
     assert lock.local.token is None
     eventually(lambda: not client.exists("name"), 5, "the key is gone")
 
 
-def test_an_interrupt_spares_an_earlier_hold_with_the_same_token(kind: str, client: redis.Redis) -> None:
-    holder = redis_py.Lock(client, "name", engine=kind)
+def test_an_interrupt_spares_an_earlier_hold_with_the_same_token(
+    engine_kind: str, client: redis.Redis
+) -> None:
+    holder = redis_py.Lock(client, "name", engine=engine_kind)
     assert holder.acquire(token="own")
 
     class Late(redis_py.Lock):
@@ -1004,7 +1008,7 @@ def test_an_interrupt_spares_an_earlier_hold_with_the_same_token(kind: str, clie
             raise Interrupted
 
     with pytest.raises(Interrupted):
-        Late(client, "name", engine=kind).acquire(token="own")
+        Late(client, "name", engine=engine_kind).acquire(token="own")
     client.set("marker", "token")
     holder._engine.undo(b"marker", b"token")  # is queued after any undo of the interrupted acquire
     eventually(lambda: not client.exists("marker"), 5, "the queue was worked off")
@@ -1014,7 +1018,7 @@ def test_an_interrupt_spares_an_earlier_hold_with_the_same_token(kind: str, clie
 
 @pytest.mark.parametrize("call", ["extend", "release"])
 def test_another_thread_waits_for_the_answer_of_the_same_token(
-    call: str, kind: str, ours: Make, connect: Connect, valkey: LocalNode
+    call: str, engine_kind: str, ours: Make, connect: Connect, valkey: LocalNode
 ) -> None:
     """A pending write of the same token by another thread is completed first, so the result is correct."""
     lock = ours(connect(valkey), "name", timeout=20, thread_local=False)

@@ -75,8 +75,8 @@ def gone(node: HasAddress, name: str = "name") -> Callable[[], bool]:
 
 
 @pytest.fixture
-def ours(kind: str) -> Make:
-    return functools.partial(redis_py.AsyncLock, engine=kind)
+def ours(engine_kind: str) -> Make:
+    return functools.partial(redis_py.AsyncLock, engine=engine_kind)
 
 
 class Look:
@@ -421,11 +421,11 @@ async def test_logging(ours: Make, valkey: LocalNode, caplog: pytest.LogCaptureF
 
 
 @in_loop
-async def test_all_exclude_each_other(ours: Make, kind: str, valkey: LocalNode) -> None:
+async def test_all_exclude_each_other(ours: Make, engine_kind: str, valkey: LocalNode) -> None:
     async with connected(valkey) as client:
         mine, reference = ours(client, "name", timeout=9), REFERENCE(client, "name", timeout=9)
         with redis.Redis.from_url(valkey.url) as blocking:
-            other = redis_py.Lock(blocking, "name", engine=kind)
+            other = redis_py.Lock(blocking, "name", engine=engine_kind)
             for holder, another in ((mine, reference), (reference, mine)):
                 assert await holder.acquire(blocking=False)
                 assert not await another.acquire(blocking=False)
@@ -443,8 +443,10 @@ async def test_all_exclude_each_other(ours: Make, kind: str, valkey: LocalNode) 
 
 
 @in_loop
-async def test_a_client_makes_it(kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+async def test_a_client_makes_it(
+    engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     async with connected(valkey, db=3, client_name="mine") as client:
         options: dict[str, Any] = {
             "timeout": 5,
@@ -456,7 +458,7 @@ async def test_a_client_makes_it(kind: str, valkey: LocalNode, monkeypatch: pyte
             lock: Any = maker.lock("name", **options)
             assert isinstance(lock, redis_py.AsyncLock)
             assert (lock.timeout, lock.sleep, lock.blocking) == (5, 0.2, False)
-            assert redbolt.engine(lock).name == kind
+            assert redbolt.engine(lock).name == engine_kind
             async with lock:
                 assert await client.get("name") == lock.local.token
             assert await client.get("name") is None
@@ -512,7 +514,7 @@ def test_a_sync_compat_lock_rejects_an_asyncio_client() -> None:
 
 
 @in_loop
-async def test_overridden_steps(kind: str, valkey: LocalNode) -> None:
+async def test_overridden_steps(engine_kind: str, valkey: LocalNode) -> None:
     class Named(redis_py.AsyncLock):
         calls: list[tuple[Any, ...]]
 
@@ -533,7 +535,7 @@ async def test_overridden_steps(kind: str, valkey: LocalNode) -> None:
             return True
 
     async with connected(valkey) as client:
-        lock = Named(client, "name", timeout=3, engine=kind)
+        lock = Named(client, "name", timeout=3, engine=engine_kind)
         assert await lock.acquire(token="t")
         assert raw(valkey, "GET", "own:name") == b"t"
         assert gone(valkey)()
@@ -547,7 +549,9 @@ async def test_overridden_steps(kind: str, valkey: LocalNode) -> None:
 
 @pytest.mark.parametrize("answer", [1, 0])
 @in_loop
-async def test_scripts_of_a_subclass_run_by_the_client(answer: int, kind: str, valkey: LocalNode) -> None:
+async def test_scripts_of_a_subclass_run_by_the_client(
+    answer: int, engine_kind: str, valkey: LocalNode
+) -> None:
     class Base(redis_py.AsyncLock):
         pass
 
@@ -556,7 +560,7 @@ async def test_scripts_of_a_subclass_run_by_the_client(answer: int, kind: str, v
 
     async with connected(valkey) as client:
         Base(client, "name")  # its scripts are inherited
-        lock = Scripted(client, "name", timeout=9, engine=kind)
+        lock = Scripted(client, "name", timeout=9, engine=engine_kind)
         assert await lock.acquire(token="t")
         for call in (lambda: lock.extend(1.5, replace_ttl=True), lock.reacquire, lock.release):
             if answer:
@@ -568,13 +572,13 @@ async def test_scripts_of_a_subclass_run_by_the_client(answer: int, kind: str, v
         assert lock.local.token is None
         seen = [b"name", b"t", b"1500", b"1", b"name", b"t", b"9000", b"name", b"t"]
         assert raw(valkey, "LRANGE", "spy", 0, -1) == seen
-        async with Base(client, "other", timeout=9, engine=kind) as plain:
+        async with Base(client, "other", timeout=9, engine=engine_kind) as plain:
             await plain.extend(1)
         assert raw(valkey, "LLEN", "spy") == len(seen)
 
 
 @in_loop
-async def test_registered_scripts_of_ones_own(kind: str, valkey: LocalNode) -> None:
+async def test_registered_scripts_of_ones_own(engine_kind: str, valkey: LocalNode) -> None:
     calls: list[dict[str, Any]] = []
 
     async def script(**call: Any) -> int:
@@ -585,7 +589,7 @@ async def test_registered_scripts_of_ones_own(kind: str, valkey: LocalNode) -> N
         lua_release = lua_extend = lua_reacquire = staticmethod(script)
 
     async with connected(valkey) as client:
-        lock = Own(client, "name", timeout=9, engine=kind)
+        lock = Own(client, "name", timeout=9, engine=engine_kind)
         await lock.acquire(token="t")
         await lock.extend(1)
         await lock.reacquire()
@@ -699,7 +703,7 @@ async def test_nothing_is_sent_for_an_acquire_that_is_cancelled_between_its_trie
 
 @in_loop
 async def test_a_cancellation_after_the_key_is_set_removes_a_generated_token(
-    kind: str, valkey: LocalNode
+    engine_kind: str, valkey: LocalNode
 ) -> None:
     granted = asyncio.Event()
 
@@ -713,7 +717,7 @@ async def test_a_cancellation_after_the_key_is_set_removes_a_generated_token(
     async with connected(valkey) as client:
         for token in (None, "own"):
             granted.clear()
-            lock = Late(client, "name", engine=kind)
+            lock = Late(client, "name", engine=engine_kind)
             task = asyncio.create_task(lock.acquire(token=token))
             await granted.wait()
             assert raw(valkey, "EXISTS", "name")
@@ -796,8 +800,8 @@ async def test_no_server_there(ours: Make, nodes: LocalNodes) -> None:
     nodes[0].kill()
     async with connected(nodes[0]) as client:
         told, reference = await _errors(ours, client), await _errors(REFERENCE, client)
-    assert [kind for kind, _ in told] == [kind for kind, _ in reference]
-    assert {kind for kind, _ in told} == {redis.exceptions.ConnectionError}
+    assert [error_type for error_type, _ in told] == [error_type for error_type, _ in reference]
+    assert {error_type for error_type, _ in told} == {redis.exceptions.ConnectionError}
 
 
 @pytest.mark.parametrize("password", ["", ":wrong@", "user:wrong@"])
@@ -808,7 +812,7 @@ async def test_the_password_is_wrong(password: str, ours: Make) -> None:
             told = await _errors(ours, client)
             assert told == await _errors(REFERENCE, client)
         redbolt.close()
-    assert {kind for kind, _ in told} == {redis.exceptions.AuthenticationError}
+    assert {error_type for error_type, _ in told} == {redis.exceptions.AuthenticationError}
 
 
 @pytest.mark.timing

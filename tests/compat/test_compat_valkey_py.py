@@ -40,7 +40,9 @@ def async_client_of(node: LocalNode) -> Any:
     return _AsyncClient.from_url(node.url, retry=AsyncRetry(NoBackoff(), 0), socket_timeout=5 * SLACK)
 
 
-def makers(theirs: Callable[..., Any], ours: Callable[..., Any], kind: str) -> list[Callable[..., Any]]:
+def makers(
+    theirs: Callable[..., Any], ours: Callable[..., Any], engine_kind: str
+) -> list[Callable[..., Any]]:
     """Return both lock factories, without the option that valkey-py's lock lacks."""
 
     def without(make: Callable[..., Any]) -> Callable[..., Any]:
@@ -49,7 +51,7 @@ def makers(theirs: Callable[..., Any], ours: Callable[..., Any], kind: str) -> l
 
         return made
 
-    return [without(theirs), without(partial(ours, engine=kind))]
+    return [without(theirs), without(partial(ours, engine=engine_kind))]
 
 
 @pytest.mark.parametrize(
@@ -58,10 +60,10 @@ def makers(theirs: Callable[..., Any], ours: Callable[..., Any], kind: str) -> l
     ids=lambda one: one.__name__,
 )
 def test_it_reports_what_valkey_py_reports(
-    scenario: Callable[[threads.Look], None], kind: str, valkey: LocalNode
+    scenario: Callable[[threads.Look], None], engine_kind: str, valkey: LocalNode
 ) -> None:
     seen = []
-    for make in makers(THEIRS, redis_py.Lock, kind):
+    for make in makers(THEIRS, redis_py.Lock, engine_kind):
         with client_of(valkey) as client:
             raw(valkey, "FLUSHALL")
             look = threads.Look(make, client)
@@ -74,10 +76,10 @@ def test_it_reports_what_valkey_py_reports(
 @pytest.mark.parametrize("scenario", tasks.SCENARIOS[1:], ids=lambda one: one.__name__)
 @in_loop
 async def test_it_reports_what_valkey_py_reports_to_tasks(
-    scenario: Callable[[tasks.Look], Any], kind: str, valkey: LocalNode
+    scenario: Callable[[tasks.Look], Any], engine_kind: str, valkey: LocalNode
 ) -> None:
     seen = []
-    for make in makers(THEIRS_FOR_TASKS, redis_py.AsyncLock, kind):
+    for make in makers(THEIRS_FOR_TASKS, redis_py.AsyncLock, engine_kind):
         client = async_client_of(valkey)
         raw(valkey, "FLUSHALL")
         look = tasks.Look(make, client)
@@ -89,7 +91,7 @@ async def test_it_reports_what_valkey_py_reports_to_tasks(
     assert seen[0]
 
 
-def test_a_client_makes_it(kind: str, valkey: LocalNode) -> None:
+def test_a_client_makes_it(engine_kind: str, valkey: LocalNode) -> None:
     with client_of(valkey) as client:
         with client.lock("name", timeout=5, lock_class=redis_py.Lock) as lock:
             assert isinstance(lock, redis_py.Lock)
@@ -97,10 +99,10 @@ def test_a_client_makes_it(kind: str, valkey: LocalNode) -> None:
             assert not client.lock("name", blocking=False).acquire()
 
 
-def test_no_server_there(kind: str, nodes: LocalNodes) -> None:
+def test_no_server_there(engine_kind: str, nodes: LocalNodes) -> None:
     nodes[0].kill()
     told = []
-    for make in makers(THEIRS, redis_py.Lock, kind):
+    for make in makers(THEIRS, redis_py.Lock, engine_kind):
         with client_of(nodes[0]) as client:
             lock = make(client, "name", timeout=9)
             with pytest.raises(ERRORS.ConnectionError) as caught:
@@ -109,7 +111,7 @@ def test_no_server_there(kind: str, nodes: LocalNodes) -> None:
     assert told[1] == told[0]
 
 
-def test_retries_are_those_of_the_client(kind: str, nodes: LocalNodes) -> None:
+def test_retries_are_those_of_the_client(engine_kind: str, nodes: LocalNodes) -> None:
     nodes[0].kill()
     made: list[int] = []
 
@@ -120,5 +122,5 @@ def test_retries_are_those_of_the_client(kind: str, nodes: LocalNodes) -> None:
 
     with client_of(nodes[0], retry=Retry(Counting(), 3)) as client:
         with pytest.raises(ERRORS.ConnectionError):
-            redis_py.Lock(client, "name", engine=kind).acquire(blocking=False)
+            redis_py.Lock(client, "name", engine=engine_kind).acquire(blocking=False)
     assert made == [1, 2, 3]

@@ -34,6 +34,6 @@ def cases(name, needs, fits):
 
 def rule(needs="locks", fits=lambda lock_type: True):
     """Decorator: run a test on the servers that offer ``needs``, for each type that it ``fits``."""
-    return lambda test: pytest.mark.parametrize(("kind", "case"), list(cases(test.__name__, needs, fits)))(
-        test
-    )
+    return lambda test: pytest.mark.parametrize(
+        ("engine_kind", "case"), list(cases(test.__name__, needs, fits))
+    )(test)

@@ -15,9 +15,9 @@ def twemproxy_shards(request, valkeys):
 
 
 @pytest.fixture
-def scene(request, kind, case, monkeypatch):
+def scene(request, engine_kind, case, monkeypatch):
     deployment, lock_type, callers = case
-    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     with (
         closing(deployment.connect(request.getfixturevalue(deployment.fixture))) as servers,
         closing(Scene(lock_type, servers, deployment.offers, callers)) as made,

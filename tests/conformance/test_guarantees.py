@@ -52,13 +52,15 @@ def pass_through(lock):
         pass
 
 
-def test_the_default_lease_has_30_seconds(kind, valkey):
-    with redbolt.Lock(valkey.url, "name", engine=kind):
+def test_the_default_lease_has_30_seconds(engine_kind, valkey):
+    with redbolt.Lock(valkey.url, "name", engine=engine_kind):
         assert 20_000 < raw(valkey, "PTTL", "name") <= 30_000
 
 
-def test_the_replica_timeout_is_added_to_the_node_timeout(kind, valkey):
-    lock = redbolt.Lock(valkey.url, "name", engine=kind, node_timeout=0.1, replicas=1, replica_timeout=0.1)
+def test_the_replica_timeout_is_added_to_the_node_timeout(engine_kind, valkey):
+    lock = redbolt.Lock(
+        valkey.url, "name", engine=engine_kind, node_timeout=0.1, replicas=1, replica_timeout=0.1
+    )
     valkey.pause()
     started = time.monotonic()
     with pytest.raises(redbolt.NodesUnavailable):
@@ -68,10 +70,10 @@ def test_the_replica_timeout_is_added_to_the_node_timeout(kind, valkey):
 
 
 @pytest.mark.timing
-def test_a_multi_lock_waits_for_the_server_of_each_member(kind, valkeys):
+def test_a_multi_lock_waits_for_the_server_of_each_member(engine_kind, valkeys):
     nodes, limit = list(valkeys)[:2], 0.3 * SLACK
     lock = redbolt.MultiLock(
-        *[redbolt.Lock(node.url, "name", engine=kind, node_timeout=limit) for node in nodes]
+        *[redbolt.Lock(node.url, "name", engine=engine_kind, node_timeout=limit) for node in nodes]
     )
     assert lock.acquire()
     for node in nodes:
@@ -84,8 +86,8 @@ def test_a_multi_lock_waits_for_the_server_of_each_member(kind, valkeys):
         node.resume()
 
 
-def test_a_reader_is_refused_while_a_writer_waits(kind, valkey):
-    lock = redbolt.ReadWriteLock(valkey.url, "name", engine=kind)
+def test_a_reader_is_refused_while_a_writer_waits(engine_kind, valkey):
+    lock = redbolt.ReadWriteLock(valkey.url, "name", engine=engine_kind)
 
     def is_refused():
         if acquired := lock.read.acquire(blocking=False):
@@ -99,15 +101,15 @@ def test_a_reader_is_refused_while_a_writer_waits(kind, valkey):
     writer.result()
 
 
-def test_a_counter_stays(kind, valkey):
-    pass_through(redbolt.FencedLock(valkey.url, "fenced", engine=kind))
-    pass_through(redbolt.Semaphore(valkey.url, "leased", 2, engine=kind))
-    redbolt.PlainSemaphore(valkey.url, "plain", engine=kind).set_permits(2)
+def test_a_counter_stays(engine_kind, valkey):
+    pass_through(redbolt.FencedLock(valkey.url, "fenced", engine=engine_kind))
+    pass_through(redbolt.Semaphore(valkey.url, "leased", 2, engine=engine_kind))
+    redbolt.PlainSemaphore(valkey.url, "plain", engine=engine_kind).set_permits(2)
     assert len(permanent_keys(valkey)) == 3
 
 
-def test_the_queue_of_a_fair_lock_is_deleted_when_empty(kind, valkey):
-    lock = redbolt.FairLock(valkey.url, "name", engine=kind)
+def test_the_queue_of_a_fair_lock_is_deleted_when_empty(engine_kind, valkey):
+    lock = redbolt.FairLock(valkey.url, "name", engine=engine_kind)
     with ThreadPoolExecutor(1) as pool, lock:
         waiter = pool.submit(pass_through, lock)
         eventually(lambda: permanent_keys(valkey))
@@ -115,16 +117,16 @@ def test_the_queue_of_a_fair_lock_is_deleted_when_empty(kind, valkey):
     assert not permanent_keys(valkey)
 
 
-def test_a_latch_is_deleted_at_zero(kind, valkey):
-    latch = redbolt.CountDownLatch(valkey.url, "name", engine=kind)
+def test_a_latch_is_deleted_at_zero(engine_kind, valkey):
+    latch = redbolt.CountDownLatch(valkey.url, "name", engine=engine_kind)
     latch.set_count(1)
     assert permanent_keys(valkey)
     latch.count_down()
     assert not permanent_keys(valkey)
 
 
-def test_a_holder_does_not_know_at_once_that_its_key_is_gone(kind, valkey, clock):
-    lock = redbolt.Lock(valkey.url, "name", engine=kind)
+def test_a_holder_does_not_know_at_once_that_its_key_is_gone(engine_kind, valkey, clock):
+    lock = redbolt.Lock(valkey.url, "name", engine=engine_kind)
     assert lock.acquire()
     raw(valkey, "FLUSHALL")
     assert lock.held

@@ -69,14 +69,14 @@ def resolver(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def run(resolver: Path, tmp_path: Path, kind: str) -> Run:
+def run(resolver: Path, tmp_path: Path, engine_kind: str) -> Run:
     """Run a scenario of `tests.programs.names`."""
     path = str(tmp_path / "ports")
     environment = {"LD_PRELOAD": str(resolver), "SEVERAL_PORTS": path}
 
     def call(scenario: str, **arguments: Any) -> Any:
         with program(
-            "names", scenario, environment=environment, path=path, kind=kind, **arguments
+            "names", scenario, environment=environment, path=path, engine_kind=engine_kind, **arguments
         ) as process:
             return json.loads(finish(process) or "null")
 
@@ -105,30 +105,30 @@ def pair(valkeys: LocalNodes) -> Iterator[list[str]]:
 
 @pytest.mark.slow
 @pytest.mark.timing
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("api", WAYS)
 def test_an_unresponsive_first_address_is_skipped_on_the_next_attempt(
-    run: Run, silent_port: int, valkeys: LocalNodes, way: str
+    run: Run, silent_port: int, valkeys: LocalNodes, api: str
 ) -> None:
     """The next attempt starts with the next address. An address that worked is tried first from then on."""
-    first, second = run("silent", way=way, dead=silent_port, good=valkeys[0].port)
+    first, second = run("silent", api=api, dead=silent_port, good=valkeys[0].port)
     assert first < 3 * SLACK
     assert second < 0.2 * SLACK
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("api", WAYS)
 def test_the_next_address_is_tried_if_the_first_refuses_the_connection(
-    run: Run, valkeys: LocalNodes, way: str
+    run: Run, valkeys: LocalNodes, api: str
 ) -> None:
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
-        run("refusing", way=way, dead=nobody.getsockname()[1], good=valkeys[0].port)
+        run("refusing", api=api, dead=nobody.getsockname()[1], good=valkeys[0].port)
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_the_name_leads_to_another_server_after_a_failover(run: Run, pair: list[str], way: str) -> None:
-    run("moving", way=way, old=pair[0], new=pair[1])
+@pytest.mark.parametrize("api", WAYS)
+def test_the_name_leads_to_another_server_after_a_failover(run: Run, pair: list[str], api: str) -> None:
+    run("moving", api=api, old=pair[0], new=pair[1])
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_the_first_address_is_that_of_a_replica(run: Run, pair: list[str], way: str) -> None:
-    run("replica_first", way=way, old=pair[0], new=pair[1])
+@pytest.mark.parametrize("api", WAYS)
+def test_the_first_address_is_that_of_a_replica(run: Run, pair: list[str], api: str) -> None:
+    run("replica_first", api=api, old=pair[0], new=pair[1])

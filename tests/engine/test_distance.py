@@ -49,8 +49,8 @@ def limit_ms(lock):
 
 @both_apis
 @pytest.mark.parametrize(("round_trip", "tls"), [(0.02, False), (0.15, True)])
-def test_a_first_acquire_and_a_release_after_idle_minutes(kind, api, away, clock, round_trip, tls):
-    lock = api.RedLock(away.nodes(round_trip, tls), "name", 600, engine=kind)
+def test_a_first_acquire_and_a_release_after_idle_minutes(engine_kind, api, away, clock, round_trip, tls):
+    lock = api.RedLock(away.nodes(round_trip, tls), "name", 600, engine=engine_kind)
 
     async def use():
         assert await result(lock.acquire(blocking=False))
@@ -62,9 +62,11 @@ def test_a_first_acquire_and_a_release_after_idle_minutes(kind, api, away, clock
 
 
 @pytest.mark.parametrize("timers_first", [False, True])
-def test_a_command_that_a_blocked_loop_held_back_is_timed_from_its_sending(kind, away, clock, timers_first):
+def test_a_command_that_a_blocked_loop_held_back_is_timed_from_its_sending(
+    engine_kind, away, clock, timers_first
+):
     [url] = away.nodes(0.15, count=1)
-    semaphore = redbolt.asyncio.PlainSemaphore(url, "name", engine=kind)
+    semaphore = redbolt.asyncio.PlainSemaphore(url, "name", engine=engine_kind)
 
     async def use():
         await semaphore.set_permits(1)
@@ -84,7 +86,7 @@ def side_by_side(use, cases):
             run.result()
 
 
-def test_each_type_on_one_distant_server(kind, away, clock):
+def test_each_type_on_one_distant_server(engine_kind, away, clock):
     [url] = away.nodes(0.15, tls=True, count=1)
     types = [
         "ReentrantLock",
@@ -102,7 +104,7 @@ def test_each_type_on_one_distant_server(kind, away, clock):
         api, name = case
         own_url = url.replace("/1?", f"/{database}?")  # so that each is the first call of its engine
         arguments = {"Semaphore": (1, 600), "PlainSemaphore": (), "CountDownLatch": ()}.get(name, (600,))
-        made = getattr(api, name)(own_url, "name", *arguments, engine=kind)
+        made = getattr(api, name)(own_url, "name", *arguments, engine=engine_kind)
         if name == "CountDownLatch":
             assert await result(made.set_count(1))
             assert not await result(made.wait(0))
@@ -128,11 +130,11 @@ def test_distant_sentinels_and_clusters(away, clock):
     cases = list(zip(product(urls, APIS), cycle([*KINDS, *reversed(KINDS)])))
     idle = threading.Barrier(len(cases), lambda: clock(300), timeout=10)
 
-    async def use(case, kind):
+    async def use(case, engine_kind):
         url, api = case
         if api is redbolt.asyncio:
             url = url.replace("//:", "//default:")  # so that it shares nothing with the threads
-        lock = api.Lock(url, f"{{a}}:{api.__name__}", 600, engine=kind)  # not in a slot of the seed
+        lock = api.Lock(url, f"{{a}}:{api.__name__}", 600, engine=engine_kind)  # not in a slot of the seed
         assert await result(lock.acquire(blocking=False))
         idle.wait()
         await result(lock.release())
@@ -141,9 +143,12 @@ def test_distant_sentinels_and_clusters(away, clock):
 
 
 @both_apis
-def test_locks_by_key(kind, api, away):
+def test_locks_by_key(engine_kind, api, away):
     urls = away.nodes(0.07)
-    locker, manager = api.Locker(urls, engine=kind), api.RedLock(urls, retry_count=1, engine=kind)
+    locker, manager = (
+        api.Locker(urls, engine=engine_kind),
+        api.RedLock(urls, retry_count=1, engine=engine_kind),
+    )
 
     async def use():
         token = await result(locker.acquire("key", 30, 1))
@@ -153,10 +158,10 @@ def test_locks_by_key(kind, api, away):
 
 
 @pytest.mark.parametrize("local_queue", [True, False])
-def test_a_waiter_follows_a_holder_whose_lease_was_renewed(kind, away, local_queue):
+def test_a_waiter_follows_a_holder_whose_lease_was_renewed(engine_kind, away, local_queue):
     urls = away.nodes(0.07)
     holder, waiter = (
-        RedLock(urls, "name", 3, renew=True, thread_local=False, local_queue=local_queue, engine=kind)
+        RedLock(urls, "name", 3, renew=True, thread_local=False, local_queue=local_queue, engine=engine_kind)
         for _ in range(2)
     )
     assert holder.acquire(blocking=False)
@@ -169,9 +174,9 @@ def test_a_waiter_follows_a_holder_whose_lease_was_renewed(kind, away, local_que
     waiter.release()
 
 
-def test_the_limit_falls_on_a_near_server_and_grows_when_it_is_missed(kind, valkey):
+def test_the_limit_falls_on_a_near_server_and_grows_when_it_is_missed(engine_kind, valkey):
     with FaultProxy(valkey) as proxy:
-        lock = RedLock([proxy.url], "name", 30, engine=kind)
+        lock = RedLock([proxy.url], "name", 30, engine=engine_kind)
         for _ in range(20):
             with suppress(NodesUnavailable):  # on a busy machine
                 lock.locked()
@@ -188,11 +193,11 @@ def test_the_limit_falls_on_a_near_server_and_grows_when_it_is_missed(kind, valk
     ("options", "expected"), [({}, 200), ({"node_timeout": 0.05}, 50)], ids=["default", "given"]
 )
 @pytest.mark.parametrize("pickled", [False, True])
-def test_the_limit_of_a_first_call(kind, valkey, options, expected, pickled):
+def test_the_limit_of_a_first_call(engine_kind, valkey, options, expected, pickled):
     with FaultProxy(valkey) as proxy:
         proxy.hold()
-        RedLock([proxy.url], "name", 0.8, engine=kind)  # its profile is not that of an explicit 0.05
-        lock = RedLock([proxy.url], "name", 0.8, engine=kind, **options)
+        RedLock([proxy.url], "name", 0.8, engine=engine_kind)  # its profile is not that of an explicit 0.05
+        lock = RedLock([proxy.url], "name", 0.8, engine=engine_kind, **options)
         assert limit_ms(pickle.loads(pickle.dumps(lock)) if pickled else lock) == expected
         proxy.heal()
         redbolt.close()

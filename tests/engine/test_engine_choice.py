@@ -40,13 +40,13 @@ def python(code: str, engine: str | None = None) -> str:
     return run.stdout.strip()
 
 
-def test_the_engine_is_the_one_that_was_asked_for(engine_of, kind: str) -> None:
+def test_the_engine_is_the_one_that_was_asked_for(engine_of, engine_kind: str) -> None:
     engine = engine_of("redis://127.0.0.1:1")
-    assert engine.kind == kind
+    assert engine.kind == engine_kind
     module = type(engine).__module__
-    assert module == "redbolt._core" if kind == "native" else module.startswith("redbolt._pure")
+    assert module == "redbolt._core" if engine_kind == "native" else module.startswith("redbolt._pure")
     assert type(engine.votes()).__module__ == module
-    assert engine is redbolt.Lock("redis://127.0.0.1:1", "name", engine=kind)._engine
+    assert engine is redbolt.Lock("redis://127.0.0.1:1", "name", engine=engine_kind)._engine
 
 
 def test_the_native_engine_is_compiled() -> None:
@@ -120,22 +120,22 @@ def test_an_unknown_engine_is_a_mistake(monkeypatch: pytest.MonkeyPatch) -> None
         redbolt.engine()
 
 
-def test_one_engine_per_kind_and_nodes(kind: str) -> None:
+def test_one_engine_per_kind_and_nodes(engine_kind: str) -> None:
     nodes = (Node(port=1), Node(port=2))
-    engine = engine_for(nodes, kind)
-    assert engine_for((Node(port=1), Node(port=2)), kind) is engine
-    assert engine_for(nodes[::-1], kind) is not engine
-    assert engine_for(nodes[:1], kind) is not engine
-    assert engine_for((Node(port=1, db=1), Node(port=2)), kind) is not engine
+    engine = engine_for(nodes, engine_kind)
+    assert engine_for((Node(port=1), Node(port=2)), engine_kind) is engine
+    assert engine_for(nodes[::-1], engine_kind) is not engine
+    assert engine_for(nodes[:1], engine_kind) is not engine
+    assert engine_for((Node(port=1, db=1), Node(port=2)), engine_kind) is not engine
     redbolt.close()
-    assert engine_for(nodes, kind) is not engine
+    assert engine_for(nodes, engine_kind) is not engine
 
 
-def test_close_also_ends_what_an_older_lock_has_opened_again(kind: str, valkey: LocalNode) -> None:
+def test_close_also_ends_what_an_older_lock_has_opened_again(engine_kind: str, valkey: LocalNode) -> None:
     def connections() -> int:
         return int(raw(valkey, "INFO", "clients")["connected_clients"])
 
-    lock = redbolt.Lock(valkey.url, "name", engine=kind)
+    lock = redbolt.Lock(valkey.url, "name", engine=engine_kind)
     others = connections()
     for _ in range(2):
         with lock:

@@ -30,18 +30,18 @@ def get(*keys: bytes) -> tuple[bytes, int]:
     return b"".join([pack_command((b"GET", key)) for key in keys]), len(keys)
 
 
-def engine_of(kind: str, *urls: str) -> Any:
-    return engine_for(tuple([Node.from_url(url) for url in urls]), kind)
+def engine_of(engine_kind: str, *urls: str) -> Any:
+    return engine_for(tuple([Node.from_url(url) for url in urls]), engine_kind)
 
 
-def test_each_kind_of_reply(kind: str, valkey: Any) -> None:
+def test_each_kind_of_reply(engine_kind: str, valkey: Any) -> None:
     client = client_of(valkey)
     client.set("long", "x" * 200_000)
     client.hset("hash", "field", 1)
     client.set("number", 7)
     commands = get(b"number", b"none", b"hash", b"long")[0]
     commands += pack_command((b"INCR", b"number")) + pack_command((b"HKEYS", b"hash"))
-    engine = engine_of(kind, valkey.url)
+    engine = engine_of(engine_kind, valkey.url)
     votes = engine.votes(commands, 6)
     assert engine.attempt(votes, KEY, None, 10_000, 1, 0, SECOND)
     number, none, error, long, incremented, listed = votes.replies()[0]
@@ -52,10 +52,10 @@ def test_each_kind_of_reply(kind: str, valkey: Any) -> None:
 
 @pytest.mark.parametrize("command", [ACQUIRE, REENTRANT_ACQUIRE])
 def test_they_are_read_under_the_lock_if_the_command_is_sent_twice(
-    kind: str, valkey: Any, command: Any
+    engine_kind: str, valkey: Any, command: Any
 ) -> None:
     """A server that does not know the script gets it in a second try. What it said before does not count."""
-    engine, client = engine_of(kind, valkey.url), client_of(valkey)
+    engine, client = engine_of(engine_kind, valkey.url), client_of(valkey)
     extra = (b"channel",) if command is REENTRANT_ACQUIRE else ()
     for turn in range(3):
         raw(valkey, "SCRIPT", "FLUSH")
@@ -65,8 +65,8 @@ def test_they_are_read_under_the_lock_if_the_command_is_sent_twice(
         assert votes.replies() == [[int(client.get("data"))]]
 
 
-def test_a_refused_attempt_and_a_round(kind: str, valkey: Any) -> None:
-    engine, client = engine_of(kind, valkey.url), client_of(valkey)
+def test_a_refused_attempt_and_a_round(engine_kind: str, valkey: Any) -> None:
+    engine, client = engine_of(engine_kind, valkey.url), client_of(valkey)
     client.set("data", 1)
     client.set(KEY.decode(), "other")
     votes = engine.votes(*get(b"data"))
@@ -80,20 +80,20 @@ def test_a_refused_attempt_and_a_round(kind: str, valkey: Any) -> None:
     assert (votes.deleted, votes.replies()) == (1, [[]])
 
 
-def test_each_node_of_a_quorum(kind: str, valkeys: LocalNodes) -> None:
+def test_each_node_of_a_quorum(engine_kind: str, valkeys: LocalNodes) -> None:
     for number, server in enumerate(valkeys):
         client_of(server).set("data", number)
-    engine = engine_of(kind, *[server.url for server in valkeys])
+    engine = engine_of(engine_kind, *[server.url for server in valkeys])
     votes = engine.votes(*get(b"data"))
     assert engine.attempt(votes, KEY, None, 10_000, 5, 0, SECOND)
     assert votes.replies() == [[b"%d" % number] for number in range(len(valkeys))]
 
 
-def test_many_at_once_in_an_event_loop(kind: str, valkey: Any) -> None:
+def test_many_at_once_in_an_event_loop(engine_kind: str, valkey: Any) -> None:
     client_of(valkey).set("data", "value")
 
     async def main() -> None:
-        engine = loop_engine(engine_of(kind, valkey.url))
+        engine = loop_engine(engine_of(engine_kind, valkey.url))
         votes = [engine.votes(*get(b"data", b"none")) for _ in range(20)]
         attempts = [
             engine.attempt(each, b"%d" % number, None, 10_000, 1, 0, SECOND)
@@ -105,11 +105,11 @@ def test_many_at_once_in_an_event_loop(kind: str, valkey: Any) -> None:
     asyncio.run(main())
 
 
-def test_an_attempt_whose_further_replies_are_missing_is_undone(kind: str, valkey: Any) -> None:
+def test_an_attempt_whose_further_replies_are_missing_is_undone(engine_kind: str, valkey: Any) -> None:
     """The connection ends right behind the first reply."""
     client = client_of(valkey)
     with FaultProxy(valkey) as proxy:
-        engine = engine_of(kind, proxy.url)
+        engine = engine_of(engine_kind, proxy.url)
         proxy.drop_reply("GET", then="reset")
         votes = engine.votes(*get(b"data"))
         assert not engine.attempt(votes, KEY, None, 10_000, 1, 0, SECOND)
@@ -119,8 +119,8 @@ def test_an_attempt_whose_further_replies_are_missing_is_undone(kind: str, valke
     assert client.get(KEY.decode()) is not None
 
 
-def test_too_many_bytes_are_refused(kind: str, valkey: Any) -> None:
-    engine = engine_of(kind, valkey.url)
+def test_too_many_bytes_are_refused(engine_kind: str, valkey: Any) -> None:
+    engine = engine_of(engine_kind, valkey.url)
     with pytest.raises(ValueError, match="at most"):
         engine.votes(b"x" * (MAX_PACKED + 1), 1)
     with pytest.raises(ValueError, match="at most"):
@@ -130,8 +130,8 @@ def test_too_many_bytes_are_refused(kind: str, valkey: Any) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 200])
-def test_any_number_of_arguments(kind: str, valkey: Any, count: int) -> None:
-    engine, client = engine_of(kind, valkey.url), client_of(valkey)
+def test_any_number_of_arguments(engine_kind: str, valkey: Any, count: int) -> None:
+    engine, client = engine_of(engine_kind, valkey.url), client_of(valkey)
     client.set(KEY.decode(), "me")
     keys = [b"key %d" % number for number in range(count)]
     words = [b"receipt", *keys, b"1", b"1", b"", b"me", b"", b"", b"", *keys]

@@ -67,10 +67,10 @@ def node_of(server: ScriptedNode, **settings: object) -> Node:
     ],
 )
 def test_the_handshake_sends_only_the_commands_that_the_settings_need(
-    kind: str, settings: dict[str, object], words: list[bytes]
+    engine_kind: str, settings: dict[str, object], words: list[bytes]
 ) -> None:
     with ScriptedNode(answer=answers()) as server:
-        with Lock(node_of(server, **settings), "name", engine=kind):
+        with Lock(node_of(server, **settings), "name", engine=engine_kind):
             assert first_words(server) == [words]
 
 
@@ -86,13 +86,13 @@ def test_the_handshake_sends_only_the_commands_that_the_settings_need(
     ],
     ids=lambda missing: getattr(missing, "text", None) or str(missing[:12]),
 )
-def test_a_server_without_hello(kind: str, missing: bytes | Step) -> None:
+def test_a_server_without_hello(engine_kind: str, missing: bytes | Step) -> None:
     """One attempt is enough: the same request connects again, and later connections do not send HELLO."""
     settings = {"protocol": 3, "username": "u", "password": "sesame", "db": 1, "client_name": "me"}
     plain = [b"AUTH u sesame", b"SELECT 1", b"CLIENT SETNAME me"]
     with ScriptedNode(answer=answers(HELLO=missing)) as server:
         lock, other = (
-            Lock(node_of(server, **settings), name, thread_local=False, engine=kind)
+            Lock(node_of(server, **settings), name, thread_local=False, engine=engine_kind)
             for name in ("name", "other")
         )
         assert lock.acquire(blocking=False)
@@ -123,11 +123,11 @@ def together(*calls: object) -> None:
     ids=lambda denied: getattr(denied, "text", None) or str(denied[:16]),
 )
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_server_without_names(kind: str, denied: bytes | Step, protocol: int) -> None:
+def test_a_server_without_names(engine_kind: str, denied: bytes | Step, protocol: int) -> None:
     with ScriptedNode(answer=answers(CLIENT=denied)) as server:
         node = node_of(server, protocol=protocol, client_name="me")
         for name in ("a", "b"):
-            lock = Lock(node, name, engine=kind)
+            lock = Lock(node, name, engine=engine_kind)
             assert lock.acquire(blocking=False)
             lock.release()
         redbolt.close()
@@ -135,38 +135,38 @@ def test_a_server_without_names(kind: str, denied: bytes | Step, protocol: int) 
         assert sum(b"CLIENT SETNAME me" in words for words in said) == 1
 
 
-def test_a_server_that_knows_nothing_but_locks(kind: str) -> None:
+def test_a_server_that_knows_nothing_but_locks(engine_kind: str) -> None:
     unknown = {name: error(UNKNOWN.format(name, "")) for name in ("HELLO", "CLIENT", "PING")}
     with ScriptedNode(answer=answers(**unknown)) as server:
-        with Lock(node_of(server, protocol=3, client_name="me"), "name", engine=kind):
+        with Lock(node_of(server, protocol=3, client_name="me"), "name", engine=engine_kind):
             pass
     with ScriptedNode(answer=answers(HELLO=hang_up(), CLIENT=hang_up(), PING=hang_up())) as server:
-        with Lock(node_of(server, protocol=3, client_name="me"), "name", engine=kind):
+        with Lock(node_of(server, protocol=3, client_name="me"), "name", engine=engine_kind):
             assert len(server.peers) == 3
 
 
-def test_a_wrong_password_in_hello_is_no_missing_hello(kind: str) -> None:
+def test_a_wrong_password_in_hello_is_no_missing_hello(engine_kind: str) -> None:
     wrong = error("WRONGPASS invalid username-password pair or user is disabled.")
     with ScriptedNode(answer=answers(HELLO=wrong)) as server:
-        lock = Lock(node_of(server, protocol=3, password="sesame"), "name", engine=kind)
+        lock = Lock(node_of(server, protocol=3, password="sesame"), "name", engine=engine_kind)
         with pytest.raises(redbolt.SetupError, match="WRONGPASS"):
             lock.acquire(blocking=False)
         assert len(server.peers) == 1
 
 
-def test_a_server_that_is_gone_after_hello_is_not_asked_in_a_circle(kind: str) -> None:
+def test_a_server_that_is_gone_after_hello_is_not_asked_in_a_circle(engine_kind: str) -> None:
     with ScriptedNode(answer=answers(HELLO=hang_up(), AUTH=hang_up())) as server:
-        lock = Lock(node_of(server, protocol=3, password="sesame"), "name", engine=kind)
+        lock = Lock(node_of(server, protocol=3, password="sesame"), "name", engine=engine_kind)
         with pytest.raises(redbolt.NodesUnavailable, match="closed the connection"):
             lock.acquire(blocking=False)
         assert len(server.peers) == 2
 
 
-def test_a_server_may_learn_hello(kind: str) -> None:
+def test_a_server_may_learn_hello(engine_kind: str) -> None:
     """What is known of a server is forgotten when another server may have taken its place."""
     with LocalNodes(config=("--rename-command", "HELLO", "")) as nodes:
         server = nodes[0]
-        lock = Lock(Node(server.host, server.port, protocol=3, client_name="me"), "name", engine=kind)
+        lock = Lock(Node(server.host, server.port, protocol=3, client_name="me"), "name", engine=engine_kind)
 
         def spoken() -> list[str]:
             return [one["resp"] for one in clients(server) if one["name"] == "me"]
@@ -192,11 +192,11 @@ def test_a_server_may_learn_hello(kind: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["UNKNOWN `AUTH`", "unknown command 'AUTH', with args beginning with: "])
-def test_a_server_that_repeats_the_password(kind: str, text: str) -> None:
+def test_a_server_that_repeats_the_password(engine_kind: str, text: str) -> None:
     answer = answers(AUTH=error(f"ERR {text} 'sesame'"), HELLO=error(f"ERR {text} 'sesame'"))
     for protocol in (2, 3):
         with ScriptedNode(answer=answer) as server:
-            lock = Lock(node_of(server, protocol=protocol, password="sesame"), "name", engine=kind)
+            lock = Lock(node_of(server, protocol=protocol, password="sesame"), "name", engine=engine_kind)
             with pytest.raises(redbolt.LockError, match="AUTH") as caught:
                 lock.acquire(blocking=False)
             assert "sesame" not in str(caught.value) + repr(caught.value.causes)
@@ -222,15 +222,15 @@ def test_every_error_but_a_few_may_mean_a_missing_hello() -> None:
 
 
 @pytest.mark.parametrize("protocol", [None, 2, 3])
-def test_a_real_server_sees_it(kind: str, node: LocalNode, protocol: int | None) -> None:
+def test_a_real_server_sees_it(engine_kind: str, node: LocalNode, protocol: int | None) -> None:
     raw(node, "ACL", "SETUSER", "ann", "on", ">hers", "~*", "+@all")
     settings = {"db": 3, "username": "ann", "password": "hers", "client_name": "me", "protocol": protocol}
     for where in (Node(node.host, node.port, **settings), Node(path=node.unix_path, **settings)):  # type: ignore[arg-type]
-        with Lock(where, "name", engine=kind) as lock:
+        with Lock(where, "name", engine=engine_kind) as lock:
             lock.extend(1)
             assert lock.owned()
             assert lock.locked()
-            assert not Lock(where, "name", engine=kind).acquire(blocking=False)
+            assert not Lock(where, "name", engine=engine_kind).acquire(blocking=False)
             mine = [line for line in clients(node) if line["name"] == "me"]
             assert [(one["db"], one["user"]) for one in mine] == [("3", "ann")]
             assert mine[0].get("resp", str(protocol or 2)) == str(protocol or 2)
@@ -250,10 +250,10 @@ def clients(node: LocalNode) -> list[dict[str, str]]:
     return [{str(k): str(v) for k, v in one.items()} for one in found]
 
 
-def test_a_user_who_may_not_name_connections(kind: str, node: LocalNode) -> None:
+def test_a_user_who_may_not_name_connections(engine_kind: str, node: LocalNode) -> None:
     raw(node, "ACL", "SETUSER", "bob", "on", "nopass", "~*", "+@all", "-client")
     where = Node(node.host, node.port, username="bob", protocol=3, client_name="me")
-    with Lock(where, "name", engine=kind):
+    with Lock(where, "name", engine=engine_kind):
         assert [one["name"] for one in clients(node) if one["user"] == "bob"] == [""]
 
 
@@ -261,7 +261,7 @@ def test_a_user_who_may_not_name_connections(kind: str, node: LocalNode) -> None
 
 
 @pytest.mark.timing
-def test_a_connect_timeout_that_is_shorter_than_the_round(kind: str) -> None:
+def test_a_connect_timeout_that_is_shorter_than_the_round(engine_kind: str) -> None:
     """The backlog of the port is full, so the kernel does not answer the connect."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
         port = full.getsockname()[1]
@@ -270,7 +270,7 @@ def test_a_connect_timeout_that_is_shorter_than_the_round(kind: str) -> None:
             for filler in fillers:
                 filler.setblocking(False)
                 filler.connect_ex(("127.0.0.1", port))
-            lock = Lock(Node(port=port, connect_timeout=0.1), "name", engine=kind, node_timeout=5)
+            lock = Lock(Node(port=port, connect_timeout=0.1), "name", engine=engine_kind, node_timeout=5)
             started = time.monotonic()
             with pytest.raises(redbolt.NodesUnavailable, match="no connection within 100 ms"):
                 lock.acquire(blocking=False)
@@ -280,11 +280,11 @@ def test_a_connect_timeout_that_is_shorter_than_the_round(kind: str) -> None:
                 filler.close()
 
 
-def test_a_connect_timeout_does_not_count_for_answers(kind: str) -> None:
+def test_a_connect_timeout_does_not_count_for_answers(engine_kind: str) -> None:
     def late(argv: Argv) -> bytes | Step | None:
         time.sleep(0.1)
         return answers()(argv)
 
     with ScriptedNode(answer=late) as server:
-        with Lock(node_of(server, connect_timeout=0.05), "name", engine=kind, node_timeout=5):
+        with Lock(node_of(server, connect_timeout=0.05), "name", engine=engine_kind, node_timeout=5):
             pass

@@ -271,7 +271,9 @@ def test_unread_pushes_do_not_accumulate_in_memory(engine_of) -> None:
 @pytest.mark.parametrize(
     "how", [hang_up(), reset(), send(error(FULL))], ids=["hangs up", "resets", "is full"]
 )
-def test_a_waiter_retries_on_its_connection_if_the_server_refuses_another(kind: str, how: Step) -> None:
+def test_a_waiter_retries_on_its_connection_if_the_server_refuses_another(
+    engine_kind: str, how: Step
+) -> None:
     answers = iter([NIL] * 4 + [OK])
 
     def first_in_queue(argv):
@@ -285,7 +287,7 @@ def test_a_waiter_retries_on_its_connection_if_the_server_refuses_another(kind: 
         EVALSHA=first_in_queue,
     )
     with ScriptedNode([serve(lambda argv: handshake(argv) or held(argv))], answer=lambda argv: how) as node:
-        lock = Lock(node.url, "name", node_timeout=0.1 * SLACK, sleep=0.01, engine=kind)
+        lock = Lock(node.url, "name", node_timeout=0.1 * SLACK, sleep=0.01, engine=engine_kind)
         assert lock.acquire(blocking_timeout=5 * SLACK) is True
         assert len(node.received("SET")) == 5
         lock.release()

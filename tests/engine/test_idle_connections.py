@@ -24,9 +24,9 @@ NAME = "name"
 
 
 @pytest.fixture(params=WAYS)
-def make(request: pytest.FixtureRequest, kind: str) -> Iterator[Make]:
+def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
     """Makes a lock, for threads or for tasks."""
-    with making(request.param, kind) as make:
+    with making(request.param, engine_kind) as make:
         yield make
 
 

@@ -405,12 +405,12 @@ class Keeper:
         peer.send(OK)
 
 
-def test_a_token_restored_on_a_node_is_deleted_there_by_the_release(kind: str) -> None:
+def test_a_token_restored_on_a_node_is_deleted_there_by_the_release(engine_kind: str) -> None:
     """A node that has lost the key gets it again after a hand-off as a margin, but only until the release."""
     keepers = [Keeper(False), Keeper(False), Keeper(True)]
     with ExitStack() as stack:
         nodes = [stack.enter_context(ScriptedNode(answer=keeper)) for keeper in keepers]
-        lock = redbolt.RedLock([node.url for node in nodes], "name", node_timeout=SLACK, engine=kind)
+        lock = redbolt.RedLock([node.url for node in nodes], "name", node_timeout=SLACK, engine=engine_kind)
 
         def take_and_release() -> bytes:
             with lock:

@@ -11,9 +11,9 @@ from tests.support.clients import SLACK
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS)
-def test_a_self_connect_is_reported_as_refused_and_frees_the_port(kind: str, way: str) -> None:
-    with program("itself", "meets_itself", kind=kind, way=way) as process:
+@pytest.mark.parametrize("api", WAYS)
+def test_a_self_connect_is_reported_as_refused_and_frees_the_port(engine_kind: str, api: str) -> None:
+    with program("itself", "meets_itself", engine_kind=engine_kind, api=api) as process:
         output, errors = process.communicate(timeout=60 * SLACK)
         if process.returncode == NO_ISLAND:
             pytest.skip(f"the system gives a program no network of its own: {errors.strip()}")

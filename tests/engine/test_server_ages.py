@@ -43,11 +43,11 @@ class Server:
         return OK if argv[0] == b"SET" else b":1\r\n"
 
 
-def granted(url: str, kind: str) -> bool:
+def granted(url: str, engine_kind: str) -> bool:
     """Whether the lock can be acquired. On return no write is unanswered: the test may move the clock."""
     token = secrets.token_bytes(16)
     options: dict[str, Any] = {"restart_grace": GRACE, "node_timeout": 2 * SLACK, "blocking": False}
-    lock: Any = redbolt.Lock(url, "name", 10, engine=kind, **options)
+    lock: Any = redbolt.Lock(url, "name", 10, engine=engine_kind, **options)
     try:
         got = bool(lock.acquire(token=token))
     except NodesUnavailable as error:
@@ -64,34 +64,38 @@ Clock = Callable[[float], None]
 
 
 @pytest.mark.parametrize("uptime", [HOUR, 3, -HOUR])
-def test_a_server_is_no_older_than_the_end_of_the_one_before(kind: str, clock: Clock, uptime: int) -> None:
+def test_a_server_is_no_older_than_the_end_of_the_one_before(
+    engine_kind: str, clock: Clock, uptime: int
+) -> None:
     server = Server(HOUR)
     with ScriptedNode(answer=server, background=handshake) as node:
-        assert granted(node.url, kind)
+        assert granted(node.url, engine_kind)
         clock(600)
-        assert granted(node.url, kind)
+        assert granted(node.url, engine_kind)
         server.restart(node, uptime)
-        assert not granted(node.url, kind)
+        assert not granted(node.url, engine_kind)
         clock(GRACE - 3)
-        assert not granted(node.url, kind)
+        assert not granted(node.url, engine_kind)
         clock(5)
-        assert granted(node.url, kind)
+        assert granted(node.url, engine_kind)
         redbolt.close()
 
 
-def test_a_server_clock_that_is_set_back_does_not_restart_the_grace_period(kind: str, clock: Clock) -> None:
+def test_a_server_clock_that_is_set_back_does_not_restart_the_grace_period(
+    engine_kind: str, clock: Clock
+) -> None:
     server = Server(HOUR)
     with ScriptedNode(answer=server, background=handshake) as node:
-        assert granted(node.url, kind)
+        assert granted(node.url, engine_kind)
         for uptime in (0, -HOUR, 5 * HOUR):
             server.uptime = uptime
             redbolt.close()  # so that the uptime is read again
-            assert granted(node.url, kind)
+            assert granted(node.url, engine_kind)
         redbolt.close()
 
 
-def test_a_server_that_is_seen_for_the_first_time_is_believed(kind: str) -> None:
+def test_a_server_that_is_seen_for_the_first_time_is_believed(engine_kind: str) -> None:
     for uptime, old in ((HOUR, True), (3, False)):
         with ScriptedNode(answer=Server(uptime), background=handshake) as node:
-            assert granted(node.url, kind) == old
+            assert granted(node.url, engine_kind) == old
             redbolt.close()

@@ -147,7 +147,7 @@ def bad(_servers: dict[str, LocalNode], word: str) -> LocalNode:
 
 
 @pytest.fixture(params=["threads", "tasks"])
-def make(request: pytest.FixtureRequest, kind: str) -> Iterator[Callable[..., Any]]:
+def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Callable[..., Any]]:
     """Give a function that makes a lock, for threads or for tasks."""
     with ExitStack() as stack:
         desk = LoopThread() if request.param == "tasks" else None
@@ -156,7 +156,7 @@ def make(request: pytest.FixtureRequest, kind: str) -> Iterator[Callable[..., An
 
         def lock(*urls: str, **options: Any) -> Any:
             faces: Any = redbolt if desk is None else redbolt.asyncio
-            options = {"engine": kind, "node_timeout": LIMIT, "sleep": 0.05, **options}
+            options = {"engine": engine_kind, "node_timeout": LIMIT, "sleep": 0.05, **options}
             if desk is not None:
                 options["thread_local"] = False
             made = (
@@ -256,19 +256,19 @@ def cannot_go_on(lock: Any, word: str) -> None:
         "-READONLY You can't write against a read only replica.",
     ],
 )
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
-def test_they_pass(kind: str, text: str, face: str) -> None:
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
+def test_they_pass(engine_kind: str, text: str, lock_type: str) -> None:
     """A waiter tries again, also if a script engine wraps the error."""
     left = 3
 
     def answer(argv: Any) -> bytes:
         nonlocal left
         left -= 1
-        return error(text) if left >= 0 else b":1\r\n" if face == "ReentrantLock" else b"+OK\r\n"
+        return error(text) if left >= 0 else b":1\r\n" if lock_type == "ReentrantLock" else b"+OK\r\n"
 
     replies = by_name(SET=answer, EVALSHA=answer, EVAL=b":1\r\n", DELIFEQ=b":1\r\n")
     with ScriptedNode(answer=replies) as node:
-        lock = getattr(redbolt, face)(node.url, NAME, 10, engine=kind, sleep=0.01)
+        lock = getattr(redbolt, lock_type)(node.url, NAME, 10, engine=engine_kind, sleep=0.01)
         with pytest.raises(NodesUnavailable) as caught:
             lock.acquire(blocking=False)
         assert text[:7] in str(caught.value)

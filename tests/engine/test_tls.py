@@ -95,8 +95,8 @@ def clients(node: LocalNode) -> list[dict[str, str]]:
 # ---- a real server ----
 
 
-def test_a_url(kind: str, real: TlsNode) -> None:
-    lock = Lock(real.url("&client_name=url&protocol=3&db=4", "ann:sesame@"), "name", engine=kind)
+def test_a_url(engine_kind: str, real: TlsNode) -> None:
+    lock = Lock(real.url("&client_name=url&protocol=3&db=4", "ann:sesame@"), "name", engine=engine_kind)
     with lock:
         mine = [one for one in clients(real.node) if one["name"] == "url"]
         assert [(one["db"], one["user"], one["resp"]) for one in mine] == [("4", "ann", "3")]
@@ -109,49 +109,57 @@ def test_a_url(kind: str, real: TlsNode) -> None:
 @pytest.mark.parametrize(
     "client_class", [redis.Redis, valkey.Valkey, redis.asyncio.Redis, valkey.asyncio.Valkey]
 )
-def test_a_client(kind: str, real: TlsNode, client_class: Any, protocol: int) -> None:
+def test_a_client(engine_kind: str, real: TlsNode, client_class: Any, protocol: int) -> None:
     settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": real.path, "protocol": protocol}
     user = {"username": "ann", "password": "sesame"}
     client = client_class(host="localhost", port=real.port, db=1, **user, **settings)
-    lock = Lock(Node.from_client(client), "name", engine=kind)
+    lock = Lock(Node.from_client(client), "name", engine=engine_kind)
     cycle(lock)
     assert lock.nodes[0].address == f"localhost:{real.port}"
     assert "sesame" not in repr(lock.nodes) + repr(lock) + repr(lock.nodes[0].dialer)
 
 
-def test_a_redlock_of_tls_and_plain_nodes(kind: str, real: TlsNode, valkeys: LocalNodes) -> None:
+def test_a_redlock_of_tls_and_plain_nodes(engine_kind: str, real: TlsNode, valkeys: LocalNodes) -> None:
     lock = RedLock(
-        [real.url(), valkeys[0].url, valkeys[1].unix_url], "name", quorum=3, node_timeout=2, engine=kind
+        [real.url(), valkeys[0].url, valkeys[1].unix_url],
+        "name",
+        quorum=3,
+        node_timeout=2,
+        engine=engine_kind,
     )
     cycle(lock)
     valkeys[0].pause()
-    cycle(RedLock([real.url(), valkeys[0].url, valkeys[1].unix_url], "name", node_timeout=0.2, engine=kind))
+    cycle(
+        RedLock(
+            [real.url(), valkeys[0].url, valkeys[1].unix_url], "name", node_timeout=0.2, engine=engine_kind
+        )
+    )
     valkeys[0].resume()
 
 
-def test_a_client_certificate(kind: str, real: TlsNode) -> None:
+def test_a_client_certificate(engine_kind: str, real: TlsNode) -> None:
     raw(real.node, "CONFIG", "SET", "tls-auth-clients", "yes")
     try:
         # With TLS 1.3 the server may hang up before its alert is read. The cause is unknown then.
         with pytest.raises((SetupError, NodesUnavailable), match=r"\[SSL: |reset|closed|EOF|pipe"):
-            Lock(real.url(), "name", engine=kind).acquire(blocking=False)
+            Lock(real.url(), "name", engine=engine_kind).acquire(blocking=False)
         mine = f"&ssl_certfile={real.path}&ssl_keyfile={real.key}"
-        cycle(Lock(real.url(mine), "name", engine=kind))
+        cycle(Lock(real.url(mine), "name", engine=engine_kind))
     finally:
         raw(real.node, "CONFIG", "SET", "tls-auth-clients", "optional")
 
 
-def test_a_server_that_cannot_be_trusted(kind: str, real: TlsNode, tmp_path: Path) -> None:
+def test_a_server_that_cannot_be_trusted(engine_kind: str, real: TlsNode, tmp_path: Path) -> None:
     other = Certificate(tmp_path, "other")
     for url in (f"rediss://localhost:{real.port}", real.url().replace(real.path, other.path)):
         for options in ({"blocking": False}, {"blocking_timeout": 5}):
             with pytest.raises(SetupError, match="certificate verify failed"):
-                Lock(url, "name", engine=kind).acquire(**options)
+                Lock(url, "name", engine=engine_kind).acquire(**options)
     assert raw(real.node, "EXISTS", "name") == 0
-    cycle(Lock(f"rediss://localhost:{real.port}?ssl_cert_reqs=none", "name", engine=kind))
+    cycle(Lock(f"rediss://localhost:{real.port}?ssl_cert_reqs=none", "name", engine=engine_kind))
 
 
-def test_an_intermediate_authority_is_trusted_as_by_python(kind, valkey_node, tmp_path):
+def test_an_intermediate_authority_is_trusted_as_by_python(engine_kind, valkey_node, tmp_path):
     served = Certificate(tmp_path)  # its files are replaced
     for name, options in (
         ("root", "keyUsage=critical,keyCertSign"),
@@ -164,7 +172,7 @@ def test_an_intermediate_authority_is_trusted_as_by_python(kind, valkey_node, tm
         make = f"openssl req -x509 -nodes -newkey ed25519 -subj /CN={name} -keyout {name}.key -out {name}.crt"
         subprocess.run(f"{make} -addext {options}".split(), cwd=tmp_path, check=True, capture_output=True)
     with TlsFront(valkey_node, served) as front:
-        lock = Lock(front.url.replace("server.crt", "issuer.crt"), "name", engine=kind)
+        lock = Lock(front.url.replace("server.crt", "issuer.crt"), "name", engine=engine_kind)
         if sys.version_info >= (3, 13):
             cycle(lock)
         else:
@@ -173,23 +181,23 @@ def test_an_intermediate_authority_is_trusted_as_by_python(kind, valkey_node, tm
         redbolt.close()
 
 
-def test_a_certificate_of_another_name(kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
+def test_a_certificate_of_another_name(engine_kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
     with TlsFront(valkey_node, Certificate(tmp_path, "elsewhere", "DNS:example.org")) as front:
         with pytest.raises(SetupError, match="certificate verify failed"):
-            Lock(front.url, "name", engine=kind).acquire(blocking=False)
-        cycle(Lock(front.url + "&ssl_check_hostname=False", "name", engine=kind))
+            Lock(front.url, "name", engine=engine_kind).acquire(blocking=False)
+        cycle(Lock(front.url + "&ssl_check_hostname=False", "name", engine=engine_kind))
         redbolt.close()
 
 
-def test_wrong_credentials(kind: str, real: TlsNode) -> None:
+def test_wrong_credentials(engine_kind: str, real: TlsNode) -> None:
     for who in ("ann:seesame@", "nobody:seesame@"):
         with pytest.raises(SetupError, match=r"AuthenticationError|WRONGPASS") as caught:
-            Lock(real.url(who=who), "name", engine=kind).acquire()
+            Lock(real.url(who=who), "name", engine=engine_kind).acquire()
         assert "seesame" not in str(caught.value) + repr(caught.value.__dict__)
 
 
-def test_a_lock_reconnects_over_tls_after_a_server_restart(kind: str, real: TlsNode) -> None:
-    lock = Lock(real.url(), "name", timeout=20, engine=kind)
+def test_a_lock_reconnects_over_tls_after_a_server_restart(engine_kind: str, real: TlsNode) -> None:
+    lock = Lock(real.url(), "name", timeout=20, engine=engine_kind)
     cycle(lock)
     real.node.kill()
     try:
@@ -202,9 +210,9 @@ def test_a_lock_reconnects_over_tls_after_a_server_restart(kind: str, real: TlsN
     lock.release()
 
 
-def test_a_stopped_server_executes_the_undo_when_it_wakes(kind: str, real: TlsNode) -> None:
+def test_a_stopped_server_executes_the_undo_when_it_wakes(engine_kind: str, real: TlsNode) -> None:
     """The attempt, its undo and the end of the stream reach the server in this order, also over TLS."""
-    lock = Lock(real.url(), "undone", node_timeout=0.1, timeout=20, engine=kind)
+    lock = Lock(real.url(), "undone", node_timeout=0.1, timeout=20, engine=engine_kind)
     cycle(lock)
     real.node.pause()
     try:
@@ -228,15 +236,15 @@ def test_the_default_engine(real: TlsNode) -> None:
     assert redbolt.engine(Lock(checked, "name")).reason == reason
 
 
-def test_a_certificate_that_has_expired(kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
+def test_a_certificate_that_has_expired(engine_kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
     with TlsFront(valkey_node, Certificate(tmp_path, expired=True)) as front:
         with pytest.raises(SetupError, match=rf"{front.port}: .*certificate has expired"):
-            Lock(front.url, "name", engine=kind).acquire()
+            Lock(front.url, "name", engine=engine_kind).acquire()
         redbolt.close()
 
 
 @pytest.mark.slow
-def test_a_certificate_that_is_replaced(kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
+def test_a_certificate_that_is_replaced(engine_kind: str, valkey_node: LocalNode, tmp_path: Path) -> None:
     """The files are read again for new connections, as long-running programs outlive their certificates."""
     ca = tmp_path / "ca.crt"
     for name in ("first", "second"):
@@ -244,40 +252,42 @@ def test_a_certificate_that_is_replaced(kind: str, valkey_node: LocalNode, tmp_p
         shutil.copy(certificate.path, ca)
         with TlsFront(valkey_node, certificate) as front:
             url = f"rediss://{front.host}:{front.port}?ssl_ca_certs={ca}"
-            cycle(Lock(url, "name", engine=kind))
+            cycle(Lock(url, "name", engine=engine_kind))
             if name == "first":
-                kept, port = Lock(url, "name", engine=kind), front.port
+                kept, port = Lock(url, "name", engine=engine_kind), front.port
     with TlsFront(valkey_node, certificate, port) as front:
         eventually(lambda: kept.acquire(blocking=False) or None)
         kept.release()
         redbolt.close()
 
 
-def test_settings_that_cannot_work(kind: str, real: TlsNode, tmp_path: Path) -> None:
+def test_settings_that_cannot_work(engine_kind: str, real: TlsNode, tmp_path: Path) -> None:
     missing = tmp_path / "missing.crt"
     for option in (f"ssl_ca_certs={missing}", f"ssl_certfile={missing}"):
         url = f"rediss://localhost:{real.port}?ssl_cert_reqs=none&{option}"
         with pytest.raises(SetupError, match="No such file"):
-            Lock(url, "name", engine=kind).acquire()
+            Lock(url, "name", engine=engine_kind).acquire()
 
 
-def test_the_oldest_version_of_tls(kind: str, valkey_node: LocalNode, certificate: Certificate) -> None:
+def test_the_oldest_version_of_tls(
+    engine_kind: str, valkey_node: LocalNode, certificate: Certificate
+) -> None:
     with TlsFront(valkey_node, certificate, newest=ssl.TLSVersion.TLSv1_2) as front:
         settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": front.ca, "host": front.host}
-        cycle(Lock(redis.Redis(port=front.port, **settings), "name", engine=kind))
+        cycle(Lock(redis.Redis(port=front.port, **settings), "name", engine=engine_kind))
         newer = redis.Redis(port=front.port, ssl_min_version=ssl.TLSVersion.TLSv1_3, **settings)
         with pytest.raises(SetupError, match=r"\[SSL: TLSV1_ALERT_PROTOCOL_VERSION\]"):
-            Lock(newer, "name", engine=kind).acquire()
+            Lock(newer, "name", engine=engine_kind).acquire()
         redbolt.close()
 
 
 @pytest.mark.timing
-def test_a_handshake_that_is_never_answered(kind: str, certificate: Certificate) -> None:
+def test_a_handshake_that_is_never_answered(engine_kind: str, certificate: Certificate) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"rediss://127.0.0.1:{silent.getsockname()[1]}?ssl_ca_certs={certificate.path}"
         started = time.monotonic()
         with pytest.raises(NodesUnavailable, match="no connection within 200 ms"):
-            Lock(url, "name", engine=kind, node_timeout=0.2).acquire(blocking=False)
+            Lock(url, "name", engine=engine_kind, node_timeout=0.2).acquire(blocking=False)
         assert time.monotonic() - started < 0.5 * SLACK
         redbolt.close()
         connection, _ = silent.accept()
@@ -287,8 +297,10 @@ def test_a_handshake_that_is_never_answered(kind: str, certificate: Certificate)
 
 @pytest.mark.slow
 @on_loop
-async def test_tasks_over_tls(kind: str, loop_kind: str, front: TlsFront) -> None:
-    locks = [redbolt.asyncio.Lock(front.url, f"name {i}", engine=kind, node_timeout=5) for i in range(20)]
+async def test_tasks_over_tls(engine_kind: str, loop_kind: str, front: TlsFront) -> None:
+    locks = [
+        redbolt.asyncio.Lock(front.url, f"name {i}", engine=engine_kind, node_timeout=5) for i in range(20)
+    ]
 
     async def work(lock: redbolt.asyncio.Lock) -> None:
         for _ in range(5):
@@ -388,18 +400,20 @@ def test_after_the_end_of_sending_replies_are_still_read(certificate: Certificat
 
 
 @pytest.mark.parametrize(("answer", "granted"), [(OK, True), (NIL, False)])
-def test_the_answer_of_a_try(kind: str, certificate: Certificate, answer: bytes, granted: bool) -> None:
+def test_the_answer_of_a_try(
+    engine_kind: str, certificate: Certificate, answer: bytes, granted: bool
+) -> None:
     with ScriptedNode(answer=by_name(SET=answer, DELIFEQ=b":1\r\n")) as node:
         with TlsFront(node, certificate) as front:
-            lock = Lock(front.url, "name", engine=kind)
+            lock = Lock(front.url, "name", engine=engine_kind)
             assert lock.acquire(blocking=False) is granted
             if granted:
                 lock.release()
             redbolt.close()
 
 
-def test_threads_that_share_the_engine(kind: str, front: TlsFront, valkey_node: LocalNode) -> None:
-    locks = [Lock(front.url, f"name {i}", node_timeout=5, engine=kind) for i in range(6)]
+def test_threads_that_share_the_engine(engine_kind: str, front: TlsFront, valkey_node: LocalNode) -> None:
+    locks = [Lock(front.url, f"name {i}", node_timeout=5, engine=engine_kind) for i in range(6)]
 
     def work(lock: Lock) -> None:
         for _ in range(20):
@@ -416,9 +430,11 @@ def test_threads_that_share_the_engine(kind: str, front: TlsFront, valkey_node: 
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_an_interrupt_at_any_moment(kind: str, front: TlsFront, valkey_node: LocalNode) -> None:
+def test_an_interrupt_at_any_moment(engine_kind: str, front: TlsFront, valkey_node: LocalNode) -> None:
     arguments: dict[str, Any] = {"times": 100, "span": 0.0015, "contended": False}
-    with program("interrupts", "interrupt_acquires", urls=[front.url], kind=kind, **arguments) as process:
+    with program(
+        "interrupts", "interrupt_acquires", urls=[front.url], engine_kind=engine_kind, **arguments
+    ) as process:
         result = json.loads(finish(process))
     assert result["wrong"] == []
     assert result["worst"] < 0.25 * SLACK  # the TLS front shares a processor with the program
@@ -428,9 +444,9 @@ def test_an_interrupt_at_any_moment(kind: str, front: TlsFront, valkey_node: Loc
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["while_holding", "then_take_over"])
-def test_a_fork(kind: str, front: TlsFront, valkey_node: LocalNode, scenario: str) -> None:
+def test_a_fork(engine_kind: str, front: TlsFront, valkey_node: LocalNode, scenario: str) -> None:
     """The child does not end the TLS streams of its parent, which the parent still uses."""
     arguments: dict[str, Any] = {"thread_local": True} if scenario == "while_holding" else {}
-    with program("forks", scenario, urls=[front.url], kind=kind, **arguments) as process:
+    with program("forks", scenario, urls=[front.url], engine_kind=engine_kind, **arguments) as process:
         finish(process)
     eventually(lambda: raw(valkey_node, "DBSIZE") == 0)

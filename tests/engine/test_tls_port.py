@@ -35,15 +35,17 @@ def test_a_plain_port_for_a_url_with_tls(valkey: LocalNode) -> None:
 
 
 @pytest.mark.timing
-def test_the_first_call_names_a_plain_port(kind, valkey):
+def test_the_first_call_names_a_plain_port(engine_kind, valkey):
     with pytest.raises(SetupError, match="this port has no TLS"):
-        RedLock([valkey.url.replace("redis://", "rediss://")], "name", engine=kind).acquire(blocking=False)
+        RedLock([valkey.url.replace("redis://", "rediss://")], "name", engine=engine_kind).acquire(
+            blocking=False
+        )
 
 
-def test_a_port_with_tls_for_a_url_without(kind: str, valkey: LocalNode, tmp_path: Path) -> None:
+def test_a_port_with_tls_for_a_url_without(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
     with TlsFront(valkey, Certificate(tmp_path)) as front:
         with pytest.raises(NodesUnavailable, match="TLS, whose URL begins with rediss://"):
-            Lock(f"redis://{front.host}:{front.port}", "name", engine=kind).acquire(blocking=False)
+            Lock(f"redis://{front.host}:{front.port}", "name", engine=engine_kind).acquire(blocking=False)
 
 
 def test_a_slow_tls_handshake_is_retried_with_the_full_timeout(

@@ -65,22 +65,22 @@ class Proxy(ScriptedNode):
 
 
 @pytest.fixture(params=WAYS)
-def make(request: pytest.FixtureRequest, kind: str) -> Iterator[Make]:
+def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
     """Give a function that makes a lock, for threads or for tasks."""
-    with making(request.param, kind) as make:
+    with making(request.param, engine_kind) as make:
         yield make
 
 
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock", "RedLock"])
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "RedLock"])
 @pytest.mark.parametrize("words", WORDS)
-def test_a_lock_behind_a_proxy(make: Make, valkeys: LocalNodes, face: str, words: str) -> None:
+def test_a_lock_behind_a_proxy(make: Make, valkeys: LocalNodes, lock_type: str, words: str) -> None:
     """The proxy accepts only SET, reads and EVAL."""
     refused = dict.fromkeys((*ENVOY, "EVALSHA", "IFEQ", "PING"), words)
-    servers = list(valkeys)[: 3 if face == "RedLock" else 1]
+    servers = list(valkeys)[: 3 if lock_type == "RedLock" else 1]
     proxies = [Proxy(server, refused) for server in servers]
     try:
         urls = [proxy.url for proxy in proxies]
-        lock = make(urls if face == "RedLock" else urls[0], face=face)
+        lock = make(urls if lock_type == "RedLock" else urls[0], lock_type=lock_type)
         for _ in range(2):
             use(lock)
             eventually(lambda: [raw(server, "EXISTS", NAME) for server in servers] == [0] * len(servers))

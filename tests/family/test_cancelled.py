@@ -14,30 +14,30 @@ from tests.support.clients import raw
 from tests.support.event_loops import gone, soon
 from tests.support.tasks import in_tasks
 
-FACES = ["ReadLock", "WriteLock", "FairLock", "FencedLock", "Semaphore", "MultiLock"]
+LOCK_TYPES = ["ReadLock", "WriteLock", "FairLock", "FencedLock", "Semaphore", "MultiLock"]
 
 
-def make(face: str, url: str, kind: str) -> Any:
-    r = redbolt.asyncio.connect(url, engine=kind, node_timeout=2)
-    if face in ("ReadLock", "WriteLock"):
+def make(lock_type: str, url: str, engine_kind: str) -> Any:
+    r = redbolt.asyncio.connect(url, engine=engine_kind, node_timeout=2)
+    if lock_type in ("ReadLock", "WriteLock"):
         both = r.read_write_lock("name", 10)
-        return both.read if face == "ReadLock" else both.write
-    if face == "MultiLock":
+        return both.read if lock_type == "ReadLock" else both.write
+    if lock_type == "MultiLock":
         return r.multi_lock("a", "b", "c", timeout=10)
-    if face == "Semaphore":
+    if lock_type == "Semaphore":
         return r.semaphore("name", 1, 10)
-    return r.fair_lock("name", 10) if face == "FairLock" else r.fenced_lock("name", 10)
+    return r.fair_lock("name", 10) if lock_type == "FairLock" else r.fenced_lock("name", 10)
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
 @in_tasks
-async def test_it_leaves_nothing(kind: str, valkey: LocalNode, face: str) -> None:
-    holder = make("WriteLock" if face == "ReadLock" else face, valkey.url, kind)
+async def test_it_leaves_nothing(engine_kind: str, valkey: LocalNode, lock_type: str) -> None:
+    holder = make("WriteLock" if lock_type == "ReadLock" else lock_type, valkey.url, engine_kind)
     await holder.acquire()
     before = sorted(raw(valkey, "KEYS", "*"))
 
     async def wait() -> None:  # what this task called itself, it would also hold
-        await make(face, valkey.url, kind).acquire()
+        await make(lock_type, valkey.url, engine_kind).acquire()
 
     for pause in (0.0, 0.001, 0.003, 0.01, 0.05):
         waiting = asyncio.create_task(wait())
@@ -47,10 +47,10 @@ async def test_it_leaves_nothing(kind: str, valkey: LocalNode, face: str) -> Non
             await waiting
     await soon(lambda: sorted(raw(valkey, "KEYS", "*")) == before)
     await holder.release()
-    other = make(face, valkey.url, kind)
+    other = make(lock_type, valkey.url, engine_kind)
     assert await other.acquire(blocking_timeout=5)
     await other.release()
-    if face not in ("FencedLock", "Semaphore"):
+    if lock_type not in ("FencedLock", "Semaphore"):
         await gone([valkey])
 
 
@@ -67,10 +67,10 @@ async def cancelled(task: asyncio.Task[Any], turns: int) -> Any:
 @pytest.mark.parametrize("names", ["abc", "abcdefgh"])
 @in_tasks
 async def test_a_multi_lock_whose_release_is_cancelled_is_free(
-    kind: str, valkey: LocalNode, names: str
+    engine_kind: str, valkey: LocalNode, names: str
 ) -> None:
     """At whatever moment: with more than six names, each lock is released by itself."""
-    r = redbolt.asyncio.connect(valkey.url, engine=kind, node_timeout=2)
+    r = redbolt.asyncio.connect(valkey.url, engine=engine_kind, node_timeout=2)
 
     async def hold() -> None:
         async with r.multi_lock(*names, timeout=60):
@@ -88,9 +88,11 @@ async def test_a_multi_lock_whose_release_is_cancelled_is_free(
 
 @pytest.mark.slow
 @in_tasks
-async def test_a_multi_lock_that_is_cancelled_twice_leaves_nothing(kind: str, valkey: LocalNode) -> None:
+async def test_a_multi_lock_that_is_cancelled_twice_leaves_nothing(
+    engine_kind: str, valkey: LocalNode
+) -> None:
     """The second time while it releases what it has."""
-    r = redbolt.asyncio.connect(valkey.url, engine=kind, node_timeout=2)
+    r = redbolt.asyncio.connect(valkey.url, engine=engine_kind, node_timeout=2)
     taken = r.lock("e", 60)
     await taken.acquire()
     for turns in range(12):
@@ -103,9 +105,9 @@ async def test_a_multi_lock_that_is_cancelled_twice_leaves_nothing(kind: str, va
 
 
 @in_tasks
-async def test_a_plain_semaphore_gets_its_permits_back(kind: str, valkey: LocalNode) -> None:
+async def test_a_plain_semaphore_gets_its_permits_back(engine_kind: str, valkey: LocalNode) -> None:
     """Also if the server has just granted them."""
-    sem = redbolt.asyncio.PlainSemaphore(valkey.url, "name", engine=kind, node_timeout=2)
+    sem = redbolt.asyncio.PlainSemaphore(valkey.url, "name", engine=engine_kind, node_timeout=2)
     await sem.set_permits(50)
     for turns in range(60):
         if await cancelled(asyncio.create_task(sem.acquire(2)), turns % 6):

@@ -172,17 +172,19 @@ def test_it_has_no_transactions(actors: Actors) -> None:
 
 
 @pytest.mark.slow
-def test_a_hundred_waiters_in_ten_processes(kind: str, valkey: LocalNode) -> None:
+def test_a_hundred_waiters_in_ten_processes(engine_kind: str, valkey: LocalNode) -> None:
     """They are served in order. Ten of them that are killed cost the others no more than 3 seconds in all."""
     chance = random.Random(1)
     with ExitStack() as stack:
         processes = [
-            stack.enter_context(program("fair", "queue", url=valkey.url, kind=kind, limit=60 * SLACK))
+            stack.enter_context(
+                program("fair", "queue", url=valkey.url, engine_kind=engine_kind, limit=60 * SLACK)
+            )
             for _ in range(10)
         ]
         for process in processes:
             expect(process, "ready")
-        lock = redbolt.FairLock(valkey.url, "name", 60 * SLACK, engine=kind)
+        lock = redbolt.FairLock(valkey.url, "name", 60 * SLACK, engine=engine_kind)
         lock.acquire()
         order = [number % 10 for number in range(100)]
         chance.shuffle(order)

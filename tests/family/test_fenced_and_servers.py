@@ -55,10 +55,10 @@ def test_random_calls_of_a_fenced_lock_as_in_a_model(actors: Actors, seed: int) 
 
 
 @pytest.mark.parametrize("module", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
-def test_connect_makes_all_types(kind: str, valkeys: LocalNodes, module: Any) -> None:
+def test_connect_makes_all_types(engine_kind: str, valkeys: LocalNodes, module: Any) -> None:
     url = valkeys[0].url
     for servers in (url, redbolt.Node.from_url(url), [url]):
-        r = module.connect(servers, prefix="shop:", engine=kind)
+        r = module.connect(servers, prefix="shop:", engine=engine_kind)
         made = {
             "Lock": r.lock("a"),
             "ReentrantLock": r.reentrant_lock("a", 5),
@@ -66,10 +66,10 @@ def test_connect_makes_all_types(kind: str, valkeys: LocalNodes, module: Any) ->
             "FencedLock": r.fenced_lock("a"),
             "Semaphore": r.semaphore("a", 3),
         }
-        for face, lock in made.items():
-            assert type(lock) is getattr(module, face)
+        for lock_type, lock in made.items():
+            assert type(lock) is getattr(module, lock_type)
             assert lock._lock_state.key == b"shop:a"
-            assert lock.engine_choice.name == kind
+            assert lock.engine_choice.name == engine_kind
         assert type(r.read_write_lock("a")) is module.ReadWriteLock
         assert type(r.count_down_latch("a")) is module.CountDownLatch
         assert len(r.multi_lock("a", "b", timeout=5).locks) == 2
@@ -81,17 +81,19 @@ def test_connect_makes_all_types(kind: str, valkeys: LocalNodes, module: Any) ->
         several.lock("a")
 
 
-def test_a_timeout_for_all_locks(kind: str, valkeys: LocalNodes) -> None:
-    r = redbolt.connect(valkeys[0].url, timeout=5, engine=kind)
+def test_a_timeout_for_all_locks(engine_kind: str, valkeys: LocalNodes) -> None:
+    r = redbolt.connect(valkeys[0].url, timeout=5, engine=engine_kind)
     assert (r.lock("a").timeout, r.fair_lock("a", 7).timeout, r.semaphore("a", 3).timeout) == (5, 7, 5)
 
 
 @pytest.mark.parametrize("module", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
-def test_options_for_all_locks(kind: str, valkeys: LocalNodes, module: Any) -> None:
+def test_options_for_all_locks(engine_kind: str, valkeys: LocalNodes, module: Any) -> None:
     """What only a lock with a lease has does not keep the others from being made."""
-    r = module.connect(valkeys[0].url, timeout=5, blocking=False, blocking_timeout=3, renew=True, engine=kind)
-    assert r.count_down_latch("a")._lock.engine_choice.name == kind
-    assert r.plain_semaphore("a")._lock.engine_choice.name == kind
+    r = module.connect(
+        valkeys[0].url, timeout=5, blocking=False, blocking_timeout=3, renew=True, engine=engine_kind
+    )
+    assert r.count_down_latch("a")._lock.engine_choice.name == engine_kind
+    assert r.plain_semaphore("a")._lock.engine_choice.name == engine_kind
     both = r.multi_lock("a", "b")
     assert (both.blocking, both.blocking_timeout) == (False, 3)
     both = r.multi_lock("a", "b", blocking=True, blocking_timeout=4)
@@ -100,13 +102,16 @@ def test_options_for_all_locks(kind: str, valkeys: LocalNodes, module: Any) -> N
         module.connect(valkeys[0].url, prefx="shop:").count_down_latch("a")
 
 
-def test_connect_takes_a_client(kind: str, valkeys: LocalNodes) -> None:
-    with Redis.from_url(valkeys[0].url) as client, redbolt.connect(client, engine=kind).lock("a") as lock:
+def test_connect_takes_a_client(engine_kind: str, valkeys: LocalNodes) -> None:
+    with (
+        Redis.from_url(valkeys[0].url) as client,
+        redbolt.connect(client, engine=engine_kind).lock("a") as lock,
+    ):
         assert client.get("a") == lock.lease.token
 
 
-def test_a_transaction_of_a_fenced_lock(kind: str, valkeys: LocalNodes) -> None:
-    lock = redbolt.FencedLock(valkeys[0].url, "name", 10, engine=kind)
+def test_a_transaction_of_a_fenced_lock(engine_kind: str, valkeys: LocalNodes) -> None:
+    lock = redbolt.FencedLock(valkeys[0].url, "name", 10, engine=engine_kind)
     numbers = []
     for _ in range(2):
         with lock.transaction("stock") as tx:

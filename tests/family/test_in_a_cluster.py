@@ -29,28 +29,30 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("face", CHANNELS)
-def test_redisson_hears_of_a_release(kind: str, cluster: LocalCluster, face: str, way: str) -> None:
-    actors = Actors(way, kind, cluster)  # type: ignore[arg-type]
+@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("lock_type", CHANNELS)
+def test_redisson_hears_of_a_release(
+    engine_kind: str, cluster: LocalCluster, lock_type: str, api: str
+) -> None:
+    actors = Actors(api, engine_kind, cluster)  # type: ignore[arg-type]
     actor = actors.new()
     for node in cluster:
         with Client(node) as java:
-            if b"MOVED" in java.ask("SSUBSCRIBE", CHANNELS[face]):
+            if b"MOVED" in java.ask("SSUBSCRIBE", CHANNELS[lock_type]):
                 continue
             raw(node, "DEL", "name")
-            if face == "CountDownLatch":
+            if lock_type == "CountDownLatch":
                 latch = actors.latch()
                 actor.do(lambda latch=latch: latch.set_count(1))
                 assert b"smessage" in java.read()
                 actor.do(latch.count_down)
-            elif face == "PlainSemaphore":
-                actor.do(actors.latch(face).release)
+            elif lock_type == "PlainSemaphore":
+                actor.do(actors.latch(lock_type).release)
             else:
-                lock = actors.lock(face, **({"permits": 1} if face == "Semaphore" else {}))
+                lock = actors.lock(lock_type, **({"permits": 1} if lock_type == "Semaphore" else {}))
                 lock = getattr(lock, "write", lock)
                 actor.do(lock.acquire)
-                if face == "FairLock":
+                if lock_type == "FairLock":
                     raw(node, "RPUSH", "redisson_lock_queue:{name}", JAVA)
                     raw(node, "ZADD", "redisson_lock_timeout:{name}", int(time.time() + 9) * 1000, JAVA)
                 actor.do(lock.release)

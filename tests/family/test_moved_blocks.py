@@ -52,7 +52,7 @@ async def in_task(lock, how):
 @pytest.mark.parametrize("how", ["stack", "generator", "push"])
 @pytest.mark.parametrize("several", [False, True])
 def test_a_reader_ends_the_block_of_another_one(actors, how, several):
-    module, begin = (redbolt, in_thread) if actors.way == "threads" else (redbolt.asyncio, in_task)
+    module, begin = (redbolt, in_thread) if actors.api == "threads" else (redbolt.asyncio, in_task)
     sides = [actors.lock("ReadWriteLock", None, name).read for name in "ab"]
     lock = module.MultiLock(sides) if several else sides[0]
     first, second = actors.new(), actors.new()
@@ -64,12 +64,14 @@ def test_a_reader_ends_the_block_of_another_one(actors, how, several):
     assert not actors.ask("EXISTS", "a", "b")
 
 
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
-def test_a_task_keeps_nothing_for_each_name(kind, valkey, face):
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
+def test_a_task_keeps_nothing_for_each_name(engine_kind, valkey, lock_type):
     async def work():
         states = weakref.WeakSet()
         for number in range(50):
-            async with getattr(redbolt.asyncio, face)(valkey.url, f"order:{number}", engine=kind) as lock:
+            async with getattr(redbolt.asyncio, lock_type)(
+                valkey.url, f"order:{number}", engine=engine_kind
+            ) as lock:
                 states.add(lock._lock_state.holders.current())
         gc.collect()
         assert len(states) < 20

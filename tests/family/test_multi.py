@@ -20,7 +20,7 @@ from tests.support.twemproxy import sharding_proxy
 def multi(actors: Actors, *locks: Any, **options: Any) -> Any:
     """A multi-lock; a name stands for a plain lock."""
     made = [actors.lock("Lock", name=lock) if isinstance(lock, str) else lock for lock in locks]
-    module: Any = redbolt if actors.way == "threads" else redbolt.asyncio
+    module: Any = redbolt if actors.api == "threads" else redbolt.asyncio
     return module.MultiLock(*made, **options)
 
 
@@ -48,11 +48,11 @@ def test_free_locks_cost_one_command(anywhere: Actors) -> None:
         actor.do(lock.release)
 
 
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
-def test_all_or_none(actors: Actors, face: str) -> None:
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
+def test_all_or_none(actors: Actors, lock_type: str) -> None:
     names = "abcdefgh"
-    lock = multi(actors, *(actors.lock(face, name=name) for name in names))
-    taken, one, two = actors.lock(face, name="e"), actors.new(), actors.new()
+    lock = multi(actors, *(actors.lock(lock_type, name=name) for name in names))
+    taken, one, two = actors.lock(lock_type, name="e"), actors.new(), actors.new()
     one.do(taken.acquire)
     assert not two.do(lambda: lock.acquire(blocking=False))
     assert not two.do(lambda: lock.acquire(blocking_timeout=0.1))
@@ -89,7 +89,7 @@ def test_two_never_wait_for_each_other(actors: Actors) -> None:
                 async with lock:
                     number[0] += 1
 
-        return in_thread if actors.way == "threads" else in_task
+        return in_thread if actors.api == "threads" else in_task
 
     working = [actor.start(work(seed)) for seed, actor in enumerate(everybody)]
     for one in working:
@@ -134,24 +134,24 @@ def test_a_lost_one_is_reported(actors: Actors) -> None:
     actor.do(lock.release)
 
 
-def test_renewed_ones_and_those_of_several_servers(kind: str, valkeys: LocalNodes) -> None:
+def test_renewed_ones_and_those_of_several_servers(engine_kind: str, valkeys: LocalNodes) -> None:
     """Of different classes, too."""
-    one = redbolt.Lock(valkeys[1].url, "a", engine=kind)
-    two = redbolt.ReadWriteLock(valkeys[0].url, "b", engine=kind)
-    three = redbolt.RedLock([node.url for node in valkeys], "c", engine=kind, node_timeout=1)
+    one = redbolt.Lock(valkeys[1].url, "a", engine=engine_kind)
+    two = redbolt.ReadWriteLock(valkeys[0].url, "b", engine=engine_kind)
+    three = redbolt.RedLock([node.url for node in valkeys], "c", engine=engine_kind, node_timeout=1)
     lock = redbolt.MultiLock([three, two.write], one)
     with lock:
         assert all(each.lease.renewal is not None for each in lock.locks)
-        assert not redbolt.Lock(valkeys[1].url, "a", engine=kind).acquire(blocking=False)
+        assert not redbolt.Lock(valkeys[1].url, "a", engine=engine_kind).acquire(blocking=False)
     assert not lock.held
-    plain = redbolt.MultiLock(*(redbolt.Lock(valkeys[0].url, name, engine=kind) for name in "xyz"))
+    plain = redbolt.MultiLock(*(redbolt.Lock(valkeys[0].url, name, engine=engine_kind) for name in "xyz"))
     with plain:
         assert len({each.lease.value for each in plain.locks}) == 1  # by one command
         assert all(each.lease.renewed for each in plain.locks)
 
 
-def test_the_exception_of_the_block_comes_through(kind: str, valkeys: LocalNodes) -> None:
-    lock = redbolt.MultiLock(*(redbolt.Lock(valkeys[0].url, name, 10, engine=kind) for name in "xy"))
+def test_the_exception_of_the_block_comes_through(engine_kind: str, valkeys: LocalNodes) -> None:
+    lock = redbolt.MultiLock(*(redbolt.Lock(valkeys[0].url, name, 10, engine=engine_kind) for name in "xy"))
     with pytest.raises(KeyError) as caught, lock:
         lock.locks[0].release()
         raise KeyError
@@ -172,27 +172,27 @@ def test_the_exception_of_the_block_comes_through(kind: str, valkeys: LocalNodes
         assert "'x', 'y' were not acquired together" in str(failed[0])
 
 
-def test_what_cannot_work(kind: str, valkeys: LocalNodes) -> None:
+def test_what_cannot_work(engine_kind: str, valkeys: LocalNodes) -> None:
     url = valkeys[0].url
-    lock = redbolt.Lock(url, "a", engine=kind)
+    lock = redbolt.Lock(url, "a", engine=engine_kind)
     with pytest.raises(ValueError, match="needs at least one"):
         redbolt.MultiLock()
     with pytest.raises(ValueError, match="twice"):
-        redbolt.MultiLock(lock, redbolt.Lock(url, "a", engine=kind))
+        redbolt.MultiLock(lock, redbolt.Lock(url, "a", engine=engine_kind))
     with pytest.raises(TypeError, match="a lock of the module"):
-        redbolt.MultiLock(lock, redbolt.asyncio.Lock(url, "b", engine=kind))  # type: ignore[arg-type]
+        redbolt.MultiLock(lock, redbolt.asyncio.Lock(url, "b", engine=engine_kind))  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="a lock of the module"):
         redbolt.MultiLock(lock, "b")
     for module in (redbolt, redbolt.asyncio):
         with pytest.raises(AttributeError):
-            module.MultiLock(module.Lock(url, "a", engine=kind)).bloking = False  # misspelt
+            module.MultiLock(module.Lock(url, "a", engine=engine_kind)).bloking = False  # misspelt
 
 
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
 @pytest.mark.parametrize("fate", ["aged", "expired", "removed", "taken"])
-def test_leases_are_fresh_after_a_wait(actors: Actors, clock: Any, face: str, fate: str) -> None:
-    lock = multi(actors, *(actors.lock(face, name=name) for name in "ab"))
-    first, second = (actors.lock(face, 100, name) for name in "ab")
+def test_leases_are_fresh_after_a_wait(actors: Actors, clock: Any, lock_type: str, fate: str) -> None:
+    lock = multi(actors, *(actors.lock(lock_type, name=name) for name in "ab"))
+    first, second = (actors.lock(lock_type, 100, name) for name in "ab")
     other, actor = actors.new(), actors.new()
     other.do(second.acquire)
     waiting = actor.start(lock.acquire)
@@ -214,10 +214,10 @@ def test_leases_are_fresh_after_a_wait(actors: Actors, clock: Any, face: str, fa
 
 @pytest.mark.slow
 def test_behind_a_sharding_proxy(actors: Actors, valkeys: LocalNodes, tmp_path: Any) -> None:
-    module, actor = redbolt if actors.way == "threads" else redbolt.asyncio, actors.new()
+    module, actor = redbolt if actors.api == "threads" else redbolt.asyncio, actors.new()
     names = [f"item:{number}" for number in range(6)]
     with sharding_proxy(valkeys, tmp_path) as url:
-        lock = module.MultiLock(module.Lock(url, name, 10, engine=actors.kind) for name in names)
+        lock = module.MultiLock(module.Lock(url, name, 10, engine=actors.engine_kind) for name in names)
         assert actor.do(lock.acquire)
         assert all(actor.do(each.owned) for each in lock.locks)
         counts = [raw(node, "EXISTS", *names) for node in valkeys]

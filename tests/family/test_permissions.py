@@ -21,22 +21,22 @@ from tests.support.clients import SLACK, eventually, raw
 PAGE = Path(__file__).parents[2] / "docs" / "permissions.md"
 ROWS = re.findall(r"^\| (`[A-Z].*?) \| (.*?) \| (`~.*?) \| ?(.*?) ?\|$", PAGE.read_text(), re.M)
 COMMANDS = {
-    face: [command.replace("\\", "").lower() for command in re.findall("`(.*?)`", commands)]
+    lock_type: [command.replace("\\", "").lower() for command in re.findall("`(.*?)`", commands)]
     for faces, commands, _, _ in ROWS
-    for face in re.findall("`(.*?)`", faces)
+    for lock_type in re.findall("`(.*?)`", faces)
 }
 PLACES = {
-    face: re.findall("`(.*?)`", f"{keys} {channels}")
+    lock_type: re.findall("`(.*?)`", f"{keys} {channels}")
     for faces, _, keys, channels in ROWS
-    for face in re.findall("`(.*?)`", faces)
+    for lock_type in re.findall("`(.*?)`", faces)
 }
-ALONE = [face for face in COMMANDS if face not in ("RedLock", "MultiLock")]
+ALONE = [lock_type for lock_type in COMMANDS if lock_type not in ("RedLock", "MultiLock")]
 LOGIN = ["+hello", "+ping", "+client|setname"]
 used: dict[str, set[str]] = defaultdict(set)
 
 
 @pytest.fixture(params=ALONE)
-def face(request: pytest.FixtureRequest) -> str:
+def lock_type(request: pytest.FixtureRequest) -> str:
     name: str = request.param
     return name
 
@@ -50,15 +50,15 @@ def knows(node: LocalNode, command: str) -> bool:
 
 
 @pytest.fixture
-def url(face: str, node: LocalNode) -> Iterator[str]:
+def url(lock_type: str, node: LocalNode) -> Iterator[str]:
     """The server, with the user that may use just this type of lock."""
-    known = [f"+{name}" for name in COMMANDS[face] if knows(node, name)]
-    rights = ["-@all", *LOGIN, *known, *PLACES[face]]
+    known = [f"+{name}" for name in COMMANDS[lock_type] if knows(node, name)]
+    rights = ["-@all", *LOGIN, *known, *PLACES[lock_type]]
     raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">secret", *rights)
     raw(node, "ACL", "LOG", "RESET")
     raw(node, "CONFIG", "RESETSTAT")
     yield node.url.replace("//", "//clerk:secret@")
-    used[face].update(name.removeprefix("cmdstat_") for name in raw(node, "INFO", "commandstats"))
+    used[lock_type].update(name.removeprefix("cmdstat_") for name in raw(node, "INFO", "commandstats"))
     raw(node, "ACL", "DELUSER", "clerk")
 
 
@@ -72,19 +72,19 @@ def test_the_table_has_all_types() -> None:
 @pytest.mark.every_case
 @pytest.mark.parametrize("waiting", [None, "channel"], ids=["usual way", "by channel"])
 def test_these_rights_are_enough(
-    url: str, face: str, kind: str, waiting: str | None, node: LocalNode
+    url: str, lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode
 ) -> None:
-    options: dict[str, Any] = {"engine": kind, "node_timeout": 2, "sleep": 60}
-    if face != "Lock":
+    options: dict[str, Any] = {"engine": engine_kind, "node_timeout": 2, "sleep": 60}
+    if lock_type != "Lock":
         options["waiting"] = waiting
-    if face == "CountDownLatch":
+    if lock_type == "CountDownLatch":
         latch = redbolt.CountDownLatch(url, "name", **options)
         assert latch.set_count(1)
         thread = threading.Thread(target=latch.wait)
         thread.start()
         eventually(lambda: latch._lock._queue.waiters)
         latch.count_down()
-    elif face == "PlainSemaphore":
+    elif lock_type == "PlainSemaphore":
         seats = redbolt.PlainSemaphore(url, "name", **options)
         assert seats.set_permits(1)
         assert seats.available() == 1
@@ -93,43 +93,43 @@ def test_these_rights_are_enough(
             thread.start()
             eventually(lambda: seats._lock._queue.waiters)
     else:
-        if face == "Semaphore":
+        if lock_type == "Semaphore":
             options["permits"] = 1
-        lock = getattr(redbolt, face)(url, "name", **options)
-        sides = [lock.write, lock.read] if face == "ReadWriteLock" else [lock]
+        lock = getattr(redbolt, lock_type)(url, "name", **options)
+        sides = [lock.write, lock.read] if lock_type == "ReadWriteLock" else [lock]
         with sides[0]:
             assert sides[0].lease.renewed
             assert sides[0].extend(10)
             assert sides[0].owned()
             assert sides[0].locked()
-            assert face == "Semaphore" or sides[0].holder() is not None
-            alone = {"local_queue": False} if face in ("Lock", "ReentrantLock", "FencedLock") else {}
-            waiter = getattr(redbolt, face)(url, "name", **options, **alone)  # asks the server
-            other = waiter.read if face == "ReadWriteLock" else waiter
+            assert lock_type == "Semaphore" or sides[0].holder() is not None
+            alone = {"local_queue": False} if lock_type in ("Lock", "ReentrantLock", "FencedLock") else {}
+            waiter = getattr(redbolt, lock_type)(url, "name", **options, **alone)  # asks the server
+            other = waiter.read if lock_type == "ReadWriteLock" else waiter
             thread = threading.Thread(target=lambda: other.acquire() and other.release())
             thread.start()
-            eventually(lambda: face == "FairLock" or "cmdstat_pttl" in raw(node, "INFO", "commandstats"))
+            eventually(lambda: lock_type == "FairLock" or "cmdstat_pttl" in raw(node, "INFO", "commandstats"))
         thread.join(5 * SLACK)
-        use_further(face, lock, other, node)
+        use_further(lock_type, lock, other, node)
     thread.join(5 * SLACK)
     assert not thread.is_alive()
     assert [entry["object"] for entry in raw(node, "ACL", "LOG") if isinstance(entry, dict)] == []
 
 
-def use_further(face: str, lock: Any, other: Any, node: LocalNode) -> None:
+def use_further(lock_type: str, lock: Any, other: Any, node: LocalNode) -> None:
     """What needs commands of its own: somebody gives up, is gone, leaves others behind, or is thrown out."""
-    if face == "ReadWriteLock":
+    if lock_type == "ReadWriteLock":
         with lock.read:
             thread = threading.Thread(target=lambda: other.acquire() and other.release())
             thread.start()
             thread.join(5 * SLACK)
         lock = lock.write
-    elif face == "Semaphore":
+    elif lock_type == "Semaphore":
         raw(node, "ZADD", "{name}:timeout", 1, "a permit that ended")
         raw(node, "PEXPIRE", "name", 60_000)
         with lock:
             assert lock.set_permits(3) == 2
-    if face not in ("Lock", "Semaphore"):
+    if lock_type not in ("Lock", "Semaphore"):
         lock.acquire()
         raw(node, "RPUSH", "redisson_lock_queue:{name}", "a client of Redisson")
         raw(node, "ZADD", "redisson_lock_timeout:{name}", 1e13, "a client of Redisson")
@@ -142,5 +142,5 @@ def use_further(face: str, lock: Any, other: Any, node: LocalNode) -> None:
 def test_none_of_the_commands_is_superfluous() -> None:
     if set(used) != set(ALONE):
         pytest.skip("the tests above have not run")
-    superfluous = {face: set(COMMANDS[face]) - used[face] for face in ALONE}
-    assert superfluous == {face: set() for face in ALONE}
+    superfluous = {lock_type: set(COMMANDS[lock_type]) - used[lock_type] for lock_type in ALONE}
+    assert superfluous == {lock_type: set() for lock_type in ALONE}

@@ -313,8 +313,8 @@ def test_random_calls_as_in_a_model(actors: Actors, seed: int) -> None:
     actors.free()
 
 
-def test_threads_and_tasks_exclude_one_another(kind: str, actors: Actors) -> None:
-    threads = redbolt.ReadWriteLock(actors.server.url, "name", 10, engine=kind)
+def test_threads_and_tasks_exclude_one_another(engine_kind: str, actors: Actors) -> None:
+    threads = redbolt.ReadWriteLock(actors.server.url, "name", 10, engine=engine_kind)
     lock, actor = actors.lock("ReadWriteLock"), actors.new()
     with threads.read:
         assert try_once(actor, lock.read)

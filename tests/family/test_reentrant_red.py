@@ -15,30 +15,30 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground
 
 
-def make(nodes: LocalNodes, kind: str, module: Any = redbolt, **options: Any) -> Any:
+def make(nodes: LocalNodes, engine_kind: str, module: Any = redbolt, **options: Any) -> Any:
     return module.ReentrantRedLock(
-        [node.url for node in nodes], "name", engine=kind, node_timeout=1, **options
+        [node.url for node in nodes], "name", engine=engine_kind, node_timeout=1, **options
     )
 
 
-def test_it_survives_a_minority_and_is_acquired_again(kind: str, valkeys: LocalNodes) -> None:
-    lock = make(valkeys, kind, timeout=10)
+def test_it_survives_a_minority_and_is_acquired_again(engine_kind: str, valkeys: LocalNodes) -> None:
+    lock = make(valkeys, engine_kind, timeout=10)
     with lock:
         eventually(lambda: all(raw(node, "EXISTS", "name") for node in valkeys))  # a quorum ends the call
         valkeys[0].kill()
         valkeys[1].kill()
-        with make(valkeys, kind, timeout=10):
+        with make(valkeys, engine_kind, timeout=10):
             assert lock.hold_count == 2
             assert [list(raw(node, "HGETALL", "name").values()) for node in list(valkeys)[2:]] == [[b"2"]] * 3
         assert lock.owned()
-        other = InBackground(lambda: make(valkeys, kind, timeout=10).acquire(blocking=False))
+        other = InBackground(lambda: make(valkeys, engine_kind, timeout=10).acquire(blocking=False))
         assert other.result() is False
-    waiting = InBackground(lambda: make(valkeys, kind, timeout=10).acquire(blocking_timeout=5))
+    waiting = InBackground(lambda: make(valkeys, engine_kind, timeout=10).acquire(blocking_timeout=5))
     assert waiting.result() is True
 
 
-def test_it_is_renewed_and_its_loss_is_reported(kind: str, valkeys: LocalNodes) -> None:
-    lock = make(valkeys, kind, timeout=0.6, renew=True)
+def test_it_is_renewed_and_its_loss_is_reported(engine_kind: str, valkeys: LocalNodes) -> None:
+    lock = make(valkeys, engine_kind, timeout=0.6, renew=True)
     lock.acquire()
     eventually(lambda: lock.lease.renewal.renewed >= 3, 10)
     for node in list(valkeys)[:3]:
@@ -49,9 +49,11 @@ def test_it_is_renewed_and_its_loss_is_reported(kind: str, valkeys: LocalNodes) 
 
 
 @pytest.mark.slow
-def test_it_survives_servers_that_forget_it_one_after_the_other(kind: str, valkeys: LocalNodes) -> None:
+def test_it_survives_servers_that_forget_it_one_after_the_other(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
     """A renewal writes it again where it is missing, and the release deletes that, too."""
-    lock = make(valkeys, kind, timeout=0.6 * SLACK, renew=True)
+    lock = make(valkeys, engine_kind, timeout=0.6 * SLACK, renew=True)
     with lock:
         for node in valkeys:
             raw(node, "DEL", "name")
@@ -60,9 +62,9 @@ def test_it_survives_servers_that_forget_it_one_after_the_other(kind: str, valke
     eventually(lambda: not any(raw(node, "EXISTS", "name") for node in valkeys))
 
 
-def test_it_excludes_tasks(kind: str, valkeys: LocalNodes) -> None:
+def test_it_excludes_tasks(engine_kind: str, valkeys: LocalNodes) -> None:
     async def main() -> bool:
-        lock = make(valkeys, kind, redbolt.asyncio, timeout=10)
+        lock = make(valkeys, engine_kind, redbolt.asyncio, timeout=10)
         if await lock.acquire(blocking=False):
             async with lock:
                 pass
@@ -71,6 +73,6 @@ def test_it_excludes_tasks(kind: str, valkeys: LocalNodes) -> None:
         await redbolt.asyncio.close()
         return False
 
-    with make(valkeys, kind, timeout=10):
+    with make(valkeys, engine_kind, timeout=10):
         assert asyncio.run(main()) is False
     assert asyncio.run(main()) is True

@@ -82,9 +82,9 @@ def test_the_number_of_permits_changes(actors: Actors) -> None:
     assert everybody[0].do(sem.available) == 1
 
 
-def test_redisson_is_told_of_free_permits_only(kind: str, valkey: LocalNode) -> None:
+def test_redisson_is_told_of_free_permits_only(engine_kind: str, valkey: LocalNode) -> None:
     """It wakes as many waiters as the message says, and fails at a number below 0."""
-    sem, other = (redbolt.Semaphore(valkey.url, "name", 2, 10, engine=kind) for _ in range(2))
+    sem, other = (redbolt.Semaphore(valkey.url, "name", 2, 10, engine=engine_kind) for _ in range(2))
     with Redis.from_url(valkey.url) as client, client.pubsub() as channel, sem, other:
         channel.subscribe("redisson_sc:{name}")
         assert [sem.set_permits(permits) for permits in (1, 2, 5)] == [-1, 0, 3]
@@ -92,10 +92,10 @@ def test_redisson_is_told_of_free_permits_only(kind: str, valkey: LocalNode) -> 
         assert [message["data"] for message in messages] == [1, b"3"]
 
 
-def test_a_release_tells_redisson_of_free_permits_only(kind: str, valkey: LocalNode) -> None:
+def test_a_release_tells_redisson_of_free_permits_only(engine_kind: str, valkey: LocalNode) -> None:
     """There may be fewer permits by now than are held."""
-    sem, other, third = (redbolt.Semaphore(valkey.url, "name", 3, 10, engine=kind) for _ in range(3))
-    plain = redbolt.PlainSemaphore(valkey.url, "plain", engine=kind)
+    sem, other, third = (redbolt.Semaphore(valkey.url, "name", 3, 10, engine=engine_kind) for _ in range(3))
+    plain = redbolt.PlainSemaphore(valkey.url, "plain", engine=engine_kind)
     with Redis.from_url(valkey.url) as client, client.pubsub() as channel:
         for one in (sem, other, third):
             one.acquire()
@@ -263,9 +263,9 @@ def test_random_calls_of_a_plain_semaphore_as_in_a_model(actors: Actors, seed: i
 
 
 @pytest.mark.parametrize("then", ["silence", "reset"])
-def test_a_lost_reply_costs_no_plain_permit(kind: str, valkey: LocalNode, then: Any) -> None:
+def test_a_lost_reply_costs_no_plain_permit(engine_kind: str, valkey: LocalNode, then: Any) -> None:
     with FaultProxy(valkey) as proxy:
-        sem = redbolt.PlainSemaphore(proxy.url, "name", engine=kind, node_timeout=BRIEF)
+        sem = redbolt.PlainSemaphore(proxy.url, "name", engine=engine_kind, node_timeout=BRIEF)
         sem.set_permits(5)
         assert sem.acquire()
         assert sem.release() == 5
@@ -278,16 +278,18 @@ def test_a_lost_reply_costs_no_plain_permit(kind: str, valkey: LocalNode, then: 
         eventually(lambda: raw(valkey, "GET", "name") == (b"2" if acquired else b"5"))
 
 
-def test_a_plain_semaphore_in_a_block(kind: str, valkey: LocalNode) -> None:
-    sem = redbolt.PlainSemaphore(valkey.url, "name", engine=kind)
+def test_a_plain_semaphore_in_a_block(engine_kind: str, valkey: LocalNode) -> None:
+    sem = redbolt.PlainSemaphore(valkey.url, "name", engine=engine_kind)
     sem.set_permits(1)
     with sem:
         assert sem.available() == 0
     assert sem.available() == 1
 
 
-def test_an_error_of_the_block_goes_before_that_of_a_plain_semaphore(kind: str, valkey: LocalNode) -> None:
-    sem = redbolt.PlainSemaphore(valkey.url, "name", engine=kind)
+def test_an_error_of_the_block_goes_before_that_of_a_plain_semaphore(
+    engine_kind: str, valkey: LocalNode
+) -> None:
+    sem = redbolt.PlainSemaphore(valkey.url, "name", engine=engine_kind)
     sem.set_permits(1)
     with pytest.raises(KeyError) as caught, sem:
         raw(valkey, "DEL", "name")
@@ -296,9 +298,9 @@ def test_an_error_of_the_block_goes_before_that_of_a_plain_semaphore(kind: str, 
     assert "WRONGTYPE" in caught.value.__notes__[0]
 
 
-def test_waiting_without_a_key_costs_little(kind: str, valkey: LocalNode) -> None:
+def test_waiting_without_a_key_costs_little(engine_kind: str, valkey: LocalNode) -> None:
     """Nobody has said how many permits there are: that is no reason to try again and again."""
-    sem = redbolt.PlainSemaphore(valkey.url, "name", engine=kind)
+    sem = redbolt.PlainSemaphore(valkey.url, "name", engine=engine_kind)
     raw(valkey, "CONFIG", "RESETSTAT")
     assert not sem.acquire(blocking_timeout=0.5)
     stats = raw(valkey, "INFO", "commandstats")
@@ -317,7 +319,7 @@ def test_permits_come_back_after_their_holders_were_evicted(actors: Actors) -> N
 
 
 def test_another_limit_on_the_server_is_logged_once(actors: Actors, caplog: Any) -> None:
-    actor, name = actors.new(), f"bank:{actors.way}:{actors.kind}"
+    actor, name = actors.new(), f"bank:{actors.api}:{actors.engine_kind}"
     for permits in (10, 2, 2):
         sem = actors.lock("Semaphore", name=name, permits=permits)
         actor.do(sem.acquire)

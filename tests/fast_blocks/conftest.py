@@ -36,10 +36,10 @@ def caller(request):
 
 
 @pytest.fixture(params=["Lock", "ReentrantLock"])
-def face(request):
+def lock_type(request):
     return request.param
 
 
 @pytest.fixture(autouse=True)
-def _each_engine(monkeypatch, kind):
-    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+def _each_engine(monkeypatch, engine_kind):
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)

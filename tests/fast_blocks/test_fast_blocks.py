@@ -40,8 +40,8 @@ def nothing_is_left(node, name):
     assert not [key for key in holders if key.startswith(name.encode())]
 
 
-def test_held_and_left_need_no_promotion(caller, face, valkey, name):
-    lock = getattr(caller.api, face)(valkey.url, name)
+def test_held_and_left_need_no_promotion(caller, lock_type, valkey, name):
+    lock = getattr(caller.api, lock_type)(valkey.url, name)
     held, left, fast = caller.inside(lock, lambda: (lock.held, lock.left(), is_fast(lock)))
     assert (held, fast) == (True, True)
     assert 15 < left < 30
@@ -64,12 +64,12 @@ def test_another_request_in_the_same_thread_does_not_hold_it(valkey, name):
 
 
 @pytest.mark.parametrize("promoted", [False, True])
-def test_the_lease_is_renewed(caller, face, valkey, name, clock, promoted):
-    lock = getattr(caller.api, face)(valkey.url, name)
+def test_the_lease_is_renewed(caller, lock_type, valkey, name, clock, promoted):
+    lock = getattr(caller.api, lock_type)(valkey.url, name)
 
     def body():
         if promoted:
-            assert InBackground(getattr(redbolt, face)(valkey.url, name).locked).result()
+            assert InBackground(getattr(redbolt, lock_type)(valkey.url, name).locked).result()
         raw(valkey, "PEXPIRE", name, 15_000)
         clock(11)
         eventually(lambda: raw(valkey, "PTTL", name) > 15_000)
@@ -99,9 +99,9 @@ def test_an_expired_lease_is_not_held(caller, valkey, name, clock, timeout):
     assert caller.inside(lock, lambda: (clock(31), lock.held))[1] is False
 
 
-def test_a_release_whose_reply_is_lost_can_be_repeated(face, valkey, name):
+def test_a_release_whose_reply_is_lost_can_be_repeated(lock_type, valkey, name):
     with FaultProxy(valkey) as proxy:
-        with pytest.raises(ReleaseUnconfirmed), getattr(redbolt, face)(proxy.url, name) as lock:
+        with pytest.raises(ReleaseUnconfirmed), getattr(redbolt, lock_type)(proxy.url, name) as lock:
             proxy.drop_reply(then="reset")
         assert not lock.held
         lock.release()
@@ -109,17 +109,19 @@ def test_a_release_whose_reply_is_lost_can_be_repeated(face, valkey, name):
 
 
 @pytest.mark.timing
-def test_an_unanswered_release_is_reported(caller, face, valkey, name):
+def test_an_unanswered_release_is_reported(caller, lock_type, valkey, name):
     with FaultProxy(valkey) as proxy:
         with pytest.raises(ReleaseUnconfirmed):
-            caller.inside(getattr(caller.api, face)(proxy.url, name, node_timeout=0.2), proxy.hold)
+            caller.inside(getattr(caller.api, lock_type)(proxy.url, name, node_timeout=0.2), proxy.hold)
         proxy.heal()
         caller.wait(nothing_is_left, valkey, name)
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["own objects", "one object"])
-def test_promotions_race_with_the_beginning_and_the_end(caller, face, valkey, name, shared):
-    locks = [getattr(caller.api, face)(valkey.url, f"{name}:{i}", blocking_timeout=20) for i in range(100)]
+def test_promotions_race_with_the_beginning_and_the_end(caller, lock_type, valkey, name, shared):
+    locks = [
+        getattr(caller.api, lock_type)(valkey.url, f"{name}:{i}", blocking_timeout=20) for i in range(100)
+    ]
     start, occupied = threading.Barrier(3, timeout=25), threading.Lock()
 
     def body():
@@ -129,8 +131,8 @@ def test_promotions_race_with_the_beginning_and_the_end(caller, face, valkey, na
 
     def compete(caller):
         for lock in locks:
-            if not shared or type(lock) is not getattr(caller.api, face):
-                lock = getattr(caller.api, face)(valkey.url, lock.name, blocking_timeout=20)
+            if not shared or type(lock) is not getattr(caller.api, lock_type):
+                lock = getattr(caller.api, lock_type)(valkey.url, lock.name, blocking_timeout=20)
             start.wait()
             caller.inside(lock, body)
 
@@ -168,9 +170,9 @@ def test_a_reentrant_hold_outlives_its_lock_object(valkey, name):
 
 
 @pytest.mark.parametrize("step", ["enter", pytest.param("promote", marks=pytest.mark.slow), "exit"])
-def test_an_interrupt_at_each_place(face, valkey, name, step):
+def test_an_interrupt_at_each_place(lock_type, valkey, name, step):
     def prepared(number):
-        lock = getattr(redbolt, face)(valkey.url, f"{name}:{number}")
+        lock = getattr(redbolt, lock_type)(valkey.url, f"{name}:{number}")
         if step == "enter":
             return lock, lock.__enter__
         assert is_fast(lock.__enter__())
@@ -197,14 +199,14 @@ def test_an_interrupt_at_each_place(face, valkey, name, step):
 
 
 @pytest.mark.parametrize("step", ["enter", "body", "exit"])
-def test_a_cancelled_task_leaves_nothing(face, valkey, name, step):
+def test_a_cancelled_task_leaves_nothing(lock_type, valkey, name, step):
     async def work(key, at):
-        def reach(place):
-            if place == at:
+        def reach(deployment):
+            if deployment == at:
                 asyncio.current_task().cancel()
 
         reach("enter")
-        async with getattr(redbolt.asyncio, face)(valkey.url, key):
+        async with getattr(redbolt.asyncio, lock_type)(valkey.url, key):
             reach("body")
             await asyncio.sleep(0)
             reach("exit")
@@ -221,11 +223,11 @@ def test_a_cancelled_task_leaves_nothing(face, valkey, name, step):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["fork", "greenlets"])
-def test_only_the_caller_holds_and_releases_it(face, valkey, scenario, monkeypatch):
+def test_only_the_caller_holds_and_releases_it(lock_type, valkey, scenario, monkeypatch):
     if scenario == "greenlets":
         monkeypatch.delenv("REDBOLT_ENGINE")  # the patch makes new locks change engines
     with program(
-        "fast_blocks", scenario, ["-Wignore::DeprecationWarning"], url=valkey.url, face=face
+        "fast_blocks", scenario, ["-Wignore::DeprecationWarning"], url=valkey.url, lock_type=lock_type
     ) as process:
         assert json.loads(finish(process)) == {
             "fast": True,
@@ -263,13 +265,13 @@ def test_a_lock_is_not_copied_inside_its_block(caller, valkey, name):
     nothing_is_left(valkey, name)
 
 
-def test_the_label_follows_the_line_and_the_name_of_the_thread(valkey, kind, monkeypatch):
+def test_the_label_follows_the_line_and_the_name_of_the_thread(valkey, engine_kind, monkeypatch):
     def label(lock):
         return lock._fast_block.value.split(b":")[-3:]
 
     # More places than the native engine remembers.
     code = compile("with make() as lock: found.append(label(lock))\n" * 300, "shop.py", "exec")
-    make = partial(redbolt.Lock, valkey.url, "labelled", engine=kind)
+    make = partial(redbolt.Lock, valkey.url, "labelled", engine=engine_kind)
     for name in ("before", "after"):
         monkeypatch.setattr(threading.current_thread(), "name", name)
         found = []

@@ -10,13 +10,16 @@ from tests.support.clients import raw
 
 
 def test_a_block_with_both_methods_mocked(caller, valkey):
-    kind = caller.api.Lock
-    with mock.patch.object(kind, "acquire") as acquire, mock.patch.object(kind, "release") as release:
+    engine_kind = caller.api.Lock
+    with (
+        mock.patch.object(engine_kind, "acquire") as acquire,
+        mock.patch.object(engine_kind, "release") as release,
+    ):
         acquire.return_value = True
-        assert caller.inside(kind(valkey.url, "name"), lambda: raw(valkey, "EXISTS", "name")) == 0
+        assert caller.inside(engine_kind(valkey.url, "name"), lambda: raw(valkey, "EXISTS", "name")) == 0
         acquire.return_value = False
         with pytest.raises(redbolt.LockTimeout, match=r"time given$"):  # no server was asked for the holder
-            caller.inside(kind(valkey.url, "name"), pytest.fail)
+            caller.inside(engine_kind(valkey.url, "name"), pytest.fail)
     assert (acquire.call_count, release.call_count) == (2, 1)
 
 
@@ -29,11 +32,11 @@ def test_a_spy_sees_the_call(caller, valkey, method):
     assert not raw(valkey, "EXISTS", "name")
 
 
-def test_a_block_without_a_lease_leaves_that_of_another_thread(kind, valkey):
+def test_a_block_without_a_lease_leaves_that_of_another_thread(engine_kind, valkey):
     def pretend():
         with mock.patch.object(lock, "acquire"), mock.patch.object(lock, "release"), lock:
             pass
 
-    with redbolt.Lock(valkey.url, "name", engine=kind) as lock, ThreadPoolExecutor(1) as pool:
+    with redbolt.Lock(valkey.url, "name", engine=engine_kind) as lock, ThreadPoolExecutor(1) as pool:
         pool.submit(pretend).result()
         assert lock.owned()

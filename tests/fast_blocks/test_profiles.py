@@ -63,7 +63,7 @@ LINES = {
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("way", LINES)
-@pytest.mark.parametrize("kind", ["native"])
+@pytest.mark.parametrize("engine_kind", ["native"])
 def test_python_calls_of_a_block(valkeys, way):
     most, make = LINES[way]
     line = make(redis.Redis.from_url(valkeys[0].url), [node.url for node in valkeys])
@@ -73,7 +73,7 @@ def test_python_calls_of_a_block(valkeys, way):
     assert 0 < len(calls) <= most, " ".join(calls)
 
 
-@pytest.mark.parametrize("kind", ["native"])
+@pytest.mark.parametrize("engine_kind", ["native"])
 def test_python_calls_of_an_async_block(valkey):
     url = valkey.url
 
@@ -142,10 +142,10 @@ def test_changed_attributes_reach_copies_but_not_other_locks(caller, valkey, clo
 
 
 @pytest.mark.parametrize("listens", [False, True])
-def test_nothing_of_the_caller_is_kept_alive(caller, face, valkey, listens):
+def test_nothing_of_the_caller_is_kept_alive(caller, lock_type, valkey, listens):
     def use():
         client, on_lost = redis.Redis.from_url(valkey.url), partial(print)
-        lock = getattr(caller.api, face)(client, "forgotten", on_lost=on_lost if listens else None)
+        lock = getattr(caller.api, lock_type)(client, "forgotten", on_lost=on_lost if listens else None)
         caller.inside(lock)
         return [weakref.ref(thing) for thing in (client, client.connection_pool, on_lost, lock)]
 
@@ -163,13 +163,13 @@ VARIED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("varied", VARIED)
-def test_memory_is_flat(face, valkey, varied, monkeypatch):
+def test_memory_is_flat(lock_type, valkey, varied, monkeypatch):
     """A leak adds at least one object for each lock."""
     monkeypatch.setattr(profile, "_MOST", 2)
     count, sizes = 400, []
     for batch in range(4):
         for number in range(batch * count, (batch + 1) * count):
-            with getattr(redbolt, face)(name=f"flat:{number}", **VARIED[varied](valkey.url, number)):
+            with getattr(redbolt, lock_type)(name=f"flat:{number}", **VARIED[varied](valkey.url, number)):
                 pass
         gc.collect()
         sizes.append(sys.getallocatedblocks())

@@ -33,7 +33,7 @@ from tests.simulation.mutants import TRANSACTION_MUTANTS
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
 
-WAYS = [(kind, way) for kind in ("native", "pure") for way in ("threads", "tasks")]
+WAYS = [(engine_kind, api) for engine_kind in ("native", "pure") for api in ("threads", "tasks")]
 WORKERS = 6
 BESIDE, FAR_AWAY = 0, 2  # distances from the servers
 GRACE = 1.0  # seconds: the longest lease
@@ -108,15 +108,16 @@ def play_locks(seconds: float, mistake: str | None) -> Found:
         time.sleep(0 if grace is None else grace + 1)  # until every node may grant a lock
         workers = []
         for number in range(WORKERS):
-            kind, way = WAYS[number % len(WAYS)]
+            engine_kind, api = WAYS[number % len(WAYS)]
             if mistake in MISTAKES:
-                kind = "pure"
+                engine_kind = "pure"
             distance = number % 3
             settings = {
                 "number": number, "seconds": seconds, "witness": witness.url, "grace": grace,
                 "urls": [one.url for one in (nodes, near, far)[distance]], "asks": distance == BESIDE,
-                "limit": 0.15 if distance == FAR_AWAY else 0.05, "kind": kind,
-                "way": "threads" if mistake == "own-key" else way, "slow": kind == "pure" and number % 2 == 1,
+                "limit": 0.15 if distance == FAR_AWAY else 0.05, "engine_kind": engine_kind,
+                "api": "threads" if mistake == "own-key" else api,
+                "slow": engine_kind == "pure" and number % 2 == 1,
                 "stubborn": STUBBORN if mistake is None else STUBBORN_FOR_MISTAKES,
                 "mistake": mistake if mistake in MISTAKES else None, "fenced": NAMES[-1],
             }  # fmt: skip

@@ -28,7 +28,7 @@ from tests.support.proxy import FaultProxy
 
 __all__ = ["Books"]
 
-WAYS = [(kind, way) for kind in ("native", "pure") for way in ("threads", "tasks")]
+WAYS = [(engine_kind, api) for engine_kind in ("native", "pure") for api in ("threads", "tasks")]
 LEAST = {
     "written": 500,
     "refused": 20,
@@ -86,11 +86,11 @@ class Books:
 
     def _start(self, at: int) -> subprocess.Popen[str]:
         """Start a process, or the one that takes the place of a killed one."""
-        kind, way = WAYS[at]
+        engine_kind, api = WAYS[at]
         self._lives += 1
         settings = {
-            "name": f"{at}.{self._lives}", "end": str(self._end), "log": str(self._log), "way": way,
-            "url": self._url, "kind": kind if self._mistake is None else "pure",
+            "name": f"{at}.{self._lives}", "end": str(self._end), "log": str(self._log), "api": api,
+            "url": self._url, "engine_kind": engine_kind if self._mistake is None else "pure",
             "renew": at % 2 == 1, "mistake": self._mistake,
         }  # fmt: skip
         argv = [sys.executable, "-m", f"tests.history.{self.module}", json.dumps(settings)]

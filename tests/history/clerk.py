@@ -81,7 +81,7 @@ class Sale:
     def __init__(self, rng: random.Random, name: str) -> None:
         self.name = name
         (self.form,) = rng.choices(list(FORMS), list(FORMS.values()))
-        (self.way,) = rng.choices(list(WAYS), list(WAYS.values()))
+        (self.api,) = rng.choices(list(WAYS), list(WAYS.values()))
         chance = rng.random()
         self.seconds = rng.uniform(0.5, 1.5) * LEASE if chance < 0.02 else 0.001 if chance < 0.2 else 0
         self.patience = rng.uniform(0, 0.01) if rng.random() < 0.2 else None
@@ -89,7 +89,7 @@ class Sale:
     def __call__(self, tx: Any) -> int:
         self.tx, name = tx, self.name
         number, last, stock = int(tx[NUMBER] or 0) + 1, (tx[LAST] or b"").decode(), int(tx[STOCK] or 0)
-        if self.way == "run":
+        if self.api == "run":
             tx.run("INCR", NUMBER)
             tx.run("DECR", STOCK)
             tx.run("SET", LAST, name)
@@ -98,11 +98,11 @@ class Sale:
         tx[entry_key(number)] = f"{name} {last}"
         if tx[OFFER] is not None:
             tx[OFFER] = name
-        if self.way == "write to a list":
+        if self.api == "write to a list":
             tx[LIST] = name
-        elif self.way == "fail to run":
+        elif self.api == "fail to run":
             tx.run("APPEND", LIST, name)
-        if self.way == "raise" or stock < 1:
+        if self.api == "raise" or stock < 1:
             raise _Raised(number - 1, last)
         self.number = number
         return number
@@ -118,10 +118,10 @@ class Clerk:
         self.name: str = settings["name"]
         self.end: str = settings["end"]  # a file: there are no more transactions once it exists
         self.log = os.open(settings["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        kind = redbolt.asyncio.Lock if settings["way"] == "tasks" else redbolt.Lock
+        make = redbolt.asyncio.Lock if settings["api"] == "tasks" else redbolt.Lock
         options = {"timeout": LEASE, "renew": settings["renew"], "node_timeout": 0.1}
         options = {} if self.has_default_lease else options
-        self.lock: Any = kind(settings["url"], LOCK, engine=settings["kind"], **options)
+        self.lock: Any = make(settings["url"], LOCK, engine=settings["engine_kind"], **options)
         self.client = redis.Redis.from_url(settings["url"], socket_timeout=0.1, retry=Retry(NoBackoff(), 0))
 
     def tell(self, name: str, what: str, number: int = 0, last: str = "") -> None:

@@ -35,14 +35,14 @@ class DefaultWorker:
     """One process; ``settings`` come from `tests.history.removals`."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
-        self.url, self.kind = settings["url"], settings["kind"]
+        self.url, self.engine_kind = settings["url"], settings["engine_kind"]
         self.until = now_ns() + int(settings["seconds"] * 1e9)
         self.visits: list[Visit] = []
 
     def lock(self, module: ModuleType, name: str) -> Any:
         if name == "reentrant fence":
-            return module.FencedLock(self.url, name, engine=self.kind)
-        return module.Lock(self.url, name, engine=self.kind, fence=name in FENCED)
+            return module.FencedLock(self.url, name, engine=self.engine_kind)
+        return module.Lock(self.url, name, engine=self.engine_kind, fence=name in FENCED)
 
     def turns(self, module: ModuleType) -> Iterator[tuple[Any, dict[str, Any], int]]:
         """For each block: what it enters, its locks by name, and the time."""
@@ -75,8 +75,8 @@ class DefaultWorker:
         await asyncio.gather(*[self.work_in_task() for _ in range(CALLERS)])
         await redbolt.asyncio.close()
 
-    def run(self, way: str) -> list[Visit]:
-        if way == "tasks":
+    def run(self, api: str) -> list[Visit]:
+        if api == "tasks":
             asyncio.run(self.run_tasks())
         else:
             with ThreadPoolExecutor(CALLERS) as pool:
@@ -89,4 +89,4 @@ if __name__ == "__main__":
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # lost locks are expected
     given = json.loads(sys.argv[1])
     with mutated(given["mistake"], MISTAKES):
-        print(json.dumps(DefaultWorker(given).run(given["way"])))
+        print(json.dumps(DefaultWorker(given).run(given["api"])))

@@ -26,7 +26,7 @@ from tests.support.clients import eventually, raw
 
 __all__ = ["GROUPS", "play_group"]
 
-WAYS = [(kind, way) for kind in ("native", "pure") for way in ("threads", "tasks")]
+WAYS = [(engine_kind, api) for engine_kind in ("native", "pure") for api in ("threads", "tasks")]
 
 
 def move_slots(cluster: LocalCluster, seen: Counter[str], rng: random.Random) -> None:
@@ -67,18 +67,19 @@ GROUPS: dict[str, tuple[Callable[[], Any], Callable[..., None], dict[str, Any], 
 """Per kind of group: how it is started, what happens to it, options of the locks, and what has to occur."""
 
 
-def play_group(kind: str, seconds: float) -> Found:
+def play_group(engine_kind: str, seconds: float) -> Found:
     """Record and check claims of locks on one group of servers."""
-    start, happen, options, least = GROUPS[kind]
+    start, happen, options, least = GROUPS[engine_kind]
     rng, seen, over = random.Random(3), Counter[str](), threading.Event()
     problems: list[BaseException] = []
     with ExitStack() as stack:
         witness, group = stack.enter_context(LocalNodes(1))[0], stack.enter_context(start())
         workers = []
-        for number, (engine, way) in enumerate(WAYS):
+        for number, (engine, api) in enumerate(WAYS):
             settings = {
                 "number": number, "seconds": seconds, "witness": witness.url, "grace": None,
-                "urls": [group.url], "asks": False, "limit": 0.2, "kind": engine, "way": way, "slow": False,
+                "urls": [group.url], "asks": False, "limit": 0.2, "engine_kind": engine, "api": api,
+                "slow": False,
                 "stubborn": 0.06, "mistake": None, "options": options,
             }  # fmt: skip
             workers.append(start_worker(stack, settings))
@@ -98,4 +99,4 @@ def play_group(kind: str, seconds: float) -> Found:
         wrong = [repr(problem) for problem in problems]
         claimed = outcome_of(workers, seen, wrong)
     wrong += [f"{one} and {other} overlap" for one, other in overlaps(claimed)]
-    return Found(f"locks on a {kind}", wrong, seen, least)
+    return Found(f"locks on a {engine_kind}", wrong, seen, least)

@@ -70,7 +70,7 @@ class _Clerk(Clerk):
         super().__init__(settings)
         # Another setting gives it an engine, and a place in the queue, of its own.
         url = f"{settings['url']}?socket_connect_timeout=9"
-        self.impatient = Lock(url, LOCK, engine=settings["kind"], blocking_timeout=0.05)
+        self.impatient = Lock(url, LOCK, engine=settings["engine_kind"], blocking_timeout=0.05)
 
     def give_up_waiting(self) -> None:
         """Join the queue now and then, and quit it if a block takes long."""

@@ -55,10 +55,10 @@ def play_removals(seconds: float, mistake: str | None) -> Found:
         node = stack.enter_context(LocalNodes(1, aof=True, config=("--appendonly", "no")))[0]
         raw(node, "SET", "saved", 1)
         workers = []
-        for kind, way in WAYS:
+        for engine_kind, api in WAYS:
             settings = {
-                "url": node.url, "seconds": seconds, "way": way, "mistake": mistake,
-                "kind": kind if mistake is None else "pure",
+                "url": node.url, "seconds": seconds, "api": api, "mistake": mistake,
+                "engine_kind": engine_kind if mistake is None else "pure",
             }  # fmt: skip
             workers.append(start_worker(stack, settings, "default_worker"))
         eventually(lambda: raw(node, "DBSIZE") > 1, 60, "a worker has begun")

@@ -41,10 +41,10 @@ class Worker:
         self.number: int = settings["number"]
         self.urls: list[str] = settings["urls"]
         self.grace: float | None = settings["grace"]
-        self.kind: str = settings["kind"]
+        self.engine_kind: str = settings["engine_kind"]
         self.options: dict[str, Any] = settings.get("options", {})
         self.fenced: str | None = settings.get("fenced")
-        self.desk = LoopThread() if settings["way"] == "tasks" else None
+        self.desk = LoopThread() if settings["api"] == "tasks" else None
         self.until = now_ns() + int(settings["seconds"] * 1e9)
         self.witness = redis.Redis.from_url(settings["witness"], socket_timeout=60)
         self.events: list[Event] = []
@@ -60,7 +60,7 @@ class Worker:
 
     def lock(self, name: str, length: float, renew: bool) -> Any:
         options: dict[str, Any] = {
-            "renew": renew, "engine": self.kind, "node_timeout": self.limit,
+            "renew": renew, "engine": self.engine_kind, "node_timeout": self.limit,
             "restart_grace": self.grace, "sleep": 0.05, "fence": name == self.fenced, **self.options,
         }  # fmt: skip
         if self.desk is None:

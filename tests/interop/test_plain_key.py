@@ -48,9 +48,9 @@ class Party(Protocol):
 class Ours:
     """redbolt: `Lock` on one server, `RedLock` on several."""
 
-    def __init__(self, servers: list[LocalNode], kind: str) -> None:
+    def __init__(self, servers: list[LocalNode], engine_kind: str) -> None:
         self._urls = [server.url for server in servers]
-        self._kind = kind
+        self._kind = engine_kind
 
     def take(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
         clients: Any = self._urls if len(self._urls) > 1 else self._urls[0]
@@ -230,9 +230,9 @@ class Scenarios:
 
     @pytest.fixture(params=["ours first", "theirs first"])
     def field(
-        self, request: pytest.FixtureRequest, kind: str, servers: list[LocalNode], other: Party
+        self, request: pytest.FixtureRequest, engine_kind: str, servers: list[LocalNode], other: Party
     ) -> Iterator[Field]:
-        ours = Ours(servers, kind)
+        ours = Ours(servers, engine_kind)
         parties: tuple[Party, Party] = (ours, other) if request.param == "ours first" else (other, ours)
         yield Field(servers, *parties)
         other.close()

@@ -22,10 +22,10 @@ QUEUE = "redisson_lock_queue:{name}"
 
 @pytest.fixture(params=["threads", "tasks"])
 def ours(
-    request: pytest.FixtureRequest, java_peer: JavaPeer, kind: str, valkey: LocalNode
+    request: pytest.FixtureRequest, java_peer: JavaPeer, engine_kind: str, valkey: LocalNode
 ) -> Iterator[Actors]:
     """Our locks, for threads and for tasks."""
-    made = Actors(request.param, kind, valkey)
+    made = Actors(request.param, engine_kind, valkey)
     yield made
     made.close()
 
@@ -97,7 +97,7 @@ def test_a_reader_wakes_when_a_writer_of_the_other_side_releases(ours: Actors, j
     def we_wake() -> float:
         write.lock()
         waiting = (
-            actor.start(lambda: (lock.read.acquire(), time.monotonic())) if ours.way == "threads" else None
+            actor.start(lambda: (lock.read.acquire(), time.monotonic())) if ours.api == "threads" else None
         )
         waiting = waiting or actor.start(acquire)
         eventually(lambda: lock.read._queue.waiters)
@@ -184,10 +184,12 @@ def test_a_fair_lock_wakes_the_first_one_of_the_other_side(ours: Actors, java: J
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("type", ["fair", "read"])
-def test_what_a_killed_jvm_held_is_free_when_its_lease_ends(kind: str, valkey: LocalNode, type: str) -> None:
-    lock: Any = redbolt.FairLock(valkey.url, "name", engine=kind)
+def test_what_a_killed_jvm_held_is_free_when_its_lease_ends(
+    engine_kind: str, valkey: LocalNode, type: str
+) -> None:
+    lock: Any = redbolt.FairLock(valkey.url, "name", engine=engine_kind)
     if type == "read":
-        lock = redbolt.ReadWriteLock(valkey.url, "name", engine=kind).write
+        lock = redbolt.ReadWriteLock(valkey.url, "name", engine=engine_kind).write
     with JavaPeer() as peer:
         JavaRedisson(peer, valkey, watchdog_ms=1000).lock("name", type=type).lock()
         assert not lock.acquire(blocking_timeout=1.5)  # it is renewed
@@ -263,12 +265,12 @@ def test_both_count_a_latch_down_and_wait_for_it(ours: Actors, java: JavaRedisso
     assert awaiting.result(10) is True
 
 
-@pytest.mark.parametrize("way", ["threads", "tasks"])
+@pytest.mark.parametrize("api", ["threads", "tasks"])
 def test_it_wakes_when_we_release_in_a_cluster(
-    kind: str, way: str, java_redisson: Callable[..., JavaRedisson]
+    engine_kind: str, api: str, java_redisson: Callable[..., JavaRedisson]
 ) -> None:
     with LocalCluster(replicas=0) as cluster:
-        ours = Actors(way, kind, cluster)  # type: ignore[arg-type]
+        ours = Actors(api, engine_kind, cluster)  # type: ignore[arg-type]
         lock, sem, actor = ours.lock("ReentrantLock", 60), ours.latch("PlainSemaphore"), ours.new()
         java = java_redisson(f"cluster://{cluster[0].host}:{cluster[0].port}")
         theirs = java.lock("name")

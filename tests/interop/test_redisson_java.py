@@ -39,11 +39,11 @@ def owners(request: pytest.FixtureRequest, java_peer: JavaPeer) -> Iterator[Call
 
 
 @pytest.fixture
-def make(owners: Callable[[], Owner], kind: str, valkey: LocalNode) -> Make:
+def make(owners: Callable[[], Owner], engine_kind: str, valkey: LocalNode) -> Make:
     """A function that makes a lock of redbolt with an owner of its own: ``make(name, timeout, ...)``."""
 
     def lock(name: str = "name", timeout: float | None = 30, **options: object) -> OwnerLock:
-        return OwnerLock(owners(), valkey, name, timeout, engine=kind, **options)
+        return OwnerLock(owners(), valkey, name, timeout, engine=engine_kind, **options)
 
     return lock
 
@@ -311,8 +311,8 @@ def test_the_lock_of_a_killed_jvm_is_free_for_us_when_its_lease_ends(
 
 HOLDER = """
 import sys, redbolt
-url, kind = sys.argv[1:]
-redbolt.ReentrantLock(url, "name", 1, renew=True, engine=kind).acquire()
+url, engine_kind = sys.argv[1:]
+redbolt.ReentrantLock(url, "name", 1, renew=True, engine=engine_kind).acquire()
 print("held", flush=True)
 sys.stdin.read()
 """
@@ -321,9 +321,9 @@ sys.stdin.read()
 @pytest.mark.timing
 @pytest.mark.slow
 def test_the_lock_of_a_killed_python_is_free_for_them_when_its_lease_ends(
-    kind: str, valkey: LocalNode, theirs: JavaLock
+    engine_kind: str, valkey: LocalNode, theirs: JavaLock
 ) -> None:
-    argv = [sys.executable, "-c", HOLDER, valkey.url, kind]
+    argv = [sys.executable, "-c", HOLDER, valkey.url, engine_kind]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == b"held\n"

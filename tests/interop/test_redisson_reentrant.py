@@ -21,9 +21,9 @@ NAMES = ["name", "{tag}name", "замо́к 🔒"]
 
 
 @pytest.fixture
-def spot(kind: str, node: LocalNode) -> Spot:
+def spot(engine_kind: str, node: LocalNode) -> Spot:
     """The redbolt side, on each kind of server in turn."""
-    return Spot(node, kind)
+    return Spot(node, engine_kind)
 
 
 @pytest.fixture

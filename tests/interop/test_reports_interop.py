@@ -77,11 +77,13 @@ def sentinels(server: str | None, node: LocalNode, tmp_path: Path) -> Iterator[l
             process.wait(5 * SLACK)
 
 
-def refuses_at_once(urls: list[str], kind: str, *says: str) -> None:
+def refuses_at_once(urls: list[str], engine_kind: str, *says: str) -> None:
     """The first call of a lock that would wait forever names a server that cannot serve it, and why."""
     for verb in (Lock.acquire, Lock.__enter__):
         many = len(urls) > 1
-        lock = RedLock(urls, "name", engine=kind) if many else Lock(urls[0], "name", engine=kind)
+        lock = (
+            RedLock(urls, "name", engine=engine_kind) if many else Lock(urls[0], "name", engine=engine_kind)
+        )
         started = time.monotonic()
         with pytest.raises(SetupError) as caught:
             verb(lock)
@@ -97,7 +99,7 @@ def refuses_at_once(urls: list[str], kind: str, *says: str) -> None:
 
 # mike-marcacci/node-redlock 50
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_server_without_set_options_raises_setup_error(kind: str, count: int) -> None:
+def test_a_server_without_set_options_raises_setup_error(engine_kind: str, count: int) -> None:
     def answer(argv: Argv) -> bytes:
         """Reply like Redis 2.6.0, whose SET has no options."""
         if argv[0] == b"SET" and len(argv) > 3:
@@ -106,16 +108,16 @@ def test_a_server_without_set_options_raises_setup_error(kind: str, count: int) 
 
     with ExitStack() as stack:
         old = [stack.enter_context(ScriptedNode(answer=answer)) for _ in range(count)]
-        refuses_at_once([node.url for node in old], kind, "syntax error")
+        refuses_at_once([node.url for node in old], engine_kind, "syntax error")
 
 
 # mike-marcacci/node-redlock 304
 @pytest.mark.parametrize("count", [1, 3])
 def test_the_port_of_a_sentinel_raises_setup_error(
-    kind: str, nodes: LocalNodes, sentinels: list[Address], count: int
+    engine_kind: str, nodes: LocalNodes, sentinels: list[Address], count: int
 ) -> None:
     urls = [sentinels[0].url, sentinels[1].url, nodes[1].url]
-    refuses_at_once(urls[:count], kind, "unknown command", "SET")
+    refuses_at_once(urls[:count], engine_kind, "unknown command", "SET")
     eventually(lambda: raw(nodes[1], "DBSIZE") == 0, what="nothing is left on the one that could be locked")
 
 
@@ -135,10 +137,10 @@ def dumped(node: LocalNode) -> tuple[Any, int]:
 
 # joanvila/aioredlock 82, mike-marcacci/node-redlock 195
 @pytest.mark.parametrize("found", DATA)
-def test_the_lock_used_the_very_key_of_the_users_data(kind: str, node: LocalNode, found: str) -> None:
+def test_the_lock_used_the_very_key_of_the_users_data(engine_kind: str, node: LocalNode, found: str) -> None:
     raw(node, *DATA[found])
     before = dumped(node)
-    lock = Lock(node.url, "x", 10, engine=kind)
+    lock = Lock(node.url, "x", 10, engine=engine_kind)
     assert lock.acquire(blocking=False) is False
     lock.blocking_timeout = 0.02
     named = f"its key holds a {found}" if found != "string" else "somebody else holds it"
@@ -150,7 +152,7 @@ def test_the_lock_used_the_very_key_of_the_users_data(kind: str, node: LocalNode
             verb()
     assert dumped(node) == before
     eventually(lambda: raw(node, "KEYS", "*") == [b"x"], what="it has left the queue")
-    with Lock(node.url, "x", 10, prefix="lock:", engine=kind):
+    with Lock(node.url, "x", 10, prefix="lock:", engine=engine_kind):
         assert sorted(raw(node, "KEYS", "*")) == [b"lock:x", b"x"]
         assert dumped(node) == before
     assert raw(node, "KEYS", "*") == [b"x"]
@@ -161,9 +163,9 @@ def test_the_lock_used_the_very_key_of_the_users_data(kind: str, node: LocalNode
 @pytest.mark.parametrize("found", DATA)
 @pytest.mark.parametrize("verb", [Lock.release, Lock.reacquire, lambda lock: lock.extend(60)])
 def test_data_written_over_a_held_lock_was_deleted_with_it(
-    kind: str, node: LocalNode, found: str, verb: Callable[[Lock], object]
+    engine_kind: str, node: LocalNode, found: str, verb: Callable[[Lock], object]
 ) -> None:
-    lock = Lock(node.url, "x", 10, engine=kind)
+    lock = Lock(node.url, "x", 10, engine=engine_kind)
     lock.acquire()
     raw(node, "DEL", "x")
     raw(node, *DATA[found])
@@ -193,9 +195,9 @@ def sets(node: LocalNode) -> int:
 @pytest.mark.timing
 @pytest.mark.parametrize("place", ["constructor", "call", "call over constructor"])
 @pytest.mark.usefixtures("theirs")
-def test_blocking_timeout_limits_the_wait(kind: str, node: LocalNode, place: str) -> None:
+def test_blocking_timeout_limits_the_wait(engine_kind: str, node: LocalNode, place: str) -> None:
     made = {"constructor": 0.3, "call": None, "call over constructor": 30.0}[place]
-    lock = Lock(node.url, "name", 10, blocking_timeout=made, engine=kind)
+    lock = Lock(node.url, "name", 10, blocking_timeout=made, engine=engine_kind)
     started = time.monotonic()
     assert lock.acquire(blocking_timeout=None if place == "constructor" else 0.3) is False
     assert 0.3 <= time.monotonic() - started < 0.3 + E
@@ -208,12 +210,12 @@ def test_blocking_timeout_limits_the_wait(kind: str, node: LocalNode, place: str
 # redis/redis-py 498, jazzband/django-redis 596
 @pytest.mark.timing
 @pytest.mark.usefixtures("theirs")
-def test_that_it_must_not_wait_was_ignored(kind: str, node: LocalNode) -> None:
+def test_that_it_must_not_wait_was_ignored(engine_kind: str, node: LocalNode) -> None:
     started = time.monotonic()
-    assert Lock(node.url, "name", 10, engine=kind).acquire(blocking=False) is False
-    assert Lock(node.url, "name", 10, blocking=False, engine=kind).acquire() is False
+    assert Lock(node.url, "name", 10, engine=engine_kind).acquire(blocking=False) is False
+    assert Lock(node.url, "name", 10, blocking=False, engine=engine_kind).acquire() is False
     assert time.monotonic() - started < E
-    lock = Lock(node.url, "name", 10, blocking=False, engine=kind)
+    lock = Lock(node.url, "name", 10, blocking=False, engine=engine_kind)
     assert lock.acquire(blocking=True, blocking_timeout=0.2) is False
     assert time.monotonic() - started >= 0.2
 
@@ -222,7 +224,7 @@ def test_that_it_must_not_wait_was_ignored(kind: str, node: LocalNode) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("theirs")
 def test_the_pause_between_two_tries_was_ignored(
-    kind: str, node: LocalNode, monkeypatch: pytest.MonkeyPatch
+    engine_kind: str, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without notifications, ``sleep`` is the longest pause. Each pause is random; here it is always the
     longest.
@@ -231,7 +233,7 @@ def test_the_pause_between_two_tries_was_ignored(
     tries = {}
     for made, given in ((0.01, None), (0.15, None), (0.01, 0.15), (0.15, 0.01)):
         raw(node, "CONFIG", "RESETSTAT")
-        lock = Lock(node.url, "name", 10, made, engine=kind, waiting="polling")
+        lock = Lock(node.url, "name", 10, made, engine=engine_kind, waiting="polling")
         assert lock.acquire(sleep=given, blocking_timeout=0.3) is False
         tries[made, given] = sets(node)
     assert tries[0.15, None] <= 4
@@ -241,8 +243,8 @@ def test_the_pause_between_two_tries_was_ignored(
 
 
 # redis/redis-py 498, jazzband/django-redis 596
-def test_the_given_token_and_ttl_are_used(kind: str, node: LocalNode) -> None:
-    lock = Lock(node.url, "name", 3, engine=kind)
+def test_the_given_token_and_ttl_are_used(engine_kind: str, node: LocalNode) -> None:
+    lock = Lock(node.url, "name", 3, engine=engine_kind)
     lock.acquire(token="mine")
     assert raw(node, "GET", "name") == b"mine"
     assert 3000 - 1000 * E < raw(node, "PTTL", "name") <= 3000

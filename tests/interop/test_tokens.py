@@ -34,9 +34,9 @@ class ByToken(Protocol):
 class OurLocker:
     """`Locker`."""
 
-    def __init__(self, servers: Sequence[LocalNode], kind: str) -> None:
+    def __init__(self, servers: Sequence[LocalNode], engine_kind: str) -> None:
         urls = [server.url for server in servers]
-        self._locker = Locker(urls, node_timeout=LIMIT, engine=kind)
+        self._locker = Locker(urls, node_timeout=LIMIT, engine=engine_kind)
 
     def take(self, name: str, ttl_ms: int) -> str | None:
         return self._locker.acquire(name, ttl_ms / 1000, retry_delay=0.01)
@@ -51,9 +51,9 @@ class OurLocker:
 class OurManager:
     """`RedLock` with the lock manager methods."""
 
-    def __init__(self, servers: Sequence[LocalNode], kind: str) -> None:
+    def __init__(self, servers: Sequence[LocalNode], engine_kind: str) -> None:
         urls = [server.url for server in servers]
-        self._manager = RedLock(urls, retry_delay=0.01, node_timeout=LIMIT, engine=kind)
+        self._manager = RedLock(urls, retry_delay=0.01, node_timeout=LIMIT, engine=engine_kind)
 
     def take(self, name: str, ttl_ms: int) -> str | None:
         return self._manager.lock(name, ttl_ms)["token"]
@@ -66,9 +66,9 @@ class OurManager:
 
 
 @pytest.fixture(params=[OurLocker, OurManager])
-def ours(request: pytest.FixtureRequest, kind: str, servers: list[LocalNode]) -> ByToken:
+def ours(request: pytest.FixtureRequest, engine_kind: str, servers: list[LocalNode]) -> ByToken:
     """Each of the two APIs in turn, on these servers."""
-    made: ByToken = request.param(servers, kind)
+    made: ByToken = request.param(servers, engine_kind)
     return made
 
 
@@ -215,10 +215,10 @@ def test_a_token_of_npm_redlock(
 
 
 @pytest.mark.parametrize("servers", [1, 5], indirect=True)
-def test_a_token_of_our_own_locks(ours: ByToken, servers, kind: str) -> None:
+def test_a_token_of_our_own_locks(ours: ByToken, servers, engine_kind: str) -> None:
     urls = [server.url for server in servers]
-    locks = [RedLock(urls, "name", 10, node_timeout=LIMIT, engine=kind)]
-    locks += [Lock(urls[0], "name", 10, engine=kind)] if len(urls) == 1 else []  # type: ignore[list-item]
+    locks = [RedLock(urls, "name", 10, node_timeout=LIMIT, engine=engine_kind)]
+    locks += [Lock(urls[0], "name", 10, engine=engine_kind)] if len(urls) == 1 else []  # type: ignore[list-item]
     for lock in locks:
         assert lock.acquire()
         assert lock.lease is not None

@@ -11,20 +11,20 @@ from tests.support.event_loops import run
 
 
 @pytest.fixture(params=["threads", "tasks"])
-def way(request: pytest.FixtureRequest) -> str:
+def api(request: pytest.FixtureRequest) -> str:
     """Whether functions block their thread, or are awaited."""
     name: str = request.param
     return name
 
 
 @pytest.fixture
-def job_of(way: str) -> Callable[[Any, Any], Any]:
+def job_of(api: str) -> Callable[[Any, Any], Any]:
     """Decorates a function with the parameters ``order_id`` and ``more``, of either kind, and returns what
     calls it.
     """
 
     def make(decorator: Any, body: Any) -> Any:
-        if way == "threads":
+        if api == "threads":
 
             @decorator
             def job(order_id=17, *, more=None, **rest):

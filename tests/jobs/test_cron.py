@@ -80,8 +80,8 @@ def test_the_next_run(cron, now, due):
     assert Cron(cron, "Europe/Berlin", 0).period_at(ms(f"2027-{now}")).due == ms(f"2027-{due}")
 
 
-def test_only_a_success_counts(job_of, kind, node):
-    once = redbolt.once(lambda: node.url, "report", engine=kind, **YEARLY)
+def test_only_a_success_counts(job_of, engine_kind, node):
+    once = redbolt.once(lambda: node.url, "report", engine=engine_kind, **YEARLY)
     with pytest.raises(ZeroDivisionError):
         job_of(once, lambda _: 1 / 0)()
     job = job_of(once, lambda _: "made")
@@ -90,8 +90,8 @@ def test_only_a_success_counts(job_of, kind, node):
     assert raw(node, "GET", RECORD) == b"%d %d" % (due - 60_000, due)
 
 
-def test_concurrent_calls_on_several_servers(job_of, kind, valkeys):
-    job = job_of(redbolt.once([node.url for node in valkeys], "report", engine=kind, **YEARLY), bool)
+def test_concurrent_calls_on_several_servers(job_of, engine_kind, valkeys):
+    job = job_of(redbolt.once([node.url for node in valkeys], "report", engine=engine_kind, **YEARLY), bool)
     with ThreadPoolExecutor(4) as hosts:
         results = list(hosts.map(job, [1] * 4))
     assert [*results, job()].count(True) == 1

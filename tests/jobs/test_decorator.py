@@ -17,21 +17,25 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, raw
 
 
-def test_the_lock_is_held_while_the_function_runs(job_of, kind: str, node: LocalNode) -> None:
-    ship = job_of(redbolt.locked(node.url, "order:{order_id}", engine=kind), lambda _: raw(node, "KEYS", "*"))
+def test_the_lock_is_held_while_the_function_runs(job_of, engine_kind: str, node: LocalNode) -> None:
+    ship = job_of(
+        redbolt.locked(node.url, "order:{order_id}", engine=engine_kind), lambda _: raw(node, "KEYS", "*")
+    )
     assert ship(5) == [b"order:5"]
     assert ship(order_id="6 or 7") == [b"order:6 or 7"]
     assert ship() == [b"order:17"]
     assert raw(node, "KEYS", "*") == []
 
 
-def test_busy(job_of, kind: str, valkey: LocalNode) -> None:
+def test_busy(job_of, engine_kind: str, valkey: LocalNode) -> None:
     calls: list[int] = []
 
     def ship(**options):
-        return job_of(redbolt.locked(valkey.url, "order:{order_id}", engine=kind, **options), calls.append)
+        return job_of(
+            redbolt.locked(valkey.url, "order:{order_id}", engine=engine_kind, **options), calls.append
+        )
 
-    with redbolt.Lock(valkey.url, "order:17", engine=kind):
+    with redbolt.Lock(valkey.url, "order:17", engine=engine_kind):
         assert ship(busy="skip")(17) is None
         assert ship(busy="skip", otherwise="later")(17) == "later"
         with pytest.raises(LockTimeout):
@@ -47,29 +51,30 @@ def test_busy(job_of, kind: str, valkey: LocalNode) -> None:
     assert calls == [18, 17]
 
 
-def test_an_error_of_the_function_comes_through(job_of, kind: str, valkey: LocalNode) -> None:
+def test_an_error_of_the_function_comes_through(job_of, engine_kind: str, valkey: LocalNode) -> None:
     for busy in ("wait", "skip"):
-        broken = job_of(redbolt.locked(valkey.url, "a", engine=kind, busy=busy), lambda _: 1 // 0)
+        broken = job_of(redbolt.locked(valkey.url, "a", engine=engine_kind, busy=busy), lambda _: 1 // 0)
         with pytest.raises(ZeroDivisionError):
             broken()
         assert raw(valkey, "EXISTS", "a") == 0
 
 
 def test_a_loss_is_reported_although_the_function_may_be_skipped(
-    job_of, kind: str, valkey: LocalNode
+    job_of, engine_kind: str, valkey: LocalNode
 ) -> None:
     job = job_of(
-        redbolt.locked(valkey.url, "a", 10, engine=kind, busy="skip"), lambda _: raw(valkey, "DEL", "a")
+        redbolt.locked(valkey.url, "a", 10, engine=engine_kind, busy="skip"),
+        lambda _: raw(valkey, "DEL", "a"),
     )
     with pytest.raises(redbolt.LockLost):
         job()
 
 
-def test_names(kind: str, valkeys: LocalNodes) -> None:
+def test_names(engine_kind: str, valkeys: LocalNodes) -> None:
     url = valkeys[0].url
 
     def name_of(name, **options):
-        @redbolt.locked(url, name, engine=kind, **options)
+        @redbolt.locked(url, name, engine=engine_kind, **options)
         def pay(order, currency="eur", *items, **more):
             return raw(valkeys[0], "KEYS", "*")
 
@@ -85,15 +90,15 @@ def test_names(kind: str, valkeys: LocalNodes) -> None:
     assert name_of("{order}", prefix="shop:")("{order}") == [b"shop:{order}"]
 
 
-def test_a_positional_argument_whose_name_comes_again(kind: str, valkey: LocalNode) -> None:
-    @redbolt.locked(valkey.url, "order:{order}", engine=kind)
+def test_a_positional_argument_whose_name_comes_again(engine_kind: str, valkey: LocalNode) -> None:
+    @redbolt.locked(valkey.url, "order:{order}", engine=engine_kind)
     def pay(order, /, **more):
         return raw(valkey, "KEYS", "*")
 
     assert pay(7, order=8) == [b"order:7"]
 
 
-def test_a_body_that_would_run_without_the_lock(kind: str, valkey: LocalNode) -> None:
+def test_a_body_that_would_run_without_the_lock(engine_kind: str, valkey: LocalNode) -> None:
     """Another decorator hides what the function is."""
 
     def timed(function):
@@ -110,35 +115,35 @@ def test_a_body_that_would_run_without_the_lock(kind: str, valkey: LocalNode) ->
     kinds = [timed(pay), timed(read), timed(stream), contextmanager(read), asynccontextmanager(stream)]
     for busy in ("wait", "skip"):
         for function in kinds:
-            call = redbolt.locked(valkey.url, "order", engine=kind, busy=busy)(function)
+            call = redbolt.locked(valkey.url, "order", engine=engine_kind, busy=busy)(function)
             with pytest.raises(TypeError, match="would run only after its lock is released"):
                 call()
             assert raw(valkey, "EXISTS", "order") == 0
     for function in (timed(lambda: (at for at in (1, 2))), wraps(read)(lambda: list(read()))):  # these may
-        assert list(redbolt.locked(valkey.url, "order", engine=kind)(function)())
+        assert list(redbolt.locked(valkey.url, "order", engine=engine_kind)(function)())
 
 
-def test_a_semaphore(job_of, kind: str, valkey: LocalNode) -> None:
-    options = {"engine": kind, "lock_class": redbolt.Semaphore, "permits": 2, "busy": "skip"}
+def test_a_semaphore(job_of, engine_kind: str, valkey: LocalNode) -> None:
+    options = {"engine": engine_kind, "lock_class": redbolt.Semaphore, "permits": 2, "busy": "skip"}
     pay = job_of(redbolt.locked(valkey.url, "api", **options), lambda _: "paid")
-    with redbolt.Semaphore(valkey.url, "api", 2, engine=kind):
+    with redbolt.Semaphore(valkey.url, "api", 2, engine=engine_kind):
         assert pay() == "paid"
-        with redbolt.Semaphore(valkey.url, "api", 2, engine=kind):
+        with redbolt.Semaphore(valkey.url, "api", 2, engine=engine_kind):
             assert pay() is None
 
 
-def test_methods_and_other_types_of_locks(kind: str, valkeys: LocalNodes) -> None:
+def test_methods_and_other_types_of_locks(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [node.url for node in valkeys]
 
     class Shop:
         name = "north"
 
-        @redbolt.locked(urls[0], "shop:{self.name}", engine=kind, lock_class=redbolt.ReentrantLock)
+        @redbolt.locked(urls[0], "shop:{self.name}", engine=engine_kind, lock_class=redbolt.ReentrantLock)
         def sell(self, times=1):
             """Sell."""
             return times if times == 3 else self.sell(times + 1)
 
-        @redbolt.locked(urls, "shop:{self.name}", engine=kind, node_timeout=2)
+        @redbolt.locked(urls, "shop:{self.name}", engine=engine_kind, node_timeout=2)
         def count(self):
             return sum(raw(node, "EXISTS", "shop:north") for node in valkeys)
 
@@ -155,22 +160,22 @@ class OwnAsyncLock(redbolt.asyncio.Lock):
     """The same for tasks."""
 
 
-def test_a_class_that_is_derived_from_a_lock(job_of, way: str, kind: str, valkey: LocalNode) -> None:
-    own, other = (OwnLock, OwnAsyncLock) if way == "threads" else (OwnAsyncLock, OwnLock)
+def test_a_class_that_is_derived_from_a_lock(job_of, api: str, engine_kind: str, valkey: LocalNode) -> None:
+    own, other = (OwnLock, OwnAsyncLock) if api == "threads" else (OwnAsyncLock, OwnLock)
     seen = []
     with ExitStack() as stack:
         stack.callback(redbolt.observe(lambda event: seen.append((event.what, event.type))))
-        job_of(redbolt.locked(valkey.url, "a", engine=kind, lock_class=own), lambda _: None)()
+        job_of(redbolt.locked(valkey.url, "a", engine=engine_kind, lock_class=own), lambda _: None)()
     assert seen == [("acquired", own.__name__), ("released", own.__name__)]
     for unfit in (other, redbolt.ReadWriteLock, "Lock"):
         with pytest.raises(TypeError, match=r"must be a lock for `(async )?with`, such as redbolt"):
-            job_of(redbolt.locked(valkey.url, "a", engine=kind, lock_class=unfit), lambda _: None)
+            job_of(redbolt.locked(valkey.url, "a", engine=engine_kind, lock_class=unfit), lambda _: None)
 
 
-def test_static_and_class_methods(kind: str, valkey: LocalNode) -> None:
+def test_static_and_class_methods(engine_kind: str, valkey: LocalNode) -> None:
     for decorator in (
-        redbolt.locked(valkey.url, repr, engine=kind),
-        redbolt.once(valkey.url, repr, "1h", engine=kind),
+        redbolt.locked(valkey.url, repr, engine=engine_kind),
+        redbolt.once(valkey.url, repr, "1h", engine=engine_kind),
     ):
 
         class Shop:
@@ -228,10 +233,10 @@ def test_what_cannot_work(valkeys: LocalNodes) -> None:
         pay()
 
 
-def test_a_function_gives_the_server_for_each_call(job_of, kind: str, valkeys: LocalNodes) -> None:
+def test_a_function_gives_the_server_for_each_call(job_of, engine_kind: str, valkeys: LocalNodes) -> None:
     settings = {}
     ship = job_of(
-        redbolt.locked(lambda: settings["url"], "order", engine=kind),
+        redbolt.locked(lambda: settings["url"], "order", engine=engine_kind),
         lambda _: [raw(valkeys[index], "EXISTS", "order") for index in range(2)],
     )
     first, second = valkeys[0].url, valkeys[1].url

@@ -31,8 +31,8 @@ RECORD = "redbolt_result:{pay:17}"
 
 
 @pytest.fixture
-def decorator(kind, valkey):
-    return partial(redbolt.idempotent, client=valkey.url, name="pay:{order_id}", engine=kind)
+def decorator(engine_kind, valkey):
+    return partial(redbolt.idempotent, client=valkey.url, name="pay:{order_id}", engine=engine_kind)
 
 
 @pytest.fixture
@@ -271,8 +271,9 @@ def test_clusters_and_sentinels(make, group):
 
 CROWD = """
 import asyncio, json, sys, redis, redbolt
-url, kind = sys.argv[1:]
-client, once = redis.Redis.from_url(url), redbolt.idempotent(url, "pay:{n}", fingerprint=True, engine=kind)
+url, engine_kind = sys.argv[1:]
+client = redis.Redis.from_url(url)
+once = redbolt.idempotent(url, "pay:{n}", fingerprint=True, engine=engine_kind)
 pay = once(lambda n, tags: client.incr("runs"))
 
 @once
@@ -291,8 +292,8 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_processes_threads_and_tasks_at_once(kind, valkey):
-    command = [sys.executable, "-c", CROWD, valkey.url, kind]
+def test_processes_threads_and_tasks_at_once(engine_kind, valkey):
+    command = [sys.executable, "-c", CROWD, valkey.url, engine_kind]
     start = partial(subprocess.Popen, command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
     with ExitStack() as stack:
         children = [stack.enter_context(start(env=os.environ | {"PYTHONHASHSEED": seed})) for seed in "123"]

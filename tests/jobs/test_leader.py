@@ -25,11 +25,11 @@ def no_thread_is_left() -> bool:
     return not any(thread.name.startswith("redbolt leader") for thread in threading.enumerate())
 
 
-def test_one_leads_and_the_next_one_follows(kind: str, valkey: LocalNode) -> None:
+def test_one_leads_and_the_next_one_follows(engine_kind: str, valkey: LocalNode) -> None:
     news: list[tuple[int, bool]] = []
     made = [
         redbolt.leader(
-            valkey.url, "worker", lambda leads, at=at: news.append((at, leads)), engine=kind, **OPTIONS
+            valkey.url, "worker", lambda leads, at=at: news.append((at, leads)), engine=engine_kind, **OPTIONS
         )
         for at in range(3)
     ]
@@ -53,9 +53,9 @@ def test_one_leads_and_the_next_one_follows(kind: str, valkey: LocalNode) -> Non
     eventually(lambda: raw(valkey, "EXISTS", "worker") == 0)
 
 
-def test_a_lost_lead_is_reported_and_won_again(kind: str, valkey: LocalNode) -> None:
+def test_a_lost_lead_is_reported_and_won_again(engine_kind: str, valkey: LocalNode) -> None:
     news: list[bool] = []
-    with redbolt.leader(valkey.url, "worker", news.append, engine=kind, **OPTIONS) as me:
+    with redbolt.leader(valkey.url, "worker", news.append, engine=engine_kind, **OPTIONS) as me:
         assert me.wait(5 * SLACK)
         raw(valkey, "SET", "worker", "somebody else", "PX", round(500 * SLACK))
         eventually(lambda: news == [True, False])
@@ -65,19 +65,19 @@ def test_a_lost_lead_is_reported_and_won_again(kind: str, valkey: LocalNode) -> 
     eventually(no_thread_is_left)
 
 
-def test_a_user_can_also_ask_for_losses_of_the_lock(kind: str, valkey: LocalNode) -> None:
+def test_a_user_can_also_ask_for_losses_of_the_lock(engine_kind: str, valkey: LocalNode) -> None:
     reasons: list[str] = []
 
     def on_lost(lease: redbolt.Lease, reason: str) -> None:
         reasons.append(reason)
 
-    with redbolt.leader(valkey.url, "worker", engine=kind, on_lost=on_lost, **OPTIONS) as me:
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind, on_lost=on_lost, **OPTIONS) as me:
         assert me.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
         eventually(lambda: reasons)
 
 
-def test_it_no_longer_leads_when_that_is_reported(kind: str, valkey: LocalNode) -> None:
+def test_it_no_longer_leads_when_that_is_reported(engine_kind: str, valkey: LocalNode) -> None:
     seen: list[tuple[bool, bool]] = []
     begun = threading.Event()
 
@@ -85,7 +85,7 @@ def test_it_no_longer_leads_when_that_is_reported(kind: str, valkey: LocalNode) 
         assert begun.wait(5 * SLACK)
         seen.append((leads, me.leads))
 
-    with redbolt.leader(valkey.url, "worker", note, engine=kind) as me:
+    with redbolt.leader(valkey.url, "worker", note, engine=engine_kind) as me:
         begun.set()
         eventually(lambda: seen)
     assert seen == [(True, True), (False, False)]
@@ -93,7 +93,7 @@ def test_it_no_longer_leads_when_that_is_reported(kind: str, valkey: LocalNode) 
     async def main() -> None:
         seen.clear()
         async with redbolt.asyncio.leader(
-            valkey.url, "worker", lambda leads: seen.append((leads, me.leads)), engine=kind
+            valkey.url, "worker", lambda leads: seen.append((leads, me.leads)), engine=engine_kind
         ) as me:
             assert await me.wait(5 * SLACK)
             await soon(lambda: seen)
@@ -103,7 +103,7 @@ def test_it_no_longer_leads_when_that_is_reported(kind: str, valkey: LocalNode) 
     assert seen == [(True, True), (False, False)]
 
 
-def test_a_callback_that_would_end_its_thread(kind: str, valkey: LocalNode) -> None:
+def test_a_callback_that_would_end_its_thread(engine_kind: str, valkey: LocalNode) -> None:
     news: list[bool] = []
 
     def note(leads: bool) -> None:
@@ -111,13 +111,13 @@ def test_a_callback_that_would_end_its_thread(kind: str, valkey: LocalNode) -> N
         if not leads:
             sys.exit()
 
-    with redbolt.leader(valkey.url, "worker", note, engine=kind, **OPTIONS) as me:
+    with redbolt.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as me:
         assert me.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
         eventually(lambda: news == [True, False, True])
 
 
-def test_a_callback_that_awaits_a_cancelled_task(kind: str, valkey: LocalNode) -> None:
+def test_a_callback_that_awaits_a_cancelled_task(engine_kind: str, valkey: LocalNode) -> None:
     """As one does that stops the work which it began."""
 
     async def main() -> None:
@@ -132,7 +132,7 @@ def test_a_callback_that_awaits_a_cancelled_task(kind: str, valkey: LocalNode) -
                 tasks[-1].cancel()
                 await tasks[-1]
 
-        async with redbolt.asyncio.leader(valkey.url, "worker", note, engine=kind, **OPTIONS) as me:
+        async with redbolt.asyncio.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as me:
             assert await me.wait(5 * SLACK)
             raw(valkey, "DEL", "worker")
             await soon(lambda: news == [True, False, True])
@@ -144,20 +144,20 @@ def test_a_callback_that_awaits_a_cancelled_task(kind: str, valkey: LocalNode) -
 
 
 @pytest.mark.slow
-def test_arguments_for_waiting_do_not_apply(kind: str, valkey: LocalNode) -> None:
+def test_arguments_for_waiting_do_not_apply(engine_kind: str, valkey: LocalNode) -> None:
     """The lead is waited for as long as it takes."""
     news: list[bool] = []
 
     async def main() -> None:
         async with redbolt.asyncio.leader(
-            valkey.url, "worker", news.append, engine=kind, blocking_timeout=0.01
+            valkey.url, "worker", news.append, engine=engine_kind, blocking_timeout=0.01
         ) as me:
             assert not await me.wait(0.1)
         await redbolt.asyncio.close()
 
-    with redbolt.Lock(valkey.url, "worker", engine=kind):
+    with redbolt.Lock(valkey.url, "worker", engine=engine_kind):
         run(main)
-        with redbolt.leader(valkey.url, "worker", news.append, engine=kind, blocking=False) as me:
+        with redbolt.leader(valkey.url, "worker", news.append, engine=engine_kind, blocking=False) as me:
             before = raw(valkey, "INFO", "stats")["total_commands_processed"]
             assert not me.wait(0.1)
             assert raw(valkey, "INFO", "stats")["total_commands_processed"] - before < 20
@@ -165,15 +165,15 @@ def test_arguments_for_waiting_do_not_apply(kind: str, valkey: LocalNode) -> Non
     assert news == []
 
 
-def test_who_leads(kind: str, valkey: LocalNode) -> None:
+def test_who_leads(engine_kind: str, valkey: LocalNode) -> None:
     """The holder of the lock is named after the place in the program that stands for the lead."""
     found = []
-    with redbolt.leader(valkey.url, "worker", engine=kind) as me:
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind) as me:
         assert me.wait(5 * SLACK)
         found.append(me.lock.holder())
 
     async def main() -> None:
-        async with redbolt.asyncio.leader(valkey.url, "worker", engine=kind) as me:
+        async with redbolt.asyncio.leader(valkey.url, "worker", engine=engine_kind) as me:
             assert await me.wait(5 * SLACK)
             found.append(await me.lock.holder())
         await redbolt.asyncio.close()
@@ -184,13 +184,13 @@ def test_who_leads(kind: str, valkey: LocalNode) -> None:
         assert holder.place.startswith("test_leader.py:")
 
 
-def test_the_fence_of_the_lead(kind: str, valkey: LocalNode) -> None:
-    with redbolt.leader(valkey.url, "worker", engine=kind, fence=True) as me:
+def test_the_fence_of_the_lead(engine_kind: str, valkey: LocalNode) -> None:
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind, fence=True) as me:
         assert me.wait(5 * SLACK)
         first = me.lock.fence
 
     async def main() -> None:
-        async with redbolt.asyncio.leader(valkey.url, "worker", engine=kind, fence=True) as me:
+        async with redbolt.asyncio.leader(valkey.url, "worker", engine=engine_kind, fence=True) as me:
             assert await me.wait(5 * SLACK)
             assert me.lock.fence > first
         await redbolt.asyncio.close()
@@ -198,7 +198,9 @@ def test_the_fence_of_the_lead(kind: str, valkey: LocalNode) -> None:
     run(main)
 
 
-def test_a_pause_follows_a_fault(kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pause_follows_a_fault(
+    engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Also after a lead that was lost while `on_change` ran."""
     tries: list[float] = []
     made: list[redbolt.Leader] = []
@@ -214,7 +216,7 @@ def test_a_pause_follows_a_fault(kind: str, valkey: LocalNode, monkeypatch: pyte
             eventually(lambda: made and not made[0].leads)
 
     monkeypatch.setattr("redbolt.election._PAUSE", 0.2)
-    with redbolt.leader(valkey.url, "worker", note, engine=kind, **OPTIONS) as me:
+    with redbolt.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as me:
         made.append(me)
         eventually(lambda: len(tries) >= 2)
     assert tries[1] - tries[0] >= 0.2
@@ -222,8 +224,8 @@ def test_a_pause_follows_a_fault(kind: str, valkey: LocalNode, monkeypatch: pyte
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_child_process_does_not_wait_for_its_parents_lead(kind: str, valkey: LocalNode) -> None:
-    with redbolt.leader(valkey.url, "worker", engine=kind) as me:
+def test_a_child_process_does_not_wait_for_its_parents_lead(engine_kind: str, valkey: LocalNode) -> None:
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind) as me:
         assert me.wait(5 * SLACK)
         child = os.fork()
         if child == 0:
@@ -236,16 +238,16 @@ def test_a_child_process_does_not_wait_for_its_parents_lead(kind: str, valkey: L
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
 
 
-def test_for_tasks(kind: str, valkey: LocalNode) -> None:
+def test_for_tasks(engine_kind: str, valkey: LocalNode) -> None:
     async def main() -> None:
         news: list[bool] = []
 
         async def note(leads: bool) -> None:
             news.append(leads)
 
-        async with redbolt.asyncio.leader(valkey.url, "worker", note, engine=kind, **OPTIONS) as first:
+        async with redbolt.asyncio.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as first:
             assert await first.wait(5 * SLACK)
-            async with redbolt.asyncio.leader(valkey.url, "worker", engine=kind, **OPTIONS) as second:
+            async with redbolt.asyncio.leader(valkey.url, "worker", engine=engine_kind, **OPTIONS) as second:
                 assert not await second.wait(0.05)
                 assert repr(second) == "<Leader 'worker', does not lead>"
                 raw(valkey, "DEL", "worker")
@@ -260,9 +262,9 @@ def test_for_tasks(kind: str, valkey: LocalNode) -> None:
     assert raw(valkey, "EXISTS", "worker") == 0
 
 
-def test_on_several_servers(kind: str, valkeys: LocalNodes) -> None:
+def test_on_several_servers(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [node.url for node in valkeys]
-    with redbolt.leader(urls, "worker", engine=kind, node_timeout=2) as me:
+    with redbolt.leader(urls, "worker", engine=engine_kind, node_timeout=2) as me:
         assert me.wait(5 * SLACK)
         assert type(me.lock) is redbolt.RedLock
 
@@ -275,7 +277,7 @@ def test_what_cannot_work(valkey: LocalNode) -> None:
 
 
 @pytest.mark.slow
-def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(kind: str, valkey: LocalNode) -> None:
+def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(engine_kind: str, valkey: LocalNode) -> None:
     news: list[object] = []
     stop = threading.Event()
 
@@ -288,7 +290,7 @@ def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(kind: str, valke
         if stop.wait(5 * SLACK):
             news.append(f"stopped with {raw(valkey, 'EXISTS', 'worker')} key")
 
-    with redbolt.leader(valkey.url, "worker", work, engine=kind, **OPTIONS) as me:
+    with redbolt.leader(valkey.url, "worker", work, engine=engine_kind, **OPTIONS) as me:
         assert me.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
         eventually(lambda: len(news) >= 5)
@@ -296,7 +298,7 @@ def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(kind: str, valke
 
 
 @pytest.mark.slow
-def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(kind: str, valkey: LocalNode) -> None:
+def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(engine_kind: str, valkey: LocalNode) -> None:
     news: list[object] = []
 
     async def main() -> None:
@@ -307,7 +309,7 @@ def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(kind: str, valk
                 await soon(lambda: False in news)
                 news.append("started")
 
-        async with redbolt.asyncio.leader(valkey.url, "worker", start, engine=kind, **OPTIONS):
+        async with redbolt.asyncio.leader(valkey.url, "worker", start, engine=engine_kind, **OPTIONS):
             await soon(lambda: len(news) == 4)
         await redbolt.asyncio.close()
 
@@ -316,12 +318,12 @@ def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(kind: str, valk
 
 
 @pytest.mark.parametrize(("options", "grows"), [({}, True), ({"sleep": 0.1}, False)])
-def test_the_pauses_of_a_polling_standby_grow(kind, valkey, monkeypatch, options, grows):
+def test_the_pauses_of_a_polling_standby_grow(engine_kind, valkey, monkeypatch, options, grows):
     pauses, pause = [], redbolt.Retry.pause
     monkeypatch.setattr("redbolt.election._TURN", 0.005)
     monkeypatch.setattr(redbolt.Retry, "pause", lambda *args: pauses.append(pause(*args)) or 0.002)
     raw(valkey, "SET", "worker", "the leader")
-    with redbolt.leader(valkey.url, "worker", engine=kind, waiting="polling", **options) as me:
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind, waiting="polling", **options) as me:
         eventually(lambda: len(pauses) > 50)
         raw(valkey, "DEL", "worker")
         assert me.wait(5 * SLACK)

@@ -42,8 +42,10 @@ def test_a_dict_or_set_logs_one_warning(caplog):
         assert caplog.text.count("dict or set") == count
 
 
-def test_arguments_bind_as_in_the_call(kind, valkey):
-    decorators = [redbolt.locked(valkey.url, name, engine=kind) for name in ("cart:{cart}", "user:{user}")]
+def test_arguments_bind_as_in_the_call(engine_kind, valkey):
+    decorators = [
+        redbolt.locked(valkey.url, name, engine=engine_kind) for name in ("cart:{cart}", "user:{user}")
+    ]
 
     class View:
         @method_decorator(decorators)

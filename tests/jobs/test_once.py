@@ -41,9 +41,9 @@ class Runs:
         raw(self._node, "SET", MEMORY, f"{free} {due}", "KEEPTTL")
 
 
-def test_one_run_in_a_period(job_of, kind: str, node: LocalNode) -> None:
+def test_one_run_in_a_period(job_of, engine_kind: str, node: LocalNode) -> None:
     runs = Runs(node)
-    hosts = [job_of(redbolt.once(node.url, "report", "100s", engine=kind), runs) for _ in range(3)]
+    hosts = [job_of(redbolt.once(node.url, "report", "100s", engine=engine_kind), runs) for _ in range(3)]
     assert [host() for host in hosts] == [1, None, None]
     assert 0 < raw(node, "PTTL", MEMORY) <= 200_000
     runs.later(89)
@@ -52,9 +52,11 @@ def test_one_run_in_a_period(job_of, kind: str, node: LocalNode) -> None:
     assert [host() for host in hosts] == [2, None, None]
 
 
-def test_runs_that_come_early_or_late_do_not_move_the_others(job_of, kind: str, valkey: LocalNode) -> None:
+def test_runs_that_come_early_or_late_do_not_move_the_others(
+    job_of, engine_kind: str, valkey: LocalNode
+) -> None:
     runs = Runs(valkey)
-    job = job_of(redbolt.once(valkey.url, "report", 100, engine=kind), runs)
+    job = job_of(redbolt.once(valkey.url, "report", 100, engine=engine_kind), runs)
     job()
     for later, due in (
         (91, 109),  # nine seconds early
@@ -92,36 +94,38 @@ def test_a_period_that_looks_like_months(valkey: LocalNode, caplog: pytest.LogCa
         assert ("not months" in caplog.text) == (every == "1M")
 
 
-def test_a_failure_frees_the_job(job_of, kind: str, valkey: LocalNode) -> None:
-    broken = job_of(redbolt.once(valkey.url, "report", "24h", engine=kind), lambda _: 1 // 0)
+def test_a_failure_frees_the_job(job_of, engine_kind: str, valkey: LocalNode) -> None:
+    broken = job_of(redbolt.once(valkey.url, "report", "24h", engine=engine_kind), lambda _: 1 // 0)
     runs = Runs(valkey)
     with pytest.raises(ZeroDivisionError):
         broken()
     assert raw(valkey, "KEYS", "*") == []
-    patient = job_of(redbolt.once(valkey.url, "report", "24h", at_least="5m", engine=kind), lambda _: 1 // 0)
+    patient = job_of(
+        redbolt.once(valkey.url, "report", "24h", at_least="5m", engine=engine_kind), lambda _: 1 // 0
+    )
     with pytest.raises(ZeroDivisionError):
         patient()
-    job = job_of(redbolt.once(valkey.url, "report", "24h", engine=kind), runs)
+    job = job_of(redbolt.once(valkey.url, "report", "24h", engine=engine_kind), runs)
     assert job() is None
     runs.later(301)
     assert job() == 1
 
 
-def test_a_job_that_ends_the_program(job_of, kind: str, valkey: LocalNode) -> None:
+def test_a_job_that_ends_the_program(job_of, engine_kind: str, valkey: LocalNode) -> None:
     """The exit code says whether it has succeeded."""
     for code, remembered in ((1, 0), ("no data", 0), (None, 1), (0, 1)):
         raw(valkey, "DEL", MEMORY)
         job = job_of(
-            redbolt.once(valkey.url, "report", "24h", engine=kind), lambda _, code=code: sys.exit(code)
+            redbolt.once(valkey.url, "report", "24h", engine=engine_kind), lambda _, code=code: sys.exit(code)
         )
         with pytest.raises(SystemExit):
             job()
         assert raw(valkey, "EXISTS", "report", MEMORY) == remembered
 
 
-def test_a_rest_that_is_longer_than_the_period(job_of, kind: str, valkey: LocalNode) -> None:
+def test_a_rest_that_is_longer_than_the_period(job_of, engine_kind: str, valkey: LocalNode) -> None:
     runs = Runs(valkey)
-    job = job_of(redbolt.once(valkey.url, "report", "1m", at_least="5m", engine=kind), runs)
+    job = job_of(redbolt.once(valkey.url, "report", "1m", at_least="5m", engine=engine_kind), runs)
     assert [job(), job()] == [1, None]
     runs.later(290)
     assert job() is None
@@ -129,7 +133,7 @@ def test_a_rest_that_is_longer_than_the_period(job_of, kind: str, valkey: LocalN
     assert [job(), job()] == [2, None]
 
 
-def test_runs_do_not_overlap(job_of, kind: str, valkey: LocalNode) -> None:
+def test_runs_do_not_overlap(job_of, engine_kind: str, valkey: LocalNode) -> None:
     begun, over = threading.Event(), threading.Event()
 
     def work(_):
@@ -137,7 +141,9 @@ def test_runs_do_not_overlap(job_of, kind: str, valkey: LocalNode) -> None:
         assert over.wait(10 * SLACK)
         return "done"
 
-    job = job_of(redbolt.once(valkey.url, "report", "0.1s", otherwise="runs elsewhere", engine=kind), work)
+    job = job_of(
+        redbolt.once(valkey.url, "report", "0.1s", otherwise="runs elsewhere", engine=engine_kind), work
+    )
     first = threading.Thread(target=job)
     first.start()
     assert begun.wait(10 * SLACK)
@@ -148,9 +154,9 @@ def test_runs_do_not_overlap(job_of, kind: str, valkey: LocalNode) -> None:
     assert job() == "done"
 
 
-def test_a_run_that_takes_too_long(job_of, kind: str, valkey: LocalNode) -> None:
+def test_a_run_that_takes_too_long(job_of, engine_kind: str, valkey: LocalNode) -> None:
     """Others may run the job then, and the run that was too long gets an error."""
-    other = job_of(redbolt.once(valkey.url, "report", "24h", engine=kind), lambda _: "another run")
+    other = job_of(redbolt.once(valkey.url, "report", "24h", engine=engine_kind), lambda _: "another run")
 
     def work(_):
         eventually(lambda: not raw(valkey, "EXISTS", "report"))
@@ -159,7 +165,7 @@ def test_a_run_that_takes_too_long(job_of, kind: str, valkey: LocalNode) -> None
         threads.join(10 * SLACK)
 
     seen: list[object] = []
-    job = job_of(redbolt.once(valkey.url, "report", "24h", at_most=0.3 * SLACK, engine=kind), work)
+    job = job_of(redbolt.once(valkey.url, "report", "24h", at_most=0.3 * SLACK, engine=engine_kind), work)
     with pytest.raises(LockLost):
         job()
     assert seen == ["another run"]
@@ -167,10 +173,10 @@ def test_a_run_that_takes_too_long(job_of, kind: str, valkey: LocalNode) -> None
 
 @pytest.mark.parametrize("ends_well", [True, False])
 def test_a_run_that_takes_too_long_leaves_what_a_later_one_has_left(
-    job_of, kind: str, valkey: LocalNode, ends_well: bool
+    job_of, engine_kind: str, valkey: LocalNode, ends_well: bool
 ) -> None:
     memory = Runs(valkey).memory
-    later = redbolt.once(valkey.url, "report", "24h", engine=kind)(lambda: memory)
+    later = redbolt.once(valkey.url, "report", "24h", engine=engine_kind)(lambda: memory)
     found = []
 
     def work(_):
@@ -181,16 +187,16 @@ def test_a_run_that_takes_too_long_leaves_what_a_later_one_has_left(
         found.append(memory())
         assert ends_well
 
-    once = redbolt.once(valkey.url, "report", "24h", at_least="5m", at_most=0.3 * SLACK, engine=kind)
+    once = redbolt.once(valkey.url, "report", "24h", at_least="5m", at_most=0.3 * SLACK, engine=engine_kind)
     with pytest.raises(LockLost if ends_well else AssertionError):
         job_of(once, work)()
     assert found == [memory()]
 
 
-def test_the_clock_of_the_server_is_set_back(job_of, kind: str, valkey: LocalNode) -> None:
+def test_the_clock_of_the_server_is_set_back(job_of, engine_kind: str, valkey: LocalNode) -> None:
     """What is remembered then lies further ahead than a period: the job runs all the same."""
     runs = Runs(valkey)
-    job = job_of(redbolt.once(valkey.url, "report", "1h", engine=kind), runs)
+    job = job_of(redbolt.once(valkey.url, "report", "1h", engine=engine_kind), runs)
     job()
     runs.later(-3 * 3600)
     assert job() == 2
@@ -198,10 +204,10 @@ def test_the_clock_of_the_server_is_set_back(job_of, kind: str, valkey: LocalNod
 
 
 def test_the_clock_of_a_host_does_not_matter(
-    job_of, kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+    job_of, engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs = Runs(valkey)
-    job = job_of(redbolt.once(valkey.url, "report", "1h", engine=kind), runs)
+    job = job_of(redbolt.once(valkey.url, "report", "1h", engine=engine_kind), runs)
     job()
     real = time.time
     monkeypatch.setattr(time, "time", lambda: real() + 86_400)
@@ -209,18 +215,19 @@ def test_the_clock_of_a_host_does_not_matter(
 
 
 @pytest.mark.slow
-def test_a_host_that_dies_half_way(kind: str, valkey: LocalNode) -> None:
+def test_a_host_that_dies_half_way(engine_kind: str, valkey: LocalNode) -> None:
     """Its lock ends, and another host runs the job."""
     code = f"""
         import redbolt, time
-        @redbolt.once({valkey.url!r}, "report", "24h", timeout={0.5 * SLACK}, renew=True, engine={kind!r})
+        @redbolt.once({valkey.url!r}, "report", "24h", timeout={0.5 * SLACK}, renew=True,
+                      engine={engine_kind!r})
         def report():
             print("begun", flush=True)
             time.sleep(60)
         report()
         """
     runs = Runs(valkey)
-    job = redbolt.once(valkey.url, "report", "24h", engine=kind)(lambda: runs(None))
+    job = redbolt.once(valkey.url, "report", "24h", engine=engine_kind)(lambda: runs(None))
     with subprocess.Popen([sys.executable, "-c", dedent(code)], stdout=subprocess.PIPE, text=True) as host:
         assert host.stdout.readline() == "begun\n"
         time.sleep(0.7 * SLACK)
@@ -229,10 +236,10 @@ def test_a_host_that_dies_half_way(kind: str, valkey: LocalNode) -> None:
     assert eventually(job) == 1
 
 
-def test_on_several_servers(job_of, kind: str) -> None:
+def test_on_several_servers(job_of, engine_kind: str) -> None:
     """All of them remember the run, so a quorum still does when one fails."""
     with LocalNodes(3) as nodes:
-        once = redbolt.once([node.url for node in nodes], "report", "24h", engine=kind, node_timeout=2)
+        once = redbolt.once([node.url for node in nodes], "report", "24h", engine=engine_kind, node_timeout=2)
         runs = Runs(nodes[0])
         assert once(lambda: runs(None))() == 1
         eventually(lambda: all(raw(node, "EXISTS", MEMORY) for node in nodes), what="all remember it")
@@ -240,11 +247,11 @@ def test_on_several_servers(job_of, kind: str) -> None:
         assert job_of(once, runs)() is None
 
 
-def test_a_slow_server_remembers_a_run_that_ended_without_it(job_of, kind: str) -> None:
+def test_a_slow_server_remembers_a_run_that_ended_without_it(job_of, engine_kind: str) -> None:
     """It does not answer before the others have decided: not when the job begins, and not when it ends."""
     with LocalNodes(3) as nodes:
         nodes[2].pause()
-        once = redbolt.once([node.url for node in nodes], "report", "24h", engine=kind, node_timeout=2)
+        once = redbolt.once([node.url for node in nodes], "report", "24h", engine=engine_kind, node_timeout=2)
         runs = Runs(nodes[0])
         assert job_of(once, runs)() == 1
         nodes[2].resume()
@@ -252,11 +259,11 @@ def test_a_slow_server_remembers_a_run_that_ended_without_it(job_of, kind: str) 
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_server_that_was_down_remembers_a_run(job_of, kind: str, fails: bool) -> None:
+def test_a_server_that_was_down_remembers_a_run(job_of, engine_kind: str, fails: bool) -> None:
     """Also one that has failed, if the job is to rest all the same."""
     with LocalNodes(3) as nodes:
         nodes[2].kill()
-        once = redbolt.once([node.url for node in nodes], "report", "24h", at_least="5m", engine=kind)
+        once = redbolt.once([node.url for node in nodes], "report", "24h", at_least="5m", engine=engine_kind)
         with pytest.raises(ZeroDivisionError) if fails else nullcontext():
             job_of(once, lambda _: 1 // (not fails))()
         nodes[2].start()
@@ -265,7 +272,7 @@ def test_a_server_that_was_down_remembers_a_run(job_of, kind: str, fails: bool) 
 
 @pytest.mark.slow
 def test_hosts_that_begin_at_the_same_moment(
-    job_of, kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
+    job_of, engine_kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If each of them gets some of the servers, and nobody a quorum, they try again."""
     monkeypatch.setattr("redbolt._lock.once._PAUSES", (2 * SLACK, 2 * SLACK))
@@ -281,7 +288,7 @@ def test_hosts_that_begin_at_the_same_moment(
     others = threading.Thread(target=give_up)
     others.start()
     runs = Runs(valkeys[0])
-    job = job_of(redbolt.once([node.url for node in valkeys], "report", "24h", engine=kind), runs)
+    job = job_of(redbolt.once([node.url for node in valkeys], "report", "24h", engine=engine_kind), runs)
     assert job() == 1
     others.join()
     monkeypatch.setattr("redbolt._lock.once._PAUSES", (60 * SLACK,))

@@ -27,8 +27,8 @@ def api(request):
 
 
 @pytest.fixture
-def server(kind, valkey):
-    return {"client": valkey.url, "engine": kind}
+def server(engine_kind, valkey):
+    return {"client": valkey.url, "engine": engine_kind}
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from tests.support.clients import raw
 
 
 @pytest.mark.parametrize("separator", [",", ", ", ";", " ", "\n"])
-def test_a_list_is_a_quorum(kind, valkeys, separator):
+def test_a_list_is_a_quorum(engine_kind, valkeys, separator):
     text = separator.join(f"{node.url}/1" for node in valkeys)
     for module in (redbolt, redbolt.asyncio):
         for made in (module.RedLock(text, "a"), module.connect(text).red_lock("a"), module.Locker(text)):
@@ -16,7 +16,7 @@ def test_a_list_is_a_quorum(kind, valkeys, separator):
         with pytest.raises(ValueError, match="several servers"):
             module.Lock(text, "a")
 
-    @redbolt.locked(separator.join(node.url for node in valkeys), "a", engine=kind, node_timeout=2)
+    @redbolt.locked(separator.join(node.url for node in valkeys), "a", engine=engine_kind, node_timeout=2)
     def holders():
         return sum(raw(node, "EXISTS", "a") for node in valkeys)
 

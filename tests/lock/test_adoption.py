@@ -76,7 +76,7 @@ def guard(client: Any) -> Any:
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("where", ["tcp", "unix"])
 def test_the_server_sees_each_setting(
-    kind: str, ann: LocalNode, client_class: Any, protocol: int, where: str
+    engine_kind: str, ann: LocalNode, client_class: Any, protocol: int, where: str
 ) -> None:
     address = {"host": ann.host, "port": ann.port} if where == "tcp" else {"unix_socket_path": ann.unix_path}
     settings: dict[str, Any] = {
@@ -87,13 +87,13 @@ def test_the_server_sees_each_setting(
         "protocol": protocol,
     }
     client = guard(client_class(**address, **settings, decode_responses=protocol == 3))
-    lock = Lock(as_node(client), "name", engine=kind)
+    lock = Lock(as_node(client), "name", engine=engine_kind)
     with lock:
         mine = [one for one in clients(ann) if one["name"] == "me"]
         seen = [(one["db"], one["user"], one.get("resp", str(protocol))) for one in mine]
         assert seen == [("3", "ann", str(protocol))]
         assert (ann.unix_path in mine[0]["addr"] + mine[0]["laddr"]) == (where == "unix")
-        assert redbolt.engine(lock).name == kind
+        assert redbolt.engine(lock).name == engine_kind
     cycle(lock)
     pool = client.connection_pool
     assert not getattr(pool, "_created_connections", 0)
@@ -102,7 +102,7 @@ def test_the_server_sees_each_setting(
 
 
 @pytest.mark.parametrize("pool_class", ["ConnectionPool", "BlockingConnectionPool", "own"])
-def test_pools(kind: str, node: LocalNode, client_class: Any, pool_class: str) -> None:
+def test_pools(engine_kind: str, node: LocalNode, client_class: Any, pool_class: str) -> None:
     module = sys.modules[client_class.__module__.replace(".client", ".connection")]
     base = module.ConnectionPool if pool_class == "own" else getattr(module, pool_class)
 
@@ -115,7 +115,7 @@ def test_pools(kind: str, node: LocalNode, client_class: Any, pool_class: str) -
         pass
 
     for client in (client_class(connection_pool=pool), OwnClient(connection_pool=pool)):
-        cycle(Lock(as_node(guard(client)), "name", engine=kind))
+        cycle(Lock(as_node(guard(client)), "name", engine=engine_kind))
         assert Node.from_client(client) == Node(node.host, node.port, db=2)
 
 
@@ -388,27 +388,34 @@ def test_a_refusal_sends_nothing() -> None:
         assert not server.peers
 
 
-def test_the_engine_of_a_lock(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    lock = Lock("redis://127.0.0.1:1", "name", engine=kind)
-    assert redbolt.engine(lock) == (kind, "forced by engine=")
-    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+def test_the_engine_of_a_lock(engine_kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    lock = Lock("redis://127.0.0.1:1", "name", engine=engine_kind)
+    assert redbolt.engine(lock) == (engine_kind, "forced by engine=")
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     by_environment = Lock("redis://127.0.0.1:1", "name")
     monkeypatch.delenv("REDBOLT_ENGINE")
-    assert redbolt.engine(by_environment) == (kind, "forced by REDBOLT_ENGINE")  # as when the lock was made
-    assert redbolt.engine(kind) == redbolt.engine(kind=kind) == (kind, "forced by engine=")
+    assert redbolt.engine(by_environment) == (
+        engine_kind,
+        "forced by REDBOLT_ENGINE",
+    )  # as when the lock was made
+    assert (
+        redbolt.engine(engine_kind) == redbolt.engine(kind=engine_kind) == (engine_kind, "forced by engine=")
+    )
     for other in (
-        redbolt.ReentrantLock(Node(port=1), "name", engine=kind),
-        redbolt.Locker(Node(port=1), engine=kind),
+        redbolt.ReentrantLock(Node(port=1), "name", engine=engine_kind),
+        redbolt.Locker(Node(port=1), engine=engine_kind),
     ):
-        assert redbolt.engine(other) == (kind, "forced by engine=")
-    assert redbolt.engine(RedisPyLock(redis.Redis(), "name", engine=kind)).name == kind
+        assert redbolt.engine(other) == (engine_kind, "forced by engine=")
+    assert redbolt.engine(RedisPyLock(redis.Redis(), "name", engine=engine_kind)).name == engine_kind
     with pytest.raises(TypeError, match="a lock"):
         redbolt.engine(object())  # type: ignore[arg-type]
 
 
-def test_a_refused_connection_raises_nodes_unavailable(kind: str) -> None:
-    client = own_client(Node(port=1)) if kind == "pure" else redis.Redis(port=1)
-    with pytest.raises(NodesUnavailable, match=os.strerror(111) if kind == "native" else "ConnectionError"):
+def test_a_refused_connection_raises_nodes_unavailable(engine_kind: str) -> None:
+    client = own_client(Node(port=1)) if engine_kind == "pure" else redis.Redis(port=1)
+    with pytest.raises(
+        NodesUnavailable, match=os.strerror(111) if engine_kind == "native" else "ConnectionError"
+    ):
         Lock(as_node(client), "name").acquire(blocking=False)
 
 

@@ -69,14 +69,14 @@ def silent() -> Iterator[ScriptedNode]:
 
 
 @pytest.fixture
-def untouched(kind: str) -> Iterator[Lock]:
+def untouched(engine_kind: str) -> Iterator[Lock]:
     """A held lock whose node must not get any command during the test."""
 
     def agree(argv: Argv) -> bytes | None:
         return {b"SET": OK, b"DELIFEQ": reply(1)}.get(argv[0]) or handshake(argv)
 
     with ScriptedNode(answer=agree) as node:
-        lock = Lock(node.url, "name", 10, engine=kind)
+        lock = Lock(node.url, "name", 10, engine=engine_kind)
         lock.acquire()
         before = len(node.received())
         yield lock
@@ -90,19 +90,21 @@ def untouched(kind: str) -> Iterator[Lock]:
 
 
 @pytest.mark.parametrize(("name", "error"), NO_NAMES)
-def test_a_name_that_is_none(kind: str, silent: ScriptedNode, name: Any, error: type[Exception]) -> None:
-    assert "name" in refused(error, Lock, silent.url, name, engine=kind)
+def test_a_name_that_is_none(
+    engine_kind: str, silent: ScriptedNode, name: Any, error: type[Exception]
+) -> None:
+    assert "name" in refused(error, Lock, silent.url, name, engine=engine_kind)
     if name is not None:  # a RedLock may have no name (manager style)
-        assert "name" in refused(error, RedLock, [silent.url], name, engine=kind)
+        assert "name" in refused(error, RedLock, [silent.url], name, engine=engine_kind)
 
 
 @pytest.mark.parametrize("option", ["timeout", "node_timeout"])
 @pytest.mark.parametrize(("value", "error"), NO_SECONDS)
 def test_a_length_of_time_that_is_none(
-    kind: str, silent: ScriptedNode, option: str, value: Any, error: type[Exception]
+    engine_kind: str, silent: ScriptedNode, option: str, value: Any, error: type[Exception]
 ) -> None:
-    assert option in refused(error, Lock, silent.url, "name", engine=kind, **{option: value})
-    assert option in refused(error, RedLock, [silent.url], "name", engine=kind, **{option: value})
+    assert option in refused(error, Lock, silent.url, "name", engine=engine_kind, **{option: value})
+    assert option in refused(error, RedLock, [silent.url], "name", engine=engine_kind, **{option: value})
 
 
 @pytest.mark.parametrize("option", ["sleep", "blocking_timeout"])
@@ -110,23 +112,25 @@ def test_a_length_of_time_that_is_none(
     ("value", "error"), [pair for pair in NO_SECONDS if pair[0] != 0 or pair[0] is False]
 )
 def test_a_pause_that_is_none(
-    kind: str, silent: ScriptedNode, option: str, value: Any, error: type[Exception]
+    engine_kind: str, silent: ScriptedNode, option: str, value: Any, error: type[Exception]
 ) -> None:
-    assert option in refused(error, Lock, silent.url, "name", engine=kind, **{option: value})
-    lock = Lock(silent.url, "name", engine=kind)
+    assert option in refused(error, Lock, silent.url, "name", engine=engine_kind, **{option: value})
+    lock = Lock(silent.url, "name", engine=engine_kind)
     assert option in refused(error, lock.acquire, **{option: value})
 
 
 @pytest.mark.parametrize("timeout", [0.001, 0.002, 1e-9])
 def test_a_timeout_that_leaves_no_validity_is_rejected(
-    kind: str, silent: ScriptedNode, timeout: float
+    engine_kind: str, silent: ScriptedNode, timeout: float
 ) -> None:
-    assert "no validity" in refused(ValueError, Lock, silent.url, "name", timeout, engine=kind)
+    assert "no validity" in refused(ValueError, Lock, silent.url, "name", timeout, engine=engine_kind)
 
 
-def test_a_drift_factor_that_leaves_no_validity_is_rejected(kind: str, silent: ScriptedNode) -> None:
-    RedLock([silent.url], "name", 0.021, clock_drift_factor=0.9, engine=kind)
-    text = refused(ValueError, RedLock, [silent.url], "name", 0.020, clock_drift_factor=0.9, engine=kind)
+def test_a_drift_factor_that_leaves_no_validity_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
+    RedLock([silent.url], "name", 0.021, clock_drift_factor=0.9, engine=engine_kind)
+    text = refused(
+        ValueError, RedLock, [silent.url], "name", 0.020, clock_drift_factor=0.9, engine=engine_kind
+    )
     assert "no validity" in text
 
 
@@ -168,21 +172,21 @@ def test_an_option_that_is_none(
     ],
 )
 def test_a_quorum_below_a_majority_or_above_all(
-    kind: str, silent: ScriptedNode, quorum: Any, error: type[Exception]
+    engine_kind: str, silent: ScriptedNode, quorum: Any, error: type[Exception]
 ) -> None:
     urls = [f"redis://127.0.0.1:{port}" for port in range(1, 5)] + [silent.url]
-    assert "quorum" in refused(error, RedLock, urls, "name", quorum=quorum, engine=kind)
+    assert "quorum" in refused(error, RedLock, urls, "name", quorum=quorum, engine=engine_kind)
 
 
 @pytest.mark.parametrize(("nodes", "majority"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4)])
-def test_a_majority_is_more_than_half(kind: str, nodes: int, majority: int) -> None:
+def test_a_majority_is_more_than_half(engine_kind: str, nodes: int, majority: int) -> None:
     urls = [f"redis://127.0.0.1:{port}" for port in range(1, nodes + 1)]
     assert f"{majority} (a majority)" in refused(
-        ValueError, RedLock, urls, "name", quorum=majority - 1, engine=kind
+        ValueError, RedLock, urls, "name", quorum=majority - 1, engine=engine_kind
     )
-    RedLock(urls, "name", quorum=majority, engine=kind, node_timeout=PATIENT)
+    RedLock(urls, "name", quorum=majority, engine=engine_kind, node_timeout=PATIENT)
     with pytest.raises(NodesUnavailable, match=f"needs {majority}"):  # nothing listens on these ports
-        RedLock(urls, "name", engine=kind, node_timeout=PATIENT).acquire(blocking=False)
+        RedLock(urls, "name", engine=engine_kind, node_timeout=PATIENT).acquire(blocking=False)
 
 
 @pytest.mark.parametrize(
@@ -197,20 +201,20 @@ def test_a_majority_is_more_than_half(kind: str, nodes: int, majority: int) -> N
     ],
 )
 def test_a_drift_factor_that_is_none(
-    kind: str, silent: ScriptedNode, factor: Any, error: type[Exception]
+    engine_kind: str, silent: ScriptedNode, factor: Any, error: type[Exception]
 ) -> None:
     assert "drift_factor" in refused(
-        error, RedLock, [silent.url], "name", clock_drift_factor=factor, engine=kind
+        error, RedLock, [silent.url], "name", clock_drift_factor=factor, engine=engine_kind
     )
 
 
 # ---- the nodes ----
 
 
-def test_no_nodes(kind: str) -> None:
+def test_no_nodes(engine_kind: str) -> None:
     nothing: Any
     for nothing in ([], (), iter(())):
-        assert "at least one node" in refused(ValueError, RedLock, nothing, "name", engine=kind)
+        assert "at least one node" in refused(ValueError, RedLock, nothing, "name", engine=engine_kind)
 
 
 @pytest.mark.parametrize(
@@ -227,15 +231,15 @@ def test_no_nodes(kind: str) -> None:
         ("unix:///run/valkey.sock", "unix:///run/valkey.sock?db=1"),
     ],
 )
-def test_the_same_node_twice(kind: str, silent: ScriptedNode, one: str, other: str) -> None:
-    text = refused(ValueError, RedLock, [one, silent.url, other], "name", engine=kind)
+def test_the_same_node_twice(engine_kind: str, silent: ScriptedNode, one: str, other: str) -> None:
+    text = refused(ValueError, RedLock, [one, silent.url, other], "name", engine=engine_kind)
     assert "the same node twice" in text
     assert "two" not in text.replace("twice", "")  # the password is not shown
     clients = [redis.Redis.from_url(one), redbolt.Node.from_url(other)]
-    assert "the same node twice" in refused(ValueError, RedLock, clients, "name", engine=kind)
+    assert "the same node twice" in refused(ValueError, RedLock, clients, "name", engine=engine_kind)
 
 
-def test_one_node_where_a_sequence_is_wanted(kind: str, silent: ScriptedNode) -> None:
+def test_one_node_where_a_sequence_is_wanted(engine_kind: str, silent: ScriptedNode) -> None:
     one: Any
     for one in (
         silent.url,
@@ -243,15 +247,15 @@ def test_one_node_where_a_sequence_is_wanted(kind: str, silent: ScriptedNode) ->
         redbolt.Node.from_url(silent.url),
         redis.Redis.from_url(silent.url),
     ):
-        assert "sequence" in refused(TypeError, RedLock, one, "name", engine=kind)
-    refused(TypeError, RedLock, 5, "name", engine=kind)
-    refused(TypeError, RedLock, None, "name", engine=kind)
+        assert "sequence" in refused(TypeError, RedLock, one, "name", engine=engine_kind)
+    refused(TypeError, RedLock, 5, "name", engine=engine_kind)
+    refused(TypeError, RedLock, None, "name", engine=engine_kind)
 
 
-def test_a_sequence_where_one_node_is_wanted(kind: str, silent: ScriptedNode) -> None:
+def test_a_sequence_where_one_node_is_wanted(engine_kind: str, silent: ScriptedNode) -> None:
     for many in ([silent.url], (silent.url,), None, 6379, silent.url.encode()):
-        refused(TypeError, Lock, many, "name", engine=kind)
-        refused(TypeError, RedLock, [many], "name", engine=kind)
+        refused(TypeError, Lock, many, "name", engine=engine_kind)
+        refused(TypeError, RedLock, [many], "name", engine=engine_kind)
 
 
 # ---- the methods ----
@@ -269,15 +273,19 @@ def test_a_sequence_where_one_node_is_wanted(kind: str, silent: ScriptedNode) ->
         (("x",), TypeError),
     ],
 )
-def test_a_token_that_is_none(kind: str, silent: ScriptedNode, token: Any, error: type[Exception]) -> None:
-    lock = Lock(silent.url, "name", engine=kind)
+def test_a_token_that_is_none(
+    engine_kind: str, silent: ScriptedNode, token: Any, error: type[Exception]
+) -> None:
+    lock = Lock(silent.url, "name", engine=engine_kind)
     assert "token" in refused(error, lock.acquire, token=token)
     assert not lock.held
 
 
 @pytest.mark.parametrize("blocking", [1, 0, "no", 0.5])
-def test_a_blocking_that_is_none(kind: str, silent: ScriptedNode, blocking: Any) -> None:
-    assert "blocking" in refused(TypeError, Lock(silent.url, "name", engine=kind).acquire, blocking=blocking)
+def test_a_blocking_that_is_none(engine_kind: str, silent: ScriptedNode, blocking: Any) -> None:
+    assert "blocking" in refused(
+        TypeError, Lock(silent.url, "name", engine=engine_kind).acquire, blocking=blocking
+    )
 
 
 def test_an_extend_that_is_none(untouched: Lock) -> None:
@@ -318,22 +326,22 @@ NAMES: list[str | bytes] = [
 ]
 
 
-def test_names_are_kept_byte_for_byte(kind: str, node: LocalNode) -> None:
+def test_names_are_kept_byte_for_byte(engine_kind: str, node: LocalNode) -> None:
     for name in NAMES:
         key = name if isinstance(name, bytes) else name.encode()
-        with Lock(node.url, name, engine=kind) as lock:
+        with Lock(node.url, name, engine=engine_kind) as lock:
             assert raw(node, "KEYS", "*") == [key]
             assert lock.owned()
             assert lock.locked()
             lock.extend(1)
-            assert Lock(node.url, key, engine=kind).acquire(blocking=False) is False
+            assert Lock(node.url, key, engine=engine_kind).acquire(blocking=False) is False
             assert repr(lock).isprintable()
         assert raw(node, "DBSIZE") == 0
 
 
-def test_a_prefix_and_a_name_of_different_types(kind: str, valkey: LocalNode) -> None:
+def test_a_prefix_and_a_name_of_different_types(engine_kind: str, valkey: LocalNode) -> None:
     for prefix, name in (("ключ:", b"\xff"), (b"\xff", "ключ"), (b"a", b"b"), ("", "x")):
-        with Lock(valkey.url, name, prefix=prefix, engine=kind):
+        with Lock(valkey.url, name, prefix=prefix, engine=engine_kind):
             parts = [part.encode() if isinstance(part, str) else part for part in (prefix, name)]
             assert raw(valkey, "KEYS", "*") == [b"".join(parts)]
 
@@ -350,14 +358,16 @@ FOREIGN = {
 
 
 @pytest.mark.timing
-def test_a_key_of_another_type_counts_as_locked_and_is_not_changed(kind: str, nodes: LocalNodes) -> None:
+def test_a_key_of_another_type_counts_as_locked_and_is_not_changed(
+    engine_kind: str, nodes: LocalNodes
+) -> None:
     for what, command in FOREIGN.items():
         for node in nodes:
             raw(node, "DEL", "name")
             raw(node, *command)
         before = [raw(node, "DUMP", "name") for node in nodes]
         urls = [node.url for node in nodes]
-        for lock in (Lock(urls[0], "name", engine=kind), RedLock(urls, "name", engine=kind)):
+        for lock in (Lock(urls[0], "name", engine=engine_kind), RedLock(urls, "name", engine=engine_kind)):
             assert lock.acquire(blocking=False) is False
             assert lock.acquire(sleep=0.005, blocking_timeout=0.01) is False
             assert lock.locked() is True
@@ -371,7 +381,9 @@ def test_a_key_of_another_type_counts_as_locked_and_is_not_changed(kind: str, no
         assert [raw(node, "DBSIZE") for node in nodes] == [1] * 5
 
 
-def test_a_key_that_turned_into_another_type_is_lost_and_stays_as_it_is(kind: str, nodes: LocalNodes) -> None:
+def test_a_key_that_turned_into_another_type_is_lost_and_stays_as_it_is(
+    engine_kind: str, nodes: LocalNodes
+) -> None:
     urls = [node.url for node in nodes]
 
     def replaced(lock: Lock) -> Lock:
@@ -383,8 +395,8 @@ def test_a_key_that_turned_into_another_type_is_lost_and_stays_as_it_is(kind: st
         return lock
 
     for make in (
-        lambda: Lock(urls[0], "name", engine=kind),
-        lambda: RedLock(urls, "name", engine=kind, node_timeout=PATIENT),
+        lambda: Lock(urls[0], "name", engine=engine_kind),
+        lambda: RedLock(urls, "name", engine=engine_kind, node_timeout=PATIENT),
     ):
         for verb in (Lock.release, Lock.reacquire, lambda lock: lock.extend(1)):
             lock = replaced(make())

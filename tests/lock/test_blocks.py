@@ -20,7 +20,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.tasks import in_tasks
 
 NAME = "name"
-FACES = [redbolt.Lock, redbolt.ReentrantLock]
+LOCK_TYPES = [redbolt.Lock, redbolt.ReentrantLock]
 TASK_FACES = [redbolt.asyncio.Lock, redbolt.asyncio.ReentrantLock]
 
 
@@ -61,12 +61,12 @@ def block(lock: Any) -> Iterator[None]:
 # ---- threads ----
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
 @pytest.mark.parametrize("timeout", [None, 20])
 def test_a_block_ends_in_another_thread_than_it_began_in(
-    kind: str, valkey: LocalNode, hands: Any, face: Any, timeout: Any
+    engine_kind: str, valkey: LocalNode, hands: Any, lock_type: Any, timeout: Any
 ) -> None:
-    lock = face(valkey.url, NAME, timeout, engine=kind)
+    lock = lock_type(valkey.url, NAME, timeout, engine=engine_kind)
     first, second, _ = hands
     made = block(lock)
     first(next, made)
@@ -78,9 +78,9 @@ def test_a_block_ends_in_another_thread_than_it_began_in(
 
 
 def test_a_block_is_renewed_though_the_thread_that_began_it_has_ended(
-    kind: str, valkey: LocalNode, clock: Any
+    engine_kind: str, valkey: LocalNode, clock: Any
 ) -> None:
-    lock = redbolt.Lock(valkey.url, NAME, 10, renew=True, engine=kind)
+    lock = redbolt.Lock(valkey.url, NAME, 10, renew=True, engine=engine_kind)
     made, first = block(lock), Hand()
     first(next, made)
     lease = lock._lock_state.blocks._open[0].lease
@@ -92,10 +92,10 @@ def test_a_block_is_renewed_though_the_thread_that_began_it_has_ended(
 
 
 def test_a_block_that_outlives_its_lease_does_not_release_the_next_holders_lock(
-    kind: str, valkey: LocalNode, hands: Any, clock: Any
+    engine_kind: str, valkey: LocalNode, hands: Any, clock: Any
 ) -> None:
     """Threads share one lock object: the first block outlives its lease, and the second holds the lock."""
-    lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, engine=kind)
+    lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, engine=engine_kind)
     first, second, _ = hands
     slow, next_one = block(lock), block(lock)
     first(next, slow)
@@ -111,10 +111,10 @@ def test_a_block_that_outlives_its_lease_does_not_release_the_next_holders_lock(
 
 
 def test_a_release_after_the_lease_leaves_the_next_holder_alone(
-    kind: str, valkey: LocalNode, hands: Any, clock: Any
+    engine_kind: str, valkey: LocalNode, hands: Any, clock: Any
 ) -> None:
     """The same without ``with`` blocks: a thread that has acquired the lock releases its own lease."""
-    lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, engine=kind)
+    lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, engine=engine_kind)
     first, second, third = hands
     assert first(lock.acquire)
     clock(11)
@@ -132,13 +132,13 @@ def test_a_release_after_the_lease_leaves_the_next_holder_alone(
 
 @pytest.mark.parametrize("way", ["another object", "a known loss", "an unanswered release"])
 def test_a_late_release_leaves_the_next_holder_alone(
-    kind: str, valkey: LocalNode, hands: Any, way: str
+    engine_kind: str, valkey: LocalNode, hands: Any, way: str
 ) -> None:
     """Also if others have had the lock in between, if the first holder knows of its loss, or if it repeats a
     release.
     """
-    lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, node_timeout=0.3, engine=kind)
-    other = redbolt.Lock(valkey.url, NAME, 10, engine=kind)
+    lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, node_timeout=0.3, engine=engine_kind)
+    other = redbolt.Lock(valkey.url, NAME, 10, engine=engine_kind)
     first, second, _ = hands
     assert first(lock.acquire)
     if way == "an unanswered release":
@@ -167,13 +167,13 @@ def test_a_late_release_leaves_the_next_holder_alone(
 
 
 def test_a_pool_thread_does_not_hold_the_lock_of_another_request(
-    kind: str, valkey: LocalNode, hands: Any
+    engine_kind: str, valkey: LocalNode, hands: Any
 ) -> None:
     """Web frameworks run each call in a thread pool, in a copy of the request's context. A thread that enters
     the block of one request does not hold the lock when it serves another request.
     """
-    lock = redbolt.ReentrantLock(valkey.url, NAME, 20, engine=kind)
-    plain = redbolt.Lock(valkey.url, "plain", 20, engine=kind)
+    lock = redbolt.ReentrantLock(valkey.url, NAME, 20, engine=engine_kind)
+    plain = redbolt.Lock(valkey.url, "plain", 20, engine=engine_kind)
     first, second, _ = hands
 
     def run(call: Callable[..., Any], *arguments: Any) -> Any:
@@ -192,8 +192,8 @@ def test_a_pool_thread_does_not_hold_the_lock_of_another_request(
         first(run, one.release)
 
 
-def test_a_wrapper_around_a_block_is_reentrant(kind: str, valkey: LocalNode) -> None:
-    lock = redbolt.ReentrantLock(valkey.url, NAME, 20, engine=kind)
+def test_a_wrapper_around_a_block_is_reentrant(engine_kind: str, valkey: LocalNode) -> None:
+    lock = redbolt.ReentrantLock(valkey.url, NAME, 20, engine=engine_kind)
 
     @contextmanager
     def wrapped() -> Iterator[None]:
@@ -207,11 +207,11 @@ def test_a_wrapper_around_a_block_is_reentrant(kind: str, valkey: LocalNode) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
 def test_the_outer_block_reports_its_loss_after_the_lock_was_acquired_again(
-    kind: str, valkey: LocalNode, face: Any
+    engine_kind: str, valkey: LocalNode, lock_type: Any
 ) -> None:
-    lock = face(valkey.url, NAME, 1, engine=kind)
+    lock = lock_type(valkey.url, NAME, 1, engine=engine_kind)
     with pytest.raises(LockLost):
         with lock:
             raw(valkey, "DEL", NAME)
@@ -223,8 +223,10 @@ def test_the_outer_block_reports_its_loss_after_the_lock_was_acquired_again(
     lock.release()
 
 
-def test_what_was_acquired_after_a_loss_ends_with_the_block(kind: str, valkey: LocalNode, clock: Any) -> None:
-    lock = redbolt.Lock(valkey.url, NAME, 10, engine=kind)
+def test_what_was_acquired_after_a_loss_ends_with_the_block(
+    engine_kind: str, valkey: LocalNode, clock: Any
+) -> None:
+    lock = redbolt.Lock(valkey.url, NAME, 10, engine=engine_kind)
     with pytest.raises(LockLost):
         with lock:
             clock(11)
@@ -234,9 +236,11 @@ def test_what_was_acquired_after_a_loss_ends_with_the_block(kind: str, valkey: L
     assert not is_there(valkey)
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_a_block_can_release_and_acquire_its_lock_again(kind: str, valkey: LocalNode, face: Any) -> None:
-    lock = face(valkey.url, NAME, 10, engine=kind)
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_a_block_can_release_and_acquire_its_lock_again(
+    engine_kind: str, valkey: LocalNode, lock_type: Any
+) -> None:
+    lock = lock_type(valkey.url, NAME, 10, engine=engine_kind)
     with lock:
         lock.release()
         assert not is_there(valkey)
@@ -254,9 +258,9 @@ def test_a_block_can_release_and_acquire_its_lock_again(kind: str, valkey: Local
 
 
 def test_a_lease_handed_over_inside_a_block_belongs_to_the_adopter(
-    kind: str, valkey: LocalNode, hands: Any
+    engine_kind: str, valkey: LocalNode, hands: Any
 ) -> None:
-    lock = redbolt.Lock(valkey.url, NAME, 10, engine=kind)
+    lock = redbolt.Lock(valkey.url, NAME, 10, engine=engine_kind)
     with pytest.raises(LockNotOwned):
         with lock:
             assert lock.lease is not None
@@ -269,8 +273,8 @@ def test_a_lease_handed_over_inside_a_block_belongs_to_the_adopter(
     assert not is_there(valkey)
 
 
-def test_a_loss_is_asked_for_where_the_lock_is_held(kind: str, valkey: LocalNode, hands: Any) -> None:
-    lock = redbolt.Lock(valkey.url, NAME, 1, renew=True, engine=kind)
+def test_a_loss_is_asked_for_where_the_lock_is_held(engine_kind: str, valkey: LocalNode, hands: Any) -> None:
+    lock = redbolt.Lock(valkey.url, NAME, 1, renew=True, engine=engine_kind)
     helper, *_ = hands
     assert helper(lambda: lock.lost.is_set()) is False  # the lock is not held
     lock.acquire()
@@ -285,9 +289,9 @@ def test_a_loss_is_asked_for_where_the_lock_is_held(kind: str, valkey: LocalNode
         lock.release()
 
 
-def test_the_holder_asks_again(kind: str, valkey: LocalNode) -> None:
+def test_the_holder_asks_again(engine_kind: str, valkey: LocalNode) -> None:
     """A call that does not wait returns False. A call that would wait for its own lock raises an error."""
-    lock = redbolt.Lock(valkey.url, NAME, engine=kind)
+    lock = redbolt.Lock(valkey.url, NAME, engine=engine_kind)
     with lock:
         assert lock.acquire(blocking=False) is False
         assert lock.acquire(blocking_timeout=0) is False
@@ -297,8 +301,10 @@ def test_the_holder_asks_again(kind: str, valkey: LocalNode) -> None:
 
 
 @pytest.mark.parametrize("alone", [False, True])
-def test_the_holder_waits_for_itself_by_another_object(kind: str, valkey: LocalNode, alone: bool) -> None:
-    options: dict[str, Any] = {"engine": kind, "local_queue": not alone}
+def test_the_holder_waits_for_itself_by_another_object(
+    engine_kind: str, valkey: LocalNode, alone: bool
+) -> None:
+    options: dict[str, Any] = {"engine": engine_kind, "local_queue": not alone}
     with redbolt.Lock(valkey.url, NAME, **options):
         for url in (valkey.url, valkey.url.replace("127.0.0.1", "localhost")):
             other = redbolt.Lock(url, NAME, **options)
@@ -309,12 +315,12 @@ def test_the_holder_waits_for_itself_by_another_object(kind: str, valkey: LocalN
         assert redbolt.Lock(valkey.url, "another", **options).acquire()
 
 
-def test_the_longest_lease_of_the_open_holds_counts(kind: str, valkey: LocalNode) -> None:
+def test_the_longest_lease_of_the_open_holds_counts(engine_kind: str, valkey: LocalNode) -> None:
     def life() -> float:
         return raw(valkey, "PTTL", NAME) / 1000
 
     def lock(timeout: float | None, **options: Any) -> redbolt.ReentrantLock:
-        return redbolt.ReentrantLock(valkey.url, NAME, timeout, engine=kind, **options)
+        return redbolt.ReentrantLock(valkey.url, NAME, timeout, engine=engine_kind, **options)
 
     with lock(60) as outer:
         for inner in (lock(1), lock(1, renew=True)):
@@ -330,9 +336,11 @@ def test_the_longest_lease_of_the_open_holds_counts(kind: str, valkey: LocalNode
         assert life() > 500
 
 
-def test_a_renewed_hold_inside_of_a_fixed_one_is_renewed(kind: str, valkey: LocalNode, clock: Any) -> None:
-    fixed = redbolt.ReentrantLock(valkey.url, NAME, 12, engine=kind)
-    renewed = redbolt.ReentrantLock(valkey.url, NAME, 9, renew=True, engine=kind)
+def test_a_renewed_hold_inside_of_a_fixed_one_is_renewed(
+    engine_kind: str, valkey: LocalNode, clock: Any
+) -> None:
+    fixed = redbolt.ReentrantLock(valkey.url, NAME, 12, engine=engine_kind)
+    renewed = redbolt.ReentrantLock(valkey.url, NAME, 9, renew=True, engine=engine_kind)
     with fixed:
         with renewed:
             for _ in range(4):
@@ -349,10 +357,10 @@ def test_a_renewed_hold_inside_of_a_fixed_one_is_renewed(kind: str, valkey: Loca
     assert not is_there(valkey)
 
 
-def test_a_bound_on_lost_callback_does_not_keep_its_object_alive(kind: str, valkey: LocalNode) -> None:
+def test_a_bound_on_lost_callback_does_not_keep_its_object_alive(engine_kind: str, valkey: LocalNode) -> None:
     class Job:
         def __init__(self) -> None:
-            self.lock = redbolt.Lock(valkey.url, NAME, 0.5, renew=True, on_lost=self.stop, engine=kind)
+            self.lock = redbolt.Lock(valkey.url, NAME, 0.5, renew=True, on_lost=self.stop, engine=engine_kind)
 
         def stop(self, lease: Any, reason: str) -> None:
             raise AssertionError
@@ -366,8 +374,10 @@ def test_a_bound_on_lost_callback_does_not_keep_its_object_alive(kind: str, valk
     eventually(lambda: not is_there(valkey), what="nobody renews it")
 
 
-def test_a_token_that_was_read_is_not_the_next_holders(kind: str, valkey: LocalNode, hands: Any) -> None:
-    first, second = (redbolt.Lock(valkey.url, NAME, engine=kind) for _ in range(2))
+def test_a_token_that_was_read_is_not_the_next_holders(
+    engine_kind: str, valkey: LocalNode, hands: Any
+) -> None:
+    first, second = (redbolt.Lock(valkey.url, NAME, engine=engine_kind) for _ in range(2))
     first.acquire()
     assert first.lease is not None
     lease, token = first.lease, first.lease.token
@@ -375,8 +385,8 @@ def test_a_token_that_was_read_is_not_the_next_holders(kind: str, valkey: LocalN
     eventually(lambda: second._queue.waiters)
     first.release()
     assert waiting.result(20 * SLACK)
-    assert not redbolt.Locker(valkey.url, engine=kind).release(NAME, token)
-    assert not redbolt.Locker(valkey.url, engine=kind).release(NAME, lease.token)
+    assert not redbolt.Locker(valkey.url, engine=engine_kind).release(NAME, token)
+    assert not redbolt.Locker(valkey.url, engine=engine_kind).release(NAME, lease.token)
     assert hands[0](second.owned)
     hands[0](second.release)
 
@@ -384,14 +394,14 @@ def test_a_token_that_was_read_is_not_the_next_holders(kind: str, valkey: LocalN
 # ---- tasks ----
 
 
-@pytest.mark.parametrize("face", TASK_FACES)
+@pytest.mark.parametrize("lock_type", TASK_FACES)
 @pytest.mark.parametrize("timeout", [None, 20])
 @in_tasks
 async def test_a_block_ends_in_another_task_than_it_began_in(
-    kind: str, loop_kind: str, valkey: LocalNode, face: Any, timeout: Any
+    engine_kind: str, loop_kind: str, valkey: LocalNode, lock_type: Any, timeout: Any
 ) -> None:
     """A pytest-asyncio fixture does this: the task that began the block ends before the block does."""
-    lock = face(valkey.url, NAME, timeout, engine=kind)
+    lock = lock_type(valkey.url, NAME, timeout, engine=engine_kind)
 
     async def fixture() -> Any:
         async with lock:
@@ -412,9 +422,9 @@ async def test_a_block_ends_in_another_task_than_it_began_in(
 
 @in_tasks
 async def test_a_task_block_that_outlives_its_lease_does_not_release_the_next_holders_lock(
-    kind: str, loop_kind: str, valkey: LocalNode, clock: Any
+    engine_kind: str, loop_kind: str, valkey: LocalNode, clock: Any
 ) -> None:
-    lock = redbolt.asyncio.Lock(valkey.url, NAME, 10, thread_local=False, engine=kind)
+    lock = redbolt.asyncio.Lock(valkey.url, NAME, 10, thread_local=False, engine=engine_kind)
     go, entered = asyncio.Event(), asyncio.Event()
 
     async def slow() -> None:
@@ -437,9 +447,9 @@ async def test_a_task_block_that_outlives_its_lease_does_not_release_the_next_ho
 
 @in_tasks
 async def test_reading_lost_in_a_child_task_raises_lock_not_owned(
-    kind: str, loop_kind: str, valkey: LocalNode
+    engine_kind: str, loop_kind: str, valkey: LocalNode
 ) -> None:
-    lock = redbolt.asyncio.Lock(valkey.url, NAME, engine=kind)
+    lock = redbolt.asyncio.Lock(valkey.url, NAME, engine=engine_kind)
 
     async def ask() -> Any:
         return lock.lost
@@ -451,8 +461,10 @@ async def test_reading_lost_in_a_child_task_raises_lock_not_owned(
 
 
 @in_tasks
-async def test_a_task_that_holds_the_lock_asks_again(kind: str, loop_kind: str, valkey: LocalNode) -> None:
-    lock, other = (redbolt.asyncio.Lock(valkey.url, NAME, engine=kind) for _ in range(2))
+async def test_a_task_that_holds_the_lock_asks_again(
+    engine_kind: str, loop_kind: str, valkey: LocalNode
+) -> None:
+    lock, other = (redbolt.asyncio.Lock(valkey.url, NAME, engine=engine_kind) for _ in range(2))
     async with lock:
         assert await lock.acquire(blocking=False) is False
         for one in (lock, other):
@@ -463,9 +475,9 @@ async def test_a_task_that_holds_the_lock_asks_again(kind: str, loop_kind: str, 
 
 @in_tasks
 async def test_the_outer_block_of_a_task_reports_its_loss(
-    kind: str, loop_kind: str, valkey: LocalNode
+    engine_kind: str, loop_kind: str, valkey: LocalNode
 ) -> None:
-    lock = redbolt.asyncio.ReentrantLock(valkey.url, NAME, 10, engine=kind)
+    lock = redbolt.asyncio.ReentrantLock(valkey.url, NAME, 10, engine=engine_kind)
     with pytest.raises(LockLost):
         async with lock:
             raw(valkey, "DEL", NAME)
@@ -476,10 +488,10 @@ async def test_the_outer_block_of_a_task_reports_its_loss(
 
 @in_tasks
 async def test_another_task_may_wait_for_what_the_caller_of_acquire_holds(
-    kind: str, loop_kind: str, valkey: LocalNode
+    engine_kind: str, loop_kind: str, valkey: LocalNode
 ) -> None:
     """The lease will belong to the task that calls `acquire`. That task is not blocked, so it can release."""
-    lock, other = (redbolt.asyncio.Lock(valkey.url, NAME, engine=kind) for _ in range(2))
+    lock, other = (redbolt.asyncio.Lock(valkey.url, NAME, engine=engine_kind) for _ in range(2))
     async with lock:
         waiting = asyncio.create_task(other.acquire())
         while not lock._queue.waiters:
@@ -491,10 +503,10 @@ async def test_another_task_may_wait_for_what_the_caller_of_acquire_holds(
 
 @in_tasks
 async def test_another_task_may_wait_for_what_a_late_holder_calls(
-    kind: str, loop_kind: str, valkey: LocalNode
+    engine_kind: str, loop_kind: str, valkey: LocalNode
 ) -> None:
     """With ``thread_local=False`` the calls are still about the lease that the caller has lost."""
-    lock = redbolt.asyncio.Lock(valkey.url, NAME, 10, thread_local=False, engine=kind)
+    lock = redbolt.asyncio.Lock(valkey.url, NAME, 10, thread_local=False, engine=engine_kind)
     await lock.acquire()
     raw(valkey, "DEL", NAME)
     assert await asyncio.create_task(lock_for(lock))

@@ -27,8 +27,8 @@ THEIRS = valkey.exceptions
 _Client, _AsyncClient = valkey.Valkey, valkey.asyncio.Valkey
 
 
-def test_each_error_is_one_of_valkey_pys(kind: str, valkey: LocalNode) -> None:
-    lock = redbolt.Lock(_Client.from_url(valkey.url), "name", 9, blocking=False, engine=kind)
+def test_each_error_is_one_of_valkey_pys(engine_kind: str, valkey: LocalNode) -> None:
+    lock = redbolt.Lock(_Client.from_url(valkey.url), "name", 9, blocking=False, engine=engine_kind)
     with pytest.raises(THEIRS.LockNotOwnedError) as not_owned:
         lock.release()
     raw(valkey, "SET", "name", "somebody else's")
@@ -54,9 +54,9 @@ def test_each_error_is_one_of_valkey_pys(kind: str, valkey: LocalNode) -> None:
 
 
 @in_loop
-async def test_each_error_is_one_of_valkey_pys_for_tasks(kind: str, valkey: LocalNode) -> None:
+async def test_each_error_is_one_of_valkey_pys_for_tasks(engine_kind: str, valkey: LocalNode) -> None:
     client = _AsyncClient.from_url(valkey.url)
-    lock = redbolt.asyncio.Lock(client, "name", 9, blocking=False, engine=kind)
+    lock = redbolt.asyncio.Lock(client, "name", 9, blocking=False, engine=engine_kind)
     with pytest.raises(THEIRS.LockNotOwnedError):
         await lock.release()
     raw(valkey, "SET", "name", "somebody else's")
@@ -68,7 +68,7 @@ async def test_each_error_is_one_of_valkey_pys_for_tasks(kind: str, valkey: Loca
         async with lock:
             raw(valkey, "DEL", "name")
     with pytest.raises(THEIRS.LockNotOwnedError):
-        async with redbolt.asyncio.Lock(client, "name", 0.05, engine=kind).guard():
+        async with redbolt.asyncio.Lock(client, "name", 0.05, engine=engine_kind).guard():
             await asyncio.sleep(60)
     valkey.kill()
     with pytest.raises(THEIRS.ConnectionError):
@@ -78,10 +78,10 @@ async def test_each_error_is_one_of_valkey_pys_for_tasks(kind: str, valkey: Loca
 
 @pytest.mark.parametrize("module", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
 @in_loop
-async def test_errors_of_all_calls(kind: str, valkey: LocalNode, module: Any) -> None:
+async def test_errors_of_all_calls(engine_kind: str, valkey: LocalNode, module: Any) -> None:
     client = (_Client if module is redbolt else _AsyncClient).from_url(valkey.url)
-    lock = module.Lock(client, "name", blocking=False, engine=kind)
-    both = module.MultiLock(lock, module.Lock(client, "other", engine=kind), blocking=False)
+    lock = module.Lock(client, "name", blocking=False, engine=engine_kind)
+    both = module.MultiLock(lock, module.Lock(client, "other", engine=engine_kind), blocking=False)
     enter = "__enter__" if module is redbolt else "__aenter__"
 
     async def check(expected: type[Exception], *calls: Callable[[], Any]) -> None:
@@ -100,18 +100,18 @@ async def test_errors_of_all_calls(kind: str, valkey: LocalNode, module: Any) ->
         both.acquire,
         lock.locked,
         lock.holder,
-        module.ReentrantLock(client, "name", engine=kind).force_unlock,
-        lambda: module.CountDownLatch(client, "name", engine=kind).wait(0),
-        lambda: module.PlainSemaphore(client, "name", engine=kind).acquire(blocking=False),
-        lambda: module.Locker(client, engine=kind).acquire("key", retry_times=1),
+        module.ReentrantLock(client, "name", engine=engine_kind).force_unlock,
+        lambda: module.CountDownLatch(client, "name", engine=engine_kind).wait(0),
+        lambda: module.PlainSemaphore(client, "name", engine=engine_kind).acquire(blocking=False),
+        lambda: module.Locker(client, engine=engine_kind).acquire("key", retry_times=1),
     )
 
 
-def test_other_locks_speak_so_too(kind: str, valkeys: LocalNodes) -> None:
+def test_other_locks_speak_so_too(engine_kind: str, valkeys: LocalNodes) -> None:
     clients = [_Client.from_url(valkeys[0].url), valkeys[1].url, redis.Redis.from_url(valkeys[2].url)]
     locks: list[Any] = [
-        redbolt.RedLock(clients, "name", engine=kind),
-        redbolt.ReentrantLock(clients[0], "name", engine=kind),
+        redbolt.RedLock(clients, "name", engine=engine_kind),
+        redbolt.ReentrantLock(clients[0], "name", engine=engine_kind),
     ]
     for lock in locks:
         with lock:
@@ -124,25 +124,25 @@ def test_other_locks_speak_so_too(kind: str, valkeys: LocalNodes) -> None:
     with pytest.raises(THEIRS.ConnectionError):
         locks[0].lock("resource", 1000)
     with pytest.raises(THEIRS.ConnectionError):
-        redbolt.Locker(clients, engine=kind).acquire("key", retry_times=1)
+        redbolt.Locker(clients, engine=engine_kind).acquire("key", retry_times=1)
 
 
-def test_errors_of_other_locks_are_not_valkey_pys(kind: str, valkey: LocalNode) -> None:
-    redbolt.Lock(_Client.from_url(valkey.url), "name", engine=kind)
+def test_errors_of_other_locks_are_not_valkey_pys(engine_kind: str, valkey: LocalNode) -> None:
+    redbolt.Lock(_Client.from_url(valkey.url), "name", engine=engine_kind)
     for client in (valkey.url, redis.Redis.from_url(valkey.url)):
-        lock = redbolt.Lock(client, "name", engine=kind)
+        lock = redbolt.Lock(client, "name", engine=engine_kind)
         with pytest.raises(LockNotOwned) as caught:
             lock.release()
         assert caught.type is LockNotOwned
 
 
-def test_a_derived_class_stays_what_it_is(kind: str, valkey: LocalNode) -> None:
+def test_a_derived_class_stays_what_it_is(engine_kind: str, valkey: LocalNode) -> None:
     class Noting(redbolt.Lock):
         def acquire(self, *arguments: Any, **options: Any) -> bool:
             self.noted = True
             return super().acquire(*arguments, **options)
 
-    lock = Noting(_Client.from_url(valkey.url), "name", engine=kind)
+    lock = Noting(_Client.from_url(valkey.url), "name", engine=engine_kind)
     assert isinstance(lock, Noting)
     assert type(lock).__qualname__ == Noting.__qualname__
     with lock:
@@ -175,8 +175,8 @@ def test_valkey_py_is_not_loaded_for_others(valkey: LocalNode) -> None:
     command = (
         "import pickle, sys, redis, redbolt, redbolt.asyncio, redbolt.compat.redis_py as compat\n"
         f"client = redis.Redis.from_url({valkey.url!r})\n"
-        "for kind in (redbolt.Lock, compat.Lock):\n"
-        "    with client.lock('name', timeout=5, lock_class=kind): pass\n"
+        "for lock_class in (redbolt.Lock, compat.Lock):\n"
+        "    with client.lock('name', timeout=5, lock_class=lock_class): pass\n"
         f"error = pickle.loads({sent!r})\n"
         "assert type(error) is redbolt.LockError, type(error)\n"
         "assert not any(name.startswith('valkey.') for name in sys.modules)\n"

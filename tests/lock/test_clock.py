@@ -37,9 +37,9 @@ def test_both_engines_read_the_clock_of_the_library(engine_of, clock: Move) -> N
 
 
 @pytest.mark.parametrize("base", [0.0, HOUR, CENTURIES])
-def test_validity_follows_the_clock(kind: str, valkey, clock: Move, base: float) -> None:
+def test_validity_follows_the_clock(engine_kind: str, valkey, clock: Move, base: float) -> None:
     clock(base)
-    lock = redbolt.Lock(valkey.url, "name", timeout=HOUR, engine=kind)
+    lock = redbolt.Lock(valkey.url, "name", timeout=HOUR, engine=engine_kind)
     assert lock.acquire()
     drift = HOUR * 0.01 + 0.002
     assert HOUR - drift - 1 < lock.left() <= HOUR - drift
@@ -59,11 +59,13 @@ def test_validity_follows_the_clock(kind: str, valkey, clock: Move, base: float)
 
 
 @pytest.mark.parametrize("base", [0.0, HOUR, CENTURIES])
-def test_a_waiting_acquire_is_woken_by_the_clock(kind: str, valkey, clock: Move, base: float) -> None:
+def test_a_waiting_acquire_is_woken_by_the_clock(engine_kind: str, valkey, clock: Move, base: float) -> None:
     clock(base)
     raw(valkey, "SET", "name", "somebody else")
     retry = redbolt.Retry(delay=1000.0)
-    lock = redbolt.Lock(valkey.url, "name", timeout=10 * HOUR, retry=retry, engine=kind, waiting="polling")
+    lock = redbolt.Lock(
+        valkey.url, "name", timeout=10 * HOUR, retry=retry, engine=engine_kind, waiting="polling"
+    )
     raw(valkey, "CONFIG", "RESETSTAT")
     waiting = InBackground(lock.acquire)
     eventually(lambda: tries(valkey) == 1)
@@ -81,11 +83,11 @@ def test_a_waiting_acquire_is_woken_by_the_clock(kind: str, valkey, clock: Move,
 
 @pytest.mark.parametrize("base", [0.0, HOUR, CENTURIES])
 def test_a_tracking_waiter_retries_when_the_lease_expires_by_the_local_clock(
-    kind: str, valkey, clock: Move, base: float
+    engine_kind: str, valkey, clock: Move, base: float
 ) -> None:
     clock(base)
     raw(valkey, "SET", "name", "somebody else", "PX", 1_000_000)
-    lock = redbolt.Lock(valkey.url, "name", timeout=10 * HOUR, engine=kind, waiting="tracking")
+    lock = redbolt.Lock(valkey.url, "name", timeout=10 * HOUR, engine=engine_kind, waiting="tracking")
     raw(valkey, "CONFIG", "RESETSTAT")
     waiting = InBackground(lock.acquire)
     eventually(lambda: calls(valkey, "pttl") == 1)
@@ -115,12 +117,12 @@ def tries(node) -> int:
 @pytest.mark.timing
 @pytest.mark.parametrize("way", ["tracking", "polling"])
 def test_the_deadline_of_a_waiting_acquire_goes_by_the_clock(
-    kind: str, valkey, clock: Move, way: str
+    engine_kind: str, valkey, clock: Move, way: str
 ) -> None:
     raw(valkey, "SET", "name", "somebody else")
     raw(valkey, "CONFIG", "RESETSTAT")
     lock = redbolt.Lock(
-        valkey.url, "name", timeout=10, sleep=0.005, blocking_timeout=HOUR, engine=kind, waiting=way
+        valkey.url, "name", timeout=10, sleep=0.005, blocking_timeout=HOUR, engine=engine_kind, waiting=way
     )
     waiting = InBackground(lock.acquire)
     eventually(lambda: tries(valkey) > 1 if way == "polling" else calls(valkey, "pttl"))
@@ -150,11 +152,11 @@ def test_a_round_that_waits_is_ended_by_the_clock(engine_of, clock: Move) -> Non
 
 @pytest.mark.parametrize("base", [0.0, CENTURIES])
 def test_a_resumed_node_is_used_again_with_a_large_clock_value(
-    kind: str, valkeys, clock: Move, base: float
+    engine_kind: str, valkeys, clock: Move, base: float
 ) -> None:
     clock(base)
     lock = redbolt.RedLock(
-        [node.url for node in valkeys], "name", timeout=10, engine=kind, node_timeout=PATIENT
+        [node.url for node in valkeys], "name", timeout=10, engine=engine_kind, node_timeout=PATIENT
     )
     valkeys[0].pause()
     for _ in range(3):

@@ -108,9 +108,9 @@ def test_a_copy_has_the_notes_and_what_redis_py_adds() -> None:
     ],
 )
 def test_a_message_names_the_lock_as_it_was_typed(
-    kind: str, valkey: LocalNode, name: str | bytes, shown: str
+    engine_kind: str, valkey: LocalNode, name: str | bytes, shown: str
 ) -> None:
-    lock = Lock(valkey.url, name, engine=kind, blocking=False)
+    lock = Lock(valkey.url, name, engine=engine_kind, blocking=False)
     with pytest.raises(LockNotOwned, match="not held") as caught:
         lock.release()
     assert f"lock {shown}: " in str(caught.value)
@@ -128,12 +128,12 @@ def test_a_message_names_the_lock_as_it_was_typed(
 
 
 def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
-    kind: str, valkeys: LocalNodes
+    engine_kind: str, valkeys: LocalNodes
 ) -> None:
     urls = [node.url for node in valkeys]
     for node in list(valkeys)[:2]:
         raw(node, "SET", "name", "somebody else's", "PX", 60_000)
-    lock = RedLock(urls, "name", engine=kind, node_timeout=0.5)
+    lock = RedLock(urls, "name", engine=engine_kind, node_timeout=0.5)
     for node in list(valkeys)[2:]:
         node.pause()
     with pytest.raises(NodesUnavailable) as caught:
@@ -150,20 +150,20 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
 
 
 def test_a_lock_held_on_a_majority_is_locked_while_other_nodes_are_down(
-    kind: str, valkeys: LocalNodes
+    engine_kind: str, valkeys: LocalNodes
 ) -> None:
     for node in list(valkeys)[:3]:
         raw(node, "SET", "name", "somebody else's", "PX", 60_000)
     for node in list(valkeys)[3:]:
         node.kill()
-    lock = RedLock([node.url for node in valkeys], "name", engine=kind, node_timeout=PATIENT)
+    lock = RedLock([node.url for node in valkeys], "name", engine=engine_kind, node_timeout=PATIENT)
     assert lock.acquire(blocking=False) is False
     assert lock.acquire(sleep=0.01, blocking_timeout=0.05) is False
     assert lock.locked() is True
 
 
-def test_locked_and_owned_raise_an_error_without_a_quorum(kind: str, valkeys: LocalNodes) -> None:
-    lock = RedLock([node.url for node in valkeys], "name", 10, engine=kind, node_timeout=PATIENT)
+def test_locked_and_owned_raise_an_error_without_a_quorum(engine_kind: str, valkeys: LocalNodes) -> None:
+    lock = RedLock([node.url for node in valkeys], "name", 10, engine=engine_kind, node_timeout=PATIENT)
     lock.acquire()
     for node in list(valkeys)[:4]:
         node.kill()
@@ -193,12 +193,12 @@ def test_locked_and_owned_raise_an_error_without_a_quorum(kind: str, valkeys: Lo
         ("ERR DB index is out of range", SetupError),
     ],
 )
-def test_what_the_node_answers_decides(kind: str, answer: str, expected: type[LockError]) -> None:
+def test_what_the_node_answers_decides(engine_kind: str, answer: str, expected: type[LockError]) -> None:
     def answers(argv: Argv) -> bytes | None:
         return error(answer) if argv[0] == b"SET" else handshake(argv)
 
     with ScriptedNode(answer=answers) as node:
-        lock = Lock(node.url, "name", engine=kind)
+        lock = Lock(node.url, "name", engine=engine_kind)
         with pytest.raises(expected) as caught:
             lock.acquire(blocking=False)
         assert caught.type is expected
@@ -206,32 +206,34 @@ def test_what_the_node_answers_decides(kind: str, answer: str, expected: type[Lo
         assert not lock.held
 
 
-def test_acquire_retries_after_a_temporary_server_error(kind: str) -> None:
+def test_acquire_retries_after_a_temporary_server_error(engine_kind: str) -> None:
     answers = iter([error("LOADING server is loading the dataset"), error("READONLY replica"), OK])
     with ScriptedNode(
         answer=lambda argv: next(answers) if argv[0] == b"SET" else handshake(argv) or b":1\r\n"
     ) as node:
-        lock = Lock(node.url, "name", sleep=0.01, engine=kind)
+        lock = Lock(node.url, "name", sleep=0.01, engine=engine_kind)
         assert lock.acquire(blocking_timeout=5) is True
         lock.release()
         assert len(node.received("SET")) == 3
 
 
 @pytest.mark.timing
-def test_a_permission_error_is_raised_without_a_retry(kind: str) -> None:
+def test_a_permission_error_is_raised_without_a_retry(engine_kind: str) -> None:
     with ScriptedNode(
         answer=lambda argv: error("NOPERM no") if argv[0] == b"SET" else handshake(argv)
     ) as node:
         started = time.monotonic()
         with pytest.raises(SetupError):
-            Lock(node.url, "name", engine=kind).acquire()
+            Lock(node.url, "name", engine=engine_kind).acquire()
         assert time.monotonic() - started < E
         assert len(node.received("SET")) == 1
 
 
-def test_a_minority_that_is_not_set_up_is_no_setup_error(kind: str, valkeys: LocalNodes) -> None:
+def test_a_minority_that_is_not_set_up_is_no_setup_error(engine_kind: str, valkeys: LocalNodes) -> None:
     with ScriptedNode(answer=lambda argv: handshake(argv) or error("NOPERM no")) as node:
-        lock = RedLock([node.url, valkeys[0].url, valkeys[1].url], "name", engine=kind, node_timeout=PATIENT)
+        lock = RedLock(
+            [node.url, valkeys[0].url, valkeys[1].url], "name", engine=engine_kind, node_timeout=PATIENT
+        )
         assert lock.acquire() is True
         lock.release()
         valkeys[0].kill()
@@ -240,28 +242,30 @@ def test_a_minority_that_is_not_set_up_is_no_setup_error(kind: str, valkeys: Loc
         assert "NOPERM no" in caught.value.causes[f"127.0.0.1:{node.port}"]
 
 
-def test_a_server_at_its_client_limit_raises_nodes_unavailable(kind: str) -> None:
+def test_a_server_at_its_client_limit_raises_nodes_unavailable(engine_kind: str) -> None:
     with LocalNodes(config=("--maxclients", "1")) as nodes:
         with redis.Redis.from_url(nodes[0].url) as guest:
             guest.ping()
             with pytest.raises(NodesUnavailable, match="max number of clients") as caught:
-                Lock(nodes[0].url, "name", engine=kind).acquire(blocking=False)
+                Lock(nodes[0].url, "name", engine=engine_kind).acquire(blocking=False)
             assert caught.type is NodesUnavailable
         redbolt.close()
 
 
-def test_a_node_that_hangs_up_is_unavailable(kind: str) -> None:
+def test_a_node_that_hangs_up_is_unavailable(engine_kind: str) -> None:
     with ScriptedNode(answer=lambda argv: hang_up()) as node:
         with pytest.raises(NodesUnavailable, match=r"closed the connection|reset"):
-            Lock(node.url, "name", engine=kind).acquire(blocking=False)
+            Lock(node.url, "name", engine=engine_kind).acquire(blocking=False)
 
 
 # ---- messages ----
 
 
-def test_names_in_messages_are_quoted(kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture) -> None:
+def test_names_in_messages_are_quoted(
+    engine_kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture
+) -> None:
     name = "a\r\nERROR forged line\x1b[31m\x00"
-    lock, other = Lock(valkey.url, name, engine=kind), Lock(valkey.url, name, engine=kind)
+    lock, other = Lock(valkey.url, name, engine=engine_kind), Lock(valkey.url, name, engine=engine_kind)
     texts = []
 
     def note(trouble: Any) -> None:
@@ -294,39 +298,42 @@ def test_names_in_messages_are_quoted(kind: str, valkey: LocalNode, caplog: pyte
         assert text.isprintable()
 
 
-def test_server_text_in_an_error_is_printable_and_limited_in_length(kind: str) -> None:
+def test_server_text_in_an_error_is_printable_and_limited_in_length(engine_kind: str) -> None:
     with ScriptedNode(answer=lambda argv: b"-ERR \x1b[31m\x07\x00" + b"x" * 10_000 + b"\r\n") as node:
         with pytest.raises(LockError) as caught:
-            Lock(node.url, "name", engine=kind).acquire(blocking=False)
+            Lock(node.url, "name", engine=engine_kind).acquire(blocking=False)
     assert str(caught.value).isprintable()
     assert len(str(caught.value)) < 1000
 
 
 def test_waiting_for_a_key_of_another_type_logs_one_warning(
-    kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture
+    engine_kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     raw(valkey, "RPUSH", "name", "a")
     with caplog.at_level(logging.WARNING, "redbolt"):
-        assert Lock(valkey.url, "name", engine=kind).acquire(sleep=0.01, blocking_timeout=0.1) is False
+        assert Lock(valkey.url, "name", engine=engine_kind).acquire(sleep=0.01, blocking_timeout=0.1) is False
     (record,) = caplog.records
     assert "holds a list" in record.getMessage()
 
 
 def test_waiting_for_a_held_lock_logs_nothing(
-    kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture
+    engine_kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG):
-        with Lock(valkey.url, "name", engine=kind):
-            assert Lock(valkey.url, "name", engine=kind).acquire(sleep=0.01, blocking_timeout=0.1) is False
+        with Lock(valkey.url, "name", engine=engine_kind):
+            assert (
+                Lock(valkey.url, "name", engine=engine_kind).acquire(sleep=0.01, blocking_timeout=0.1)
+                is False
+            )
     assert caplog.records == []
 
 
-def test_the_type_of_the_key_is_asked_once(kind: str) -> None:
+def test_the_type_of_the_key_is_asked_once(engine_kind: str) -> None:
     def answers(argv: Argv) -> bytes | None:
         return {b"SET": NIL, b"TYPE": b"+string\r\n"}.get(argv[0]) or handshake(argv)
 
     with ScriptedNode(answer=answers) as node:
-        lock = Lock(node.url, "name", engine=kind, waiting="polling")
+        lock = Lock(node.url, "name", engine=engine_kind, waiting="polling")
         assert lock.acquire(sleep=0.01, blocking_timeout=0.1) is False
         assert len(node.received("SET")) > 3
         assert len(node.received("TYPE")) == 1
@@ -334,7 +341,7 @@ def test_the_type_of_the_key_is_asked_once(kind: str) -> None:
         assert len(node.received("TYPE")) == 1  # an acquire that does not wait does not ask
 
 
-def test_an_error_is_raised_in_the_thread_that_asked(kind: str, valkey: LocalNode) -> None:
+def test_an_error_is_raised_in_the_thread_that_asked(engine_kind: str, valkey: LocalNode) -> None:
     """Two threads on one engine, one with a node error and one without, do not get each other's outcome."""
     stop = threading.Event()
     problems: list[BaseException] = []
@@ -342,7 +349,7 @@ def test_an_error_is_raised_in_the_thread_that_asked(kind: str, valkey: LocalNod
     def healthy() -> None:
         try:
             while not stop.is_set():
-                with Lock(valkey.url, "mine", engine=kind):
+                with Lock(valkey.url, "mine", engine=engine_kind):
                     pass
         except BaseException as problem:
             problems.append(problem)
@@ -351,7 +358,7 @@ def test_an_error_is_raised_in_the_thread_that_asked(kind: str, valkey: LocalNod
     thread.start()
     raw(valkey, "RPUSH", "name", "a")
     for _ in range(100):
-        assert Lock(valkey.url, "name", engine=kind).acquire(blocking=False) is False
+        assert Lock(valkey.url, "name", engine=engine_kind).acquire(blocking=False) is False
     stop.set()
     thread.join()
     assert problems == []

@@ -25,12 +25,12 @@ def urls(valkeys: LocalNodes) -> list[str]:
 
 
 @pytest.fixture(params=["Lock", "RedLock"])
-def make(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Callable[..., Any]:
+def make(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Callable[..., Any]:
     def lock(module: Any = redbolt, **options: Any) -> Any:
         if request.param == "Lock":
-            return module.Lock(valkeys[0].url, "lock", timeout=10, engine=kind, fence=True, **options)
+            return module.Lock(valkeys[0].url, "lock", timeout=10, engine=engine_kind, fence=True, **options)
         options.setdefault("node_timeout", 1)
-        return module.RedLock(urls(valkeys), "lock", timeout=10, engine=kind, fence=True, **options)
+        return module.RedLock(urls(valkeys), "lock", timeout=10, engine=engine_kind, fence=True, **options)
 
     return lock
 
@@ -77,9 +77,9 @@ def test_it_grows_among_threads_tasks_and_processes_that_compete(make: Callable[
 
 
 @pytest.mark.parametrize("transactions", [False, True])
-def test_it_grows_behind_holders_that_have_none(kind: str, valkey: Any, transactions: bool) -> None:
+def test_it_grows_behind_holders_that_have_none(engine_kind: str, valkey: Any, transactions: bool) -> None:
     """Locks with a fence and without one share a name in this process."""
-    locks = [redbolt.Lock(valkey.url, "lock", 10, engine=kind, fence=fence) for fence in (False, True)]
+    locks = [redbolt.Lock(valkey.url, "lock", 10, engine=engine_kind, fence=fence) for fence in (False, True)]
     blocks = [lock.transaction if transactions else lambda lock=lock: lock for lock in locks]
     seen: list[int | None] = []
 
@@ -119,11 +119,11 @@ def test_a_counter_that_is_gone_while_the_lock_is_busy(make: Callable[..., Any],
         assert lock.fence > before
 
 
-def test_a_quorum_agrees_on_the_highest_number(kind: str, valkeys: LocalNodes) -> None:
+def test_a_quorum_agrees_on_the_highest_number(engine_kind: str, valkeys: LocalNodes) -> None:
     """A quorum is far ahead of the others. One of these nodes is away when the next holder comes."""
     for number, server in enumerate(valkeys[:3]):
         raw(server, "SET", COUNTER, 5 * 10**15 + number)
-    options: dict[str, Any] = {"timeout": 10, "engine": kind, "fence": True, "node_timeout": 0.5}
+    options: dict[str, Any] = {"timeout": 10, "engine": engine_kind, "fence": True, "node_timeout": 0.5}
     with redbolt.RedLock(urls(valkeys), "lock", **options) as lock:
         first = lock.fence
     assert first > 5 * 10**15
@@ -137,10 +137,10 @@ def test_a_quorum_agrees_on_the_highest_number(kind: str, valkeys: LocalNodes) -
         valkeys[0].start(empty=True)
 
 
-def test_without_a_quorum_for_the_number_the_lock_is_not_held(kind: str, valkeys: LocalNodes) -> None:
+def test_without_a_quorum_for_the_number_the_lock_is_not_held(engine_kind: str, valkeys: LocalNodes) -> None:
     """Three of five servers have a counter that cannot be raised."""
     lock = redbolt.RedLock(
-        urls(valkeys), "lock", timeout=10, engine=kind, fence=True, node_timeout=1, blocking=False
+        urls(valkeys), "lock", timeout=10, engine=engine_kind, fence=True, node_timeout=1, blocking=False
     )
     for server in valkeys[:3]:
         raw(server, "HSET", COUNTER, "field", 1)
@@ -163,15 +163,15 @@ def test_a_counter_that_cannot_be_incremented(make: Callable[..., Any], valkeys:
     eventually(lambda: not any(raw(server, "EXISTS", "lock") for server in valkeys))
 
 
-def test_locks_without_a_fence(kind: str, valkey: Any) -> None:
+def test_locks_without_a_fence(engine_kind: str, valkey: Any) -> None:
     with (
-        redbolt.Lock(valkey.url, "lock", engine=kind) as lock,
+        redbolt.Lock(valkey.url, "lock", engine=engine_kind) as lock,
         pytest.raises(AttributeError, match="fence=True"),
     ):
         _ = lock.fence
-    assert not hasattr(redbolt.Lock(valkey.url, "lock", engine=kind), "fence")
+    assert not hasattr(redbolt.Lock(valkey.url, "lock", engine=engine_kind), "fence")
     with pytest.raises(ValueError, match="reentrant"):
-        redbolt.ReentrantLock(valkey.url, "lock", engine=kind, fence=True)
+        redbolt.ReentrantLock(valkey.url, "lock", engine=engine_kind, fence=True)
     with pytest.raises(TypeError, match="fence must be a bool"):
-        redbolt.Lock(valkey.url, "lock", engine=kind, fence=1)
+        redbolt.Lock(valkey.url, "lock", engine=engine_kind, fence=1)
     assert Redis.from_url(valkey.url).exists(COUNTER) == 0

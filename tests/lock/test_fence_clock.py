@@ -14,26 +14,26 @@ from tests.support.clients import raw
 
 
 @pytest.fixture(params=["Lock", "RedLock", "FencedLock"])
-def face(request):
+def lock_type(request):
     return request.param
 
 
 @pytest.fixture
-def counter(face):
-    return "redisson_lock_token:{lock}" if face == "FencedLock" else "redbolt_fence:{lock}"
+def counter(lock_type):
+    return "redisson_lock_token:{lock}" if lock_type == "FencedLock" else "redbolt_fence:{lock}"
 
 
 @pytest.fixture(params=[redbolt, redbolt.asyncio], ids=["threads", "tasks"])
-def next_fence(request, face, kind, valkeys):
+def next_fence(request, lock_type, engine_kind, valkeys):
     async def in_task(lock):
         async with lock:
             return lock.fence
 
     def take(login=""):
         urls = [node.url.replace("//", f"//{login}") for node in valkeys]
-        options = {} if face == "FencedLock" else {"fence": True}
-        servers = urls if face == "RedLock" else urls[0]
-        lock = getattr(request.param, face)(servers, "lock", engine=kind, **options)
+        options = {} if lock_type == "FencedLock" else {"fence": True}
+        servers = urls if lock_type == "RedLock" else urls[0]
+        lock = getattr(request.param, lock_type)(servers, "lock", engine=engine_kind, **options)
         if request.param is redbolt.asyncio:
             return asyncio.run(in_task(lock))
         with lock:
@@ -60,12 +60,12 @@ def test_the_clock_of_the_client_does_not_count(next_fence, monkeypatch):
     assert time.time_ns() // 1000 < next_fence() <= time.time_ns() // 1000
 
 
-def test_a_user_without_time_counts_and_is_warned_once(next_fence, face, valkeys, caplog, monkeypatch):
+def test_a_user_without_time_counts_and_is_warned_once(next_fence, lock_type, valkeys, caplog, monkeypatch):
     monkeypatch.setattr("redbolt._operations.fence._warned", False)
     begun = time.time_ns() // 1000
     try:
         for node in valkeys:
-            rights = [f"+{name}" for name in COMMANDS[face] if knows(node, name)]
+            rights = [f"+{name}" for name in COMMANDS[lock_type] if knows(node, name)]
             raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">pw", "~*", "&*", *rights, "+incr", "-time")
         seen = [begun, *(next_fence(login) for login in ("clerk:pw@", "") * 3)]
     finally:
@@ -76,10 +76,12 @@ def test_a_user_without_time_counts_and_is_warned_once(next_fence, face, valkeys
 
 
 @pytest.mark.slow
-def test_they_rise_in_turns_with_the_earlier_release(next_fence, face, valkeys):
-    servers = [node.url for node in valkeys] if face == "RedLock" else valkeys[0].url
-    option = "" if face == "FencedLock" else "fence=True, node_timeout=1"
-    program = f"import redbolt\nwith redbolt.{face}({servers!r}, 'lock', {option}) as lock: print(lock.fence)"
+def test_they_rise_in_turns_with_the_earlier_release(next_fence, lock_type, valkeys):
+    servers = [node.url for node in valkeys] if lock_type == "RedLock" else valkeys[0].url
+    option = "" if lock_type == "FencedLock" else "fence=True, node_timeout=1"
+    program = (
+        f"import redbolt\nwith redbolt.{lock_type}({servers!r}, 'lock', {option}) as lock: print(lock.fence)"
+    )
     seen = []
     for _ in range(2):
         seen += [int(old_release.run("-c", program)), next_fence()]

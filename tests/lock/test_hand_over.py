@@ -28,25 +28,25 @@ from tests.support.renewing import (
 )
 from tests.support.requests import InBackground
 from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left
-from tests.support.waiting import FACES, NAME, Place
+from tests.support.waiting import LOCK_TYPES, NAME, Deployment
 
 
-@pytest.fixture(params=FACES)
-def place(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Iterator[Place]:
+@pytest.fixture(params=LOCK_TYPES)
+def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
     """Each lock class in turn, with its servers."""
-    with Place(request.param, kind, list(valkeys)) as made:
+    with Deployment(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
 @pytest.fixture
-def witness(place: Place) -> Iterator[Callable[..., Witness]]:
-    with witnesses(place) as make:
+def witness(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
+    with witnesses(deployment) as make:
         yield make
 
 
 @pytest.fixture
-def reentrant(kind: str, valkeys: LocalNodes) -> Iterator[Place]:
-    with Place("ReentrantLock", kind, list(valkeys)) as made:
+def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
+    with Deployment("ReentrantLock", engine_kind, list(valkeys)) as made:
         yield made
 
 
@@ -66,29 +66,29 @@ def handed(lock: AnyLock) -> Lease:
 
 
 @pytest.mark.parametrize("other", [True, False])
-def test_a_lease_goes_to_another_thread(place: Place, clock, other: bool) -> None:
+def test_a_lease_goes_to_another_thread(deployment: Deployment, clock, other: bool) -> None:
     """The lease is renewed all the time, also after the first thread has ended."""
-    first = renewed(place)
+    first = renewed(deployment)
     lease = InBackground(lambda: handed(first)).result()
-    age(place)
+    age(deployment)
     clock(10.1)
     once_more(lease, 1)
-    eventually(lambda: is_young(place))
-    lock = renewed(place) if other else first
+    eventually(lambda: is_young(deployment))
+    lock = renewed(deployment) if other else first
     lock.adopt(lease)
     assert lock.lease is lease
     assert lock.held
-    age(place)
+    age(deployment)
     clock(10.1)
     once_more(lease, 2)
-    eventually(lambda: is_young(place))
-    assert InBackground(lambda: renewed(place).acquire(blocking=False)).result() is False
+    eventually(lambda: is_young(deployment))
+    assert InBackground(lambda: renewed(deployment).acquire(blocking=False)).result() is False
     lock.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
     assert not lease.lost.is_set()
 
 
-def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant: Place) -> None:
+def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant: Deployment) -> None:
     def work() -> Lease:
         first = renewed(reentrant)
         first.acquire()
@@ -105,13 +105,13 @@ def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant: Place) -> None:
 
 
 @pytest.mark.slow
-def test_of_two_that_adopt_one_wins(place: Place) -> None:
+def test_of_two_that_adopt_one_wins(deployment: Deployment) -> None:
     for _ in range(20):
-        lease = handed(renewed(place))
+        lease = handed(renewed(deployment))
         both = threading.Barrier(2)
 
         def work(lease: Lease = lease, both: threading.Barrier = both) -> bool:
-            lock = renewed(place)
+            lock = renewed(deployment)
             both.wait()
             try:
                 lock.adopt(lease)
@@ -126,23 +126,23 @@ def test_of_two_that_adopt_one_wins(place: Place) -> None:
         eventually(lambda both=both: both.n_waiting == 1 or both.broken)  # type: ignore[misc]
         both.wait()
         assert sorted(thread.result() for thread in threads) == [False, True]
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
 
 
-def test_what_cannot_be_adopted(place: Place, clock) -> None:
-    lock = renewed(place)
+def test_what_cannot_be_adopted(deployment: Deployment, clock) -> None:
+    lock = renewed(deployment)
     lock.acquire()
     with pytest.raises(LockError, match="was not handed over"):
-        renewed(place).adopt(lease_of(lock))
+        renewed(deployment).adopt(lease_of(lock))
     lock.release()
     lease = handed(lock)
     with pytest.raises(ValueError, match="is not one of lock"):
-        renewed(place, name="another").adopt(lease)
-    other: AnyLock = redbolt.Lock(place.urls[0], NAME, engine=place.kind)
-    if place.face == "ReentrantLock":
+        renewed(deployment, name="another").adopt(lease)
+    other: AnyLock = redbolt.Lock(deployment.urls[0], NAME, engine=deployment.engine_kind)
+    if deployment.lock_type == "ReentrantLock":
         with pytest.raises(ValueError, match="is not one of lock"):
             other.adopt(lease)
-    for server in place.servers:
+    for server in deployment.servers:
         raw(server, "DEL", NAME)
     clock(10.1)
     assert lease.lost.wait(5 * SLACK)
@@ -155,12 +155,12 @@ def test_what_cannot_be_adopted(place: Place, clock) -> None:
         lock.adopt(lease)
 
 
-def test_who_holds_it_already_adopts_nothing(place: Place, clock) -> None:
-    first, second = renewed(place), renewed(place)
+def test_who_holds_it_already_adopts_nothing(deployment: Deployment, clock) -> None:
+    first, second = renewed(deployment), renewed(deployment)
     lease = handed(first)
     clock(25)
     eventually(lambda: count(lease) == 1)
-    for server in place.servers:
+    for server in deployment.servers:
         raw(server, "DEL", NAME)
     second.acquire()
     with pytest.raises(LockError, match="is held by this caller already"):
@@ -169,39 +169,39 @@ def test_who_holds_it_already_adopts_nothing(place: Place, clock) -> None:
 
 
 def test_a_floating_lease_ends_with_the_last_reference(
-    place: Place, witness: Callable[[], Witness], clock
+    deployment: Deployment, witness: Callable[[], Witness], clock
 ) -> None:
-    lease: Lease | None = handed(renewed(place))
-    age(place)
+    lease: Lease | None = handed(renewed(deployment))
+    age(deployment)
     del lease
     gc.collect()
     second = witness()
     clock(10.6)
     second.sees_a_renewal()
-    assert max(lives(place)) <= 12_000
+    assert max(lives(deployment)) <= 12_000
 
 
 @pytest.mark.parametrize("watched", [True, False])
-def test_a_fixed_lease_is_renewed_by_a_lock_that_renews(place: Place, clock, watched: bool) -> None:
+def test_a_fixed_lease_is_renewed_by_a_lock_that_renews(deployment: Deployment, clock, watched: bool) -> None:
     """The remaining validity decides when it is renewed, not the lease length of the new lock."""
     options: dict[str, Any] = {"on_lost": print} if watched else {}
-    lease = handed(place.lock(timeout=12, node_timeout=LIMIT, **options))
-    age(place, ttl_ms=11_000)
-    lock = renewed(place)
+    lease = handed(deployment.lock(timeout=12, node_timeout=LIMIT, **options))
+    age(deployment, ttl_ms=11_000)
+    lock = renewed(deployment)
     lock.adopt(lease)
     once_more(lease, 1)  # at once, because less than two thirds of a lease are left
-    eventually(lambda: is_young(place))
+    eventually(lambda: is_young(deployment))
     assert lock.left() > 29
-    age(place)
+    age(deployment)
     clock(10.1)
     once_more(lease, 2)
     lock.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_the_max_hold_of_the_adopter_counts(place: Place, clock) -> None:
-    lease = handed(renewed(place))
-    lock = renewed(place, 5, max_hold=10)
+def test_the_max_hold_of_the_adopter_counts(deployment: Deployment, clock) -> None:
+    lease = handed(renewed(deployment))
+    lock = renewed(deployment, 5, max_hold=10)
     lock.adopt(lease)
     assert 9 < lock.left() <= 10
     clock(10)
@@ -209,15 +209,19 @@ def test_the_max_hold_of_the_adopter_counts(place: Place, clock) -> None:
     eventually(lambda: lock.lost.reason == "it was held for as long as max_hold permits")
     with pytest.raises(LockLost):
         lock.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_a_lease_is_adopted_after_others_have_replaced_it(place: Place) -> None:
+def test_a_lease_is_adopted_after_others_have_replaced_it(deployment: Deployment) -> None:
     """Its new holder does not hand it off to a waiter while the lock has another holder."""
-    lease = handed(renewed(place))
-    for server in place.servers:
+    lease = handed(renewed(deployment))
+    for server in deployment.servers:
         raw(server, "DEL", NAME)
-    holder, lock, line = Holder(renewed(place)), renewed(place), Waiters(lambda: renewed(place))
+    holder, lock, line = (
+        Holder(renewed(deployment)),
+        renewed(deployment),
+        Waiters(lambda: renewed(deployment)),
+    )
     lock.adopt(lease)
     line.join(0)
     with pytest.raises(LockLost):
@@ -225,4 +229,4 @@ def test_a_lease_is_adopted_after_others_have_replaced_it(place: Place) -> None:
     assert line.served == []
     holder.let_go().result()
     assert line.end() == [True]
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)

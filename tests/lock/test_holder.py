@@ -18,8 +18,8 @@ from tests.support.clients import SLACK, eventually, raw
 
 
 @pytest.fixture(params=WAYS)
-def actors(request: pytest.FixtureRequest, kind: str, node: LocalNode) -> Any:
-    made = Actors(request.param, kind, node)
+def actors(request: pytest.FixtureRequest, engine_kind: str, node: LocalNode) -> Any:
+    made = Actors(request.param, engine_kind, node)
     yield made
     made.close()
 
@@ -49,9 +49,9 @@ def test_who_holds_a_lock(actors: Actors) -> None:
     one.do(lock.release)
 
 
-@pytest.mark.parametrize("face", ["ReentrantLock", "FairLock", "FencedLock"])
-def test_who_holds_a_lock_of_redisson(actors: Actors, face: str) -> None:
-    lock, one, two = actors.lock(face), actors.new(), actors.new()
+@pytest.mark.parametrize("lock_type", ["ReentrantLock", "FairLock", "FencedLock"])
+def test_who_holds_a_lock_of_redisson(actors: Actors, lock_type: str) -> None:
+    lock, one, two = actors.lock(lock_type), actors.new(), actors.new()
     one.do(lock.acquire)
     found = two.do(lock.holder)
     assert (found.host, found.pid, found.since) == (host(), os.getpid(), None)
@@ -59,8 +59,8 @@ def test_who_holds_a_lock_of_redisson(actors: Actors, face: str) -> None:
     assert two.do(lock.holder) is None
 
 
-def test_both_sides_of_a_read_write_lock(kind: str, valkey: LocalNode) -> None:
-    lock = redbolt.ReadWriteLock(valkey.url, "name", 10, engine=kind)
+def test_both_sides_of_a_read_write_lock(engine_kind: str, valkey: LocalNode) -> None:
+    lock = redbolt.ReadWriteLock(valkey.url, "name", 10, engine=engine_kind)
     for side in (lock.read, lock.write):
         with side:
             assert lock.read.holder().pid == os.getpid()  # type: ignore[union-attr]
@@ -86,9 +86,9 @@ def test_a_name_that_another_type_of_lock_has(actors: Actors, mine: str, other: 
     assert two.do(lock.holder) is None
 
 
-def test_a_quorum_knows_the_holder(kind: str, valkeys: LocalNodes) -> None:
+def test_a_quorum_knows_the_holder(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [node.url for node in valkeys]
-    lock = redbolt.RedLock(urls, "name", 10, engine=kind, node_timeout=2)
+    lock = redbolt.RedLock(urls, "name", 10, engine=engine_kind, node_timeout=2)
     with lock:
         raw(valkeys[0], "SET", "name", "left behind")
         assert lock.holder().pid == os.getpid()  # type: ignore[union-attr]
@@ -107,12 +107,12 @@ def test_a_timeout_names_the_holder(actors: Actors) -> None:
             pass
 
     with pytest.raises(LockTimeout, match=rf"somebody else holds it: process {os.getpid()} on "):
-        two.do(in_task if actors.way == "tasks" else in_thread)
+        two.do(in_task if actors.api == "tasks" else in_thread)
     one.do(lock.release)
 
 
-def test_a_forked_child_has_its_own_label(kind: str, valkey: LocalNode) -> None:
-    lock = redbolt.Lock(valkey.url, "name", 10, engine=kind)
+def test_a_forked_child_has_its_own_label(engine_kind: str, valkey: LocalNode) -> None:
+    lock = redbolt.Lock(valkey.url, "name", 10, engine=engine_kind)
     with lock:
         pass
     child = os.fork()
@@ -125,9 +125,9 @@ def test_a_forked_child_has_its_own_label(kind: str, valkey: LocalNode) -> None:
     assert lock.holder().pid == child  # type: ignore[union-attr]
 
 
-def test_several_holders_are_not_known(kind: str, valkey: LocalNode) -> None:
+def test_several_holders_are_not_known(engine_kind: str, valkey: LocalNode) -> None:
     with pytest.raises(TypeError, match="do not know who holds"):
-        redbolt.Semaphore(valkey.url, "name", 3, engine=kind).holder()
+        redbolt.Semaphore(valkey.url, "name", 3, engine=engine_kind).holder()
 
 
 def test_names_stay_in_their_place() -> None:

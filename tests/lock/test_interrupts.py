@@ -26,7 +26,7 @@ from redbolt import LockNotOwned
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import observe
 from tests.programs import finish, program
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
@@ -52,7 +52,7 @@ SCENARIOS = {
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_an_interrupt_at_any_moment_of_acquire(kind: str, valkeys: LocalNodes, scenario: str) -> None:
+def test_an_interrupt_at_any_moment_of_acquire(engine_kind: str, valkeys: LocalNodes, scenario: str) -> None:
     count, times, span, contended, delay = SCENARIOS[scenario]
     nodes = list(valkeys)[:count]
     with ExitStack() as stack:
@@ -63,7 +63,12 @@ def test_an_interrupt_at_any_moment_of_acquire(kind: str, valkeys: LocalNodes, s
                 proxy.delay(up=delay / 2, down=delay / 2)
                 urls[i] = proxy.url
         result = outcome(
-            "interrupt_acquires", urls=urls, kind=kind, times=times, span=span, contended=contended
+            "interrupt_acquires",
+            urls=urls,
+            engine_kind=engine_kind,
+            times=times,
+            span=span,
+            contended=contended,
         )
     assert result["wrong"] == []
     assert result["worst"] < 0.1 * SLACK
@@ -76,10 +81,10 @@ def test_an_interrupt_at_any_moment_of_acquire(kind: str, valkeys: LocalNodes, s
 @pytest.mark.timing
 @pytest.mark.parametrize(("count", "span"), [(1, 0.0003), (5, 0.0006)])
 def test_an_interrupt_at_any_moment_of_release(
-    kind: str, valkeys: LocalNodes, count: int, span: float
+    engine_kind: str, valkeys: LocalNodes, count: int, span: float
 ) -> None:
     urls = [node.url for node in valkeys][:count]
-    result = outcome("interrupt_releases", urls=urls, kind=kind, times=150, span=span)
+    result = outcome("interrupt_releases", urls=urls, engine_kind=engine_kind, times=150, span=span)
     assert result["wrong"] == []
     assert result["worst"] < 0.1 * SLACK
     assert result["inside"] > 10
@@ -89,12 +94,16 @@ def test_an_interrupt_at_any_moment_of_release(
 @pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
 @pytest.mark.parametrize("how", ["taken", "silent"])
-def test_a_handler_that_raises_ends_the_wait(kind: str, valkeys: LocalNodes, count: int, how: str) -> None:
+def test_a_handler_that_raises_ends_the_wait(
+    engine_kind: str, valkeys: LocalNodes, count: int, how: str
+) -> None:
     nodes = list(valkeys)[:count]
     for node in nodes:
         raw(node, "SET", "name", "somebody else's")
         raw(node, "CONFIG", "RESETSTAT")
-    with program("interrupts", "terminate", urls=[node.url for node in nodes], kind=kind) as process:
+    with program(
+        "interrupts", "terminate", urls=[node.url for node in nodes], engine_kind=engine_kind
+    ) as process:
         assert process.stdout is not None
         eventually(lambda: "cmdstat_type" in raw(nodes[0], "INFO", "commandstats"), what="it was refused")
         if how == "silent":
@@ -116,8 +125,10 @@ def test_a_handler_that_raises_ends_the_wait(kind: str, valkeys: LocalNodes, cou
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
-def test_a_handler_that_returns_changes_nothing(kind: str, valkeys: LocalNodes, count: int) -> None:
-    result = outcome("handlers_that_return", urls=[node.url for node in valkeys][:count], kind=kind)
+def test_a_handler_that_returns_changes_nothing(engine_kind: str, valkeys: LocalNodes, count: int) -> None:
+    result = outcome(
+        "handlers_that_return", urls=[node.url for node in valkeys][:count], engine_kind=engine_kind
+    )
     assert result["granted"] is False
     assert 0.2 <= result["took"] < 0.2 + 0.15 * SLACK
     assert result["count"] > 50
@@ -125,8 +136,10 @@ def test_a_handler_that_returns_changes_nothing(kind: str, valkeys: LocalNodes, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 5])
-def test_a_signal_handler_can_acquire_another_lock(kind: str, valkeys: LocalNodes, count: int) -> None:
-    result = outcome("handlers_that_lock", urls=[node.url for node in valkeys][:count], kind=kind)
+def test_a_signal_handler_can_acquire_another_lock(engine_kind: str, valkeys: LocalNodes, count: int) -> None:
+    result = outcome(
+        "handlers_that_lock", urls=[node.url for node in valkeys][:count], engine_kind=engine_kind
+    )
     assert result["problems"] == []
     assert result["count"] > 20
     assert result["cycles"] > 20
@@ -161,16 +174,16 @@ def finalizing(frame: FrameType | None) -> bool:
     return frame is not None
 
 
-Place = tuple[CodeType, int, int]
+Instruction = tuple[CodeType, int, int]
 """A function's code, a bytecode offset in it, and how often that offset was reached before."""
 
 
 class Interrupt:
     """Raises KeyboardInterrupt at one place in the library's code, and records all places reached."""
 
-    def __init__(self, at: Place | None = None) -> None:
+    def __init__(self, at: Instruction | None = None) -> None:
         self._at = at
-        self.seen: list[Place] = []
+        self.seen: list[Instruction] = []
         self._times: Counter[tuple[CodeType, int]] = Counter()
 
     def __enter__(self) -> Interrupt:
@@ -198,7 +211,7 @@ class Interrupt:
         return self._step
 
 
-def interrupted(at: Place, verb: Callable[[], object]) -> bool:
+def interrupted(at: Instruction, verb: Callable[[], object]) -> bool:
     """Interrupt the call at this place. Returns False if the call ended without an interrupt."""
     try:
         with Interrupt(at):
@@ -210,7 +223,7 @@ def interrupted(at: Place, verb: Callable[[], object]) -> bool:
 
 def some(
     prepare: Callable[[], redbolt.Lock], verb: Callable[[redbolt.Lock], object], most: int = 150
-) -> list[Place]:
+) -> list[Instruction]:
     """All places that the call reaches, but at most ``most`` of those inside the pure engine."""
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         lock = prepare()
@@ -247,10 +260,12 @@ def most(request: pytest.FixtureRequest) -> Iterator[int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["acquire", "__enter__"])
-def test_an_interrupt_at_each_place_of_acquire(kind: str, urls: list[str], most: int, method: str) -> None:
+def test_an_interrupt_at_each_place_of_acquire(
+    engine_kind: str, urls: list[str], most: int, method: str
+) -> None:
     verb = getattr(redbolt.Lock, method)
-    for number, at in enumerate(some(lambda: place(urls, kind, "first"), verb, most)):
-        lock = place(urls, kind, f"name {number}")
+    for number, at in enumerate(some(lambda: lock_on(urls, engine_kind, "first"), verb, most)):
+        lock = lock_on(urls, engine_kind, f"name {number}")
         if interrupted(at, lambda lock=lock: verb(lock)):  # type: ignore[misc]
             assert lock.lease is None, at
         else:
@@ -259,12 +274,12 @@ def test_an_interrupt_at_each_place_of_acquire(kind: str, urls: list[str], most:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("face", [redbolt.Lock, redbolt.ReentrantLock])  # by one command, and one by one
+@pytest.mark.parametrize("lock_type", [redbolt.Lock, redbolt.ReentrantLock])  # by one command, and one by one
 def test_an_interrupt_at_each_place_of_a_multi_lock(
-    kind: str, valkey: LocalNode, face: type[Any], most: int
+    engine_kind: str, valkey: LocalNode, lock_type: type[Any], most: int
 ) -> None:
     def made(name: str) -> Any:
-        return redbolt.MultiLock(face(valkey.url, f"{name} {at}", 30, engine=kind) for at in "ab")
+        return redbolt.MultiLock(lock_type(valkey.url, f"{name} {at}", 30, engine=engine_kind) for at in "ab")
 
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         lock = made("first")
@@ -282,11 +297,13 @@ def test_an_interrupt_at_each_place_of_a_multi_lock(
 
 
 @pytest.mark.slow
-def test_an_interrupt_at_each_place_of_a_waiting_acquire(kind: str, urls: list[str], most: int) -> None:
+def test_an_interrupt_at_each_place_of_a_waiting_acquire(
+    engine_kind: str, urls: list[str], most: int
+) -> None:
     def waiting(name: str) -> redbolt.Lock:
         for url in urls:
             raw(url, "SET", name, "somebody else's", "PX", 3)
-        return place(urls, kind, name, sleep=0.002)
+        return lock_on(urls, engine_kind, name, sleep=0.002)
 
     for number, at in enumerate(some(lambda: waiting("first"), redbolt.Lock.acquire, most // 2)):
         lock = waiting(f"name {number}")
@@ -298,9 +315,9 @@ def test_an_interrupt_at_each_place_of_a_waiting_acquire(kind: str, urls: list[s
     assert InBackground(lambda: waiting("another thread").acquire()).result()  # other threads can acquire it
 
 
-def test_an_interrupt_at_each_place_of_release(kind: str, urls: list[str], most: int) -> None:
+def test_an_interrupt_at_each_place_of_release(engine_kind: str, urls: list[str], most: int) -> None:
     def taken(name: str) -> redbolt.Lock:
-        lock = place(urls, kind, name)
+        lock = lock_on(urls, engine_kind, name)
         lock.acquire()
         return lock
 
@@ -317,11 +334,11 @@ def test_an_interrupt_at_each_place_of_release(kind: str, urls: list[str], most:
 
 
 @pytest.mark.slow
-def test_an_interrupt_at_each_place_of_extend(kind: str, urls: list[str]) -> None:
+def test_an_interrupt_at_each_place_of_extend(engine_kind: str, urls: list[str]) -> None:
     """The extend may have run or not. The lock never reports more time than a majority of servers has."""
 
     def taken(name: str) -> redbolt.Lock:
-        lock = place(urls, kind, name, timeout=10, node_timeout=1 * SLACK)
+        lock = lock_on(urls, engine_kind, name, timeout=10, node_timeout=1 * SLACK)
         lock.acquire()
         return lock
 

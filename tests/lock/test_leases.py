@@ -52,39 +52,39 @@ from tests.support.renewing import (
 from tests.support.requests import InBackground
 from tests.support.scripted import ScriptedNode
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, _scripts, nothing_left, token_on, writes
-from tests.support.waiting import FACES, NAME, OWNER, Place, let_go, settled
+from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Deployment, let_go, settled
 
 
-@pytest.fixture(params=FACES)
-def place(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Iterator[Place]:
+@pytest.fixture(params=LOCK_TYPES)
+def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
     """Each lock class in turn, with its servers."""
-    with Place(request.param, kind, list(valkeys)) as made:
+    with Deployment(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
 @pytest.fixture
-def witness(place: Place) -> Iterator[Callable[..., Witness]]:
-    with witnesses(place) as make:
+def witness(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
+    with witnesses(deployment) as make:
         yield make
 
 
 # ---- which leases are renewed, and how ----
 
 
-def test_without_a_timeout_it_is_renewed_after_a_third(place: Place, clock) -> None:
-    with place.lock(timeout=None, node_timeout=LIMIT) as lock:  # type: ignore[arg-type]
+def test_without_a_timeout_it_is_renewed_after_a_third(deployment: Deployment, clock) -> None:
+    with deployment.lock(timeout=None, node_timeout=LIMIT) as lock:  # type: ignore[arg-type]
         assert lease_of(lock).length_ms == 30_000
         for number in range(1, 5):
-            age(place)
+            age(deployment)
             clock(8)
             assert settled(lambda: count(lock)) == number - 1
             clock(2.1)
             once_more(lock, number)
-            eventually(lambda: is_young(place))
+            eventually(lambda: is_young(deployment))
             assert 29 < lock.left() < 30
             assert lock.held
             assert not lock.lost.is_set()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.parametrize(
@@ -93,70 +93,75 @@ def test_without_a_timeout_it_is_renewed_after_a_third(place: Place, clock) -> N
     + [(30, None, False), (30, True, True), (30, False, False)],
 )
 def test_the_rule(
-    place: Place, witness: Callable[[], Witness], clock, timeout: float, renew: bool, is_renewed: bool
+    deployment: Deployment,
+    witness: Callable[[], Witness],
+    clock,
+    timeout: float,
+    renew: bool,
+    is_renewed: bool,
 ) -> None:
     """A lock with a timeout has a fixed lease, unless `renew` says otherwise."""
-    with place.lock(timeout=timeout, renew=renew, node_timeout=LIMIT) as lock:
-        age(place)
+    with deployment.lock(timeout=timeout, renew=renew, node_timeout=LIMIT) as lock:
+        age(deployment)
         second = witness()
         clock(10.6)
         second.sees_a_renewal()
         if is_renewed:
             once_more(lock, 1)
-            eventually(lambda: is_young(place))
+            eventually(lambda: is_young(deployment))
             assert lock.left() > 29
         else:
-            assert max(lives(place)) <= 12_000
+            assert max(lives(deployment)) <= 12_000
             assert lease_of(lock).renewal is None
             assert lock.left() < 20
 
 
-def test_each_renewal_counts_from_its_own_start(place: Place, clock) -> None:
+def test_each_renewal_counts_from_its_own_start(deployment: Deployment, clock) -> None:
     """A lease that adds up its extensions drifts after one delay (rueidis 923)."""
-    with renewed(place, 15) as lock:
+    with renewed(deployment, 15) as lock:
         for number, pause in enumerate([5.1, 9, 5.1, 5.1, 7, 5.1], 1):
-            age(place, ttl_ms=5000)
+            age(deployment, ttl_ms=5000)
             before = now_ns() + int(pause * 1e9)
             clock(pause)
             once_more(lock, number)
-            eventually(lambda: is_young(place, lease=15))
+            eventually(lambda: is_young(deployment, lease=15))
             assert before <= lease_of(lock).started_ns <= now_ns()
             assert lease_of(lock).length_ms == 15_000
             assert 13.5 < lock.left() < 15
 
 
-def test_a_renewal_is_no_release(place: Place, clock) -> None:
+def test_a_renewal_is_no_release(deployment: Deployment, clock) -> None:
     """A renewal must not run the release script (sherlock 66)."""
-    with renewed(place) as lock:
+    with renewed(deployment) as lock:
         token = lease_of(lock).token
-        with Monitor(place.servers[0]) as monitor:
+        with Monitor(deployment.servers[0]) as monitor:
             clock(10.1)
             once_more(lock, 1)
             programs = {program_of(argv) for argv in writes(monitor.seen()) if token.decode() in argv}
-        assert programs == {(REENTRANT_RENEW if place.face == "ReentrantLock" else EXTEND).name}
-        assert [token_on(server) for server in place.servers] == [token] * len(place.servers)
+        assert programs == {(REENTRANT_RENEW if deployment.lock_type == "ReentrantLock" else EXTEND).name}
+        assert [token_on(server) for server in deployment.servers] == [token] * len(deployment.servers)
 
 
-def test_a_token_of_the_callers_own_is_renewed(place: Place, clock) -> None:
-    lock = renewed(place)
+def test_a_token_of_the_callers_own_is_renewed(deployment: Deployment, clock) -> None:
+    lock = renewed(deployment)
     mine = f"{OWNER}mine"
     assert lock.acquire(token=mine)
-    age(place)
+    age(deployment)
     clock(10.1)
     once_more(lock, 1)
-    eventually(lambda: is_young(place))
-    assert {token_on(server) for server in place.servers} == {mine.encode()}
+    eventually(lambda: is_young(deployment))
+    assert {token_on(server) for server in deployment.servers} == {mine.encode()}
     lock.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.fixture
-def reentrant(kind: str, valkeys: LocalNodes) -> Iterator[Place]:
-    with Place("ReentrantLock", kind, list(valkeys)) as made:
+def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
+    with Deployment("ReentrantLock", engine_kind, list(valkeys)) as made:
         yield made
 
 
-def test_a_lock_held_three_times_is_renewed_as_such(reentrant: Place, clock) -> None:
+def test_a_lock_held_three_times_is_renewed_as_such(reentrant: Deployment, clock) -> None:
     """A renewal keeps the hold count, and each change of the count starts a full lease."""
     lock, other = renewed(reentrant), renewed(reentrant)
     lock.acquire()
@@ -178,7 +183,7 @@ def test_a_lock_held_three_times_is_renewed_as_such(reentrant: Place, clock) -> 
 
 
 @pytest.mark.slow
-def test_counting_while_renewals_run(reentrant: Place) -> None:
+def test_counting_while_renewals_run(reentrant: Deployment) -> None:
     """The lease is so short that a renewal is nearly always under way. The server's count is always right."""
     wrong: list[Any] = []
     steps = renewals = 0
@@ -230,24 +235,24 @@ def test_counting_while_renewals_run(reentrant: Place) -> None:
         ({"on_lost": True}, TypeError, "on_lost must be callable or None, not bool"),
     ],
 )
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
 def test_what_cannot_work_is_refused_and_nothing_is_sent(
-    kind: str, face: str, options: dict[str, Any], error: type[Exception], says: str
+    engine_kind: str, lock_type: str, options: dict[str, Any], error: type[Exception], says: str
 ) -> None:
     with ScriptedNode() as node:
-        make: Any = getattr(redbolt, face)
+        make: Any = getattr(redbolt, lock_type)
         with pytest.raises(error, match=says):
-            make([node.url] if face == "RedLock" else node.url, NAME, engine=kind, **options)
+            make([node.url] if lock_type == "RedLock" else node.url, NAME, engine=engine_kind, **options)
         assert node.received() == []
 
 
 # ---- held for too long ----
 
 
-def test_it_is_not_held_for_longer_than_max_hold(place: Place, clock) -> None:
+def test_it_is_not_held_for_longer_than_max_hold(deployment: Deployment, clock) -> None:
     told: list[tuple[Lease, str, int]] = []
     lock = renewed(
-        place, 12, max_hold=24, on_lost=lambda lease, reason: told.append((lease, reason, now_ns()))
+        deployment, 12, max_hold=24, on_lost=lambda lease, reason: told.append((lease, reason, now_ns()))
     )
     started = now_ns()
     lock.acquire()
@@ -258,10 +263,10 @@ def test_it_is_not_held_for_longer_than_max_hold(place: Place, clock) -> None:
     assert lock.left() > 11
     clock(5)
     once_more(lock, 3)
-    assert max(lives(place)) <= 24_000 - 15_000 + 200
+    assert max(lives(deployment)) <= 24_000 - 15_000 + 200
     assert lock.left() <= 9
     until = lease.valid_until_ns
-    with Monitor(place.servers[0]) as monitor:
+    with Monitor(deployment.servers[0]) as monitor:
         clock(8.2 - min(1.0, LIMIT - 1))
         assert lock.lost.wait(5 * SLACK) or lock.lost.is_set()
         eventually(lambda: told, what="it is told")
@@ -274,26 +279,26 @@ def test_it_is_not_held_for_longer_than_max_hold(place: Place, clock) -> None:
     assert lock.left() == 0
     with pytest.raises(LockLost, match="held for as long as max_hold permits"):
         lock.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.timing
-def test_a_stuck_holder_makes_room_in_time(place: Place) -> None:
+def test_a_stuck_holder_makes_room_in_time(deployment: Deployment) -> None:
     """The key is gone from the servers when `max_hold` is over, although the holder does not release it."""
-    stuck = renewed(place, 0.4, max_hold=1.0)
+    stuck = renewed(deployment, 0.4, max_hold=1.0)
     started = time.monotonic()
     stuck.acquire()
     token = lease_of(stuck).token
     assert stuck.lost.wait(5 * SLACK)
     assert time.monotonic() - started < 1.0 + E
-    eventually(lambda: token not in [token_on(server) for server in place.servers], 1)
+    eventually(lambda: token not in [token_on(server) for server in deployment.servers], 1)
     assert time.monotonic() - started < 1.1 + 2 * E
-    assert place.lock().acquire(blocking_timeout=2 * SLACK)
+    assert deployment.lock().acquire(blocking_timeout=2 * SLACK)
 
 
-def test_max_hold_begins_anew_for_the_next_holder(place: Place, clock) -> None:
-    line, stay = Waiters(lambda: renewed(place, 12, max_hold=24)), Stay()
-    holder = Holder(renewed(place, 12, max_hold=24))
+def test_max_hold_begins_anew_for_the_next_holder(deployment: Deployment, clock) -> None:
+    line, stay = Waiters(lambda: renewed(deployment, 12, max_hold=24)), Stay()
+    holder = Holder(renewed(deployment, 12, max_hold=24))
     line.join(0, inside=stay)
     for number in (1, 2, 3):
         clock(5)
@@ -308,31 +313,35 @@ def test_max_hold_begins_anew_for_the_next_holder(place: Place, clock) -> None:
     assert lease.held
     stay.leave()
     line.end()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 # ---- handoff to the next waiter ----
 
 
-def test_a_renewal_changes_hands(place: Place, clock) -> None:
+def test_a_renewal_changes_hands(deployment: Deployment, clock) -> None:
     """A handoff ends the old lease. The new one is renewed; its lock reports a loss."""
     told: list[str] = []
-    line, stay = Waiters(lambda: renewed(place, on_lost=lambda *_: told.append("heir"))), Stay()
-    holder = Holder(renewed(place))
+    line, stay = Waiters(lambda: renewed(deployment, on_lost=lambda *_: told.append("heir"))), Stay()
+    holder = Holder(renewed(deployment))
     line.join(0, inside=stay)
-    eventually(lambda: [token_on(server) for server in place.servers] == [holder.token] * len(place.servers))
+    eventually(
+        lambda: (
+            [token_on(server) for server in deployment.servers] == [holder.token] * len(deployment.servers)
+        )
+    )
     line.listens()
     old = holder.lease
     holder.let_go().result()
     lease = stay.inside()
-    eventually(lambda: {token_on(server) for server in place.servers} == {lease.value})
+    eventually(lambda: {token_on(server) for server in deployment.servers} == {lease.value})
     assert (old.held, old.ended, old.left()) == (False, True, 0)
     assert not old.lost.is_set()
-    age(place)
+    age(deployment)
     clock(10.1)
     once_more(lease, 1)
-    eventually(lambda: is_young(place))
-    for server in place.servers:
+    eventually(lambda: is_young(deployment))
+    for server in deployment.servers:
         raw(server, "DEL", NAME)
     clock(10.1)
     eventually(lambda: told, what="the heir's lock is told")
@@ -345,14 +354,14 @@ def test_a_renewal_changes_hands(place: Place, clock) -> None:
     assert line.size == 0
 
 
-def test_a_loss_after_a_handoff_is_not_reported_to_the_previous_holder(place: Place, clock) -> None:
+def test_a_loss_after_a_handoff_is_not_reported_to_the_previous_holder(deployment: Deployment, clock) -> None:
     told: list[str] = []
-    line, stay = Waiters(lambda: renewed(place)), Stay()
-    holder = Holder(renewed(place, on_lost=lambda *_: told.append("the one before")))
+    line, stay = Waiters(lambda: renewed(deployment)), Stay()
+    holder = Holder(renewed(deployment, on_lost=lambda *_: told.append("the one before")))
     line.join(0, inside=stay)
     holder.let_go().result()
     lease = stay.inside()
-    for server in place.servers:
+    for server in deployment.servers:
         raw(server, "DEL", NAME)
     clock(10.1)
     assert lease.lost.wait(5 * SLACK)
@@ -363,12 +372,12 @@ def test_a_loss_after_a_handoff_is_not_reported_to_the_previous_holder(place: Pl
 
 
 @pytest.mark.parametrize("holder_is", ["renewed", "fixed", "shorter"])
-def test_the_renewal_is_that_of_the_new_holder(place: Place, clock, holder_is: str) -> None:
+def test_the_renewal_is_that_of_the_new_holder(deployment: Deployment, clock, holder_is: str) -> None:
     """If the two locks ask for different leases, a compare-and-set replaces the token."""
     makers: dict[str, Callable[[], AnyLock]] = {
-        "renewed": lambda: renewed(place),
-        "fixed": lambda: place.lock(timeout=20, node_timeout=LIMIT),
-        "shorter": lambda: renewed(place, 15),
+        "renewed": lambda: renewed(deployment),
+        "fixed": lambda: deployment.lock(timeout=20, node_timeout=LIMIT),
+        "shorter": lambda: renewed(deployment, 15),
     }
     heir_is = "fixed" if holder_is == "renewed" else "renewed"
     line, stay = Waiters(makers[heir_is]), Stay()
@@ -378,48 +387,50 @@ def test_the_renewal_is_that_of_the_new_holder(place: Place, clock, holder_is: s
     lease = stay.inside()
     assert lease.token != holder.token
     assert lease.left() > (19 if heir_is == "fixed" else 29) - E
-    eventually(lambda: [token_on(server) for server in place.servers] == [lease.token] * len(place.servers))
-    second = Witness(place)
-    age(place)
+    eventually(
+        lambda: [token_on(server) for server in deployment.servers] == [lease.token] * len(deployment.servers)
+    )
+    second = Witness(deployment)
+    age(deployment)
     clock(10.6)
     second.sees_a_renewal()
     if heir_is == "renewed":
         once_more(lease, 1)
-        eventually(lambda: is_young(place))
+        eventually(lambda: is_young(deployment))
     else:
         assert lease.renewal is None
-        assert max(lives(place)) <= 12_000
+        assert max(lives(deployment)) <= 12_000
     assert holder.lease.ended
     stay.leave()
     line.end()
     second.close()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_an_extended_lease_is_exchanged_for_one_of_usual_length(place: Place) -> None:
+def test_an_extended_lease_is_exchanged_for_one_of_usual_length(deployment: Deployment) -> None:
     """Otherwise the next holder would block others for as long if it died, whatever its ``max_hold`` is."""
-    line, stay = Waiters(lambda: renewed(place, max_hold=30)), Stay()
-    lock = renewed(place)
+    line, stay = Waiters(lambda: renewed(deployment, max_hold=30)), Stay()
+    lock = renewed(deployment)
     lock.acquire()
     lock.extend(1000)
     line.join(0, inside=stay)
     lock.release()
     assert stay.inside().left() < 30
-    assert sorted(lives(place))[len(place.servers) // 2] <= 30_000
+    assert sorted(lives(deployment))[len(deployment.servers) // 2] <= 30_000
     stay.leave()
     line.end()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_a_lease_that_others_have_replaced_is_not_handed_off(place: Place) -> None:
+def test_a_lease_that_others_have_replaced_is_not_handed_off(deployment: Deployment) -> None:
     """Somebody frees the lock, and another thread acquires it. The first holder does not know that yet when
     it releases the lock: the next waiter must not hold it beside the second holder.
     """
-    first = Holder(renewed(place))
-    for server in place.servers:
+    first = Holder(renewed(deployment))
+    for server in deployment.servers:
         raw(server, "DEL", NAME)
-    second = Holder(renewed(place))
-    line, stay = Waiters(lambda: renewed(place)), Stay()
+    second = Holder(renewed(deployment))
+    line, stay = Waiters(lambda: renewed(deployment)), Stay()
     line.join(0, inside=stay)
     with pytest.raises(LockLost):
         first.let_go().result()
@@ -429,22 +440,22 @@ def test_a_lease_that_others_have_replaced_is_not_handed_off(place: Place) -> No
     stay.inside()
     stay.leave()
     assert line.end() == [True]
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_a_waiter_gets_a_lock_that_others_have_freed(place: Place) -> None:
+def test_a_waiter_gets_a_lock_that_others_have_freed(deployment: Deployment) -> None:
     """It does not wait for the holder, who is in the same process and does not know that yet."""
-    holder, line = Holder(renewed(place)), Waiters(lambda: renewed(place))
+    holder, line = Holder(renewed(deployment)), Waiters(lambda: renewed(deployment))
     thread = line.join(0)
     line.listens()
     eventually(lambda: line.queue.waiters[0].state is State.LISTENS)
-    for server in place.servers:
+    for server in deployment.servers:
         raw(server, "DEL", NAME)
     eventually(lambda: not thread.is_alive(), 5)
     with pytest.raises(LockLost):
         holder.let_go().result()
     assert line.end() == [True]
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 # ---- a release while a renewal is under way ----
@@ -504,7 +515,7 @@ def late_writes(
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_nothing_writes_a_token_after_its_release(place: Place) -> None:
+def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> None:
     """Renewals run meanwhile, and on five servers also writes that restore deleted tokens."""
     threads, rounds = 9, 38
     stop = threading.Event()
@@ -519,7 +530,10 @@ def test_nothing_writes_a_token_after_its_release(place: Place) -> None:
             for at in range(rounds):
                 length = random.uniform(0.06, 0.2)
                 lock = renewed(
-                    place, length, name=f"name {number // 3 * 3 + number % 3 // 2}", node_timeout=0.05 * SLACK
+                    deployment,
+                    length,
+                    name=f"name {number // 3 * 3 + number % 3 // 2}",
+                    node_timeout=0.05 * SLACK,
                 )
                 if not lock.acquire(blocking_timeout=20 * SLACK):
                     raise AssertionError(f"{number} was not served in round {at}")
@@ -536,25 +550,25 @@ def test_nothing_writes_a_token_after_its_release(place: Place) -> None:
     def delete() -> None:
         """Delete the keys on a minority of the servers, so that they are restored."""
         while not stop.is_set():
-            for server in place.servers[:2]:
+            for server in deployment.servers[:2]:
                 for key in raw(server, "KEYS", "*"):
                     raw(server, "DEL", key)
             time.sleep(0.01)
 
-    with place.lock(name="warm-up"):
+    with deployment.lock(name="warm-up"):
         pass
     workers = [threading.Thread(target=use, args=(number,)) for number in range(threads)]
-    if place.face == "RedLock":
+    if deployment.lock_type == "RedLock":
         workers.append(threading.Thread(target=delete))
     with ExitStack() as stack:
-        monitors = [stack.enter_context(Monitor(server)) for server in place.servers]
+        monitors = [stack.enter_context(Monitor(server)) for server in deployment.servers]
         for worker in workers:
             worker.start()
         for worker in workers[:threads]:
             worker.join()
         stop.set()
         workers[-1].join()
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
         assert not wrong
         assert done == [rounds] * threads
         assert sum(renewals) > threads * rounds / 10
@@ -565,21 +579,21 @@ def test_nothing_writes_a_token_after_its_release(place: Place) -> None:
             told = {program_of(argv) for argv in seen if argv[0] in ("SET", "EVAL", "EVALSHA")}
             assert told & {EXTEND.name, REENTRANT_RENEW.name}
             assert late_writes(log, released) == []
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 # ---- acquisitions that are interrupted ----
 
 
 @pytest.mark.slow
-def test_what_was_interrupted_is_never_renewed(place: Place, clock) -> None:
+def test_what_was_interrupted_is_never_renewed(deployment: Deployment, clock) -> None:
     """Not even if the exception is kept, and with it all objects that its frames refer to."""
-    if place.face == "ReentrantLock":
+    if deployment.lock_type == "ReentrantLock":
         pytest.skip("its acquire is the same code")
     errors: list[KeyboardInterrupt] = []
     kept: list[AnyLock] = []
-    for number, at in enumerate(some(lambda: renewed(place, name="first"), redbolt.Lock.acquire)):  # type: ignore[arg-type,return-value]
-        lock = renewed(place, name=f"name {number}")
+    for number, at in enumerate(some(lambda: renewed(deployment, name="first"), redbolt.Lock.acquire)):  # type: ignore[arg-type,return-value]
+        lock = renewed(deployment, name=f"name {number}")
         try:
             with Interrupt(at):
                 lock.acquire()
@@ -590,20 +604,20 @@ def test_what_was_interrupted_is_never_renewed(place: Place, clock) -> None:
         else:
             lock.release()
     assert len(errors) > 20
-    nothing_left(place.servers)
-    only_the_witness_is_renewed(place, clock)
+    nothing_left(deployment.servers)
+    only_the_witness_is_renewed(deployment, clock)
 
 
 @pytest.mark.slow
-def test_a_waiter_that_is_interrupted_keeps_nothing(place: Place, clock) -> None:
+def test_a_waiter_that_is_interrupted_keeps_nothing(deployment: Deployment, clock) -> None:
     """The interrupt may come before or after the lease is handed to the waiter."""
-    if place.face == "ReentrantLock":
+    if deployment.lock_type == "ReentrantLock":
         pytest.skip("its acquire is the same code")
 
     def prepare() -> AnyLock:
         """Let another thread hold the lock, and release it when the waiter is in the queue."""
-        nothing_left(place.servers)
-        holder = Holder(renewed(place))
+        nothing_left(deployment.servers)
+        holder = Holder(renewed(deployment))
         queue = holder.lock._queue
 
         def let_go() -> None:
@@ -611,14 +625,14 @@ def test_a_waiter_that_is_interrupted_keeps_nothing(place: Place, clock) -> None
             holder.let_go().result()
 
         helpers.append(InBackground(let_go))
-        return renewed(place)
+        return renewed(deployment)
 
     errors: list[KeyboardInterrupt] = []
     helpers: list[InBackground[None]] = []
 
     def finish() -> None:
         """Acquire the lock in place of a waiter that was interrupted before it waited."""
-        with renewed(place):
+        with renewed(deployment):
             pass
         helpers.pop().result()
 
@@ -647,13 +661,13 @@ def test_a_waiter_that_is_interrupted_keeps_nothing(place: Place, clock) -> None
             helpers.pop().result()
         eventually(lambda: not queue.waiters)
     assert len(errors) > 20
-    nothing_left(place.servers)
-    only_the_witness_is_renewed(place, clock)
+    nothing_left(deployment.servers)
+    only_the_witness_is_renewed(deployment, clock)
 
 
-def only_the_witness_is_renewed(place: Place, clock: Callable[[float], None]) -> None:
-    witness = Witness(place)
-    with Monitor(place.servers[0]) as monitor:
+def only_the_witness_is_renewed(deployment: Deployment, clock: Callable[[float], None]) -> None:
+    witness = Witness(deployment)
+    with Monitor(deployment.servers[0]) as monitor:
         clock(10.6)
         witness.sees_a_renewal()
         keys = {argv[1] for argv in writes(monitor.seen()) if argv[0] == "SET"}
@@ -667,15 +681,15 @@ def only_the_witness_is_renewed(place: Place, clock: Callable[[float], None]) ->
 @pytest.mark.parametrize("how", ["dropped", "in a cycle", "another of the name"])
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_a_forgotten_lock_is_not_renewed(
-    place: Place, witness: Callable[[], Witness], clock, how: str, thread_local: bool
+    deployment: Deployment, witness: Callable[[], Witness], clock, how: str, thread_local: bool
 ) -> None:
     """No thread may renew it for ever (python-redis-lock 33)."""
-    if place.face == "ReentrantLock":
+    if deployment.lock_type == "ReentrantLock":
         pytest.skip("its lease is the thread's, whatever object it was acquired with")
-    lock: Any = renewed(place, thread_local=thread_local)
-    other = renewed(place, thread_local=thread_local) if how == "another of the name" else None
+    lock: Any = renewed(deployment, thread_local=thread_local)
+    other = renewed(deployment, thread_local=thread_local) if how == "another of the name" else None
     lock.acquire()
-    age(place)
+    age(deployment)
     if how == "in a cycle":
         lock._itself = [lock]
         del lock
@@ -685,13 +699,15 @@ def test_a_forgotten_lock_is_not_renewed(
     second = witness()
     clock(10.6)
     second.sees_a_renewal()
-    assert max(lives(place)) <= 12_000
+    assert max(lives(deployment)) <= 12_000
     if other is not None:
         assert not other.held
         assert not other.acquire(blocking=False)
 
 
-def test_a_reentrant_lock_stays_held_after_its_object_is_garbage_collected(reentrant: Place, clock) -> None:
+def test_a_reentrant_lock_stays_held_after_its_object_is_garbage_collected(
+    reentrant: Deployment, clock
+) -> None:
     """As in Redisson, the thread holds the lock, and any lock object of that name can release it."""
     renewed(reentrant).acquire()
     gc.collect()
@@ -707,24 +723,24 @@ def test_a_reentrant_lock_stays_held_after_its_object_is_garbage_collected(reent
 @pytest.mark.parametrize("kept", [True, False])
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_a_thread_that_has_ended_holds_nothing(
-    place: Place, witness: Callable[[], Witness], clock, kept: bool, thread_local: bool
+    deployment: Deployment, witness: Callable[[], Witness], clock, kept: bool, thread_local: bool
 ) -> None:
     """Not even if its lease is still referenced. Without `thread_local`, the lock object has the lease."""
-    if place.face == "ReentrantLock" and not thread_local:
+    if deployment.lock_type == "ReentrantLock" and not thread_local:
         return
-    lock = renewed(place, thread_local=thread_local)
+    lock = renewed(deployment, thread_local=thread_local)
 
     def work() -> Lease | None:
         lock.acquire()
         return lease_of(lock) if kept else None
 
     lease = InBackground(work).result()
-    age(place)
+    age(deployment)
     second = witness()
     clock(10.6)
     second.sees_a_renewal()
     if thread_local:
-        assert max(lives(place)) <= 12_000
+        assert max(lives(deployment)) <= 12_000
         if lease is not None:
             assert count(lease) == 0
             assert 0 < lease.left() < 20
@@ -733,9 +749,11 @@ def test_a_thread_that_has_ended_holds_nothing(
             assert waiting.result() is True
             assert lease.lost.reason == "it ran out"
     else:
-        eventually(lambda: is_young(place))
+        eventually(lambda: is_young(deployment))
         lock.release()
-        eventually(lambda: [token_on(server) for server in place.servers] == [None] * len(place.servers), 1)
+        eventually(
+            lambda: [token_on(server) for server in deployment.servers] == [None] * len(deployment.servers), 1
+        )
 
 
 # ---- holders that compute ----
@@ -743,17 +761,17 @@ def test_a_thread_that_has_ended_holds_nothing(
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_holder_that_computes_is_renewed(place: Place) -> None:
+def test_a_holder_that_computes_is_renewed(deployment: Deployment) -> None:
     """A separate thread renews the lease, not the loop that does the work (rq 1354)."""
-    with renewed(place, 0.4 * SLACK) as lock:
+    with renewed(deployment, 0.4 * SLACK) as lock:
         lease = lease_of(lock)
         ends = time.monotonic() + 1.2 * SLACK
         while time.monotonic() < ends:
             sum(range(10_000))
         assert lock.held
         assert count(lease) >= 4
-        eventually(lambda: {token_on(server) for server in place.servers} == {lease.token})
-    nothing_left(place.servers)
+        eventually(lambda: {token_on(server) for server in deployment.servers} == {lease.token})
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.timing
@@ -761,8 +779,11 @@ def test_a_holder_that_computes_is_renewed(place: Place) -> None:
 def test_a_native_thread_needs_no_interpreter(valkeys: LocalNodes) -> None:
     """The holder's C call keeps the GIL for longer than a lease, so no other Python thread runs."""
     sleep = ctypes.PyDLL(None).usleep  # a call through PyDLL keeps the GIL
-    for face in FACES:
-        with Place(face, "native", list(valkeys)) as place, renewed(place, 0.4 * SLACK) as lock:
+    for lock_type in LOCK_TYPES:
+        with (
+            Deployment(lock_type, "native", list(valkeys)) as deployment,
+            renewed(deployment, 0.4 * SLACK) as lock,
+        ):
             lease = lease_of(lock)
             for _ in range(3):
                 sleep(int(400_000 * SLACK))

@@ -22,7 +22,7 @@ import redbolt
 from redbolt import Locker, NodesUnavailable, RedLock, ReleaseUnconfirmed, SetupError
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
-from tests.lock.test_interrupts import Interrupt, Place, interrupted, no_token_is_left
+from tests.lock.test_interrupts import Instruction, Interrupt, interrupted, no_token_is_left
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
@@ -76,13 +76,13 @@ class LockerStyle:
     def __init__(
         self,
         urls: Sequence[str],
-        kind: str | None,
+        engine_kind: str | None,
         tries: int = 3,
         delay: float = 0.01,
         node_timeout: float = LIMIT,
     ) -> None:
         client: Any = urls[0] if len(urls) == 1 else urls
-        self.locker = Locker(client, node_timeout=node_timeout, engine=kind)
+        self.locker = Locker(client, node_timeout=node_timeout, engine=engine_kind)
         self._tries, self._delay = tries, delay
 
     def take(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None:
@@ -101,13 +101,13 @@ class ManagerStyle:
     def __init__(
         self,
         urls: Sequence[str],
-        kind: str | None,
+        engine_kind: str | None,
         tries: int = 3,
         delay: float = 0.01,
         node_timeout: float = LIMIT,
     ) -> None:
         self.manager = RedLock(
-            urls, retry_count=tries, retry_delay=delay, node_timeout=node_timeout, engine=kind
+            urls, retry_count=tries, retry_delay=delay, node_timeout=node_timeout, engine=engine_kind
         )
 
     def take(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None:
@@ -146,9 +146,9 @@ def servers(valkeys: LocalNodes, count: int) -> list[LocalNode]:
 
 
 @pytest.fixture
-def locks(style, kind: str, servers: list[LocalNode]) -> Locks:
+def locks(style, engine_kind: str, servers: list[LocalNode]) -> Locks:
     """Locks on these servers."""
-    return style(urls_of(servers), kind)
+    return style(urls_of(servers), engine_kind)
 
 
 def urls_of(servers: Sequence[LocalNode]) -> list[str]:
@@ -200,10 +200,10 @@ def tries_of(node: ScriptedNode) -> int:
 
 
 def test_a_token_can_be_acquired_extended_and_released(
-    style, kind: str, nodes: LocalNodes, count: int
+    style, engine_kind: str, nodes: LocalNodes, count: int
 ) -> None:
     servers = list(nodes)[:count]
-    locks = style(urls_of(servers), kind)
+    locks = style(urls_of(servers), engine_kind)
     token = locks.take("key", 10_000)
     assert isinstance(token, str)
     assert len(bytes.fromhex(token)) == 16
@@ -237,14 +237,14 @@ def test_each_acquire_returns_a_new_token(locks: Locks) -> None:
 
 
 def test_a_held_key_cannot_be_acquired_by_any_client(
-    locks: Locks, servers: list[LocalNode], style, kind
+    locks: Locks, servers: list[LocalNode], style, engine_kind
 ) -> None:
     token = taken(locks, servers)
     before = ends(servers)
-    for other in (locks, style(urls_of(servers), kind, tries=1)):
+    for other in (locks, style(urls_of(servers), engine_kind, tries=1)):
         assert other.take("key", 60_000) is None
     assert ends(servers) == before
-    lock = RedLock(urls_of(servers), "key", engine=kind, node_timeout=LIMIT)
+    lock = RedLock(urls_of(servers), "key", engine=engine_kind, node_timeout=LIMIT)
     assert lock.acquire(blocking=False) is False
     assert locks.give_back("key", token) is True
     assert lock.acquire() is True
@@ -351,12 +351,12 @@ def holding(argv: Argv) -> bytes | None:
 
 @pytest.mark.parametrize(("tries", "delay"), [(1, 60.0), (2, 45.0), (5, 60.0), (3, 0.0)])
 def test_so_many_tries_and_such_pauses(
-    style, kind: str, count: int, pauses: list[float], tries: int, delay: float
+    style, engine_kind: str, count: int, pauses: list[float], tries: int, delay: float
 ) -> None:
     """There is a pause between two tries, and none after the last one."""
     with ExitStack() as stack:
         nodes = [stack.enter_context(ScriptedNode(answer=holding)) for _ in range(count)]
-        locks = style([node.url for node in nodes], kind, tries, delay)
+        locks = style([node.url for node in nodes], engine_kind, tries, delay)
         assert locks.take("key") is None
         eventually(lambda: [tries_of(node) for node in nodes] == [tries] * count)
         assert len(pauses) == (tries - 1 if delay else 0)
@@ -366,11 +366,11 @@ def test_so_many_tries_and_such_pauses(
 
 
 @pytest.mark.parametrize("style_name", STYLES)
-def test_by_default_there_are_three_tries(kind: str, pauses: list[float], style_name: str) -> None:
+def test_by_default_there_are_three_tries(engine_kind: str, pauses: list[float], style_name: str) -> None:
     def take(url: str) -> str | None:
         if style_name == "Locker":
-            return Locker(url, engine=kind).acquire("key")
-        return RedLock([url], engine=kind, node_timeout=LIMIT).lock("key", 30_000)["token"]
+            return Locker(url, engine=engine_kind).acquire("key")
+        return RedLock([url], engine=engine_kind, node_timeout=LIMIT).lock("key", 30_000)["token"]
 
     with ScriptedNode(answer=holding) as taken, ScriptedNode(answer=by_name(SET=error("LOADING"))) as unable:
         assert take(taken.url) is None
@@ -382,7 +382,7 @@ def test_by_default_there_are_three_tries(kind: str, pauses: list[float], style_
     assert delay / 2 < max(pauses) <= delay
 
 
-def test_a_later_try_may_get_it(style, kind: str, count: int, pauses: list[float]) -> None:
+def test_a_later_try_may_get_it(style, engine_kind: str, count: int, pauses: list[float]) -> None:
     """The token of the successful try is returned."""
     with ExitStack() as stack:
         replies = [iter([NIL, NIL, OK]) for _ in range(count)]
@@ -394,7 +394,7 @@ def test_a_later_try_may_get_it(style, kind: str, count: int, pauses: list[float
             )
             for left in replies
         ]
-        token = style([node.url for node in nodes], kind, 3, 10.0).take("key")
+        token = style([node.url for node in nodes], engine_kind, 3, 10.0).take("key")
         assert token is not None
         eventually(lambda: [tries_of(node) for node in nodes] == [3] * count)
         assert {node.received("SET")[-1].argv[2] for node in nodes} == {token.encode()}
@@ -403,12 +403,12 @@ def test_a_later_try_may_get_it(style, kind: str, count: int, pauses: list[float
 
 @pytest.mark.parametrize("foreign", [2, 3])
 def test_a_failed_acquire_leaves_no_token_on_reachable_nodes(
-    style, kind: str, valkeys: LocalNodes, foreign: int
+    style, engine_kind: str, valkeys: LocalNodes, foreign: int
 ) -> None:
     """No token stays on the reachable nodes, and the keys of the other client do not change."""
     servers = list(valkeys)
     holders, free = servers[:foreign], servers[foreign:]
-    locks = style(urls_of(servers), kind, tries=3, delay=0.001)
+    locks = style(urls_of(servers), engine_kind, tries=3, delay=0.001)
     assert locks.give_back("warm up", "token") is False
     for server in holders:
         raw(server, "SET", "key", FOREIGN, "PX", 60_000)
@@ -428,11 +428,11 @@ def test_a_failed_acquire_leaves_no_token_on_reachable_nodes(
 # ---- unreachable nodes ----
 
 
-def test_without_a_minority_everything_works(style, kind: str, valkeys: LocalNodes) -> None:
+def test_without_a_minority_everything_works(style, engine_kind: str, valkeys: LocalNodes) -> None:
     for how in ("kill", "pause"):
         for count, bad in ((3, 1), (5, 2)):
             servers = list(valkeys)[:count]
-            locks = style(urls_of(servers), kind)
+            locks = style(urls_of(servers), engine_kind)
             assert locks.give_back("warm up", "token") is False
             for server in servers[:bad]:
                 getattr(server, how)()
@@ -453,9 +453,9 @@ def test_without_a_minority_everything_works(style, kind: str, valkeys: LocalNod
 
 
 def test_each_call_raises_an_error_without_a_majority(
-    style, kind: str, servers: list[LocalNode], pauses: list[float]
+    style, engine_kind: str, servers: list[LocalNode], pauses: list[float]
 ) -> None:
-    locks = style(urls_of(servers), kind, tries=3, delay=5.0)
+    locks = style(urls_of(servers), engine_kind, tries=3, delay=5.0)
     token = taken(locks, servers)
     bad = len(servers) // 2 + 1
     for server in servers[:bad]:
@@ -474,10 +474,10 @@ def test_each_call_raises_an_error_without_a_majority(
 
 
 def test_an_authentication_error_is_raised_without_a_retry(
-    style, kind: str, servers: list[LocalNode], pauses: list[float]
+    style, engine_kind: str, servers: list[LocalNode], pauses: list[float]
 ) -> None:
     urls = [url.replace("//", "//ann:s3cret@") for url in urls_of(servers)]
-    locks = style(urls, kind, tries=3, delay=5.0)
+    locks = style(urls, engine_kind, tries=3, delay=5.0)
     for verb in (
         lambda: locks.take("key"),
         lambda: locks.prolong("key", "token", 1_000),
@@ -493,10 +493,10 @@ def test_an_authentication_error_is_raised_without_a_retry(
     all_answer(servers, 0, "DBSIZE")
 
 
-def test_an_unconfirmed_release_can_be_repeated(style, kind: str, servers: list[LocalNode]) -> None:
+def test_an_unconfirmed_release_can_be_repeated(style, engine_kind: str, servers: list[LocalNode]) -> None:
     limit = 0.1 * SLACK
-    locks = style(urls_of(servers), kind, node_timeout=limit)
-    token = taken(style(urls_of(servers), kind), servers)
+    locks = style(urls_of(servers), engine_kind, node_timeout=limit)
+    token = taken(style(urls_of(servers), engine_kind), servers)
     with paused(*servers):
         started = time.monotonic()
         with pytest.raises(ReleaseUnconfirmed, match="can be tried again") as caught:
@@ -517,10 +517,10 @@ def test_an_unconfirmed_release_can_be_repeated(style, kind: str, servers: list[
 
 
 def test_an_acquire_without_a_reply_is_undone_when_the_server_resumes(
-    style, kind: str, servers: list[LocalNode]
+    style, engine_kind: str, servers: list[LocalNode]
 ) -> None:
-    locks = style(urls_of(servers), kind, tries=1, node_timeout=0.05 * SLACK)
-    assert style(urls_of(servers), kind).give_back("warm up", "token") is False
+    locks = style(urls_of(servers), engine_kind, tries=1, node_timeout=0.05 * SLACK)
+    assert style(urls_of(servers), engine_kind).give_back("warm up", "token") is False
     with paused(*servers), pytest.raises(NodesUnavailable):
         locks.take("key", 60_000)
     for server in servers:
@@ -530,10 +530,10 @@ def test_an_acquire_without_a_reply_is_undone_when_the_server_resumes(
 
 @pytest.mark.parametrize("gone", [2, 3])
 def test_extend_fails_after_a_majority_of_nodes_lost_the_key(
-    style, kind: str, valkeys: LocalNodes, gone: int
+    style, engine_kind: str, valkeys: LocalNodes, gone: int
 ) -> None:
     servers = list(valkeys)
-    locks = style(urls_of(servers), kind)
+    locks = style(urls_of(servers), engine_kind)
     token = taken(locks, servers)
     for server in servers[:gone]:
         raw(server, "DEL", "key")
@@ -545,13 +545,13 @@ def test_extend_fails_after_a_majority_of_nodes_lost_the_key(
     all_answer(servers, 0, "DBSIZE")
 
 
-def test_extend_returns_false_if_the_reply_arrives_after_the_ttl(style, kind: str, clock) -> None:
+def test_extend_returns_false_if_the_reply_arrives_after_the_ttl(style, engine_kind: str, clock) -> None:
     def late(argv: Argv) -> bytes:
         clock(2)
         return OK
 
     with ScriptedNode(answer=by_name(SET=late, EVAL=b":1\r\n")) as node:
-        locks = style([node.url], kind, node_timeout=60.0)
+        locks = style([node.url], engine_kind, node_timeout=60.0)
         assert locks.prolong("key", "token", 1_000) is False
         eventually(lambda: node.received("EVAL"), what="it is taken back")
         assert node.received("EVAL")[0].argv[2:] == (b"1", b"key", b"token")
@@ -579,8 +579,8 @@ def test_threads_share_one_object_for_many_keys(locks: Locks, servers: list[Loca
     all_answer(servers, 0, "DBSIZE")
 
 
-def test_threads_share_one_object_for_one_key(style, kind: str, servers: list[LocalNode]) -> None:
-    locks = style(urls_of(servers), kind, tries=1_000_000, delay=0.002)
+def test_threads_share_one_object_for_one_key(style, engine_kind: str, servers: list[LocalNode]) -> None:
+    locks = style(urls_of(servers), engine_kind, tries=1_000_000, delay=0.002)
     total, inside = 0, 0
     crowds: list[int] = []
 
@@ -614,7 +614,9 @@ def test_a_thread_can_release_a_token_that_another_thread_acquired(locks: Locks)
 # ---- interrupts ----
 
 
-def places_of(prepare: Callable[[str], Any], verb: Callable[[str, Any], object], most: int) -> list[Place]:
+def places_of(
+    prepare: Callable[[str], Any], verb: Callable[[str, Any], object], most: int
+) -> list[Instruction]:
     """All places that the second call reaches, but at most ``most`` of those inside the pure engine."""
     for number in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         key = f"first {number}"
@@ -631,10 +633,10 @@ def places_of(prepare: Callable[[str], Any], verb: Callable[[str, Any], object],
 @pytest.mark.parametrize("waiting", [False, True])
 @pytest.mark.parametrize("count", [1, 5], indirect=True)
 def test_an_interrupted_acquire_leaves_no_token(
-    style, kind: str, servers: list[LocalNode], waiting: bool
+    style, engine_kind: str, servers: list[LocalNode], waiting: bool
 ) -> None:
     urls = urls_of(servers)
-    locks = style(urls, kind, tries=1_000_000, delay=0.002)
+    locks = style(urls, engine_kind, tries=1_000_000, delay=0.002)
     tokens: list[tuple[str, str | None]] = []
 
     def prepare(key: str) -> None:
@@ -665,11 +667,11 @@ def give_all_back(locks: Locks, tokens: list[tuple[str, str | None]]) -> None:
 @pytest.mark.parametrize("count", [1, 5], indirect=True)
 @pytest.mark.parametrize("verb", ["give_back", "prolong"])
 def test_an_interrupt_at_each_place_of_the_other_verbs(
-    style, kind: str, servers: list[LocalNode], verb: str
+    style, engine_kind: str, servers: list[LocalNode], verb: str
 ) -> None:
     """A release after the interrupt deletes the key."""
     urls = urls_of(servers)
-    locks = style(urls, kind)
+    locks = style(urls, engine_kind)
 
     def prepare(key: str) -> str:
         token = locks.take(key)
@@ -698,9 +700,9 @@ class Struck(BaseException):
 @pytest.mark.parametrize("count", [1, 5], indirect=True)
 @pytest.mark.parametrize("how", ["silent", "taken"])
 def test_an_exception_in_a_signal_handler_ends_acquire_at_once(
-    style, kind: str, servers: list[LocalNode], how: str
+    style, engine_kind: str, servers: list[LocalNode], how: str
 ) -> None:
-    locks = style(urls_of(servers), kind, tries=1_000_000, delay=60.0, node_timeout=30.0)
+    locks = style(urls_of(servers), engine_kind, tries=1_000_000, delay=60.0, node_timeout=30.0)
     assert locks.give_back("warm up", "token") is False
     struck = 0.0
 
@@ -791,8 +793,8 @@ def silent() -> Iterator[ScriptedNode]:
         assert node.peers == []
 
 
-def test_a_key_that_is_none(style, kind: str, silent: ScriptedNode) -> None:
-    locks = style([silent.url], kind)
+def test_a_key_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> None:
+    locks = style([silent.url], engine_kind)
     for name, error_type in NO_NAMES:
         for verb in (
             lambda name: locks.take(name),
@@ -803,20 +805,22 @@ def test_a_key_that_is_none(style, kind: str, silent: ScriptedNode) -> None:
             assert "name" in refused(error_type, locks.prolong, name, "token", 1_000)
 
 
-def test_a_token_that_is_none(style, kind: str, silent: ScriptedNode) -> None:
-    locks = style([silent.url], kind)
+def test_a_token_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> None:
+    locks = style([silent.url], engine_kind)
     for token, error_type in NO_TOKENS:
         assert "token" in refused(error_type, locks.give_back, "key", token)
         assert "token" in refused(error_type, locks.prolong, "key", token, 1_000)
 
 
-def test_a_length_of_time_that_is_none(kind: str, silent: ScriptedNode) -> None:
-    locker = Locker(silent.url, engine=kind)
+def test_a_length_of_time_that_is_none(engine_kind: str, silent: ScriptedNode) -> None:
+    locker = Locker(silent.url, engine=engine_kind)
     for value, error_type in NO_SECONDS:
         assert "timeout" in refused(error_type, locker.acquire, "key", value)
         assert "timeout" in refused(error_type, locker.acquire, "key", timeout=value)
         assert "seconds" in refused(error_type, locker.extend, "key", "token", value)
-        assert "node_timeout" in refused(error_type, Locker, silent.url, node_timeout=value, engine=kind)
+        assert "node_timeout" in refused(
+            error_type, Locker, silent.url, node_timeout=value, engine=engine_kind
+        )
     nothing: Any
     for nothing in (None, {}):
         refused(TypeError, locker.acquire, "key", nothing)
@@ -826,8 +830,8 @@ def test_a_length_of_time_that_is_none(kind: str, silent: ScriptedNode) -> None:
         assert "no validity" in refused(ValueError, locker.extend, "key", "token", short)
 
 
-def test_numbers_of_tries_and_pauses_that_are_none(kind: str, silent: ScriptedNode) -> None:
-    locker = Locker(silent.url, engine=kind)
+def test_numbers_of_tries_and_pauses_that_are_none(engine_kind: str, silent: ScriptedNode) -> None:
+    locker = Locker(silent.url, engine=engine_kind)
     value: Any
     error_type: type[Exception]
     for value, error_type in NO_COUNTS:
@@ -854,8 +858,8 @@ def test_arguments_of_the_constructor_that_are_none(silent: ScriptedNode) -> Non
     refused(ValueError, Locker, "http://127.0.0.1")
 
 
-def test_a_prefix_and_a_key_that_are_too_long_together(kind: str, silent: ScriptedNode) -> None:
-    locker = Locker(silent.url, prefix="x" * 40_000, engine=kind)
+def test_a_prefix_and_a_key_that_are_too_long_together(engine_kind: str, silent: ScriptedNode) -> None:
+    locker = Locker(silent.url, prefix="x" * 40_000, engine=engine_kind)
     for verb in (
         lambda key: locker.acquire(key),
         lambda key: locker.release(key, "token"),
@@ -864,8 +868,8 @@ def test_a_prefix_and_a_key_that_are_too_long_together(kind: str, silent: Script
         assert "prefix and name" in refused(ValueError, verb, "x" * 40_000)
 
 
-def test_there_are_no_further_arguments(kind: str, silent: ScriptedNode) -> None:
-    locker: Any = Locker(silent.url, engine=kind)
+def test_there_are_no_further_arguments(engine_kind: str, silent: ScriptedNode) -> None:
+    locker: Any = Locker(silent.url, engine=engine_kind)
     refused(TypeError, locker.acquire)
     refused(TypeError, locker.acquire, "key", 30, 3, 0.1, True)
     refused(TypeError, locker.acquire, "key", ttl=30)
@@ -888,11 +892,11 @@ def test_the_documented_defaults() -> None:
     assert defaults(Locker.__init__) == of_all
 
 
-def test_client_may_be_anything_that_names_a_node(kind: str, valkeys: LocalNodes) -> None:
+def test_client_may_be_anything_that_names_a_node(engine_kind: str, valkeys: LocalNodes) -> None:
     first, *others = valkeys
     with redis.Redis.from_url(first.url) as client:
         for one in (first.url, redbolt.Node.from_url(first.url), client, [first.url], (client,)):
-            locker = Locker(one, node_timeout=LIMIT, engine=kind)
+            locker = Locker(one, node_timeout=LIMIT, engine=engine_kind)
             assert [node.address for node in locker.nodes] == [f"127.0.0.1:{first.port}"]
             token = locker.acquire("key")
             assert token is not None
@@ -901,7 +905,7 @@ def test_client_may_be_anything_that_names_a_node(kind: str, valkeys: LocalNodes
     assert [raw(server, "DBSIZE") for server in others] == [0] * 4
 
 
-def test_clients_may_be_any_iterable_of_nodes(kind: str, valkeys: LocalNodes) -> None:
+def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNodes) -> None:
     servers = list(valkeys)[:3]
     many: Any
     for many in (
@@ -910,7 +914,7 @@ def test_clients_may_be_any_iterable_of_nodes(kind: str, valkeys: LocalNodes) ->
         (url for url in urls_of(servers)),
         [servers[0].url, redbolt.Node.from_url(servers[1].url), redis.Redis.from_url(servers[2].url)],
     ):
-        locker = Locker(many, node_timeout=LIMIT, engine=kind)
+        locker = Locker(many, node_timeout=LIMIT, engine=engine_kind)
         assert [node.port for node in locker.nodes] == [server.port for server in servers]
         token = locker.acquire("key")
         assert token is not None
@@ -919,9 +923,9 @@ def test_clients_may_be_any_iterable_of_nodes(kind: str, valkeys: LocalNodes) ->
         all_answer(servers, 0, "DBSIZE")
 
 
-def test_prefix_stands_before_every_key(kind: str, valkey: LocalNode) -> None:
+def test_prefix_stands_before_every_key(engine_kind: str, valkey: LocalNode) -> None:
     for prefix in ("locks:", b"\xff:"):
-        locker = Locker(valkey.url, prefix=prefix, engine=kind)
+        locker = Locker(valkey.url, prefix=prefix, engine=engine_kind)
         token = locker.acquire("key")
         assert token is not None
         head = prefix if isinstance(prefix, bytes) else prefix.encode()
@@ -935,9 +939,9 @@ def test_prefix_stands_before_every_key(kind: str, valkey: LocalNode) -> None:
 
 @pytest.mark.parametrize("limit", [0.05, 0.3])
 def test_node_timeout_bounds_how_long_a_node_is_waited_for(
-    kind: str, valkey: LocalNode, limit: float
+    engine_kind: str, valkey: LocalNode, limit: float
 ) -> None:
-    locker = Locker(valkey.url, node_timeout=limit, engine=kind)
+    locker = Locker(valkey.url, node_timeout=limit, engine=engine_kind)
     with paused(valkey):
         started = time.monotonic()
         with pytest.raises(NodesUnavailable, match=f"within {limit * 1000:.0f} ms"):
@@ -950,12 +954,14 @@ def test_node_timeout_bounds_how_long_a_node_is_waited_for(
     [("", False, "1000"), ("?socket_timeout=0.1", False, "100"), ("?socket_timeout=0.1", True, "1000")],
 )
 def test_node_timeout_is_by_default_that_of_lock_and_redlock(
-    kind: str, valkey: LocalNode, clock, query: str, several: bool, told: str
+    engine_kind: str, valkey: LocalNode, clock, query: str, several: bool, told: str
 ) -> None:
     with FaultProxy(valkey) as proxy:
         proxy.hold()
         url = f"{proxy.url}{query}"
-        waiting = InBackground(lambda: Locker([url] if several else url, engine=kind).acquire("key", 30, 1))
+        waiting = InBackground(
+            lambda: Locker([url] if several else url, engine=engine_kind).acquire("key", 30, 1)
+        )
         eventually(lambda: proxy.bytes_up > 0 or not waiting.is_alive())
         clock(5)
         with pytest.raises(NodesUnavailable, match=f"within {told} ms"):
@@ -964,14 +970,14 @@ def test_node_timeout_is_by_default_that_of_lock_and_redlock(
         redbolt.close()
 
 
-def test_the_engine_argument_selects_the_engine(kind: str, valkey: LocalNode) -> None:
-    locker = Locker(valkey.url, engine=kind)
-    assert locker._engine.kind == kind
+def test_the_engine_argument_selects_the_engine(engine_kind: str, valkey: LocalNode) -> None:
+    locker = Locker(valkey.url, engine=engine_kind)
+    assert locker._engine.kind == engine_kind
 
 
-def test_the_timeout_argument_is_the_ttl_in_seconds(kind: str) -> None:
+def test_the_timeout_argument_is_the_ttl_in_seconds(engine_kind: str) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
-        locker = Locker(node.url, engine=kind)
+        locker = Locker(node.url, engine=engine_kind)
         assert locker.acquire("key") is not None
         assert locker.acquire("key", 0.7) is not None
         assert locker.acquire("key", timeout=1.0001) is not None
@@ -983,9 +989,11 @@ def test_the_timeout_argument_is_the_ttl_in_seconds(kind: str) -> None:
     assert sent[4] == (b"SET", b"key", b"token", b"IFEQ", b"token", b"PX", b"5000")
 
 
-def test_acquire_uses_its_retry_times_and_retry_delay_arguments(kind: str, pauses: list[float]) -> None:
+def test_acquire_uses_its_retry_times_and_retry_delay_arguments(
+    engine_kind: str, pauses: list[float]
+) -> None:
     with ScriptedNode(answer=holding) as node:
-        locker = Locker(node.url, engine=kind)
+        locker = Locker(node.url, engine=engine_kind)
         assert locker.acquire("key", 30, 4, 7.0) is None
         assert tries_of(node) == 4
         assert len(pauses) == 3
@@ -999,9 +1007,9 @@ def test_a_repr_names_the_nodes_and_no_secret(silent: ScriptedNode) -> None:
     assert text == f"<Locker on 127.0.0.1:{silent.port}>"
 
 
-def test_threads_that_wait_get_it_one_after_the_other(kind: str, valkey: LocalNode) -> None:
+def test_threads_that_wait_get_it_one_after_the_other(engine_kind: str, valkey: LocalNode) -> None:
     """A waiting acquire gets the lock when the holder releases it."""
-    locker = Locker(valkey.url, engine=kind)
+    locker = Locker(valkey.url, engine=engine_kind)
     token = locker.acquire("key")
     assert token is not None
     raw(valkey, "CONFIG", "RESETSTAT")

@@ -20,7 +20,7 @@ THEIRS = valkey.exceptions
 Valkey, AsyncValkey = valkey.Valkey, valkey.asyncio.Valkey
 
 
-def test_a_valkey_client_gets_errors_of_its_library(kind: str, valkey: LocalNode) -> None:
+def test_a_valkey_client_gets_errors_of_its_library(engine_kind: str, valkey: LocalNode) -> None:
     client = Valkey.from_url(valkey.url)
     for make in (
         redbolt.Lock,
@@ -28,32 +28,34 @@ def test_a_valkey_client_gets_errors_of_its_library(kind: str, valkey: LocalNode
         lambda client, *a, **o: redbolt.RedLock([client], *a, **o),
     ):
         with pytest.raises(THEIRS.LockNotOwnedError):
-            make(client, "name", engine=kind).release()
+            make(client, "name", engine=engine_kind).release()
     valkey.kill()
     with pytest.raises(THEIRS.ConnectionError):
-        redbolt.Locker(client, engine=kind).acquire("name", retry_times=1)
+        redbolt.Locker(client, engine=engine_kind).acquire("name", retry_times=1)
 
 
 @in_loop
-async def test_a_valkey_client_gets_errors_of_its_library_for_tasks(kind: str, valkey: LocalNode) -> None:
+async def test_a_valkey_client_gets_errors_of_its_library_for_tasks(
+    engine_kind: str, valkey: LocalNode
+) -> None:
     client = AsyncValkey.from_url(valkey.url)
     with pytest.raises(THEIRS.LockNotOwnedError):
-        await redbolt.asyncio.Lock(client, "name", engine=kind).release()
+        await redbolt.asyncio.Lock(client, "name", engine=engine_kind).release()
     valkey.kill()
     with pytest.raises(THEIRS.ConnectionError):
-        await redbolt.asyncio.Locker(client, engine=kind).acquire("name", retry_times=1)
+        await redbolt.asyncio.Locker(client, engine=engine_kind).acquire("name", retry_times=1)
     await client.aclose()
 
 
-@pytest.mark.parametrize("face", [redbolt, redbolt.asyncio], ids=lambda face: face.__name__)
-def test_a_client_that_changes_keys_is_refused(face: Any) -> None:
-    client = prefix_commands(redis.Redis if face is redbolt else redis.asyncio.Redis)()
+@pytest.mark.parametrize("lock_type", [redbolt, redbolt.asyncio], ids=lambda lock_type: lock_type.__name__)
+def test_a_client_that_changes_keys_is_refused(lock_type: Any) -> None:
+    client = prefix_commands(redis.Redis if lock_type is redbolt else redis.asyncio.Redis)()
     calls: list[Any] = [
-        lambda prefix: face.Lock(client, "name", prefix=prefix),
-        lambda prefix: face.ReentrantLock(client, "name", prefix=prefix),
-        lambda prefix: face.RedLock([client, "redis://127.0.0.1:2"], "name", prefix=prefix),
-        lambda prefix: face.Locker(client, prefix=prefix)._acquire_arguments("name", 5, 1, 0),
-        lambda prefix: face.RedLock([client], prefix=prefix)._resource("name"),
+        lambda prefix: lock_type.Lock(client, "name", prefix=prefix),
+        lambda prefix: lock_type.ReentrantLock(client, "name", prefix=prefix),
+        lambda prefix: lock_type.RedLock([client, "redis://127.0.0.1:2"], "name", prefix=prefix),
+        lambda prefix: lock_type.Locker(client, prefix=prefix)._acquire_arguments("name", 5, 1, 0),
+        lambda prefix: lock_type.RedLock([client], prefix=prefix)._resource("name"),
     ]
     for call in calls:
         with pytest.raises(ValueError, match="prefix='tenant1:'"):
@@ -62,9 +64,9 @@ def test_a_client_that_changes_keys_is_refused(face: Any) -> None:
 
 
 def test_a_client_with_a_prefix_and_a_lock_with_the_same_exclude_one_another(
-    kind: str, valkey: LocalNode
+    engine_kind: str, valkey: LocalNode
 ) -> None:
     with prefix_commands(redis.Redis).from_url(valkey.url) as client:
-        with redbolt.Lock(client, "name", prefix="tenant1:", engine=kind):
+        with redbolt.Lock(client, "name", prefix="tenant1:", engine=engine_kind):
             assert raw(valkey, "EXISTS", "tenant1:name")
             assert not client.lock("name").acquire(blocking=False)

@@ -25,14 +25,14 @@ How = Literal["silence", "reset"]
 class Wire:
     """A lock on one server or five, each behind a proxy."""
 
-    def __init__(self, nodes: LocalNodes, count: int, kind: str, way: str) -> None:
+    def __init__(self, nodes: LocalNodes, count: int, engine_kind: str, api: str) -> None:
         self._stack = ExitStack()
         self.nodes = list(nodes)[:count]
         self.proxies = [self._stack.enter_context(FaultProxy(node)) for node in self.nodes]
-        self._desk = LoopThread() if way == "tasks" else None
+        self._desk = LoopThread() if api == "tasks" else None
         if self._desk is not None:
             self._stack.callback(self._desk.close)
-        self._kind = kind
+        self._kind = engine_kind
 
     def lock(self, **options: Any) -> Any:
         faces: Any = redbolt if self._desk is None else redbolt.asyncio
@@ -72,14 +72,14 @@ class Wire:
 
 
 @pytest.fixture(params=["threads", "tasks"])
-def way(request: pytest.FixtureRequest) -> str:
+def api(request: pytest.FixtureRequest) -> str:
     name: str = request.param
     return name
 
 
 @pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
-def wire(request: pytest.FixtureRequest, kind: str, way: str, nodes: LocalNodes) -> Iterator[Wire]:
-    made = Wire(nodes, request.param, kind, way)
+def wire(request: pytest.FixtureRequest, engine_kind: str, api: str, nodes: LocalNodes) -> Iterator[Wire]:
+    made = Wire(nodes, request.param, engine_kind, api)
     try:
         with made.lock(node_timeout=PATIENT):
             pass

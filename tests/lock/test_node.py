@@ -259,13 +259,13 @@ def test_addresses() -> None:
     assert Node(path="/run/v.sock").address == "unix:/run/v.sock"
 
 
-def test_locks_on_equal_nodes_share_their_connections(kind: str, valkey: LocalNode) -> None:
+def test_locks_on_equal_nodes_share_their_connections(engine_kind: str, valkey: LocalNode) -> None:
     def connected() -> int:
         return int(raw(valkey, "INFO", "clients")["connected_clients"])
 
     before = connected()
     for i in range(5):
-        with Lock(Node(valkey.host, valkey.port), f"name {i}", engine=kind):
+        with Lock(Node(valkey.host, valkey.port), f"name {i}", engine=engine_kind):
             pass
     assert connected() == before + 1
 
@@ -273,49 +273,55 @@ def test_locks_on_equal_nodes_share_their_connections(kind: str, valkey: LocalNo
 # ---- real servers ----
 
 
-def test_a_unix_socket(kind: str, nodes: LocalNodes) -> None:
-    with Lock(nodes[0].unix_url, "name", engine=kind):
+def test_a_unix_socket(engine_kind: str, nodes: LocalNodes) -> None:
+    with Lock(nodes[0].unix_url, "name", engine=engine_kind):
         assert raw(nodes[0], "EXISTS", "name") == 1
         assert nodes[0].unix_path.encode() in raw(nodes[0].url, "CLIENT", "LIST")
-    cycle(Lock(nodes[0].unix_url, "name", engine=kind))
-    cycle(RedLock([node.unix_url for node in nodes], "name", engine=kind, node_timeout=PATIENT))
+    cycle(Lock(nodes[0].unix_url, "name", engine=engine_kind))
+    cycle(RedLock([node.unix_url for node in nodes], "name", engine=engine_kind, node_timeout=PATIENT))
     mixed = [node.unix_url if i % 2 else node.url for i, node in enumerate(nodes)]
-    cycle(RedLock(mixed, "name", engine=kind, node_timeout=PATIENT))
+    cycle(RedLock(mixed, "name", engine=engine_kind, node_timeout=PATIENT))
 
 
-def test_databases_are_apart(kind: str, node: LocalNode) -> None:
-    with Lock(f"{node.url}/3", "name", engine=kind) as lock:
+def test_databases_are_apart(engine_kind: str, node: LocalNode) -> None:
+    with Lock(f"{node.url}/3", "name", engine=engine_kind) as lock:
         assert raw(f"{node.url}/3", "EXISTS", "name") == 1
         assert raw(node, "EXISTS", "name") == 0
-        with Lock(node.url, "name", engine=kind):
+        with Lock(node.url, "name", engine=engine_kind):
             assert lock.owned()
-    cycle(Lock(redis.Redis(port=node.port, db=5), "name", engine=kind))
-    cycle(Lock(f"{node.unix_url}?db=7", "name", engine=kind))
+    cycle(Lock(redis.Redis(port=node.port, db=5), "name", engine=engine_kind))
+    cycle(Lock(f"{node.unix_url}?db=7", "name", engine=engine_kind))
 
 
-def test_a_name_that_must_be_resolved(kind: str, valkey: LocalNode) -> None:
-    cycle(Lock(f"redis://localhost:{valkey.port}", "name", engine=kind))
+def test_a_name_that_must_be_resolved(engine_kind: str, valkey: LocalNode) -> None:
+    cycle(Lock(f"redis://localhost:{valkey.port}", "name", engine=engine_kind))
 
 
-def test_an_unknown_host_name_raises_nodes_unavailable(kind: str) -> None:
-    lock = Lock("redis://no-such-host.invalid", "name", engine=kind, node_timeout=0.5)
+def test_an_unknown_host_name_raises_nodes_unavailable(engine_kind: str) -> None:
+    lock = Lock("redis://no-such-host.invalid", "name", engine=engine_kind, node_timeout=0.5)
     with pytest.raises(redbolt.NodesUnavailable, match=r"no-such-host\.invalid:6379"):
         lock.acquire(blocking=False)
 
 
-def test_a_password(kind: str, guarded: LocalNode) -> None:
+def test_a_password(engine_kind: str, guarded: LocalNode) -> None:
     assert "w%2Frd" in guarded.url
-    cycle(Lock(guarded.url, "name", engine=kind))
-    cycle(Lock(guarded.unix_url, "name", engine=kind))
-    cycle(Lock(Node(guarded.host, guarded.port, password=SECRET), "name", engine=kind))
-    cycle(Lock(Node(guarded.host, guarded.port, username="default", password=SECRET), "name", engine=kind))
+    cycle(Lock(guarded.url, "name", engine=engine_kind))
+    cycle(Lock(guarded.unix_url, "name", engine=engine_kind))
+    cycle(Lock(Node(guarded.host, guarded.port, password=SECRET), "name", engine=engine_kind))
+    cycle(
+        Lock(
+            Node(guarded.host, guarded.port, username="default", password=SECRET), "name", engine=engine_kind
+        )
+    )
     with redis.Redis(guarded.host, guarded.port, password=SECRET, db=1) as client:
-        cycle(Lock(client, "name", engine=kind))
+        cycle(Lock(client, "name", engine=engine_kind))
 
 
-def test_a_user_with_the_rights_that_a_lock_needs(kind: str, guarded: LocalNode) -> None:
-    cycle(Lock(f"redis://ann:hers@{guarded.host}:{guarded.port}", "ann:name", engine=kind))
-    cycle(Lock(f"redis://ann:hers@{guarded.host}:{guarded.port}/1", "name", prefix="ann:", engine=kind))
+def test_a_user_with_the_rights_that_a_lock_needs(engine_kind: str, guarded: LocalNode) -> None:
+    cycle(Lock(f"redis://ann:hers@{guarded.host}:{guarded.port}", "ann:name", engine=engine_kind))
+    cycle(
+        Lock(f"redis://ann:hers@{guarded.host}:{guarded.port}/1", "name", prefix="ann:", engine=engine_kind)
+    )
 
 
 @pytest.mark.parametrize(
@@ -328,8 +334,10 @@ def test_a_user_with_the_rights_that_a_lock_needs(kind: str, guarded: LocalNode)
         ("ann:hers@", "name"),
     ],
 )
-def test_credentials_that_do_not_suffice(kind: str, guarded: LocalNode, credentials: str, name: str) -> None:
-    lock = Lock(f"redis://{credentials}{guarded.host}:{guarded.port}", name, engine=kind)
+def test_credentials_that_do_not_suffice(
+    engine_kind: str, guarded: LocalNode, credentials: str, name: str
+) -> None:
+    lock = Lock(f"redis://{credentials}{guarded.host}:{guarded.port}", name, engine=engine_kind)
     for options in ({}, {"blocking": False}, {"blocking_timeout": 5}):
         with pytest.raises(SetupError) as caught:
             lock.acquire(**options)  # at once, also if it could wait: waiting does not help
@@ -341,23 +349,28 @@ def test_credentials_that_do_not_suffice(kind: str, guarded: LocalNode, credenti
     assert raw(guarded, "EXISTS", name) == 0
 
 
-def test_a_database_that_does_not_exist(kind: str, valkey: LocalNode) -> None:
+def test_a_database_that_does_not_exist(engine_kind: str, valkey: LocalNode) -> None:
     with pytest.raises(SetupError, match="DB index is out of range"):
-        Lock(f"{valkey.url}/4000", "name", engine=kind).acquire()
+        Lock(f"{valkey.url}/4000", "name", engine=engine_kind).acquire()
     assert raw(valkey, "DBSIZE") == 0
 
 
-def test_a_password_for_a_server_that_wants_none(kind: str, valkey: LocalNode) -> None:
+def test_a_password_for_a_server_that_wants_none(engine_kind: str, valkey: LocalNode) -> None:
     with pytest.raises(SetupError) as caught:
-        Lock(f"redis://:sesame@{valkey.host}:{valkey.port}", "name", engine=kind).acquire()
+        Lock(f"redis://:sesame@{valkey.host}:{valkey.port}", "name", engine=engine_kind).acquire()
     assert "sesame" not in str(caught.value)
 
 
-def test_no_password_is_ever_shown(kind: str, guarded: LocalNode, caplog: pytest.LogCaptureFixture) -> None:
+def test_no_password_is_ever_shown(
+    engine_kind: str, guarded: LocalNode, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("DEBUG")
     url = guarded.url
     node = Node.from_url(url)
-    lock, redlock = Lock(url, "name", engine=kind), RedLock([url], "name", engine=kind, node_timeout=PATIENT)
+    lock, redlock = (
+        Lock(url, "name", engine=engine_kind),
+        RedLock([url], "name", engine=engine_kind, node_timeout=PATIENT),
+    )
     texts = [repr(node), str(node), node.address, repr(lock), repr(redlock), repr(lock.nodes)]
     lock.acquire()
     texts += [repr(lock.lease), repr(lock.__dict__)]
@@ -373,14 +386,14 @@ def test_no_password_is_ever_shown(kind: str, guarded: LocalNode, caplog: pytest
 
 
 def test_the_wrong_password_on_a_minority_does_no_harm(
-    kind: str, guarded: LocalNode, valkeys: LocalNodes
+    engine_kind: str, guarded: LocalNode, valkeys: LocalNodes
 ) -> None:
     urls = [node.url for node in valkeys][:2]
     cycle(
         RedLock(
             [f"redis://:wrong@{guarded.host}:{guarded.port}", *urls],
             "name",
-            engine=kind,
+            engine=engine_kind,
             node_timeout=PATIENT,
         )
     )
@@ -391,12 +404,12 @@ def test_the_wrong_password_on_a_minority_does_no_harm(
 
 @pytest.mark.parametrize("decode_responses", [False, True])
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_plain_client(kind: str, node: LocalNode, decode_responses: bool, protocol: int) -> None:
+def test_a_plain_client(engine_kind: str, node: LocalNode, decode_responses: bool, protocol: int) -> None:
     with redis.Redis(port=node.port, decode_responses=decode_responses, protocol=protocol) as client:
-        cycle(Lock(client, "name", engine=kind))
+        cycle(Lock(client, "name", engine=engine_kind))
         assert client.connection_pool._in_use_connections == set()
         assert client.connection_pool._available_connections == []  # its connections are not used at all
-        lock = Lock(client, "name", engine=kind)
+        lock = Lock(client, "name", engine=engine_kind)
         assert lock.acquire(token="mine")
         client.get("name")
         lock.release()
@@ -415,16 +428,20 @@ def test_a_plain_client_gives_its_settings(guarded: LocalNode) -> None:
     assert Node.from_client(redis.Redis(connection_pool=pool)) == Node("example.org", 7000)
 
 
-def test_a_client_on_a_unix_socket(kind: str, valkey: LocalNode) -> None:
+def test_a_client_on_a_unix_socket(engine_kind: str, valkey: LocalNode) -> None:
     with redis.Redis(unix_socket_path=valkey.unix_path) as client:
-        cycle(Lock(client, "name", engine=kind))
+        cycle(Lock(client, "name", engine=engine_kind))
 
 
-def test_a_redlock_accepts_a_mix_of_urls_clients_and_nodes(kind: str, valkeys: LocalNodes) -> None:
+def test_a_redlock_accepts_a_mix_of_urls_clients_and_nodes(engine_kind: str, valkeys: LocalNodes) -> None:
     a, b, c = valkeys[0], valkeys[1], valkeys[2]
     with redis.Redis("127.0.0.1", b.port) as client:
         lock = RedLock(
-            (a.url, client, Node(path=c.unix_path)), "name", quorum=3, engine=kind, node_timeout=PATIENT
+            (a.url, client, Node(path=c.unix_path)),
+            "name",
+            quorum=3,
+            engine=engine_kind,
+            node_timeout=PATIENT,
         )
         cycle(lock)
         assert lock.nodes == (Node(a.host, a.port), Node(b.host, b.port), Node(path=c.unix_path))

@@ -90,18 +90,18 @@ class Spot:
     """One server and one kind of engine."""
 
     node: LocalNode
-    kind: str
+    engine_kind: str
 
     def lock(self, name: str | bytes = "name", timeout: float | None = 10, **options: Any) -> ReentrantLock:
         """Make a lock. Each call makes another object."""
-        return ReentrantLock(self.node.url, name, timeout, engine=self.kind, **options)
+        return ReentrantLock(self.node.url, name, timeout, engine=self.engine_kind, **options)
 
     def stranger(
         self, name: str | bytes = "name", timeout: float | None = 10, **options: Any
     ) -> ReentrantLock:
         """A lock of another client on the same server."""
         url = self.node.url.replace("//", "//default@")  # the same user, but named in the URL
-        return ReentrantLock(url, name, timeout, engine=self.kind, **options)
+        return ReentrantLock(url, name, timeout, engine=self.engine_kind, **options)
 
     def ask(self, *argv: str | bytes | int) -> Any:
         """The server's reply to a command."""
@@ -129,15 +129,15 @@ class Spot:
 
 
 @pytest.fixture
-def spot(kind: str, valkey: LocalNode) -> Spot:
+def spot(engine_kind: str, valkey: LocalNode) -> Spot:
     """A Valkey server, for tests that do not depend on the kind of server."""
-    return Spot(valkey, kind)
+    return Spot(valkey, engine_kind)
 
 
 @pytest.fixture
-def any_spot(kind: str, node: LocalNode) -> Spot:
+def any_spot(engine_kind: str, node: LocalNode) -> Spot:
     """Each kind of server in turn."""
-    return Spot(node, kind)
+    return Spot(node, engine_kind)
 
 
 @pytest.fixture
@@ -232,9 +232,9 @@ def test_a_lock_without_timeout_has_a_lease_of_thirty_seconds(spot: Spot) -> Non
 
 
 @pytest.mark.parametrize(("seconds", "ms"), [(0.7, b"700"), (1.0001, b"1001"), (2, b"2000")])
-def test_durations_are_rounded_up_to_whole_milliseconds(kind: str, seconds: float, ms: bytes) -> None:
+def test_durations_are_rounded_up_to_whole_milliseconds(engine_kind: str, seconds: float, ms: bytes) -> None:
     with ScriptedNode(answer=lambda argv: b":1\r\n") as node:
-        lock = ReentrantLock(node.url, "name", seconds, engine=kind)
+        lock = ReentrantLock(node.url, "name", seconds, engine=engine_kind)
         lock.acquire()
         lock.acquire()
         lock.extend(seconds, replace_ttl=True)
@@ -488,7 +488,9 @@ def test_another_client_in_the_same_thread_is_excluded(spot: Spot) -> None:
 
 
 def test_the_two_engines_exclude_one_another(valkey: LocalNode) -> None:
-    native, pure = (ReentrantLock(valkey.url, "name", 10, engine=kind) for kind in ("native", "pure"))
+    native, pure = (
+        ReentrantLock(valkey.url, "name", 10, engine=engine_kind) for engine_kind in ("native", "pure")
+    )
     for holder, other in ((native, pure), (pure, native)):
         with holder:
             assert other.acquire(blocking=False) is False
@@ -499,7 +501,7 @@ def test_the_two_engines_exclude_one_another(valkey: LocalNode) -> None:
 def test_another_process_is_excluded(spot: Spot) -> None:
     command = f"""
 import redbolt
-lock = redbolt.ReentrantLock({spot.node.url!r}, "name", 10, engine={spot.kind!r})
+lock = redbolt.ReentrantLock({spot.node.url!r}, "name", 10, engine={spot.engine_kind!r})
 print(lock.acquire(blocking=False), lock.locked(), lock.hold_count)
 try:
     lock.release()
@@ -536,9 +538,9 @@ def test_a_thread_that_ended_while_it_held_it(spot: Spot) -> None:
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_a_call_that_needs_a_held_lock_sends_nothing_without_it(kind: str, verb: str) -> None:
+def test_a_call_that_needs_a_held_lock_sends_nothing_without_it(engine_kind: str, verb: str) -> None:
     with ScriptedNode() as node:
-        lock = ReentrantLock(node.url, "name", engine=kind)
+        lock = ReentrantLock(node.url, "name", engine=engine_kind)
         with pytest.raises(LockNotOwned, match="not held by this caller") as caught:
             VERBS[verb](lock)
         assert type(caught.value) is LockNotOwned
@@ -973,7 +975,7 @@ def test_waiting_for_a_key_that_holds_a_string_logs_a_warning(
 
 def test_a_plain_lock_of_the_same_name_and_this_one_exclude_each_other(any_spot: Spot) -> None:
     ours = any_spot.lock()
-    plain = redbolt.Lock(any_spot.node.url, "name", 10, engine=any_spot.kind)
+    plain = redbolt.Lock(any_spot.node.url, "name", 10, engine=any_spot.engine_kind)
     with plain:
         assert plain.lease is not None
         assert ours.acquire(blocking=False) is False
@@ -985,7 +987,7 @@ def test_a_plain_lock_of_the_same_name_and_this_one_exclude_each_other(any_spot:
         assert plain.locked()
         assert any_spot.holders() == {owner_of(ours): b"2"}
         with pytest.raises(LockTimeout, match="its key holds a hash"):
-            with redbolt.Lock(any_spot.node.url, "name", 10, 0.01, True, 0.02, engine=any_spot.kind):
+            with redbolt.Lock(any_spot.node.url, "name", 10, 0.01, True, 0.02, engine=any_spot.engine_kind):
                 pytest.fail("this block must not run")
     assert any_spot.locks() == []
 
@@ -1058,10 +1060,12 @@ def test_acquire_fails_if_its_token_already_owns_the_key(spot: Spot) -> None:
         ({"engine": "other"}, ValueError, "no engine"),
     ],
 )
-def test_arguments_that_cannot_work(kind: str, arguments: dict[str, Any], error: Any, said: str) -> None:
+def test_arguments_that_cannot_work(
+    engine_kind: str, arguments: dict[str, Any], error: Any, said: str
+) -> None:
     with ScriptedNode() as node:
         with pytest.raises(error, match=said):
-            ReentrantLock(node.url, **({"name": "name", "engine": kind} | arguments))
+            ReentrantLock(node.url, **({"name": "name", "engine": engine_kind} | arguments))
         assert node.peers == []
 
 

@@ -23,7 +23,7 @@ import redbolt
 from redbolt import LockLost, LockNotOwned, NodesUnavailable, ReentrantLock, ReleaseUnconfirmed, SetupError
 from redbolt._lock.sync import SyncLock
 from redbolt.local import LocalNode
-from tests.lock.test_interrupts import Interrupt, Place, interrupted
+from tests.lock.test_interrupts import Instruction, Interrupt, interrupted
 from tests.lock.test_reentrant import Ear, Spot, owner_of
 from tests.programs import main
 from tests.programs.forks import fork, result
@@ -42,15 +42,15 @@ LATCHES = "redisson_unlock_latch:*"
 
 
 @pytest.fixture
-def spot(kind: str, valkey: LocalNode) -> Spot:
+def spot(engine_kind: str, valkey: LocalNode) -> Spot:
     """A Valkey server, for tests that do not depend on the kind of server."""
-    return Spot(valkey, kind)
+    return Spot(valkey, engine_kind)
 
 
 @pytest.fixture
-def any_spot(kind: str, node: LocalNode) -> Spot:
+def any_spot(engine_kind: str, node: LocalNode) -> Spot:
     """Each kind of server in turn."""
-    return Spot(node, kind)
+    return Spot(node, engine_kind)
 
 
 @pytest.fixture
@@ -92,9 +92,9 @@ def background() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-def through(url: str, kind: str, timeout: float = 10, **options: Any) -> ReentrantLock:
+def through(url: str, engine_kind: str, timeout: float = 10, **options: Any) -> ReentrantLock:
     """A lock on this URL, with the node timeout `T` and a short pause between tries."""
-    given: dict[str, Any] = {"node_timeout": T, "sleep": 0.01, "engine": kind} | options
+    given: dict[str, Any] = {"node_timeout": T, "sleep": 0.01, "engine": engine_kind} | options
     return ReentrantLock(url, "name", timeout, **given)
 
 
@@ -159,7 +159,7 @@ def struck(spot: Spot, fault: str) -> Iterator[Bad]:
 @pytest.mark.parametrize("fault", SILENT)
 def test_a_failed_acquire_leaves_no_key(spot: Spot, fault: str) -> None:
     with struck(spot, fault) as bad:
-        lock = through(bad.url, spot.kind)
+        lock = through(bad.url, spot.engine_kind)
         lock.acquire()
         lock.release()
         bad.strike()
@@ -180,7 +180,7 @@ def test_a_failed_acquire_leaves_no_key(spot: Spot, fault: str) -> None:
 @pytest.mark.parametrize("fault", ["sliced", "emptied"])
 def test_slow_replies_and_a_server_restart_do_not_fail_an_acquire(spot: Spot, fault: str) -> None:
     with struck(spot, fault) as bad:
-        lock = through(bad.url, spot.kind, node_timeout=5)
+        lock = through(bad.url, spot.engine_kind, node_timeout=5)
         lock.acquire()
         lock.release()
         bad.strike()
@@ -196,7 +196,7 @@ def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
     any_spot: Spot, any_ear: Ear
 ) -> None:
     """The undo publishes a message, so that clients which saw the lock as taken try again."""
-    lock = through(any_spot.node.url, any_spot.kind, node_timeout=BRIEF)
+    lock = through(any_spot.node.url, any_spot.engine_kind, node_timeout=BRIEF)
     warm(lock)
     hears(any_ear, b"0")
     for _ in range(3):
@@ -212,7 +212,7 @@ def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
 def test_an_acquire_whose_reply_is_lost_is_undone(
     spot: Spot, proxy: FaultProxy, ear: Ear, monitor: Monitor, then: Any
 ) -> None:
-    lock = through(proxy.url, spot.kind)
+    lock = through(proxy.url, spot.engine_kind)
     warm(lock)
     hears(ear, b"0")
     monitor.seen()
@@ -234,7 +234,7 @@ def test_a_waiting_acquire_succeeds_after_the_server_recovers(
     spot: Spot, fault: str, background: ThreadPoolExecutor
 ) -> None:
     with struck(spot, fault) as bad:
-        lock = through(bad.url, spot.kind, node_timeout=BRIEF)
+        lock = through(bad.url, spot.engine_kind, node_timeout=BRIEF)
         warm(lock)
         bad.strike()
 
@@ -255,9 +255,9 @@ def test_a_waiting_acquire_succeeds_after_the_server_recovers(
 def test_a_waiting_acquire_without_a_server_ends_with_its_time(spot: Spot) -> None:
     spot.node.kill()
     with within(0.2 + T + E), pytest.raises(NodesUnavailable):
-        through(spot.node.url, spot.kind).acquire(blocking_timeout=0.2)
+        through(spot.node.url, spot.engine_kind).acquire(blocking_timeout=0.2)
     with within(0.2 + T + E), pytest.raises(NodesUnavailable):
-        through(spot.node.url, spot.kind, 0.2).acquire()
+        through(spot.node.url, spot.engine_kind, 0.2).acquire()
 
 
 # ---- while it is held ----
@@ -268,7 +268,10 @@ def test_a_waiting_acquire_without_a_server_ends_with_its_time(spot: Spot) -> No
 @pytest.mark.parametrize("inside", [False, True])
 def test_a_reentry_that_cannot_be_answered_changes_no_count(spot: Spot, fault: str, inside: bool) -> None:
     with struck(spot, fault) as bad:
-        lock, shorter = through(bad.url, spot.kind, 20), through(bad.url, spot.kind, 10, blocking=False)
+        lock, shorter = (
+            through(bad.url, spot.engine_kind, 20),
+            through(bad.url, spot.engine_kind, 10, blocking=False),
+        )
         lock.acquire()
         lock.acquire()
         owner = owner_of(lock)
@@ -299,7 +302,7 @@ def test_a_reentry_that_cannot_be_answered_changes_no_count(spot: Spot, fault: s
 @pytest.mark.parametrize("fault", KEEPING)
 def test_a_reentry_is_repeated_within_its_time(spot: Spot, fault: str) -> None:
     with struck(spot, fault) as bad, ThreadPoolExecutor(1) as pool:
-        lock = through(bad.url, spot.kind, 20, node_timeout=BRIEF)
+        lock = through(bad.url, spot.engine_kind, 20, node_timeout=BRIEF)
         warm(lock)
         lock.acquire()
         owner = owner_of(lock)
@@ -322,11 +325,11 @@ def test_a_reentry_is_repeated_within_its_time(spot: Spot, fault: str) -> None:
 @pytest.mark.timing
 @pytest.mark.parametrize("bound", ["time", "tries"])
 def test_a_reentry_gives_up_in_time(spot: Spot, bound: str) -> None:
-    lock = through(spot.node.url, spot.kind, 20)
+    lock = through(spot.node.url, spot.engine_kind, 20)
     lock.acquire()
     spot.node.kill()
     retry = redbolt.Retry(count=3, delay=0.05)
-    other = through(spot.node.url, spot.kind, 20, retry=retry if bound == "tries" else None)
+    other = through(spot.node.url, spot.engine_kind, 20, retry=retry if bound == "tries" else None)
     with within(0.2 + T + E), pytest.raises(NodesUnavailable, match="cannot acquire"):
         other.acquire(blocking_timeout=0.2 if bound == "time" else None)
     assert lock.hold_count == 1
@@ -338,7 +341,7 @@ def test_a_reentry_that_the_lease_does_not_live_to_see(
     spot: Spot, clock: Callable[[float], None], background: ThreadPoolExecutor
 ) -> None:
     """After the end of the lease, the call is an ordinary acquire."""
-    lock = through(spot.node.url, spot.kind, 5)
+    lock = through(spot.node.url, spot.engine_kind, 5)
     lock.acquire()
     spot.node.kill()
     clock(5 - 0.3)
@@ -351,7 +354,7 @@ def test_a_reentry_that_the_lease_does_not_live_to_see(
 @pytest.mark.parametrize("fault", SILENT)
 def test_a_partial_release_needs_no_answer(spot: Spot, fault: str) -> None:
     with struck(spot, fault) as bad:
-        lock, shorter = through(bad.url, spot.kind, 20), through(bad.url, spot.kind, 10)
+        lock, shorter = through(bad.url, spot.engine_kind, 20), through(bad.url, spot.engine_kind, 10)
         lock.acquire()
         lock.acquire()
         lock.acquire()
@@ -376,7 +379,7 @@ def test_a_partial_release_needs_no_answer(spot: Spot, fault: str) -> None:
 
 
 def test_the_block_of_a_partial_release_ends_well_without_a_server(spot: Spot) -> None:
-    lock = through(spot.node.url, spot.kind, 20, node_timeout=BRIEF)
+    lock = through(spot.node.url, spot.engine_kind, 20, node_timeout=BRIEF)
     with pytest.raises(ReleaseUnconfirmed):
         with lock:
             with lock:
@@ -388,7 +391,7 @@ def test_the_block_of_a_partial_release_ends_well_without_a_server(spot: Spot) -
 @pytest.mark.parametrize("fault", SILENT)
 def test_a_release_that_cannot_be_answered_can_be_repeated(spot: Spot, ear: Ear, fault: str) -> None:
     with struck(spot, fault) as bad:
-        lock = through(bad.url, spot.kind, 20)
+        lock = through(bad.url, spot.engine_kind, 20)
         lock.acquire()
         bad.strike()
         for _ in range(2 if fault in ("paused", "killed", "partitioned", "refused") else 1):
@@ -417,7 +420,7 @@ def test_a_release_whose_reply_was_lost_is_answered_by_its_latch(
     spot: Spot, proxy: FaultProxy, ear: Ear, monitor: Monitor, clock: Any, then: Any, late: bool
 ) -> None:
     """This works after the end of the lease, too: the latch shows that the release came in time."""
-    lock = through(proxy.url, spot.kind)
+    lock = through(proxy.url, spot.engine_kind)
     warm(lock)
     hears(ear, b"0")
     lock.acquire()
@@ -454,7 +457,7 @@ def test_a_release_whose_reply_was_lost_is_answered_by_its_latch(
 def test_without_its_latch_a_repeated_release_goes_by_the_lease(
     spot: Spot, proxy: FaultProxy, clock: Callable[[float], None], late: bool
 ) -> None:
-    lock = through(proxy.url, spot.kind, node_timeout=BRIEF)
+    lock = through(proxy.url, spot.engine_kind, node_timeout=BRIEF)
     warm(lock)
     lock.acquire()
     proxy.drop_reply("EVALSHA", "reset")
@@ -485,7 +488,7 @@ def test_the_latch_of_one_release_does_not_answer_for_another(spot: Spot) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_a_reentry_whose_reply_was_lost(spot: Spot, proxy: FaultProxy, then: Any) -> None:
-    lock = through(proxy.url, spot.kind, node_timeout=BRIEF)
+    lock = through(proxy.url, spot.engine_kind, node_timeout=BRIEF)
     warm(lock)
     lock.acquire()
     owner = owner_of(lock)
@@ -514,7 +517,7 @@ def test_a_last_release_ends_a_count_that_the_server_has_wrong(spot: Spot) -> No
     assert spot.locks() == []
 
 
-def test_a_reentry_that_is_granted_too_late_is_none(kind: str, clock: Callable[[float], None]) -> None:
+def test_a_reentry_that_is_granted_too_late_is_none(engine_kind: str, clock: Callable[[float], None]) -> None:
     """The short lease ends before the reply comes."""
 
     def answer(argv: Argv) -> bytes | Step:
@@ -528,7 +531,9 @@ def test_a_reentry_that_is_granted_too_late_is_none(kind: str, clock: Callable[[
         return Step("late", late)
 
     with ScriptedNode(answer=answer) as node:
-        lock, short = (ReentrantLock(node.url, "name", s, node_timeout=5, engine=kind) for s in (0.6, 0.5))
+        lock, short = (
+            ReentrantLock(node.url, "name", s, node_timeout=5, engine=engine_kind) for s in (0.6, 0.5)
+        )
         assert lock.acquire()
         assert short.acquire(blocking=False) is False
         assert (lock.held, lock.hold_count, lock.lease) == (False, 0, None)
@@ -602,7 +607,7 @@ def limited(any_spot: Spot) -> Iterator[Callable[[str], str]]:
 
 
 def test_without_evalsha_scripts_are_sent_whole(any_spot: Spot, limited: Callable[[str], str]) -> None:
-    lock = ReentrantLock(limited("-evalsha"), "name", 10, engine=any_spot.kind)
+    lock = ReentrantLock(limited("-evalsha"), "name", 10, engine=any_spot.engine_kind)
     for _ in range(2):
         with lock:
             with lock:
@@ -625,7 +630,7 @@ def refuses_at_once(lock: ReentrantLock, verb: Callable[[ReentrantLock], object]
 def test_a_missing_script_permission_raises_setup_error_at_once(
     any_spot: Spot, limited: Callable[[str], str], verb: Callable[[ReentrantLock], object]
 ) -> None:
-    lock = ReentrantLock(limited("-@scripting"), "name", 10, engine=any_spot.kind)
+    lock = ReentrantLock(limited("-@scripting"), "name", 10, engine=any_spot.engine_kind)
     refuses_at_once(lock, verb, "NOPERM")
     assert any_spot.locks() == []
 
@@ -638,7 +643,7 @@ def test_a_forbidden_command_in_a_script_raises_setup_error_at_once(
     spot.ask("ACL", "SETUSER", "limited", "on", ">secret", "~*", "&*", "+@all", "-hset")
     try:
         url = spot.node.url.replace("//", "//limited:secret@")
-        refuses_at_once(ReentrantLock(url, "name", 10, engine=spot.kind), verb, "ACL failure")
+        refuses_at_once(ReentrantLock(url, "name", 10, engine=spot.engine_kind), verb, "ACL failure")
         assert spot.locks() == []
     finally:
         spot.ask("ACL", "DELUSER", "limited")
@@ -648,7 +653,7 @@ def test_a_forbidden_command_in_a_script_raises_setup_error_at_once(
 def test_a_held_lock_can_be_released_after_a_revoked_permission_is_restored(
     any_spot: Spot, limited: Callable[[str], str]
 ) -> None:
-    lock = ReentrantLock(limited("+eval"), "name", 10, engine=any_spot.kind)
+    lock = ReentrantLock(limited("+eval"), "name", 10, engine=any_spot.engine_kind)
     lock.acquire()
     owner = owner_of(lock)
     limited("-@scripting")
@@ -668,14 +673,14 @@ WRONG = (b":2\r\n", b":-1\r\n", b"$1\r\n1\r\n", b"*0\r\n", b"#t\r\n", b"+QUEUED\
 
 
 @pytest.mark.parametrize("wrong", WRONG, ids=repr)
-def test_replies_of_the_wrong_kind(kind: str, wrong: bytes) -> None:
+def test_replies_of_the_wrong_kind(engine_kind: str, wrong: bytes) -> None:
     says = [b":1\r\n"]
 
     def answer(argv: Argv) -> bytes:
         return says[0] if argv[0] == b"EVALSHA" else PONG if argv[0] == b"PING" else b":1\r\n"
 
     with ScriptedNode(answer=answer) as node:
-        lock = through(node.url, kind)
+        lock = through(node.url, engine_kind)
         says[0] = wrong
         with pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
@@ -707,10 +712,10 @@ def test_replies_of_the_wrong_kind(kind: str, wrong: bytes) -> None:
 
 
 @pytest.mark.parametrize("told", ["LOADING server is loading", "READONLY You can't write", "BUSY a script"])
-def test_each_call_reports_a_temporary_server_error(kind: str, told: str) -> None:
+def test_each_call_reports_a_temporary_server_error(engine_kind: str, told: str) -> None:
     says = [error(told)]
     with ScriptedNode(answer=lambda argv: says[0]) as node:
-        lock = through(node.url, kind)
+        lock = through(node.url, engine_kind)
         with pytest.raises(NodesUnavailable, match=told.partition(" ")[0]):
             lock.acquire(blocking=False)
         says[0] = b":1\r\n"
@@ -735,7 +740,7 @@ def test_each_call_reports_a_temporary_server_error(kind: str, told: str) -> Non
 
 def some(
     prepare: Callable[[str], ReentrantLock], verb: Callable[[ReentrantLock], object], most: int = 100
-) -> list[Place]:
+) -> list[Instruction]:
     """All places that the call reaches, but at most ``most`` of those inside the pure engine."""
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         lock = prepare("first")
@@ -748,9 +753,9 @@ def some(
     return [place for place in outside + random.sample(inside, min(most, len(inside))) if is_real(place)]
 
 
-def is_real(place: Place) -> bool:
+def is_real(deployment: Instruction) -> bool:
     """Whether signals are handled here: in a loop, that is at the jump back, not after the loop."""
-    code, offset, _ = place
+    code, offset, _ = deployment
     before = [one for one in dis.get_instructions(code) if one.offset < offset][-1]
     return not before.opname.startswith("JUMP_BACKWARD")
 
@@ -867,7 +872,7 @@ def run(scenario: str, **arguments: Any) -> Any:
     return json.loads(ran.stdout)
 
 
-def interrupt_anything(url: str, kind: str, times: int, span: float) -> dict[str, Any]:
+def interrupt_anything(url: str, engine_kind: str, times: int, span: float) -> dict[str, Any]:
     """Interrupt calls at random moments. Returns the errors, and how many interrupts came during a call."""
 
     def strike(number: int, frame: object) -> None:
@@ -887,7 +892,7 @@ def interrupt_anything(url: str, kind: str, times: int, span: float) -> dict[str
     inside, wrong = 0, []
     for number in range(times):
         before, verb = verbs[number % len(verbs)]
-        lock = ReentrantLock(url, f"name {number}", 30, engine=kind)
+        lock = ReentrantLock(url, f"name {number}", 30, engine=engine_kind)
         for _ in range(before):
             lock.acquire()
         begun = returned = False
@@ -921,7 +926,9 @@ def interrupt_anything(url: str, kind: str, times: int, span: float) -> dict[str
 
 @pytest.mark.slow
 def test_an_interrupt_at_any_moment(spot: Spot) -> None:
-    outcome = run("interrupt_anything", url=spot.node.url, kind=spot.kind, times=400, span=0.0004)
+    outcome = run(
+        "interrupt_anything", url=spot.node.url, engine_kind=spot.engine_kind, times=400, span=0.0004
+    )
     assert outcome["wrong"] == []
     assert outcome["inside"] > 40  # enough interrupts came during a call
 
@@ -929,10 +936,13 @@ def test_an_interrupt_at_any_moment(spot: Spot) -> None:
 # ---- forks ----
 
 
-def fork_while_holding(url: str, kind: str) -> dict[str, Any]:
+def fork_while_holding(url: str, engine_kind: str) -> dict[str, Any]:
     """A child process holds none of its parent's locks, and has its own client id."""
-    lock = ReentrantLock(url, "name", 30, engine=kind)
-    own, given = ReentrantLock(url, "child's", 30, engine=kind), ReentrantLock(url, "given", 30, engine=kind)
+    lock = ReentrantLock(url, "name", 30, engine=engine_kind)
+    own, given = (
+        ReentrantLock(url, "child's", 30, engine=engine_kind),
+        ReentrantLock(url, "given", 30, engine=engine_kind),
+    )
     lock.acquire()
     lock.acquire()
     before = raw(url, "HGETALL", "name")
@@ -956,7 +966,7 @@ def fork_while_holding(url: str, kind: str) -> dict[str, Any]:
             assert type(caught.value) is LockNotOwned
         assert raw(url, "HGETALL", "name") == before
         assert lock.locked()
-        for other in (lock, ReentrantLock(url, "name", 30, engine=kind)):
+        for other in (lock, ReentrantLock(url, "name", 30, engine=engine_kind)):
             assert other.acquire(blocking=False) is False
         assert raw(url, "HGETALL", "name") == before
         return [cycle("given"), cycle(), cycle()]
@@ -975,7 +985,7 @@ def fork_while_holding(url: str, kind: str) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_a_fork_while_it_is_held(spot: Spot, monitor: Monitor) -> None:
-    found = run("fork_while_holding", url=spot.node.url, kind=spot.kind)
+    found = run("fork_while_holding", url=spot.node.url, engine_kind=spot.engine_kind)
     owners = {side: [owner for owner, _ in found[side][1:]] for side in ("childs", "parents")}
     (childs,), (parents,) = ({owner.partition("@")[0] for owner in owners[side]} for side in owners)
     assert childs != parents
@@ -988,9 +998,9 @@ def test_a_fork_while_it_is_held(spot: Spot, monitor: Monitor) -> None:
     assert len(set(deleted)) == len(deleted)  # the child does not send what its parent has posted
 
 
-def fork_and_take_over(url: str, kind: str) -> dict[str, Any]:
+def fork_and_take_over(url: str, engine_kind: str) -> dict[str, Any]:
     """The child acquires the lock with the same object after the parent has released it."""
-    lock = ReentrantLock(url, "name", 30, 0.005, engine=kind)
+    lock = ReentrantLock(url, "name", 30, 0.005, engine=engine_kind)
     lock.acquire()
 
     def child() -> int:
@@ -1006,7 +1016,7 @@ def fork_and_take_over(url: str, kind: str) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_a_forked_child_acquires_the_lock_after_its_parent_releases_it(spot: Spot) -> None:
-    assert run("fork_and_take_over", url=spot.node.url, kind=spot.kind) == {"count": 2}
+    assert run("fork_and_take_over", url=spot.node.url, engine_kind=spot.engine_kind) == {"count": 2}
     assert spot.locks() == []
 
 
@@ -1017,11 +1027,11 @@ if __name__ == "__main__":
 @pytest.mark.parametrize("lost", ["DEL", "EVALSHA"])
 @pytest.mark.parametrize("then", ["reset", "silence"])
 def test_an_acquire_that_follows_a_release_at_once_is_undone_if_a_reply_is_lost(
-    kind: str, valkey: LocalNode, lost: str, then: str
+    engine_kind: str, valkey: LocalNode, lost: str, then: str
 ) -> None:
     """The delete of the latch goes out with the acquire, so that two replies are due."""
     with FaultProxy(valkey) as proxy:
-        lock = ReentrantLock(proxy.url, "name", 30, engine=kind, node_timeout=BRIEF)
+        lock = ReentrantLock(proxy.url, "name", 30, engine=engine_kind, node_timeout=BRIEF)
         for _ in range(3):
             lock.acquire()
             lock.release()

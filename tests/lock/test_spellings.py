@@ -22,13 +22,18 @@ from tests.support.resp import OK
 from tests.support.tasks import in_tasks
 
 URL = "redis://127.0.0.1:1"
-FACES = [Lock, ReentrantLock, redbolt.asyncio.Lock, redbolt.asyncio.ReentrantLock]
+LOCK_TYPES = [Lock, ReentrantLock, redbolt.asyncio.Lock, redbolt.asyncio.ReentrantLock]
 TWO = [Decimal(2), Fraction(4, 2), np.float32(2), np.float64(2), np.int64(2), timedelta(seconds=2)]
 
 
 @pytest.mark.parametrize("two", TWO, ids=lambda two: type(two).__name__)
-def test_any_number_or_a_timedelta_is_a_length_of_time(kind: str, valkey: LocalNode, two: Any) -> None:
-    options: dict[str, Any] = {"sleep": two, "blocking_timeout": two, "node_timeout": two, "engine": kind}
+def test_any_number_or_a_timedelta_is_a_length_of_time(engine_kind: str, valkey: LocalNode, two: Any) -> None:
+    options: dict[str, Any] = {
+        "sleep": two,
+        "blocking_timeout": two,
+        "node_timeout": two,
+        "engine": engine_kind,
+    }
     lock = Lock(valkey.url, "name", two, retry=Retry(delay=two, max_delay=two), **options)
     assert (lock.timeout, lock.sleep, lock.blocking_timeout, lock.retry.delay) == (2, 2, 2, 2)
     assert lock.acquire(two, True, two)
@@ -36,9 +41,9 @@ def test_any_number_or_a_timedelta_is_a_length_of_time(kind: str, valkey: LocalN
     assert lock.extend(two, replace_ttl=True)
     assert lock.lost.wait(two * 0) is False
     lock.release()
-    renewed = Lock(valkey.url, "name", two, renew=True, max_hold=two, restart_grace=two, engine=kind)
+    renewed = Lock(valkey.url, "name", two, renew=True, max_hold=two, restart_grace=two, engine=engine_kind)
     assert renewed.timeout == 2
-    assert redbolt.Locker(valkey.url, engine=kind).acquire("other", two)
+    assert redbolt.Locker(valkey.url, engine=engine_kind).acquire("other", two)
 
 
 def test_whole_numbers_of_any_type_count(valkey: LocalNode) -> None:
@@ -52,13 +57,13 @@ def test_whole_numbers_of_any_type_count(valkey: LocalNode) -> None:
     assert lock.lock("name", np.int64(10_000))
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_names_of_arguments_from_elsewhere(face: Any) -> None:
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_names_of_arguments_from_elsewhere(lock_type: Any) -> None:
     for name, here in (("ttl", "timeout="), ("expire", "timeout="), ("auto_renewal", "renew=True")):
         with pytest.raises(TypeError, match=f"unexpected keyword argument '{name}': .*{here}"):
-            face(URL, "name", **{name: 5})
+            lock_type(URL, "name", **{name: 5})
     with pytest.raises(TypeError, match=r"unexpected keyword argument 'nonsense'$"):
-        face(URL, "name", nonsense=5)
+        lock_type(URL, "name", nonsense=5)
     with pytest.raises(TypeError, match="the servers are clients="):
         RedLock([URL], "name", masters=5)
 
@@ -72,22 +77,22 @@ def test_an_acquire_as_elsewhere() -> None:
 
 
 @in_tasks
-async def test_an_acquire_as_elsewhere_by_a_task(kind: str, loop_kind: str) -> None:
-    lock = redbolt.asyncio.Lock(URL, "name", engine=kind)
+async def test_an_acquire_as_elsewhere_by_a_task(engine_kind: str, loop_kind: str) -> None:
+    lock = redbolt.asyncio.Lock(URL, "name", engine=engine_kind)
     with pytest.raises(TypeError, match=r"'timeout': .*blocking_timeout="):
         await lock.acquire(timeout=5)
     with pytest.raises(TypeError, match="async with"):
         with lock:  # type: ignore[attr-defined]
             pytest.fail("this block must not run")
     with pytest.raises(TypeError, match=r"redbolt\.asyncio"):
-        async with Lock(URL, "name", engine=kind):  # type: ignore[attr-defined]
+        async with Lock(URL, "name", engine=engine_kind):  # type: ignore[attr-defined]
             pytest.fail("this block must not run")
     assert not hasattr(lock, "__enter__")  # so a check for a sync lock gives the right answer
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_what_would_have_no_effect_cannot_be_set(face: Any) -> None:
-    lock = face(URL, "name", 5)
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_what_would_have_no_effect_cannot_be_set(lock_type: Any) -> None:
+    lock = lock_type(URL, "name", 5)
     for name in ("timeout", "name", "sleep", "thread_local"):
         with pytest.raises(AttributeError, match=f"{name} of a .* cannot be changed"):
             setattr(lock, name, 100)
@@ -99,10 +104,10 @@ def test_what_would_have_no_effect_cannot_be_set(face: Any) -> None:
     assert lock.blocking_timeout == 1
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_what_is_set_is_checked_as_in_the_constructor(face: Any) -> None:
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_what_is_set_is_checked_as_in_the_constructor(lock_type: Any) -> None:
     """Otherwise it fails when the lock is first contended."""
-    lock = face(URL, "name", sleep=0.3, retry=redbolt.Retry(count=5))
+    lock = lock_type(URL, "name", sleep=0.3, retry=redbolt.Retry(count=5))
     for name, value, error in (
         ("blocking", None, TypeError),
         ("raise_on_release_error", 1, TypeError),
@@ -115,16 +120,16 @@ def test_what_is_set_is_checked_as_in_the_constructor(face: Any) -> None:
             setattr(lock, name, value)
         assert getattr(lock, name) == before
     lock.retry = lock.blocking_timeout = None
-    assert lock.retry == face(URL, "name", sleep=0.3).retry
+    assert lock.retry == lock_type(URL, "name", sleep=0.3).retry
 
 
-def test_a_lock_can_be_subclassed_pickled_and_patched(kind: str, valkey: LocalNode) -> None:
+def test_a_lock_can_be_subclassed_pickled_and_patched(engine_kind: str, valkey: LocalNode) -> None:
     """Derived classes have attributes of their own, tests replace methods, some settings may be changed."""
 
     class Own(Lock):
         def __init__(self, url: str) -> None:
             self.tag = "before"
-            super().__init__(url, "name", engine=kind)
+            super().__init__(url, "name", engine=engine_kind)
             self.note = "after"
 
     lock = Own(valkey.url)
@@ -151,30 +156,30 @@ class Sent(Lock):
         super().__init__(url, "name")
 
 
-@pytest.mark.parametrize("face", [*FACES, RedLock, redbolt.asyncio.RedLock])
-def test_a_lock_that_is_not_held_can_be_sent(face: Any, valkey: LocalNode) -> None:
-    nodes: Any = [valkey.url] if issubclass(face, (RedLock, redbolt.asyncio.RedLock)) else valkey.url
-    lock = face(nodes, "name", 5, prefix="app:", blocking_timeout=3)
+@pytest.mark.parametrize("lock_type", [*LOCK_TYPES, RedLock, redbolt.asyncio.RedLock])
+def test_a_lock_that_is_not_held_can_be_sent(lock_type: Any, valkey: LocalNode) -> None:
+    nodes: Any = [valkey.url] if issubclass(lock_type, (RedLock, redbolt.asyncio.RedLock)) else valkey.url
+    lock = lock_type(nodes, "name", 5, prefix="app:", blocking_timeout=3)
     lock.blocking = False
     for other in (pickle.loads(pickle.dumps(lock)), copy.copy(lock), copy.deepcopy(lock)):
-        assert type(other) is face
+        assert type(other) is lock_type
         assert (other.name, other.timeout, other.blocking, other.blocking_timeout) == ("name", 5, False, 3)
         assert repr(other) == repr(lock)
         assert other.nodes == lock.nodes
 
 
-def test_a_lock_that_is_held_cannot_be_sent(kind: str, valkey: LocalNode) -> None:
-    lock = Lock(valkey.url, "name", engine=kind)
+def test_a_lock_that_is_held_cannot_be_sent(engine_kind: str, valkey: LocalNode) -> None:
+    lock = Lock(valkey.url, "name", engine=engine_kind)
     with lock:
         with pytest.raises(TypeError, match=r"is held.*release it before"):
             pickle.dumps(lock)
-        copied = Lock(valkey.url, "name", engine=kind)
+        copied = Lock(valkey.url, "name", engine=engine_kind)
     with pickle.loads(pickle.dumps(copied)) as other:
         assert other.owned()
 
 
-def test_a_refused_grant_is_false(kind: str, valkey: LocalNode) -> None:
-    manager = RedLock([valkey.url], retry_count=1, engine=kind, node_timeout=PATIENT)
+def test_a_refused_grant_is_false(engine_kind: str, valkey: LocalNode) -> None:
+    manager = RedLock([valkey.url], retry_count=1, engine=engine_kind, node_timeout=PATIENT)
     first, second = (manager.lock("name", 10_000) for _ in range(2))
     assert first
     assert not second
@@ -183,9 +188,10 @@ def test_a_refused_grant_is_false(kind: str, valkey: LocalNode) -> None:
     assert manager.unlock("name", first["token"])
 
 
-def test_a_name_that_another_kind_of_lock_has(kind: str, valkey: LocalNode) -> None:
+def test_a_name_that_another_kind_of_lock_has(engine_kind: str, valkey: LocalNode) -> None:
     plain, reentrant = (
-        face(valkey.url, "name", engine=kind, blocking_timeout=0.01) for face in (Lock, ReentrantLock)
+        lock_type(valkey.url, "name", engine=engine_kind, blocking_timeout=0.01)
+        for lock_type in (Lock, ReentrantLock)
     )
     with reentrant, pytest.raises(LockTimeout, match="a ReentrantLock, or Redisson's, has this name"):
         plain.__enter__()
@@ -202,12 +208,12 @@ RULES = {
 
 @pytest.mark.parametrize("rules", RULES)
 def test_a_reentrant_lock_without_all_permissions_is_not_acquired(
-    kind: str, valkey: LocalNode, rules: str
+    engine_kind: str, valkey: LocalNode, rules: str
 ) -> None:
     with Client(valkey) as admin:
         assert admin.ask("ACL", "SETUSER", "app", "reset", "on", ">pw", *RULES[rules]) == OK
         try:
-            lock = ReentrantLock(f"redis://app:pw@127.0.0.1:{valkey.port}", "name", 5, engine=kind)
+            lock = ReentrantLock(f"redis://app:pw@127.0.0.1:{valkey.port}", "name", 5, engine=engine_kind)
             with pytest.raises(redbolt.SetupError):
                 lock.acquire()
             assert raw(valkey, "DBSIZE") == 0
@@ -216,12 +222,12 @@ def test_a_reentrant_lock_without_all_permissions_is_not_acquired(
             admin.ask("ACL", "DELUSER", "app")
 
 
-def test_a_release_without_publish_permission_deletes_the_key(kind: str, valkey: LocalNode) -> None:
+def test_a_release_without_publish_permission_deletes_the_key(engine_kind: str, valkey: LocalNode) -> None:
     """The lock is released, but the release is not published."""
     with Client(valkey) as admin:
         assert admin.ask("ACL", "SETUSER", "app", "reset", "on", ">pw", "~*", "&*", "+@all") == OK
         try:
-            lock = ReentrantLock(f"redis://app:pw@127.0.0.1:{valkey.port}", "name", 5, engine=kind)
+            lock = ReentrantLock(f"redis://app:pw@127.0.0.1:{valkey.port}", "name", 5, engine=engine_kind)
             with lock:
                 assert admin.ask("ACL", "SETUSER", "app", "resetchannels") == OK
             assert not raw(valkey, "EXISTS", "name")

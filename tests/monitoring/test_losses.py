@@ -20,8 +20,8 @@ from tests.support.clients import SLACK
 pytest_plugins = ["redbolt.pytest_plugin"]
 
 
-def sell(url: str, kind: str) -> None:
-    with redis.Redis.from_url(url) as shop, redbolt.Lock(url, "lock:chairs", 10, engine=kind):
+def sell(url: str, engine_kind: str) -> None:
+    with redis.Redis.from_url(url) as shop, redbolt.Lock(url, "lock:chairs", 10, engine=engine_kind):
         left = int(shop.get("chairs") or 5)
         shop.set("chairs", left - 1)
 
@@ -34,31 +34,31 @@ def lines(function: Any, *texts: str) -> list[int]:
     return [first + next(at for at, line in enumerate(source) if text in line) for text in texts]
 
 
-def test_a_write_without_the_lock_is_found(lock_losses, kind: str, valkey: LocalNode) -> None:
+def test_a_write_without_the_lock_is_found(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
     with pytest.raises(AssertionError) as caught:
-        lock_losses(lambda: sell(valkey.url, kind))
+        lock_losses(lambda: sell(valkey.url, engine_kind))
     read, write = lines(sell, "shop.get", "shop.set")
     here = __file__.rpartition("/")[2]
     found = re.findall(r"lost at (\S+): (\S+) has written all the same \((.*)\)", str(caught.value))
     assert found == [(f"{here}:{line}", f"{here}:{write}", "SET chairs") for line in (read, write)]
 
 
-def test_transactions_are_safe(lock_losses, kind: str, valkey: LocalNode) -> None:
+def test_transactions_are_safe(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
     def sell() -> None:
-        with redbolt.Lock(valkey.url, "lock:chairs", 10, engine=kind).transaction("chairs") as tx:
+        with redbolt.Lock(valkey.url, "lock:chairs", 10, engine=engine_kind).transaction("chairs") as tx:
             left = int(tx["chairs"] or 5)
             tx["chairs"] = left - 1
 
     lock_losses(sell)
 
 
-def test_functions_that_write_elsewhere(lock_losses, kind: str, valkey: LocalNode) -> None:
+def test_functions_that_write_elsewhere(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
     class Order:
         def save(self) -> None:
             """Write into a database."""
 
     def ship() -> None:
-        with redbolt.Lock(valkey.url, "order:17", 10, engine=kind) as lock:
+        with redbolt.Lock(valkey.url, "order:17", 10, engine=engine_kind) as lock:
             order = Order()
             if lock.held:
                 order.save()
@@ -69,11 +69,11 @@ def test_functions_that_write_elsewhere(lock_losses, kind: str, valkey: LocalNod
     lock_losses(ship)
 
 
-def test_tasks_and_pipelines(lock_losses, kind: str, valkey: LocalNode) -> None:
+def test_tasks_and_pipelines(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
     async def sell() -> None:
         async with (
             redis.asyncio.Redis.from_url(valkey.url) as shop,
-            redbolt.asyncio.Lock(valkey.url, "lock:chairs", 10, engine=kind),
+            redbolt.asyncio.Lock(valkey.url, "lock:chairs", 10, engine=engine_kind),
         ):
             async with shop.pipeline() as pipe:
                 pipe.decr("chairs")
@@ -84,18 +84,18 @@ def test_tasks_and_pipelines(lock_losses, kind: str, valkey: LocalNode) -> None:
         lock_losses(sell)
 
 
-def test_locks_that_are_acquired_in_other_ways(lock_losses, kind: str, valkey: LocalNode) -> None:
+def test_locks_that_are_acquired_in_other_ways(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
     def write() -> None:
         with redis.Redis.from_url(valkey.url) as shop:
             shop.set("total", 17)
 
     def together() -> None:
-        locks = [redbolt.Lock(valkey.url, name, 10, engine=kind) for name in ("a", "b")]
+        locks = [redbolt.Lock(valkey.url, name, 10, engine=engine_kind) for name in ("a", "b")]
         with redbolt.MultiLock(*locks):
             write()
 
     async def with_a_limit() -> None:
-        lock = redbolt.asyncio.Lock(valkey.url, "a", 10, engine=kind)
+        lock = redbolt.asyncio.Lock(valkey.url, "a", 10, engine=engine_kind)
         await asyncio.wait_for(lock.acquire(), 10 * SLACK)
         write()
         await lock.release()
@@ -106,10 +106,10 @@ def test_locks_that_are_acquired_in_other_ways(lock_losses, kind: str, valkey: L
             lock_losses(code)
 
 
-def test_code_that_does_not_do_the_same_again(lock_losses, kind: str, valkey: LocalNode) -> None:
+def test_code_that_does_not_do_the_same_again(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
     """Nothing can be said about it: here the job has run already when the lock is to be lost."""
 
-    @redbolt.once(valkey.url, "report", "24h", engine=kind)
+    @redbolt.once(valkey.url, "report", "24h", engine=engine_kind)
     def report() -> None:
         with redis.Redis.from_url(valkey.url) as shop:
             shop.set("total", 17)
@@ -118,12 +118,15 @@ def test_code_that_does_not_do_the_same_again(lock_losses, kind: str, valkey: Lo
         lock_losses(report)
 
 
-def test_documents_and_groups(lock_losses, kind: str, valkey: LocalNode) -> None:
+def test_documents_and_groups(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
     """The server of the test may not know the command, which is written all the same."""
     for command in ("JSON.SET order $ 1", "XGROUP SETID orders ship 0"):
 
         def write(words: str = command) -> None:
-            with redis.Redis.from_url(valkey.url) as shop, redbolt.Lock(valkey.url, "order", 10, engine=kind):
+            with (
+                redis.Redis.from_url(valkey.url) as shop,
+                redbolt.Lock(valkey.url, "order", 10, engine=engine_kind),
+            ):
                 with suppress(redis.ResponseError):
                     shop.execute_command(*words.split())
 

@@ -30,8 +30,8 @@ from tests.support.docs import ROOT
 
 
 @pytest.fixture(params=WAYS)
-def actors(request: pytest.FixtureRequest, kind: str, valkey: LocalNode) -> Iterator[Actors]:
-    made = Actors(request.param, kind, valkey)
+def actors(request: pytest.FixtureRequest, engine_kind: str, valkey: LocalNode) -> Iterator[Actors]:
+    made = Actors(request.param, engine_kind, valkey)
     yield made
     made.close()
 
@@ -84,7 +84,7 @@ def test_transactions(actors: Actors, events: list[Event]) -> None:
             tx["stock"] = 1
 
     for _ in range(2):
-        one.do(in_thread if actors.way == "threads" else in_task)
+        one.do(in_thread if actors.api == "threads" else in_task)
     assert [event.what for event in events] == ["acquired", "released"] * 2
 
 
@@ -104,7 +104,7 @@ def test_a_transaction_that_is_entered_again(actors: Actors, events: list[Event]
                 await tx.__aenter__()
             tx["stock"] = 1
 
-    one.do(in_thread if actors.way == "threads" else in_task)
+    one.do(in_thread if actors.api == "threads" else in_task)
     assert actors.ask("GET", "stock") == b"1"
 
 
@@ -113,7 +113,7 @@ def test_how_long_a_lock_was_held(
 ) -> None:
     """From the first acquire to the last release, whatever happened between them."""
     lock, one = actors.lock("ReentrantLock", 1000), actors.new()
-    if actors.way == "threads":
+    if actors.api == "threads":
         one.do(lock.acquire)
     else:
         one.do(lambda: asyncio.wait_for(lock.acquire(), 10 * SLACK))  # in a task of its own on Python 3.11
@@ -140,13 +140,13 @@ def test_a_transaction_that_does_not_get_the_lock(actors: Actors, events: list[E
             pass
 
     with pytest.raises(redbolt.LockTimeout):
-        two.do(in_thread if actors.way == "threads" else in_task)
+        two.do(in_thread if actors.api == "threads" else in_task)
     one.do(lock.release)
     assert [event.what for event in events] == ["acquired", "refused", "released"]
 
 
 def test_locks_that_are_acquired_together(actors: Actors, events: list[Event]) -> None:
-    module, one = redbolt if actors.way == "threads" else redbolt.asyncio, actors.new()
+    module, one = redbolt if actors.api == "threads" else redbolt.asyncio, actors.new()
     both = module.MultiLock(actors.lock("Lock", name="a"), actors.lock("Lock", name="b"))
     one.do(both.acquire)
     one.do(both.release)
@@ -169,7 +169,7 @@ def run_block(actors: Actors, actor: Actor, block: Any, body: Callable[[Any], An
         async with block as entered:
             body(entered)
 
-    actor.do(in_thread if actors.way == "threads" else in_task)
+    actor.do(in_thread if actors.api == "threads" else in_task)
 
 
 FORMS = ("block", "transaction", "update", "multi transaction", "multi update")
@@ -190,7 +190,7 @@ def run_form(actors: Actors, form: str, name: str, body: Callable[[], Any] = lis
         tx["stock"] = 1
 
     if form.startswith("multi"):
-        module = redbolt if actors.way == "threads" else redbolt.asyncio
+        module = redbolt if actors.api == "threads" else redbolt.asyncio
         lock = module.MultiLock(lock, actors.lock("Lock", name="b"), blocking=False)
     if form == "block":
         run_block(actors, actor, lock, lambda _: body())
@@ -239,8 +239,8 @@ def test_each_form_frees_the_lock_if_its_observer_is_interrupted(
     assert not events[0].lock._lock_state.is_held_by_anybody()
 
 
-def test_each_update_of_a_batch(kind: str, valkey: LocalNode, events: list[Event]) -> None:
-    locks = [redbolt.asyncio.Lock(valkey.url, "name", engine=kind) for _ in range(8)]
+def test_each_update_of_a_batch(engine_kind: str, valkey: LocalNode, events: list[Event]) -> None:
+    locks = [redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind) for _ in range(8)]
 
     def write(tx: Any) -> object:
         tx["stock"] = 1
@@ -254,9 +254,9 @@ def test_each_update_of_a_batch(kind: str, valkey: LocalNode, events: list[Event
         assert [event.what for event in events if event.lock is lock] == ["acquired", "released"]
 
 
-def test_fast_blocks_stay_fast(actors: Actors, kind: str, events: list[Event]) -> None:
-    module, one = redbolt if actors.way == "threads" else redbolt.asyncio, actors.new()
-    lock = module.Lock(actors.server.url, "used by no other object", engine=kind)
+def test_fast_blocks_stay_fast(actors: Actors, engine_kind: str, events: list[Event]) -> None:
+    module, one = redbolt if actors.api == "threads" else redbolt.asyncio, actors.new()
+    lock = module.Lock(actors.server.url, "used by no other object", engine=engine_kind)
     run_block(actors, one, lock)
     run_block(actors, one, lock.transaction("stock"), lambda tx: tx.set("stock", 1))
     assert len(events) == 4
@@ -273,11 +273,11 @@ def test_methods_that_were_bound_before(actors: Actors, counting: None) -> None:
     assert lock.acquire == acquire
 
 
-def test_locks_of_valkey_clients(kind: str, valkey: LocalNode) -> None:
+def test_locks_of_valkey_clients(engine_kind: str, valkey: LocalNode) -> None:
     """Also if they were used before somebody observes."""
     seen: list[str] = []
     with Valkey.from_url(valkey.url) as client:
-        lock = redbolt.Lock(client, "name", 10, engine=kind)
+        lock = redbolt.Lock(client, "name", 10, engine=engine_kind)
         with lock:
             pass
         stop = observe(lambda event: seen.append(event.what))
@@ -289,12 +289,12 @@ def test_locks_of_valkey_clients(kind: str, valkey: LocalNode) -> None:
     assert seen == ["acquired", "released"]
 
 
-def test_renewals_and_faults_of_nodes(kind: str, valkeys: LocalNodes, events: list[Event]) -> None:
+def test_renewals_and_faults_of_nodes(engine_kind: str, valkeys: LocalNodes, events: list[Event]) -> None:
     lock = redbolt.RedLock(
         [node.url for node in valkeys],
         "name",
         0.4 * SLACK,
-        engine=kind,
+        engine=engine_kind,
         node_timeout=BRIEF,
         renew=True,
     )
@@ -313,20 +313,20 @@ def test_renewals_and_faults_of_nodes(kind: str, valkeys: LocalNodes, events: li
     assert any(address in node for event in events for node in event.faults)
 
 
-def test_servers_that_are_gone(kind: str, events: list[Event]) -> None:
+def test_servers_that_are_gone(engine_kind: str, events: list[Event]) -> None:
     with LocalNodes(1) as nodes:
         url = nodes[0].url
     with pytest.raises(redbolt.NodesUnavailable):
-        redbolt.Lock(url, "name", 10, engine=kind).acquire(blocking=False)
+        redbolt.Lock(url, "name", 10, engine=engine_kind).acquire(blocking=False)
     assert events[0].what == "failed"
     assert events[0].faults
 
 
 def test_an_observer_that_fails_is_no_harm(
-    kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture, events: list[Event]
+    engine_kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture, events: list[Event]
 ) -> None:
     stop = observe(lambda event: 1 // 0)
-    with redbolt.Lock(valkey.url, "name", 10, engine=kind):
+    with redbolt.Lock(valkey.url, "name", 10, engine=engine_kind):
         pass
     stop()
     assert len(events) == 2
@@ -369,12 +369,12 @@ def is_interrupted(actors: Actors, actor: Actor, call: Callable[[], Any]) -> boo
             return False
         return True
 
-    return bool(actor.do(in_thread if actors.way == "threads" else in_task))
+    return bool(actor.do(in_thread if actors.api == "threads" else in_task))
 
 
 def test_an_interrupted_observer_does_not_keep_the_lock(actors: Actors, interrupts: list[str]) -> None:
     """Its caller does not learn that it has the lock."""
-    module, one, two = redbolt if actors.way == "threads" else redbolt.asyncio, actors.new(), actors.new()
+    module, one, two = redbolt if actors.api == "threads" else redbolt.asyncio, actors.new(), actors.new()
     lock = actors.lock("Lock")
     for taken in (lock, module.MultiLock(lock, actors.lock("Lock", name="another"))):
         interrupts.append("acquired")
@@ -396,7 +396,7 @@ def test_an_interrupted_observer_does_not_count_a_reentrant_lock(
     actors.free()
 
 
-def test_a_signal_handler_that_raises_while_an_observer_runs(kind: str, valkey: LocalNode) -> None:
+def test_a_signal_handler_that_raises_while_an_observer_runs(engine_kind: str, valkey: LocalNode) -> None:
     """As that of Celery's soft time limit does. Its exception is not the observer's."""
 
     def handler(number: int, frame: object) -> None:
@@ -404,7 +404,7 @@ def test_a_signal_handler_that_raises_while_an_observer_runs(kind: str, valkey: 
 
     before = signal.signal(signal.SIGUSR1, handler)
     stop = observe(lambda event: signal.raise_signal(signal.SIGUSR1))
-    lock = redbolt.Lock(valkey.url, "name", 10, engine=kind)
+    lock = redbolt.Lock(valkey.url, "name", 10, engine=engine_kind)
     try:
         with pytest.raises(TimeoutError, match="too long"):
             lock.acquire()
@@ -423,29 +423,29 @@ def counting(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monitoring._change(lambda observers: ())
 
 
-def test_an_observer_that_uses_a_lock(kind: str, valkey: LocalNode, events: list[Event]) -> None:
+def test_an_observer_that_uses_a_lock(engine_kind: str, valkey: LocalNode, events: list[Event]) -> None:
     """It is not called because of itself."""
 
     def write(event: Event) -> None:
-        with redbolt.Lock(valkey.url, "log", 10, engine=kind):
+        with redbolt.Lock(valkey.url, "log", 10, engine=engine_kind):
             written.append(event.what)
 
     written: list[str] = []
     stop = observe(write)
-    with redbolt.Lock(valkey.url, "name", 10, engine=kind):
+    with redbolt.Lock(valkey.url, "name", 10, engine=engine_kind):
         pass
     stop()
     assert written == [event.what for event in events] == ["acquired", "released"]
 
 
-def test_statistics(kind: str, valkey: LocalNode, counting: None) -> None:
+def test_statistics(engine_kind: str, valkey: LocalNode, counting: None) -> None:
     before = redbolt.stats()
     assert (before.acquired, before.groups) == (0, {})
     for number in range(5):
-        with redbolt.Lock(valkey.url, f"order:{number}", 10, engine=kind):
+        with redbolt.Lock(valkey.url, f"order:{number}", 10, engine=engine_kind):
             pass
-    with redbolt.Lock(valkey.url, "report", 10, engine=kind) as lock:
-        assert not redbolt.Lock(valkey.url, "report", 10, engine=kind).acquire(blocking=False)
+    with redbolt.Lock(valkey.url, "report", 10, engine=engine_kind) as lock:
+        assert not redbolt.Lock(valkey.url, "report", 10, engine=engine_kind).acquire(blocking=False)
         assert lock.held
     now = redbolt.stats()
     assert (now.acquired, now.refused, now.released, now.lost) == (6, 1, 6, 0)
@@ -455,10 +455,10 @@ def test_statistics(kind: str, valkey: LocalNode, counting: None) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_statistics_of_a_child_process(kind: str, valkey: LocalNode, counting: None) -> None:
+def test_statistics_of_a_child_process(engine_kind: str, valkey: LocalNode, counting: None) -> None:
     """It begins with zeros, and does not wait for a thread that it does not have."""
     redbolt.stats()
-    with redbolt.Lock(valkey.url, "name", 10, engine=kind):
+    with redbolt.Lock(valkey.url, "name", 10, engine=engine_kind):
         pass
     busy, over = threading.Event(), threading.Event()
 
@@ -475,7 +475,7 @@ def test_statistics_of_a_child_process(kind: str, valkey: LocalNode, counting: N
         code = 1
         try:
             signal.alarm(round(10 * SLACK))
-            with redbolt.Lock(valkey.url, "name", 10, engine=kind):
+            with redbolt.Lock(valkey.url, "name", 10, engine=engine_kind):
                 pass
             code = 2 + redbolt.stats().acquired
         finally:
@@ -486,12 +486,12 @@ def test_statistics_of_a_child_process(kind: str, valkey: LocalNode, counting: N
 
 
 def test_a_signal_handler_that_uses_a_lock_while_one_is_counted(
-    kind: str, valkey: LocalNode, counting: None
+    engine_kind: str, valkey: LocalNode, counting: None
 ) -> None:
     redbolt.stats()
 
     def use() -> None:
-        with monitoring._collectors[0]._lock, redbolt.Lock(valkey.url, "name", 10, engine=kind):
+        with monitoring._collectors[0]._lock, redbolt.Lock(valkey.url, "name", 10, engine=engine_kind):
             pass
 
     thread = threading.Thread(target=use, daemon=True)
@@ -501,7 +501,7 @@ def test_a_signal_handler_that_uses_a_lock_while_one_is_counted(
 
 
 def test_two_first_calls_at_once(
-    kind: str, valkey: LocalNode, counting: None, monkeypatch: pytest.MonkeyPatch
+    engine_kind: str, valkey: LocalNode, counting: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They count everything once."""
     both = threading.Barrier(2)
@@ -518,7 +518,7 @@ def test_two_first_calls_at_once(
         thread.start()
     for thread in threads:
         thread.join()
-    with redbolt.Lock(valkey.url, "name", 10, engine=kind):
+    with redbolt.Lock(valkey.url, "name", 10, engine=engine_kind):
         pass
     assert redbolt.stats().acquired == 1
 
@@ -548,12 +548,12 @@ def test_a_histogram() -> None:
 # ---- exporters ----
 
 
-def test_prometheus(kind: str, valkey: LocalNode) -> None:
+def test_prometheus(engine_kind: str, valkey: LocalNode) -> None:
     registry = CollectorRegistry()
     stop = redbolt.prometheus.export(registry)
-    lock = redbolt.Lock(valkey.url, "order:17", 10, engine=kind)
+    lock = redbolt.Lock(valkey.url, "order:17", 10, engine=engine_kind)
     with lock:
-        assert not redbolt.Lock(valkey.url, "order:17", 10, engine=kind).acquire(blocking=False)
+        assert not redbolt.Lock(valkey.url, "order:17", 10, engine=engine_kind).acquire(blocking=False)
     labels = {"lock": "order:*", "type": "Lock"}
     assert registry.get_sample_value("redbolt_wait_seconds_count", labels) == 1
     assert registry.get_sample_value("redbolt_hold_seconds_count", labels) == 1
@@ -564,13 +564,13 @@ def test_prometheus(kind: str, valkey: LocalNode) -> None:
     redbolt.prometheus.export(registry)()  # again, without a clash of names
 
 
-def test_names_that_users_type(kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_names_that_users_type(engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are not kept without a limit."""
     monkeypatch.setattr(monitoring, "_MOST_GROUPS", 3)
     registry, own = CollectorRegistry(), CollectorRegistry()
     stops = [redbolt.prometheus.export(registry), redbolt.prometheus.export(own, lambda name: name)]
     for name in ("alice", "bob", 'c"\n', "dave", "eve", "bob"):
-        with redbolt.Lock(valkey.url, name, 10, engine=kind):
+        with redbolt.Lock(valkey.url, name, 10, engine=engine_kind):
             pass
     found = {
         where: {
@@ -601,11 +601,11 @@ def test_dashboard_asks_for_metrics_that_exist() -> None:
     assert asked <= exported
 
 
-def test_opentelemetry(kind: str, valkey: LocalNode) -> None:
+def test_opentelemetry(engine_kind: str, valkey: LocalNode) -> None:
     reader = InMemoryMetricReader()
     provider = MeterProvider([reader], shutdown_on_exit=False)
     stop = redbolt.opentelemetry.export(provider)
-    with redbolt.Lock(valkey.url, "order:17", 10, engine=kind):
+    with redbolt.Lock(valkey.url, "order:17", 10, engine=engine_kind):
         pass
     stop()
     found = {

@@ -16,15 +16,15 @@ from tests.support.event_loops import on_loop, soon
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.waiters import Waiters, nothing_left, token_on
-from tests.support.waiting import FOREIGN, NAME, Place, calls, take_and_release
+from tests.support.waiting import FOREIGN, NAME, Deployment, calls, take_and_release
 
 PATIENT = 5 * SLACK  # a node timeout that a busy machine does not reach
 
 
 @pytest.fixture
-def one(kind, valkeys):
-    with Place("Lock", kind, list(valkeys)) as place:
-        yield place
+def one(engine_kind, valkeys):
+    with Deployment("Lock", engine_kind, list(valkeys)) as deployment:
+        yield deployment
 
 
 def test_a_release_does_not_delete_the_token_of_another_client(one):
@@ -36,16 +36,18 @@ def test_a_release_does_not_delete_the_token_of_another_client(one):
     assert token_on(one.servers[0]) == FOREIGN.encode()
 
 
-def test_two_of_four_nodes_do_not_grant_a_lock(kind, valkeys):
+def test_two_of_four_nodes_do_not_grant_a_lock(engine_kind, valkeys):
     servers = list(valkeys)[:4]
     for server in servers[:2]:
         raw(server, "SET", NAME, FOREIGN)
-    lock = redbolt.RedLock([server.url for server in servers], NAME, 30, node_timeout=PATIENT, engine=kind)
+    lock = redbolt.RedLock(
+        [server.url for server in servers], NAME, 30, node_timeout=PATIENT, engine=engine_kind
+    )
     assert not lock.acquire(blocking=False)
 
 
-def test_a_hand_off_that_only_a_minority_accepts_is_undone(kind, valkeys):
-    with Place("RedLock", kind, list(valkeys)) as five:
+def test_a_hand_off_that_only_a_minority_accepts_is_undone(engine_kind, valkeys):
+    with Deployment("RedLock", engine_kind, list(valkeys)) as five:
         lock, waiters = five.lock(node_timeout=PATIENT), Waiters(five.lock)
         assert lock.acquire()
         lock.release()  # all connections are open now
@@ -75,12 +77,12 @@ def test_a_hand_off_does_not_overwrite_the_token_of_another_client(one):
     waiters.end()
 
 
-def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(kind, valkeys):
+def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(engine_kind, valkeys):
     forgetful, *others = servers = list(valkeys)[:3]
     with ExitStack() as stack:
         proxies = [stack.enter_context(FaultProxy(server)) for server in others]
         urls = [node.url for node in (forgetful, *proxies)]
-        lock = redbolt.RedLock(urls, NAME, 30, node_timeout=PATIENT, engine=kind)
+        lock = redbolt.RedLock(urls, NAME, 30, node_timeout=PATIENT, engine=engine_kind)
 
         def succeed():
             with lock:
@@ -116,7 +118,7 @@ def test_a_waiter_that_can_listen_to_no_node_polls(one, monkeypatch):
     assert waiter.result().granted
 
 
-def test_an_interrupt_after_both_steps_of_an_attempt_frees_all_nodes(kind, valkeys, monkeypatch):
+def test_an_interrupt_after_both_steps_of_an_attempt_frees_all_nodes(engine_kind, valkeys, monkeypatch):
     """A waiter asks one node first, and then the others."""
 
     def interrupt(first, others):
@@ -126,7 +128,7 @@ def test_an_interrupt_after_both_steps_of_an_attempt_frees_all_nodes(kind, valke
     # Both of these lead to an attempt on all nodes in one step.
     monkeypatch.setattr(turn.Notifications, "answers_at_once", lambda self: False)
     monkeypatch.setattr(turn.Schedule, "check_soon", lambda *_: None)
-    with Place("RedLock", kind, list(valkeys)) as five:
+    with Deployment("RedLock", engine_kind, list(valkeys)) as five:
         first, *held = five.in_order()[:3]
         for server in (first, *held):
             raw(server, "SET", NAME, FOREIGN, "PX", 20_000)
@@ -165,10 +167,10 @@ def test_a_release_reports_a_loss_even_if_the_token_is_back(one, clock):
         lock.release()
 
 
-def test_a_failed_connect_delays_the_connects_of_other_locks(kind, valkey, clock):
+def test_a_failed_connect_delays_the_connects_of_other_locks(engine_kind, valkey, clock):
     with FaultProxy(valkey) as proxy:
         first, second = (
-            redbolt.Lock(f"{proxy.url}/{db}", NAME, node_timeout=0.1, engine=kind) for db in (0, 1)
+            redbolt.Lock(f"{proxy.url}/{db}", NAME, node_timeout=0.1, engine=engine_kind) for db in (0, 1)
         )
         proxy.refuse()
         clock(100)
@@ -181,10 +183,10 @@ def test_a_failed_connect_delays_the_connects_of_other_locks(kind, valkey, clock
         assert proxy.connections == 0
 
 
-def test_an_exiting_process_finishes_a_handshake_to_send_its_undo(kind, valkey):
+def test_an_exiting_process_finishes_a_handshake_to_send_its_undo(engine_kind, valkey):
     how = "with a delete that nobody waits for on new connections"
     with FaultProxy(valkey) as proxy:
-        with program("ends", "end", urls=[f"{proxy.url}/1"], kind=kind, how=how) as process:
+        with program("ends", "end", urls=[f"{proxy.url}/1"], engine_kind=engine_kind, how=how) as process:
             expect(process, "held")
             assert raw(valkey, "INFO", "keyspace")
             proxy.delay(down=0.01)  # the exit waits for 0.1 s at most
@@ -194,9 +196,9 @@ def test_an_exiting_process_finishes_a_handshake_to_send_its_undo(kind, valkey):
 
 
 @on_loop
-async def test_an_acquire_that_is_cancelled_before_its_reply_is_undone(kind, valkey):
+async def test_an_acquire_that_is_cancelled_before_its_reply_is_undone(engine_kind, valkey):
     with FaultProxy(valkey) as proxy:
-        lock = redbolt.asyncio.Lock(proxy.url, NAME, 30, node_timeout=PATIENT, engine=kind)
+        lock = redbolt.asyncio.Lock(proxy.url, NAME, 30, node_timeout=PATIENT, engine=engine_kind)
         async with lock:
             pass  # opens the connection
         proxy.hold("down")
@@ -211,8 +213,8 @@ async def test_an_acquire_that_is_cancelled_before_its_reply_is_undone(kind, val
 
 
 @on_loop
-async def test_a_task_does_not_hold_the_lock_of_another_task(kind, valkey):
-    lock = redbolt.asyncio.Lock(valkey.url, NAME, 30, engine=kind)
+async def test_a_task_does_not_hold_the_lock_of_another_task(engine_kind, valkey):
+    lock = redbolt.asyncio.Lock(valkey.url, NAME, 30, engine=engine_kind)
 
     async def intrude():
         with pytest.raises(redbolt.LockNotOwned):

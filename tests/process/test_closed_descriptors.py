@@ -13,8 +13,10 @@ from tests.support.clients import SLACK, eventually, raw
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_lock_stays_held_after_the_program_closes_all_descriptors(kind: str, valkey: LocalNode) -> None:
-    with program("daemons", "closed_descriptors", url=valkey.url, kind=kind) as process:
+def test_a_lock_stays_held_after_the_program_closes_all_descriptors(
+    engine_kind: str, valkey: LocalNode
+) -> None:
+    with program("daemons", "closed_descriptors", url=valkey.url, engine_kind=engine_kind) as process:
         found = json.loads(finish(process))
     assert found.pop("used") < 0.5 * SLACK, "the agent keeps a core busy"
     assert found == {"held": True, "intact": True, "read": ["mine"]}

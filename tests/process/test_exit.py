@@ -21,10 +21,10 @@ def gone(urls: list[str]) -> None:
 
 
 def end(
-    urls: list[str], kind: str, how: str, meanwhile: Callable[[], None] = lambda: None
+    urls: list[str], engine_kind: str, how: str, meanwhile: Callable[[], None] = lambda: None
 ) -> tuple[int, str]:
     """Run a program that acquires a lock and ends. Returns its exit code and its standard error."""
-    with program("ends", "end", urls=urls, kind=kind, how=how) as process:
+    with program("ends", "end", urls=urls, engine_kind=engine_kind, how=how) as process:
         expect(process, "held")
         meanwhile()
         started = time.monotonic()
@@ -47,9 +47,9 @@ def end(
         "while daemon threads take locks",
     ],
 )
-def test_a_program_can_exit_while_it_holds_a_lock(kind: str, valkeys: LocalNodes, how: str) -> None:
+def test_a_program_can_exit_while_it_holds_a_lock(engine_kind: str, valkeys: LocalNodes, how: str) -> None:
     urls = [node.url for node in valkeys]
-    code, errors = end(urls, kind, how)
+    code, errors = end(urls, engine_kind, how)
     if how == "by an exception":
         assert code == 1
         assert errors.endswith("KeyError: 'the program itself'\n")
@@ -60,30 +60,32 @@ def test_a_program_can_exit_while_it_holds_a_lock(kind: str, valkeys: LocalNodes
 
 
 @pytest.mark.parametrize("how", ["normally", "by sys.exit in a thread", "after an extend without an answer"])
-def test_a_program_can_exit_while_nodes_are_unresponsive(kind: str, valkeys: LocalNodes, how: str) -> None:
+def test_a_program_can_exit_while_nodes_are_unresponsive(
+    engine_kind: str, valkeys: LocalNodes, how: str
+) -> None:
     def pause() -> None:
         for node in valkeys:
             node.pause()
 
-    assert end([node.url for node in valkeys], kind, how, pause) == (0, "")
+    assert end([node.url for node in valkeys], engine_kind, how, pause) == (0, "")
     for node in valkeys:
         node.resume()
 
 
 @pytest.mark.parametrize("how", ["by an atexit handler", "by an atexit handler older than the library"])
-def test_an_atexit_handler_can_release_the_lock(kind: str, valkeys: LocalNodes, how: str) -> None:
+def test_an_atexit_handler_can_release_the_lock(engine_kind: str, valkeys: LocalNodes, how: str) -> None:
     urls = [node.url for node in valkeys]
-    assert end(urls, kind, how) == (0, "")
+    assert end(urls, engine_kind, how) == (0, "")
     gone(urls)
 
 
 @pytest.mark.parametrize("where", ["", " on new connections"])
 def test_a_pending_undo_reaches_the_nodes_when_the_program_exits(
-    kind: str, valkeys: LocalNodes, where: str
+    engine_kind: str, valkeys: LocalNodes, where: str
 ) -> None:
     """The library sends such a delete to undo an interrupted or cancelled call."""
     urls = [node.url for node in valkeys]
-    assert end(urls, kind, f"with a delete that nobody waits for{where}") == (0, "")
+    assert end(urls, engine_kind, f"with a delete that nobody waits for{where}") == (0, "")
     gone(urls)
 
 
@@ -118,7 +120,7 @@ FAULTS = ["killed", "paused", "half-open"]
     ],
 )
 def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
-    kind: str, valkeys: LocalNodes, fault: str, how: str
+    engine_kind: str, valkeys: LocalNodes, fault: str, how: str
 ) -> None:
     """The program holds one lock in each of the ways in `HOLDINGS`."""
     with contextlib.ExitStack() as stack:
@@ -128,7 +130,15 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
             proxies = [stack.enter_context(FaultProxy(node)) for node in valkeys]
             urls = [proxy.url for proxy in proxies]
         process = stack.enter_context(
-            program("exits", "end", urls=urls, kind=kind, holdings=HOLDINGS, how=how, busy=fault != "none")
+            program(
+                "exits",
+                "end",
+                urls=urls,
+                engine_kind=engine_kind,
+                holdings=HOLDINGS,
+                how=how,
+                busy=fault != "none",
+            )
         )
         expect(process, "held")
         if fault != "half-open":
@@ -159,7 +169,7 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
 @pytest.mark.slow
 @pytest.mark.parametrize("all_ways", [False, True], ids=["one lock", "in all ways"])
 def test_an_exit_in_development_mode_reports_no_errors_or_unclosed_resources(
-    kind: str, valkeys: LocalNodes, all_ways: bool
+    engine_kind: str, valkeys: LocalNodes, all_ways: bool
 ) -> None:
     """Python's development mode reports unclosed resources, and errors during shutdown."""
     urls = [node.url for node in valkeys]
@@ -168,7 +178,7 @@ def test_an_exit_in_development_mode_reports_no_errors_or_unclosed_resources(
         "end",
         ["-X", "dev", "-W", "error"],
         urls=urls,
-        kind=kind,
+        engine_kind=engine_kind,
         holdings=HOLDINGS if all_ways else HOLDINGS[:1],
         how="normally",
         busy=False,

@@ -12,7 +12,7 @@ import pytest
 
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import expect, finish, program, tell
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, raw
 
 no_proc = pytest.mark.skipif(
@@ -23,7 +23,7 @@ no_asan = pytest.mark.skipif(
     reason="AddressSanitizer's allocator stays locked in a child if another thread was inside at the fork",
 )
 
-FACES = ["Lock", "RedLock", "ReentrantLock"]
+LOCK_TYPES = ["Lock", "RedLock", "ReentrantLock"]
 
 
 def gone(urls: list[str], within: float = 2) -> None:
@@ -43,9 +43,9 @@ def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
     return [node.url for node in valkeys][: request.param]
 
 
-def urls_for(face: str, nodes: LocalNodes) -> list[str]:
+def urls_for(lock_type: str, nodes: LocalNodes) -> list[str]:
     """The servers for a lock of this class."""
-    return [node.url for node in nodes][: 5 if face == "RedLock" else 1]
+    return [node.url for node in nodes][: 5 if lock_type == "RedLock" else 1]
 
 
 # ---- forks ----
@@ -53,39 +53,41 @@ def urls_for(face: str, nodes: LocalNodes) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("thread_local", [True, False])
-def test_a_lock_stays_the_parents(kind: str, urls: list[str], thread_local: bool) -> None:
-    with program("forks", "while_holding", urls=urls, kind=kind, thread_local=thread_local) as process:
+def test_a_lock_stays_the_parents(engine_kind: str, urls: list[str], thread_local: bool) -> None:
+    with program(
+        "forks", "while_holding", urls=urls, engine_kind=engine_kind, thread_local=thread_local
+    ) as process:
         finish(process)
     gone(urls)
 
 
 @pytest.mark.slow
 def test_a_forked_child_acquires_the_inherited_lock_after_its_parents_release(
-    kind: str, urls: list[str]
+    engine_kind: str, urls: list[str]
 ) -> None:
-    with program("forks", "then_take_over", urls=urls, kind=kind) as process:
+    with program("forks", "then_take_over", urls=urls, engine_kind=engine_kind) as process:
         finish(process)
     gone(urls)
 
 
 @pytest.mark.slow
-def test_a_grandchild(kind: str, valkey: LocalNode) -> None:
-    with program("forks", "twice", urls=[valkey.url], kind=kind) as process:
+def test_a_grandchild(engine_kind: str, valkey: LocalNode) -> None:
+    with program("forks", "twice", urls=[valkey.url], engine_kind=engine_kind) as process:
         finish(process)
     gone([valkey.url])
 
 
 @pytest.mark.slow
-def test_tokens_are_different_after_a_fork(kind: str, valkey: LocalNode) -> None:
-    with program("forks", "tokens", urls=[valkey.url], kind=kind, children=3) as process:
+def test_tokens_are_different_after_a_fork(engine_kind: str, valkey: LocalNode) -> None:
+    with program("forks", "tokens", urls=[valkey.url], engine_kind=engine_kind, children=3) as process:
         finish(process)
 
 
 @pytest.mark.slow
 def test_a_fork_by_a_signal_handler_in_the_middle_of_a_round(
-    kind: str, valkeys: LocalNodes, urls: list[str]
+    engine_kind: str, valkeys: LocalNodes, urls: list[str]
 ) -> None:
-    with program("forks", "in_a_handler", urls=urls, kind=kind, waiting=False) as process:
+    with program("forks", "in_a_handler", urls=urls, engine_kind=engine_kind, waiting=False) as process:
         expect(process, "ready")
         for node in valkeys:
             node.pause()
@@ -97,8 +99,8 @@ def test_a_fork_by_a_signal_handler_in_the_middle_of_a_round(
     gone(urls)
 
 
-def test_a_fork_by_a_signal_handler_between_two_rounds(kind: str, urls: list[str]) -> None:
-    with program("forks", "in_a_handler", urls=urls, kind=kind, waiting=True) as process:
+def test_a_fork_by_a_signal_handler_between_two_rounds(engine_kind: str, urls: list[str]) -> None:
+    with program("forks", "in_a_handler", urls=urls, engine_kind=engine_kind, waiting=True) as process:
         expect(process, "ready")
         for url in urls:
             raw(url, "SET", "name", "somebody else's", "PX", 200)
@@ -114,7 +116,7 @@ def test_a_fork_by_a_signal_handler_between_two_rounds(kind: str, urls: list[str
 @pytest.mark.slow
 @no_proc
 @pytest.mark.parametrize(
-    ("face", "way", "holder"),
+    ("lock_type", "api", "holder"),
     [
         ("Lock", "os.fork", "the forking thread"),
         ("RedLock", "os.fork", "another thread"),
@@ -124,11 +126,17 @@ def test_a_fork_by_a_signal_handler_between_two_rounds(kind: str, urls: list[str
     ],
 )
 def test_a_renewed_lock_stays_the_parents(
-    kind: str, valkeys: LocalNodes, face: str, way: str, holder: str
+    engine_kind: str, valkeys: LocalNodes, lock_type: str, api: str, holder: str
 ) -> None:
-    where = urls_for(face, valkeys)
+    where = urls_for(lock_type, valkeys)
     with program(
-        "children", "while_renewed", face=face, urls=where, kind=kind, way=way, holder=holder
+        "children",
+        "while_renewed",
+        lock_type=lock_type,
+        urls=where,
+        engine_kind=engine_kind,
+        api=api,
+        holder=holder,
     ) as process:
         finish(process)
     gone(where)
@@ -137,33 +145,37 @@ def test_a_renewed_lock_stays_the_parents(
 @pytest.mark.slow
 @no_proc
 @no_asan
-def test_a_fork_at_any_moment_of_rounds_and_renewals(kind: str, valkeys: LocalNodes) -> None:
+def test_a_fork_at_any_moment_of_rounds_and_renewals(engine_kind: str, valkeys: LocalNodes) -> None:
     where = urls_for("RedLock", valkeys)
-    with program("children", "at_any_moment", urls=where, kind=kind, times=100) as process:
+    with program("children", "at_any_moment", urls=where, engine_kind=engine_kind, times=100) as process:
         finish(process, 60)
 
 
 @pytest.mark.slow
 @no_proc
-@pytest.mark.parametrize("face", ["RedLock", "ReentrantLock"])
-def test_a_child_forked_in_c_does_not_own_its_parents_lock(kind: str, valkeys: LocalNodes, face: str) -> None:
-    where = urls_for(face, valkeys)
-    with program("children", "behind_pythons_back", face=face, urls=where, kind=kind, times=25) as process:
+@pytest.mark.parametrize("lock_type", ["RedLock", "ReentrantLock"])
+def test_a_child_forked_in_c_does_not_own_its_parents_lock(
+    engine_kind: str, valkeys: LocalNodes, lock_type: str
+) -> None:
+    where = urls_for(lock_type, valkeys)
+    with program(
+        "children", "behind_pythons_back", lock_type=lock_type, urls=where, engine_kind=engine_kind, times=25
+    ) as process:
         finish(process)
     gone(where)
 
 
-def test_a_child_of_a_fork_in_c_that_never_had_a_lease(kind: str, valkeys: LocalNodes) -> None:
+def test_a_child_of_a_fork_in_c_that_never_had_a_lease(engine_kind: str, valkeys: LocalNodes) -> None:
     where = urls_for("RedLock", valkeys)
-    with program("children", "without_a_lease", urls=where, kind=kind) as process:
+    with program("children", "without_a_lease", urls=where, engine_kind=engine_kind) as process:
         finish(process)
 
 
 @pytest.mark.slow
-def test_workers_of_a_server_that_has_used_locks_before(kind: str, valkeys: LocalNodes) -> None:
+def test_workers_of_a_server_that_has_used_locks_before(engine_kind: str, valkeys: LocalNodes) -> None:
     """The workers are forked by a master that keeps holding a lock, and are restarted once."""
     where = urls_for("RedLock", valkeys)
-    with program("children", "preload", urls=where, kind=kind, workers=4, times=5) as process:
+    with program("children", "preload", urls=where, engine_kind=engine_kind, workers=4, times=5) as process:
         finish(process)
 
 
@@ -194,25 +206,29 @@ def inherited() -> list[str]:
 
 
 @no_proc
-def test_an_executed_child_inherits_no_connection(kind: str, valkeys: LocalNodes) -> None:
+def test_an_executed_child_inherits_no_connection(engine_kind: str, valkeys: LocalNodes) -> None:
     before = inherited()
     urls = [node.url if i % 2 else node.unix_url for i, node in enumerate(valkeys)]
     local = [f"redis://localhost:{valkeys[0].port}"]
-    with place(urls, kind, "a"), place(urls[:1], kind, "b"), place(local, kind, "c"):
+    with (
+        lock_on(urls, engine_kind, "a"),
+        lock_on(urls[:1], engine_kind, "b"),
+        lock_on(local, engine_kind, "c"),
+    ):
         assert inherited() == before
         valkeys[4].kill()  # so that the agent has work to do, too
-        with place(urls, kind, "d"):
+        with lock_on(urls, engine_kind, "d"):
             assert inherited() == before
 
 
 @pytest.mark.slow
 @no_proc
-def test_an_executed_child_inherits_nothing_of_the_agent(kind: str, valkeys: LocalNodes) -> None:
+def test_an_executed_child_inherits_nothing_of_the_agent(engine_kind: str, valkeys: LocalNodes) -> None:
     """This also holds while leases are renewed continuously and a thread waits for the loss of one."""
     before = inherited()
     urls = [node.url for node in valkeys]
     options = {"timeout": 0.5 * SLACK, "renew": True, "node_timeout": 2 * SLACK}
-    with place(urls, kind, "a", **options) as lock, place(urls[:1], kind, "b", **options):
+    with lock_on(urls, engine_kind, "a", **options) as lock, lock_on(urls[:1], engine_kind, "b", **options):
         assert lock.lease is not None
         renewal: Any = lock.lease.renewal
         lost = lock.lost

@@ -22,7 +22,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.programs import finish, program
 from tests.programs.greenlets import FIRST, IMPORTED, MADE, before_all
 from tests.support.clients import SLACK, raw
-from tests.support.waiting import FACES
+from tests.support.waiting import LOCK_TYPES
 
 LIBRARIES = ("gevent", "eventlet")
 MOMENTS = (FIRST, IMPORTED, MADE)
@@ -106,7 +106,7 @@ def test_the_pure_engine_is_chosen_for_greenlets_and_the_native_one_refused(libr
 @moments
 def test_greenlets_wait_for_each_other_while_others_run(library: str, when: str, valkeys: LocalNodes) -> None:
     seen = told("waits", library, when, urls=urls(valkeys), forced=None)
-    assert len(seen) == 4 * len(FACES)
+    assert len(seen) == 4 * len(LOCK_TYPES)
     assert set(seen.values()) == {"held waits ran ran ran ran ran released held"}
 
 
@@ -118,7 +118,7 @@ def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
 ) -> None:
     tried, heard, held, calls = False, True, False, 1
     seen = told("losses", library, when, urls=urls(valkeys))
-    assert seen == {face: [tried, heard, held, calls] for face in FACES}
+    assert seen == {lock_type: [tried, heard, held, calls] for lock_type in LOCK_TYPES}
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
 def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: LocalNodes) -> None:
     require(library)
     with program("greenlets", "releases", library=library, urls=urls(valkeys)) as process:
-        assert json.loads(finish(process)) == dict.fromkeys(FACES, True)
+        assert json.loads(finish(process)) == dict.fromkeys(LOCK_TYPES, True)
 
 
 @pytest.mark.slow
@@ -135,7 +135,7 @@ def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: 
 def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str, valkeys: LocalNodes) -> None:
     waiters, free, again = 0, True, True
     seen = told("leaves", library, when, urls=urls(valkeys))
-    assert seen == {face: [["timeout"] * 3, waiters, free, again] for face in FACES}
+    assert seen == {lock_type: [["timeout"] * 3, waiters, free, again] for lock_type in LOCK_TYPES}
 
 
 @pytest.mark.slow
@@ -147,14 +147,14 @@ def test_local_servers_start_without_a_complaint(library: str) -> None:
 @pytest.mark.slow
 @moments
 def test_real_threads_and_greenlets_exclude_one_another(when: str, valkeys: LocalNodes) -> None:
-    assert told("crowd", "gevent", when, urls=urls(valkeys)) == dict.fromkeys(FACES, 45)
+    assert told("crowd", "gevent", when, urls=urls(valkeys)) == dict.fromkeys(LOCK_TYPES, 45)
 
 
 @pytest.mark.slow
 def test_real_threads_beside_eventlet_are_refused(valkeys: LocalNodes) -> None:
     said = told("refused", "eventlet", FIRST, urls=urls(valkeys), forced=None)
     text = "eventlet has patched threads, and its locks do not work in real ones (eventlet.tpool)"
-    assert said == dict.fromkeys(FACES, f"RuntimeError: {text}")
+    assert said == dict.fromkeys(LOCK_TYPES, f"RuntimeError: {text}")
 
 
 @pytest.mark.slow

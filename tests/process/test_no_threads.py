@@ -12,23 +12,27 @@ from redbolt.local import LocalNode
 from tests.programs import finish, program
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become a user without threads")
-FACES = ("Lock", "ReentrantLock")
+LOCK_TYPES = ("Lock", "ReentrantLock")
 
 
-def found(kind: str, node: LocalNode, face: str, renew: bool) -> dict[str, Any]:
-    with program("daemons", "no_threads", url=node.url, kind=kind, face=face, renew=renew) as process:
+def found(engine_kind: str, node: LocalNode, lock_type: str, renew: bool) -> dict[str, Any]:
+    with program(
+        "daemons", "no_threads", url=node.url, engine_kind=engine_kind, lock_type=lock_type, renew=renew
+    ) as process:
         result: dict[str, Any] = json.loads(finish(process))
     return result
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_a_lock_that_cannot_be_renewed_is_not_granted(kind: str, valkey: LocalNode, face: str) -> None:
-    result = found(kind, valkey, face, renew=True)
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_a_lock_that_cannot_be_renewed_is_not_granted(
+    engine_kind: str, valkey: LocalNode, lock_type: str
+) -> None:
+    result = found(engine_kind, valkey, lock_type, renew=True)
     assert result.pop("told").startswith("RuntimeError: ")
     assert result == {"there": 0, "left": 0}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("face", FACES)
-def test_a_fixed_lease_needs_no_thread(kind: str, valkey: LocalNode, face: str) -> None:
-    assert found(kind, valkey, face, renew=False) == {"told": "True", "there": 1, "left": 0}
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_a_fixed_lease_needs_no_thread(engine_kind: str, valkey: LocalNode, lock_type: str) -> None:
+    assert found(engine_kind, valkey, lock_type, renew=False) == {"told": "True", "there": 1, "left": 0}

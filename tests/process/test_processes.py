@@ -10,7 +10,7 @@ import pytest
 
 from redbolt.local import LocalNodes
 from tests.programs import finish, program
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import eventually, raw
 
 
@@ -28,11 +28,11 @@ def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
 # ---- threads and processes at work ----
 
 
-def test_eight_threads_on_eight_keys(kind: str, urls: list[str]) -> None:
+def test_eight_threads_on_eight_keys(engine_kind: str, urls: list[str]) -> None:
     """The threads do not delay each other, and no thread gets the reply to another one's command."""
 
     def work(number: int) -> int:
-        lock = place(urls, kind, f"name {number}")
+        lock = lock_on(urls, engine_kind, f"name {number}")
         for _ in range(30):
             assert lock.acquire(blocking=False) is True
             assert lock.owned()
@@ -48,14 +48,14 @@ def test_eight_threads_on_eight_keys(kind: str, urls: list[str]) -> None:
 
 
 @pytest.mark.parametrize("objects", ["one each", "one for all", "one for all, with one lease"])
-def test_eight_threads_on_one_key(kind: str, urls: list[str], objects: str) -> None:
+def test_eight_threads_on_one_key(engine_kind: str, urls: list[str], objects: str) -> None:
     """A counter that only the lock protects loses no update."""
     number = 0
-    shared = place(urls, kind, timeout=3, sleep=0.001, thread_local="one lease" not in objects)
+    shared = lock_on(urls, engine_kind, timeout=3, sleep=0.001, thread_local="one lease" not in objects)
 
     def work(_: int) -> None:
         nonlocal number
-        lock = place(urls, kind, timeout=3, sleep=0.001) if objects == "one each" else shared
+        lock = lock_on(urls, engine_kind, timeout=3, sleep=0.001) if objects == "one each" else shared
         for _ in range(15):
             with lock:
                 before = number
@@ -68,12 +68,12 @@ def test_eight_threads_on_one_key(kind: str, urls: list[str], objects: str) -> N
 
 
 @pytest.mark.slow
-def test_processes_on_one_key(kind: str, valkeys: LocalNodes) -> None:
+def test_processes_on_one_key(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [node.url for node in valkeys]
     with (
-        program("counts", "count", urls=urls, kind=kind, times=20) as one,
-        program("counts", "count", urls=urls, kind=kind, times=20) as another,
-        program("counts", "count", urls=urls, kind=kind, times=20) as third,
+        program("counts", "count", urls=urls, engine_kind=engine_kind, times=20) as one,
+        program("counts", "count", urls=urls, engine_kind=engine_kind, times=20) as another,
+        program("counts", "count", urls=urls, engine_kind=engine_kind, times=20) as third,
     ):
         for process in (one, another, third):
             finish(process)

@@ -25,7 +25,7 @@ from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from tests.programs import main
 from tests.programs.forks import clients, fork, result
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, fd_count, raw, thread_count
 from tests.support.monitor import Monitor
 
@@ -42,12 +42,12 @@ class Address:
         self.port = int(port)
 
 
-def a_lock(face: str, urls: list[str], kind: str, name: str = "name", **options: Any) -> Any:
+def a_lock(lock_type: str, urls: list[str], engine_kind: str, name: str = "name", **options: Any) -> Any:
     """Make a renewed lock with a lease of `LEASE`."""
     options = {"timeout": LEASE, "renew": True, "node_timeout": 2 * SLACK, **options}
-    if face == "ReentrantLock":
-        return ReentrantLock(urls[0], name, engine=kind, **options)
-    return place(urls, kind, name, **options)
+    if lock_type == "ReentrantLock":
+        return ReentrantLock(urls[0], name, engine=engine_kind, **options)
+    return lock_on(urls, engine_kind, name, **options)
 
 
 def descriptors() -> set[str]:
@@ -109,14 +109,14 @@ def by_fork(body: Callable[[], Any]) -> Callable[[], Any]:
 WAYS = {"os.fork": by_fork, "multiprocessing": by_multiprocessing}
 
 
-def while_renewed(face: str, urls: list[str], kind: str, way: str, holder: str) -> None:
+def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, holder: str) -> None:
     """The parent keeps the lock and renews it. The child does not own it, but can acquire its own locks.
 
     The holder is the thread that forks, or another thread, which does not exist in the child.
     """
     before = descriptors()
     lost: list[str] = []
-    lock = a_lock(face, urls, kind, on_lost=lambda lease, reason: lost.append(reason))
+    lock = a_lock(lock_type, urls, engine_kind, on_lost=lambda lease, reason: lost.append(reason))
     done, taken = threading.Event(), threading.Event()
     leases: list[Any] = []
 
@@ -172,21 +172,21 @@ def while_renewed(face: str, urls: list[str], kind: str, way: str, holder: str) 
         assert [clients(url) for url in urls] == connections  # the child has opened no connections
         assert not lost
         assert lock.acquire(blocking=False) is False
-        own = a_lock(face, urls, kind, "the child's own")
+        own = a_lock(lock_type, urls, engine_kind, "the child's own")
         assert own.acquire()
         outlives(own, 3)
-        again = a_lock(face, urls, kind, "the child's second")
+        again = a_lock(lock_type, urls, engine_kind, "the child's second")
         with again:
             token = again.lease.token.decode()
         born.append(own)
         return [own.lease.token.decode(), token]
 
-    sent = WAYS[way](child)()
+    sent = WAYS[api](child)()
     assert lease.held
     assert not lost
     tokens = {*sent, lease.token.decode()}
     assert len(tokens) == 3
-    if face == "ReentrantLock":
+    if lock_type == "ReentrantLock":
         assert len({token.rpartition(":")[0] for token in tokens}) == 2  # one client id per process
     for monitor in monitors:
         deletes = [words for name, *words in monitor.seen() if name in DELETES]
@@ -200,9 +200,9 @@ def while_renewed(face: str, urls: list[str], kind: str, way: str, holder: str) 
     assert lost == []
 
 
-def at_any_moment(urls: list[str], kind: str, times: int) -> None:
+def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     """Fork while other threads send requests and while leases that are about to expire are renewed."""
-    with a_lock("", urls, kind) as first:  # complete all imports before the first fork
+    with a_lock("", urls, engine_kind) as first:  # complete all imports before the first fork
         eventually(lambda: renewals(first))
     redbolt.close()
     eventually(lambda: not any("socket:" in name for name in descriptors()))
@@ -215,7 +215,7 @@ def at_any_moment(urls: list[str], kind: str, times: int) -> None:
         some = urls if number % 2 else urls[:1]
         try:
             while not stop.is_set():
-                with place(some, kind, f"busy {number}", node_timeout=2) as lock:
+                with lock_on(some, engine_kind, f"busy {number}", node_timeout=2) as lock:
                     lock.extend(1)
                 counts[number] += 1
         except BaseException:
@@ -224,7 +224,7 @@ def at_any_moment(urls: list[str], kind: str, times: int) -> None:
     def keep(number: int) -> None:
         """Hold a lock until its renewal fails; repeat."""
         some = urls if number % 2 else urls[:1]
-        lock = place(some, kind, f"kept {number}", 0.09, renew=True, node_timeout=2)
+        lock = lock_on(some, engine_kind, f"kept {number}", 0.09, renew=True, node_timeout=2)
         try:
             while not stop.is_set():
                 if not lock.acquire(blocking_timeout=1):
@@ -248,7 +248,7 @@ def at_any_moment(urls: list[str], kind: str, times: int) -> None:
 
     def child() -> bool:
         for some in (urls, urls[:1]):
-            with place(some, kind, f"child {os.getpid()}", node_timeout=2, renew=True) as lock:
+            with lock_on(some, engine_kind, f"child {os.getpid()}", node_timeout=2, renew=True) as lock:
                 assert lock.held
         redbolt.close()
         return True
@@ -289,10 +289,10 @@ def fork_in_c(body: Callable[[], Any]) -> tuple[int, int]:
     os._exit(code)
 
 
-def behind_pythons_back(face: str, urls: list[str], kind: str, times: int) -> None:
+def behind_pythons_back(lock_type: str, urls: list[str], engine_kind: str, times: int) -> None:
     """A child forked in C does not own its parent's lock, and has its own client id and connections."""
     before = descriptors()
-    lock = a_lock(face, urls, kind, timeout=1 * SLACK)
+    lock = a_lock(lock_type, urls, engine_kind, timeout=1 * SLACK)
     assert lock.acquire()
     lease = lock.lease
     eventually(lambda: lease.renewal.renewed >= 2)
@@ -316,7 +316,7 @@ def behind_pythons_back(face: str, urls: list[str], kind: str, times: int) -> No
                 raise AssertionError("the child may do this")
             assert told is LockNotOwned
         assert lock.acquire(blocking=False) is False
-        own = a_lock(face, urls, kind, f"child {os.getpid()}", timeout=0.1 * SLACK)
+        own = a_lock(lock_type, urls, engine_kind, f"child {os.getpid()}", timeout=0.1 * SLACK)
         assert own.acquire()
         eventually(lambda: renewals(own))  # renewed by the child's own agent
         token = own.lease.token.decode()
@@ -335,7 +335,7 @@ def behind_pythons_back(face: str, urls: list[str], kind: str, times: int) -> No
         tokens.append(result(fork_in_c(child)))
         assert lease.held
     assert len(set(tokens)) == times + 1
-    if face == "ReentrantLock":
+    if lock_type == "ReentrantLock":
         assert len({token.rpartition(":")[0] for token in tokens}) == times + 1
     count = renewals(lock)
     eventually(lambda: renewals(lock) > count)
@@ -343,9 +343,9 @@ def behind_pythons_back(face: str, urls: list[str], kind: str, times: int) -> No
     lock.release()
 
 
-def without_a_lease(urls: list[str], kind: str) -> None:
+def without_a_lease(urls: list[str], engine_kind: str) -> None:
     """Calls that need no acquired lock object do not use the parent's connections either."""
-    with redbolt.RedLock(urls, "name", engine=kind, node_timeout=2 * SLACK) as lock:
+    with redbolt.RedLock(urls, "name", engine=engine_kind, node_timeout=2 * SLACK) as lock:
         before = [clients(url) for url in urls]
 
         def child() -> list[bool]:
@@ -364,10 +364,10 @@ def without_a_lease(urls: list[str], kind: str) -> None:
 # ---- a server that loads the application before it forks its workers ----
 
 
-def preload(urls: list[str], kind: str, workers: int, times: int) -> None:
+def preload(urls: list[str], engine_kind: str, workers: int, times: int) -> None:
     """Locks are created, and some are used, before the workers are forked. The master process keeps one."""
-    shared = a_lock("", urls, kind, "shared", timeout=2 * SLACK, sleep=0.05)
-    mine: Lock = a_lock("", urls, kind, "the master's", timeout=2 * SLACK)
+    shared = a_lock("", urls, engine_kind, "shared", timeout=2 * SLACK, sleep=0.05)
+    mine: Lock = a_lock("", urls, engine_kind, "the master's", timeout=2 * SLACK)
     for _ in range(3):
         with shared:
             pass

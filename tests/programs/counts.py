@@ -5,12 +5,12 @@ from __future__ import annotations
 import redis
 
 from tests.programs import main
-from tests.programs.places import place
+from tests.programs.places import lock_on
 
 
-def count(urls: list[str], kind: str, times: int) -> None:
+def count(urls: list[str], engine_kind: str, times: int) -> None:
     """Increment a number on the first server with a separate read and write."""
-    lock = place(urls, kind, sleep=0.002)
+    lock = lock_on(urls, engine_kind, sleep=0.002)
     with redis.Redis.from_url(urls[0]) as client:
         for _ in range(times):
             with lock:

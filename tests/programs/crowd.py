@@ -14,18 +14,18 @@ import redbolt
 from redbolt import Lock, NodesUnavailable
 from tests.programs import main
 from tests.programs.forks import fork, result
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 
 
-def crowd(urls: list[str], kind: str, processes: int) -> list[Any]:
+def crowd(urls: list[str], engine_kind: str, processes: int) -> list[Any]:
     """Each process acquires its own lock repeatedly until a line arrives on standard input. Returns, for each
     process, the number of cycles and the longest time that an acquire and release took.
     """
     over, end = os.pipe()
 
     def work(number: int) -> list[float]:
-        lock = place(urls, kind, f"name {number}", 10, node_timeout=5 * SLACK)
+        lock = lock_on(urls, engine_kind, f"name {number}", 10, node_timeout=5 * SLACK)
         cycles, longest = 0, 0.0
         os.close(end)
         while not select.select([over], [], [], 0.02)[0]:
@@ -43,11 +43,11 @@ def crowd(urls: list[str], kind: str, processes: int) -> list[Any]:
     return [result(child) for child in children]
 
 
-def without_descriptors(urls: list[str], kind: str) -> None:
+def without_descriptors(urls: list[str], engine_kind: str) -> None:
     """The process has no free file descriptors: open connections keep working, new ones fail with an error
     that gives the reason, and nothing leaks.
     """
-    renewed = place(urls, kind, "renewed", 0.6 * SLACK, renew=True)
+    renewed = lock_on(urls, engine_kind, "renewed", 0.6 * SLACK, renew=True)
     renewed.acquire()
     lease = renewed.lease
     assert lease is not None
@@ -61,7 +61,7 @@ def without_descriptors(urls: list[str], kind: str) -> None:
             fillers.append(os.dup(0))
     except OSError:
         pass
-    fresh = Lock(urls[0] + "/1", "fresh", 10, engine=kind)
+    fresh = Lock(urls[0] + "/1", "fresh", 10, engine=engine_kind)
     before = lease.renewal.renewed if lease.renewal else 0
     for _ in range(5):
         with pytest.raises(NodesUnavailable, match="Too many open files"):

@@ -19,15 +19,15 @@ from tests.support.clients import eventually, raw, thread_count
 MOST = 1024
 
 
-def closed_descriptors(url: str, kind: str) -> dict[str, Any]:
+def closed_descriptors(url: str, engine_kind: str) -> dict[str, Any]:
     """Close all descriptors, as a program does that becomes a daemon without a fork. Its own files then reuse
     the descriptor numbers.
     """
-    lock = redbolt.Lock(url, "held", 1.5, renew=True, engine=kind)
+    lock = redbolt.Lock(url, "held", 1.5, renew=True, engine=engine_kind)
     assert lock.acquire()
     lease: Any = lock.lease
     eventually(lambda: lease.renewal.renewed >= 1)
-    with redbolt.Lock(url, "fixed", 10, engine=kind):
+    with redbolt.Lock(url, "fixed", 10, engine=engine_kind):
         pass
     os.closerange(3, MOST)
     pairs = [os.pipe() for _ in range(20)]
@@ -38,7 +38,7 @@ def closed_descriptors(url: str, kind: str) -> dict[str, Any]:
     eventually(lambda: lease.renewal.renewed >= renewed + 3 or not lock.held, 10)
     used = time.process_time() - used
     for number in range(3):
-        with redbolt.Lock(url, f"another {number}", 10, engine=kind):
+        with redbolt.Lock(url, f"another {number}", 10, engine=engine_kind):
             pass
     held = lock.held
     lock.release()
@@ -55,19 +55,19 @@ def closed_descriptors(url: str, kind: str) -> dict[str, Any]:
     }
 
 
-def no_threads(url: str, kind: str, face: str, renew: bool) -> dict[str, Any]:
+def no_threads(url: str, engine_kind: str, lock_type: str, renew: bool) -> dict[str, Any]:
     """Acquire a lock as a user who may not start threads."""
-    engine_for((as_node(url),), kind)
+    engine_for((as_node(url),), engine_kind)
     raw(url, "PING")  # load everything from disk before the permissions are dropped
-    with making("threads", kind) as make:
-        lock = make(url, "warm", 5, face=face)
+    with making("threads", engine_kind) as make:
+        lock = make(url, "warm", 5, lock_type=lock_type)
         lock.acquire()
         lock.release()
         redbolt.close()
         eventually(lambda: thread_count() == 1)
         resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
         os.setresuid(54321, 54321, 54321)
-        lock = make(url, "name", 5, face=face, renew=renew)
+        lock = make(url, "name", 5, lock_type=lock_type, renew=renew)
         try:
             told = repr(lock.acquire(blocking=False))
         except RuntimeError as error:
@@ -78,11 +78,11 @@ def no_threads(url: str, kind: str, face: str, renew: bool) -> dict[str, Any]:
         return {"told": told, "there": there, "left": raw(url, "EXISTS", "name")}
 
 
-def forks(url: str, kind: str) -> list[str]:
+def forks(url: str, engine_kind: str) -> list[str]:
     """Python's warnings about a fork after a renewed lock was released, and after `redbolt.close`."""
     told = []
     for closes in (False, True):
-        lock = redbolt.Lock(url, "name", engine=kind)
+        lock = redbolt.Lock(url, "name", engine=engine_kind)
         assert lock.acquire()
         if closes:
             redbolt.close()

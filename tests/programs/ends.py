@@ -13,7 +13,7 @@ from tests.programs import main
 held: Any = None
 
 
-def end(urls: list[str], kind: str, how: str) -> None:
+def end(urls: list[str], engine_kind: str, how: str) -> None:
     """Hold a lock, then end as ``how`` says."""
     global held
     if how == "by an atexit handler older than the library":
@@ -23,8 +23,8 @@ def end(urls: list[str], kind: str, how: str) -> None:
 
     def lock(name: str, sleep: float = 0.1) -> redbolt.Lock:
         if len(urls) == 1:
-            return redbolt.Lock(urls[0], name, 30, sleep, engine=kind)
-        return redbolt.RedLock(urls, name, 30, sleep, engine=kind)
+            return redbolt.Lock(urls[0], name, 30, sleep, engine=engine_kind)
+        return redbolt.RedLock(urls, name, 30, sleep, engine=engine_kind)
 
     held = lock("name")
     assert held.acquire()

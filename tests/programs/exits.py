@@ -12,7 +12,7 @@ from typing import Any
 
 from redbolt import Lock
 from tests.programs import main
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually
 
 held: list[Any] = []
@@ -27,9 +27,9 @@ class Cycle:
         self.me = self
 
 
-def a_lock(urls: list[str], kind: str, name: str, **options: Any) -> Lock:
+def a_lock(urls: list[str], engine_kind: str, name: str, **options: Any) -> Lock:
     """Make a lock that is renewed every half second."""
-    return place(urls, kind, name, 1.5 * SLACK, renew=True, node_timeout=0.2 * SLACK, **options)
+    return lock_on(urls, engine_kind, name, 1.5 * SLACK, renew=True, node_timeout=0.2 * SLACK, **options)
 
 
 def take(lock: Lock) -> Lock:
@@ -45,16 +45,16 @@ def complain(*said: object) -> None:
     print("on_lost was called", *said, file=sys.stderr)
 
 
-def hold(urls: list[str], kind: str, holding: str) -> None:
+def hold(urls: list[str], engine_kind: str, holding: str) -> None:
     """Hold a lock in the way that ``holding`` names."""
     name = holding.replace(" ", "-")
     if holding == "in a global":
-        held.append(take(a_lock(urls, kind, name)))
+        held.append(take(a_lock(urls, engine_kind, name)))
     elif holding == "by a thread":
         taken = threading.Event()
 
         def run() -> None:
-            mine = take(a_lock(urls, kind, name))
+            mine = take(a_lock(urls, engine_kind, name))
             taken.set()
             threading.Event().wait()
             mine.release()
@@ -62,27 +62,27 @@ def hold(urls: list[str], kind: str, holding: str) -> None:
         threading.Thread(target=run, daemon=True).start()
         assert taken.wait(10 * SLACK)
     elif holding == "in a cycle":
-        Cycle(take(a_lock(urls, kind, name)))
+        Cycle(take(a_lock(urls, engine_kind, name)))
     elif holding == "with on_lost":
-        held.append(take(a_lock(urls, kind, name, on_lost=complain)))
+        held.append(take(a_lock(urls, engine_kind, name, on_lost=complain)))
     elif holding == "while a thread waits for it":
-        held.append(take(a_lock(urls, kind, name)))
-        waiting = a_lock(urls, kind, name, sleep=60)
+        held.append(take(a_lock(urls, engine_kind, name)))
+        waiting = a_lock(urls, engine_kind, name, sleep=60)
         threading.Thread(target=waiting.acquire, daemon=True).start()
         eventually(lambda: waiting._queue.waiters)
     elif holding == "while a thread waits for its loss":
-        lock = take(a_lock(urls, kind, name))
+        lock = take(a_lock(urls, engine_kind, name))
         held.append(lock)
         threading.Thread(target=lock.lost.wait, daemon=True).start()
     else:
         raise ValueError(holding)
 
 
-def end(urls: list[str], kind: str, holdings: list[str], how: str, busy: bool) -> None:
+def end(urls: list[str], engine_kind: str, holdings: list[str], how: str, busy: bool) -> None:
     """Hold locks, then end. With ``busy``, renewals are in progress that no node replies to."""
     gc.disable()  # the cycle must still exist at the end
     for holding in holdings:
-        hold(urls, kind, holding)
+        hold(urls, engine_kind, holding)
     eventually(lambda: all(renewal.renewed for renewal in renewals))
     print("held", flush=True)
     sys.stdin.readline()

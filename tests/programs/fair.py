@@ -11,10 +11,10 @@ import redbolt
 from tests.programs import main
 
 
-def queue(url: str, kind: str, limit: float) -> None:
+def queue(url: str, engine_kind: str, limit: float) -> None:
     """For each input line, a thread acquires the lock and appends the line to the list ``order``."""
     client = redis.Redis.from_url(url)
-    lock = redbolt.FairLock(url, "name", 10, engine=kind, node_timeout=2)
+    lock = redbolt.FairLock(url, "name", 10, engine=engine_kind, node_timeout=2)
 
     def work(line: str) -> None:
         if lock.acquire(blocking_timeout=limit):

@@ -6,8 +6,8 @@ import redbolt
 from tests.programs import main
 
 
-def fork(url, face):
-    with getattr(redbolt, face)(url, "name") as lock:
+def fork(url, lock_type):
+    with getattr(redbolt, lock_type)(url, "name") as lock:
         child = os.fork()
         if not child:
             try:
@@ -18,13 +18,13 @@ def fork(url, face):
         return {"fast": lock._fast_block is not None, "other holds": bool(status), "owned": lock.owned()}
 
 
-def greenlets(url, face):
+def greenlets(url, lock_type):
     import gevent.monkey
 
-    with getattr(redbolt, face)(url, "before"):
+    with getattr(redbolt, lock_type)(url, "before"):
         pass
     gevent.monkey.patch_all(ssl=False)
-    with getattr(redbolt, face)(url, "name") as lock:
+    with getattr(redbolt, lock_type)(url, "name") as lock:
         fast = lock._fast_block is not None
         other = gevent.spawn(lambda: lock.held or lock.acquire(blocking=False))
         return {"fast": fast, "other holds": other.get(), "owned": lock.owned()}

@@ -45,13 +45,13 @@ def allocated() -> int:
     return 0
 
 
-def use(urls: list[str], kind: str, desk: LoopThread | None, limit: float) -> int:
+def use(urls: list[str], engine_kind: str, desk: LoopThread | None, limit: float) -> int:
     """Acquire and release locks, some of them renewed. Returns how often that succeeded."""
     faces: Any = redbolt if desk is None else redbolt.asyncio
     good = 0
     for number in range(CYCLES):
         options: dict[str, Any] = {
-            "engine": kind, "blocking": False, "node_timeout": limit, "renew": number % 3 == 0,
+            "engine": engine_kind, "blocking": False, "node_timeout": limit, "renew": number % 3 == 0,
         }  # fmt: skip
         if desk is not None:
             options["thread_local"] = False
@@ -87,7 +87,7 @@ def measure() -> dict[str, int]:
     }
 
 
-def rounds(urls: list[str], kind: str, times: int) -> None:
+def rounds(urls: list[str], engine_kind: str, times: int) -> None:
     """For each pair of input lines: use the nodes while they may fail, then use them again after the second
     line.
     """
@@ -101,13 +101,13 @@ def rounds(urls: list[str], kind: str, times: int) -> None:
         return None if is_more else now
 
     def is_well() -> bool:
-        return all(use(urls, kind, one, 0.5 * SLACK) == CYCLES for one in (None, desk))
+        return all(use(urls, engine_kind, one, 0.5 * SLACK) == CYCLES for one in (None, desk))
 
     for _ in range(times):
         sys.stdin.readline()
         desk = LoopThread()
         for one in (None, desk):
-            use(urls, kind, one, 0.02 * SLACK)
+            use(urls, engine_kind, one, 0.02 * SLACK)
         print("used", flush=True)
         sys.stdin.readline()
         eventually(is_well, 10)

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 from redbolt import LockNotOwned
 from redbolt._base.clock import now_ns
 from tests.programs import main
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, raw
 
 
@@ -55,9 +55,9 @@ def result(child: tuple[int, int]) -> Any:
     return json.loads(data)
 
 
-def while_holding(urls: list[str], kind: str, thread_local: bool) -> None:
+def while_holding(urls: list[str], engine_kind: str, thread_local: bool) -> None:
     """The parent keeps the lock, whatever the child does with the lock object."""
-    lock = place(urls, kind, thread_local=thread_local)
+    lock = lock_on(urls, engine_kind, thread_local=thread_local)
     lock.acquire()
     assert lock.owned()
     for url in urls:
@@ -83,7 +83,7 @@ def while_holding(urls: list[str], kind: str, thread_local: bool) -> None:
             } & set(commands)
         assert lock.acquire(blocking=False) is False
         assert lock.locked()
-        with place(urls, kind, "the child's own") as own:
+        with lock_on(urls, engine_kind, "the child's own") as own:
             assert own.owned()
             own.extend(1)
         return True
@@ -99,14 +99,14 @@ def while_holding(urls: list[str], kind: str, thread_local: bool) -> None:
     lock.release()
 
 
-def renewed_in_a_child(urls: list[str], kind: str, timeout: float) -> None:
+def renewed_in_a_child(urls: list[str], engine_kind: str, timeout: float) -> None:
     """Parent and child each hold a renewed lock for several leases."""
-    mine = place(urls, kind, "parent", timeout, renew=True)
+    mine = lock_on(urls, engine_kind, "parent", timeout, renew=True)
     mine.acquire()
     time.sleep(timeout)  # the lease was renewed, so the agent runs
 
     def child() -> bool:
-        lock = place(urls, kind, "child", timeout, renew=True)
+        lock = lock_on(urls, engine_kind, "child", timeout, renew=True)
         lock.acquire()
         time.sleep(3 * timeout)
         held = lock.held and lock.owned()
@@ -126,9 +126,9 @@ def clients(url: str) -> set[str]:
     return {line.split("addr=")[1].split()[0] for line in text.splitlines() if "cmd=client" not in line}
 
 
-def then_take_over(urls: list[str], kind: str) -> None:
+def then_take_over(urls: list[str], engine_kind: str) -> None:
     """The child acquires the lock with the inherited lock object after the parent has released it."""
-    lock = place(urls, kind, sleep=0.005)
+    lock = lock_on(urls, engine_kind, sleep=0.005)
     lock.acquire()
 
     def child() -> str:
@@ -146,18 +146,18 @@ def then_take_over(urls: list[str], kind: str) -> None:
         pass
 
 
-def twice(urls: list[str], kind: str) -> None:
+def twice(urls: list[str], engine_kind: str) -> None:
     """A grandchild does not own the locks of its parent or grandparent."""
-    lock = place(urls, kind)
+    lock = lock_on(urls, engine_kind)
     lock.acquire()
 
     def grandchild() -> bool:
         assert not lock.held
-        with place(urls, kind, "grandchild"):
+        with lock_on(urls, engine_kind, "grandchild"):
             return True
 
     def child() -> bool:
-        own = place(urls, kind, "child")
+        own = lock_on(urls, engine_kind, "child")
         own.acquire()
         assert result(fork(grandchild))
         assert own.owned()
@@ -169,18 +169,18 @@ def twice(urls: list[str], kind: str) -> None:
     lock.release()
 
 
-def tokens(urls: list[str], kind: str, children: int) -> None:
+def tokens(urls: list[str], engine_kind: str, children: int) -> None:
     """Random bytes that were read before a fork are used by one process only, so no two tokens are equal."""
 
     def draw(name: str) -> list[str]:
         drawn = []
         for i in range(20):
-            with place(urls, kind, f"{name} {i}") as lock:
+            with lock_on(urls, engine_kind, f"{name} {i}") as lock:
                 assert lock.lease is not None
                 drawn.append(lock.lease.token.decode())
         return drawn
 
-    with place(urls, kind, "first"):
+    with lock_on(urls, engine_kind, "first"):
         pass
     started = [fork(functools.partial(draw, f"child {i}")) for i in range(children)]
     everything = draw("parent")
@@ -189,7 +189,7 @@ def tokens(urls: list[str], kind: str, children: int) -> None:
     assert len(set(everything)) == len(everything) == 20 * (children + 1)
 
 
-def in_a_handler(urls: list[str], kind: str, waiting: bool) -> None:
+def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
     """A signal handler forks: during a request, which then belongs to the parent only, or between two
     requests.
     """
@@ -207,7 +207,7 @@ def in_a_handler(urls: list[str], kind: str, waiting: bool) -> None:
                 born.append(now_ns())
                 faulthandler.dump_traceback_later(5 * SLACK, exit=True)
 
-    lock = place(urls, kind, sleep=0.3, node_timeout=5)
+    lock = lock_on(urls, engine_kind, sleep=0.3, node_timeout=5)
     with lock:  # opens the connections
         pass
     signal.signal(signal.SIGALRM, handler)

@@ -20,7 +20,7 @@ import redis
 import redbolt
 from redbolt import Lock, LockError, LockNotOwned
 from tests.programs import main
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.waiting import let_go
 
@@ -148,12 +148,12 @@ def at_rest() -> tuple[int, int]:
 
 
 def interrupt_acquires(
-    urls: list[str], kind: str, times: int, span: float, contended: bool
+    urls: list[str], engine_kind: str, times: int, span: float, contended: bool
 ) -> dict[str, Any]:
     """Interrupt that many acquires, each at a random moment within ``span`` seconds. Returns the outcomes."""
     servers, bell, releaser, strikes = Servers(urls), Bell(), Bell(), Strikes()
     assert servers.tokens() == set()
-    with place(urls, kind, "warm-up"):
+    with lock_on(urls, engine_kind, "warm-up"):
         pass
     redbolt.close()  # starts the agent, which closes the connections
     shot = shots(bell)
@@ -167,7 +167,7 @@ def interrupt_acquires(
         if i == 0:
             baseline = at_rest()
         name = f"name {i}"
-        lock = place(urls, kind, name, sleep=0.002)
+        lock = lock_on(urls, engine_kind, name, sleep=0.002)
         if contended:
             servers.take(name)
         returned = False
@@ -213,14 +213,14 @@ def interrupt_acquires(
     return {"inside": inside, "worst": max(latencies), "held": len(kept), "wrong": wrong}
 
 
-def interrupt_releases(urls: list[str], kind: str, times: int, span: float) -> dict[str, Any]:
+def interrupt_releases(urls: list[str], engine_kind: str, times: int, span: float) -> dict[str, Any]:
     """Interrupt releases. Each release can be repeated, and after that the key is deleted."""
     servers, strikes = Servers(urls), Strikes()
     inside, latencies, wrong = 0, [], []
     for i in range(5 * times):
         if i >= times and inside > times / 10:
             break
-        lock = place(urls, kind, f"name {i}")
+        lock = lock_on(urls, engine_kind, f"name {i}")
         lock.acquire()
         begun = returned = False
         when = time.monotonic() + random.uniform(0, span)
@@ -252,14 +252,14 @@ def interrupt_releases(urls: list[str], kind: str, times: int, span: float) -> d
     return {"inside": inside, "worst": max(latencies), "wrong": wrong}
 
 
-def terminate(urls: list[str], kind: str) -> None:
+def terminate(urls: list[str], engine_kind: str) -> None:
     """Wait for a lock, and end by a SIGTERM handler that raises an exception."""
 
     def leave(number: int, frame: object) -> None:
         raise SystemExit(7)
 
     signal.signal(signal.SIGTERM, leave)
-    lock = place(urls, kind, sleep=0.01)
+    lock = lock_on(urls, engine_kind, sleep=0.01)
     try:
         lock.acquire()
     finally:
@@ -267,7 +267,7 @@ def terminate(urls: list[str], kind: str) -> None:
     raise AssertionError("acquire has returned")
 
 
-def handlers_that_return(urls: list[str], kind: str) -> dict[str, Any]:
+def handlers_that_return(urls: list[str], engine_kind: str) -> dict[str, Any]:
     """Use locks while a signal handler that does nothing runs a thousand times a second."""
     count = 0
 
@@ -279,16 +279,16 @@ def handlers_that_return(urls: list[str], kind: str) -> dict[str, Any]:
     Servers(urls).take("taken")
     signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
     for i in range(100):
-        with place(urls, kind, f"name {i}") as lock:
+        with lock_on(urls, engine_kind, f"name {i}") as lock:
             assert lock.owned()
     started = time.monotonic()
-    granted = place(urls, kind, "taken", sleep=0.01).acquire(blocking_timeout=0.2)
+    granted = lock_on(urls, engine_kind, "taken", sleep=0.01).acquire(blocking_timeout=0.2)
     took = time.monotonic() - started
     signal.setitimer(signal.ITIMER_REAL, 0)
     return {"granted": granted, "took": took, "count": count}
 
 
-def handlers_that_lock(urls: list[str], kind: str) -> dict[str, Any]:
+def handlers_that_lock(urls: list[str], engine_kind: str) -> dict[str, Any]:
     """A signal handler acquires its own lock on the same servers, whatever the interrupted code is doing."""
     count, problems, inside = 0, [], False
 
@@ -298,21 +298,21 @@ def handlers_that_lock(urls: list[str], kind: str) -> dict[str, Any]:
             return
         inside = True
         try:
-            with place(urls, kind, "the handler's", blocking=False) as inner:
+            with lock_on(urls, engine_kind, "the handler's", blocking=False) as inner:
                 inner.extend(1)
             count += 1
         except LockError as error:
             problems.append(repr(error))
         inside = False
 
-    with place(urls, kind, "the handler's"):
+    with lock_on(urls, engine_kind, "the handler's"):
         pass  # completes all imports
     signal.signal(signal.SIGALRM, handler)
     end = time.monotonic() + 0.7
     cycles = 0
     while time.monotonic() < end:
         signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, 5e-4))
-        with place(urls, kind, "name") as lock:
+        with lock_on(urls, engine_kind, "name") as lock:
             lock.extend(1)
         cycles += 1
     signal.setitimer(signal.ITIMER_REAL, 0)

@@ -90,7 +90,7 @@ class NameServer(threading.Thread):
         self._socket.sendto(question[:2] + flags + counts + question[12 : at + 5] + record, peer)
 
 
-def names(kind: str) -> None:
+def names(engine_kind: str) -> None:
     """The name of one of five nodes does not resolve, or not yet. The other nodes are not delayed."""
     leave("nameserver 127.0.0.1\noptions timeout:30 attempts:1\n")
     server = NameServer()
@@ -98,17 +98,17 @@ def names(kind: str) -> None:
         urls = [node.url for node in nodes]
         for bad in ("slow.test", "gone.test"):
             some = [*urls[:4], urls[4].replace("127.0.0.1", bad)]
-            lock = RedLock(some, "name", 10, engine=kind, node_timeout=2.0 * SLACK)
+            lock = RedLock(some, "name", 10, engine=engine_kind, node_timeout=2.0 * SLACK)
             for _ in range(20):
                 started = time.monotonic()
                 with lock:
                     pass
                 assert time.monotonic() - started < 2 * E
-        alone = Lock(urls[4].replace("127.0.0.1", "gone.test"), "name", engine=kind, blocking=False)
+        alone = Lock(urls[4].replace("127.0.0.1", "gone.test"), "name", engine=engine_kind, blocking=False)
         for _ in range(2):
             with pytest.raises(NodesUnavailable, match=r"resolve|not known"):
                 alone.acquire()
-        slow = Lock(urls[4].replace("127.0.0.1", "slow.test"), "name", engine=kind, node_timeout=0.2)
+        slow = Lock(urls[4].replace("127.0.0.1", "slow.test"), "name", engine=engine_kind, node_timeout=0.2)
         started = time.monotonic()
         try:
             slow.acquire(blocking_timeout=0.3)
@@ -117,19 +117,21 @@ def names(kind: str) -> None:
         server.let_go.set()
         assert slow.acquire(blocking_timeout=10 * SLACK)
         slow.release()
-        all_five = RedLock(some[:4] + [urls[4].replace("127.0.0.1", "good.test")], "name", 10, engine=kind)
+        all_five = RedLock(
+            some[:4] + [urls[4].replace("127.0.0.1", "good.test")], "name", 10, engine=engine_kind
+        )
         with all_five:
             pass
         redbolt.close()
 
 
-def ports(kind: str) -> None:
+def ports(engine_kind: str) -> None:
     """All local ports are in use: connecting fails with an error that says so, and open connections keep
     working.
     """
     leave()
     with LocalNodes(2) as nodes:
-        held = Lock(nodes[0].url, "held", 10, engine=kind)
+        held = Lock(nodes[0].url, "held", 10, engine=engine_kind)
         held.acquire()
         Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("60000 60003")
         taken = []
@@ -142,7 +144,7 @@ def ports(kind: str) -> None:
                 break
             taken.append(one)
         assert taken
-        lock = Lock(nodes[1].url, "name", 10, engine=kind)
+        lock = Lock(nodes[1].url, "name", 10, engine=engine_kind)
         for _ in range(3):
             with pytest.raises(NodesUnavailable, match="assign requested address"):
                 lock.acquire(blocking=False)

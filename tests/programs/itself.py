@@ -31,7 +31,7 @@ def starts() -> bool:
     return True
 
 
-def meets_itself(kind: str, way: str) -> None:
+def meets_itself(engine_kind: str, api: str) -> None:
     """A connection to itself is reported as a refused connection, and the port is free again at once."""
     leave()
     Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"{PORT} {PORT}")
@@ -39,7 +39,7 @@ def meets_itself(kind: str, way: str) -> None:
         one.connect(("127.0.0.1", PORT))
         assert one.getsockname() == one.getpeername()
         one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
-    with making(way, kind) as make:
+    with making(api, engine_kind) as make:
         lock = make(f"redis://127.0.0.1:{PORT}")
         for _ in range(5):
             with pytest.raises(LockError, match="refused"):

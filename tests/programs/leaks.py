@@ -13,7 +13,7 @@ from redbolt import LockError, ReentrantLock
 from redbolt._engine import choice
 from redbolt.local import LocalNodes
 from tests.programs import main
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 
@@ -23,7 +23,7 @@ ROUNDS = 30
 def use(urls: list[str], name: str) -> None:
     """Acquire locks with and without renewal while other threads want them; extend and release them."""
     for number in range(ROUNDS):
-        lock = place(urls, "native", name, 0.5 * SLACK, renew=number % 2 == 0, sleep=0.01)
+        lock = lock_on(urls, "native", name, 0.5 * SLACK, renew=number % 2 == 0, sleep=0.01)
         with contextlib.suppress(LockError):
             if lock.acquire(blocking_timeout=0.3):
                 lock.extend(1)

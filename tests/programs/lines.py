@@ -15,20 +15,20 @@ from redbolt import Lock, LockNotOwned, ReentrantLock
 from tests.programs import main
 from tests.programs.forks import fork, result
 from tests.programs.interrupts import Bell, Servers, Strikes, shots
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually
 
 
-def a_lock(face: str, urls: list[str], kind: str, **options: Any) -> Lock | ReentrantLock:
+def a_lock(lock_type: str, urls: list[str], engine_kind: str, **options: Any) -> Lock | ReentrantLock:
     """Make a lock with a poll interval of 60 s, so that a waiter depends on notifications."""
-    if face == "ReentrantLock":
-        return ReentrantLock(urls[0], "name", 10, sleep=60, engine=kind, **options)
-    return place(urls, kind, timeout=10, sleep=60, **options)
+    if lock_type == "ReentrantLock":
+        return ReentrantLock(urls[0], "name", 10, sleep=60, engine=engine_kind, **options)
+    return lock_on(urls, engine_kind, timeout=10, sleep=60, **options)
 
 
-def in_a_child(face: str, urls: list[str], kind: str) -> None:
+def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
     """Threads of the parent wait in a queue. The child has its own queue, in which the lock is handed off."""
-    lock = a_lock(face, urls, kind)
+    lock = a_lock(lock_type, urls, engine_kind)
     served: list[int] = []
 
     def use(number: int) -> None:
@@ -77,7 +77,7 @@ def in_a_child(face: str, urls: list[str], kind: str) -> None:
 
 
 def interrupted(
-    face: str, urls: list[str], kind: str, times: int, span: float, renewed: bool, call: str
+    lock_type: str, urls: list[str], engine_kind: str, times: int, span: float, renewed: bool, call: str
 ) -> dict[str, Any]:
     """Interrupt so many acquires, or releases, of the main thread while other threads hand the lock off.
 
@@ -86,7 +86,7 @@ def interrupted(
     """
     faulthandler.dump_traceback_later(50 * SLACK, exit=True)  # not where it forks: the child could not end
     servers, bell, strikes = Servers(urls), Bell(), Strikes()
-    with place(urls, kind, "warm-up"):
+    with lock_on(urls, engine_kind, "warm-up"):
         pass
     stop = threading.Event()
     wrong: list[str] = []
@@ -94,7 +94,7 @@ def interrupted(
     served = [0] * 3
 
     def use(number: int) -> None:
-        mine = a_lock(face, urls, kind, renew=renewed)
+        mine = a_lock(lock_type, urls, engine_kind, renew=renewed)
         try:
             while not stop.is_set():
                 if not mine.acquire(blocking_timeout=5 * SLACK):
@@ -114,7 +114,7 @@ def interrupted(
         thread.start()
     shot = shots(bell)
     hit = kept = 0
-    lock = a_lock(face, urls, kind, renew=renewed)
+    lock = a_lock(lock_type, urls, engine_kind, renew=renewed)
     ends = time.monotonic() + 20 * SLACK
     for count in itertools.count():
         if (count >= times and hit > times / 10) or wrong or time.monotonic() > ends:

@@ -14,8 +14,10 @@ import redbolt.asyncio
 from tests.programs import main
 
 
-def lock(urls: list[str], kind: str, name: str = "name", timeout: float | None = 30, **options: Any) -> Any:
-    options = {"engine": kind, "node_timeout": 5, **options}
+def lock(
+    urls: list[str], engine_kind: str, name: str = "name", timeout: float | None = 30, **options: Any
+) -> Any:
+    options = {"engine": engine_kind, "node_timeout": 5, **options}
     if len(urls) == 1:
         return redbolt.asyncio.Lock(urls[0], name, timeout, **options)
     return redbolt.asyncio.RedLock(urls, name, timeout, **options)
@@ -33,15 +35,15 @@ def _new_loop(loop_kind: str) -> asyncio.AbstractEventLoop:
     return asyncio.new_event_loop()
 
 
-def end(urls: list[str], kind: str, loop_kind: str, how: str) -> None:
+def end(urls: list[str], engine_kind: str, loop_kind: str, how: str) -> None:
     """Hold a lock in one task, wait for it in another, and end the program."""
 
     async def hold() -> None:
-        async with lock(urls, kind):
+        async with lock(urls, engine_kind):
             await asyncio.sleep(60)
 
     async def wait() -> None:
-        await lock(urls, kind).acquire()
+        await lock(urls, engine_kind).acquire()
 
     async def leave(callback: bool = False) -> None:
         if callback:
@@ -52,7 +54,7 @@ def end(urls: list[str], kind: str, loop_kind: str, how: str) -> None:
     async def work() -> None:
         asyncio.get_running_loop().slow_callback_duration = 3600.0  # the machine may be slow
         tasks = [asyncio.create_task(hold())]
-        waiting = lock(urls, kind)
+        waiting = lock(urls, engine_kind)
         while not await waiting.locked():
             await asyncio.sleep(0.001)
         tasks.append(asyncio.create_task(wait()))
@@ -112,19 +114,19 @@ def end(urls: list[str], kind: str, loop_kind: str, how: str) -> None:
             runner.run(work())
 
 
-def fork(urls: list[str], kind: str, loop_kind: str) -> dict[str, Any]:
+def fork(urls: list[str], engine_kind: str, loop_kind: str) -> dict[str, Any]:
     """Fork in a running loop that holds a lock, waits for one, and has an acquire in progress."""
     result: dict[str, Any] = {}
 
     def child(held: Any, out: int) -> None:
         told: dict[str, Any] = {"held": held.held}
-        with redbolt.Lock(urls[0], "of the child", 10, engine=kind) as sync:
+        with redbolt.Lock(urls[0], "of the child", 10, engine=engine_kind) as sync:
             told["sync"] = sync.held
 
         async def use() -> None:
-            async with lock(urls, kind, "of the child's loop") as own:
+            async with lock(urls, engine_kind, "of the child's loop") as own:
                 told["async"] = own.held
-            told["refused"] = await lock(urls, kind, "held").acquire(blocking=False)
+            told["refused"] = await lock(urls, engine_kind, "held").acquire(blocking=False)
             try:
                 await held.release()
             except redbolt.LockNotOwned:
@@ -142,12 +144,12 @@ def fork(urls: list[str], kind: str, loop_kind: str) -> dict[str, Any]:
         os.write(out, json.dumps(told).encode())
 
     async def work() -> None:
-        held = lock(urls, kind, "held")
+        held = lock(urls, engine_kind, "held")
         assert await held.acquire()
-        waiting = asyncio.create_task(lock(urls, kind, "held").acquire())
+        waiting = asyncio.create_task(lock(urls, engine_kind, "held").acquire())
         while not held._queue.waiters:
             await asyncio.sleep(0.001)
-        in_flight = asyncio.create_task(lock(urls, kind, "in flight").acquire())
+        in_flight = asyncio.create_task(lock(urls, engine_kind, "in flight").acquire())
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         read, write = os.pipe()
@@ -168,7 +170,7 @@ def fork(urls: list[str], kind: str, loop_kind: str) -> dict[str, Any]:
         result["extended"] = await held.extend(20)
         await held.release()
         result["waiter"] = await asyncio.wait_for(waiting, 10)
-        async with lock(urls, kind, "afterwards") as later:
+        async with lock(urls, engine_kind, "afterwards") as later:
             result["later"] = later.held
         await redbolt.asyncio.close()
 

@@ -22,13 +22,13 @@ def has(path: str, *ports: int) -> None:
     Path(path).write_text("".join(f"{port}\n" for port in ports))
 
 
-def silent(path: str, kind: str, way: str, dead: int, good: int) -> list[float]:
+def silent(path: str, engine_kind: str, api: str, dead: int, good: int) -> list[float]:
     """The first address does not reply. Returns how long two acquires take, the second one on a new
     connection.
     """
     has(path, dead, good)
     took = []
-    with making(way, kind) as make:
+    with making(api, engine_kind) as make:
         lock = make(URL, node_timeout=0.4 * SLACK, blocking_timeout=10 * SLACK, sleep=0.05)
         for _ in range(2):
             started = time.monotonic()
@@ -39,19 +39,19 @@ def silent(path: str, kind: str, way: str, dead: int, good: int) -> list[float]:
     return took
 
 
-def refusing(path: str, kind: str, way: str, dead: int, good: int) -> None:
+def refusing(path: str, engine_kind: str, api: str, dead: int, good: int) -> None:
     """The first address refuses connections: the second one is tried in the same request."""
     has(path, dead, good)
-    with making(way, kind) as make:
+    with making(api, engine_kind) as make:
         lock = make(URL)
         assert lock.acquire(blocking=False)
         lock.release()
 
 
-def moving(path: str, kind: str, way: str, old: str, new: str) -> None:
+def moving(path: str, engine_kind: str, api: str, old: str, new: str) -> None:
     """The name resolves to another server after the first one has become a replica."""
     has(path, int(old.rpartition(":")[2]))
-    with making(way, kind) as make:
+    with making(api, engine_kind) as make:
         lock = make(URL)
         assert lock.acquire(blocking=False)
         lock.release()
@@ -62,11 +62,11 @@ def moving(path: str, kind: str, way: str, old: str, new: str) -> None:
         lock.release()
 
 
-def replica_first(path: str, kind: str, way: str, old: str, new: str) -> dict[str, Any]:
+def replica_first(path: str, engine_kind: str, api: str, old: str, new: str) -> dict[str, Any]:
     """The name resolves to two servers, and the first one is a replica."""
     raw(old, "REPLICAOF", "127.0.0.1", new.rpartition(":")[2])
     has(path, *[int(url.rpartition(":")[2]) for url in (old, new)])
-    with making(way, kind) as make:
+    with making(api, engine_kind) as make:
         lock = make(URL, blocking_timeout=10 * SLACK, sleep=0.05)
         assert lock.acquire()
         lock.release()

@@ -7,12 +7,14 @@ from typing import Any
 
 from redbolt import Lock, RedLock
 
-__all__ = ["place"]
+__all__ = ["lock_on"]
 
 
-def place(urls: Sequence[str], kind: str, name: str = "name", timeout: float = 30, **options: Any) -> Lock:
+def lock_on(
+    urls: Sequence[str], engine_kind: str, name: str = "name", timeout: float = 30, **options: Any
+) -> Lock:
     """Return a `Lock` for one address, a `RedLock` for several."""
     if len(urls) == 1:
-        return Lock(urls[0], name, timeout, engine=kind, **options)
+        return Lock(urls[0], name, timeout, engine=engine_kind, **options)
     options.setdefault("node_timeout", 1.0)  # as for a Lock: a busy machine can miss the default of 50 ms
-    return RedLock(urls, name, timeout, engine=kind, **options)
+    return RedLock(urls, name, timeout, engine=engine_kind, **options)

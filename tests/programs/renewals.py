@@ -19,8 +19,8 @@ from tests.support.leases import LEASE, Kept, keep
 from tests.support.requests import ask
 
 
-def engine_of(urls: list[str], kind: str) -> Engine:
-    return engine_for(tuple(redbolt.Node.from_url(url) for url in urls), kind)
+def engine_of(urls: list[str], engine_kind: str) -> Engine:
+    return engine_for(tuple(redbolt.Node.from_url(url) for url in urls), engine_kind)
 
 
 def in_the_child(engine: Engine, mine: Kept) -> None:
@@ -43,9 +43,9 @@ def in_the_child(engine: Engine, mine: Kept) -> None:
     assert ask(engine, RELEASE, own.token, key=own.key).deleted >= 3
 
 
-def forked(urls: list[str], kind: str) -> None:
+def forked(urls: list[str], engine_kind: str) -> None:
     """Fork while a lease is renewed at short intervals."""
-    engine = engine_of(urls, kind)
+    engine = engine_of(urls, engine_kind)
     kept = keep(engine, lease=1.5 * SLACK)
     kept.granted(1)
     for _ in range(3):
@@ -72,16 +72,16 @@ def forked(urls: list[str], kind: str) -> None:
 left: list[object] = []
 
 
-def ends(urls: list[str], kind: str) -> None:
+def ends(urls: list[str], engine_kind: str) -> None:
     """The program ends while leases are renewed continuously."""
-    engine = engine_of(urls, kind)
+    engine = engine_of(urls, engine_kind)
     left.extend(keep(engine, b"name:%d" % at, None, lease=0.3 * SLACK) for at in range(50))
     time.sleep(0.3)
 
 
-def ends_in_a_cycle(urls: list[str], kind: str) -> None:
+def ends_in_a_cycle(urls: list[str], engine_kind: str) -> None:
     """Like `ends`, but only the garbage collector frees the leases."""
-    engine = engine_of(urls, kind)
+    engine = engine_of(urls, engine_kind)
     for at in range(50):
         cycle: list[object] = [keep(engine, b"cycle:%d" % at, None, lease=0.3 * SLACK)]
         cycle.append(cycle)

@@ -11,29 +11,29 @@ import redbolt
 from tests.programs import main
 
 
-def _new_lock(face, urls, client):
-    if face == "redis-py":
+def _new_lock(lock_type, urls, client):
+    if lock_type == "redis-py":
         return client.lock("name", 30, sleep=0.005)
-    if face == "RedLock":
+    if lock_type == "RedLock":
         return redbolt.RedLock(urls, "name", node_timeout=2)
-    if face == "Semaphore":
+    if lock_type == "Semaphore":
         return redbolt.Semaphore(urls[0], "name", permits=1)
-    if face == "PlainSemaphore":
+    if lock_type == "PlainSemaphore":
         return redbolt.PlainSemaphore(urls[0], "name")
-    return getattr(redbolt, face if face[0].isupper() else "Lock")(urls[0], "name")
+    return getattr(redbolt, lock_type if lock_type[0].isupper() else "Lock")(urls[0], "name")
 
 
-def _sell(face, urls, client):
+def _sell(lock_type, urls, client):
     """Count a sale in a way that two holders would get wrong, and log the seller."""
 
     def sale(tx):
         tx["sold"] = int(tx["sold"] or 0) + 1
         tx.run("RPUSH", "sellers", os.getpid())
 
-    lock = _new_lock(face, urls, client)
-    if face == "update":
+    lock = _new_lock(lock_type, urls, client)
+    if lock_type == "update":
         lock.update(sale, "sold")
-    elif face == "transaction":
+    elif lock_type == "transaction":
         with lock.transaction("sold") as tx:
             sale(tx)
     else:
@@ -42,7 +42,7 @@ def _sell(face, urls, client):
             client.rpush("sellers", os.getpid())
 
 
-def sell(face, urls, workers, sales=10**9):
+def sell(lock_type, urls, workers, sales=10**9):
     """Each worker sells so often, or until the standard input is closed; for a minute at most."""
     os.set_blocking(0, False)
     gc.freeze()  # the workers then end much sooner
@@ -51,7 +51,7 @@ def sell(face, urls, workers, sales=10**9):
         if os.fork() == 0:
             client = redis.Redis.from_url(urls[0])
             for _ in range(sales):
-                _sell(face, urls, client)
+                _sell(lock_type, urls, client)
                 if sys.stdin.buffer.read() == b"" or time.monotonic() > until:
                     break
             return

@@ -12,13 +12,13 @@ from typing import Any
 
 from redbolt._base.clock import now_ns
 from tests.programs import main
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually
 
 
-def hold(urls: list[str], kind: str, timeout: float) -> None:
+def hold(urls: list[str], engine_kind: str, timeout: float) -> None:
     """Acquire the lock and keep it renewed."""
-    lock = place(urls, kind, timeout=timeout, renew=True, node_timeout=2 * SLACK)
+    lock = lock_on(urls, engine_kind, timeout=timeout, renew=True, node_timeout=2 * SLACK)
     assert lock.acquire()
     assert lock.lease is not None
     renewal: Any = lock.lease.renewal
@@ -27,7 +27,7 @@ def hold(urls: list[str], kind: str, timeout: float) -> None:
     input()
 
 
-def stand_still(urls: list[str], kind: str, lease: float, rounds: int, hog: bool) -> None:
+def stand_still(urls: list[str], engine_kind: str, lease: float, rounds: int, hog: bool) -> None:
     """Hold the lock until the whole process has been stopped for longer than a lease. Report the state of the
     lock right after that, and how late the notifications were. With ``hog``, the process stops itself in a
     call that keeps the GIL.
@@ -41,7 +41,7 @@ def stand_still(urls: list[str], kind: str, lease: float, rounds: int, hog: bool
             told["on_lost"] = now_ns()
             called.set()
 
-        lock = place(urls, kind, timeout=lease, renew=True, node_timeout=2 * SLACK, on_lost=on_lost)
+        lock = lock_on(urls, engine_kind, timeout=lease, renew=True, node_timeout=2 * SLACK, on_lost=on_lost)
         assert lock.acquire()
         assert lock.lease is not None
         mine, lost = lock.lease, lock.lost
@@ -81,11 +81,11 @@ def stand_still(urls: list[str], kind: str, lease: float, rounds: int, hog: bool
         assert renewal.valid_until_ns == 0
 
 
-def at_another_hour(urls: list[str], kind: str, path: str) -> None:
+def at_another_hour(urls: list[str], engine_kind: str, path: str) -> None:
     """Keep the lock while the wall clock changes. A preloaded library shifts the clock."""
     with open(path, "r+b") as file:
         shift = mmap.mmap(file.fileno(), 8)
-    lock = place(urls, kind, timeout=1 * SLACK, renew=True, node_timeout=2 * SLACK)
+    lock = lock_on(urls, engine_kind, timeout=1 * SLACK, renew=True, node_timeout=2 * SLACK)
     assert lock.acquire()
     assert lock.lease is not None
     lease, renewal = lock.lease, lock.lease.renewal
@@ -99,7 +99,7 @@ def at_another_hour(urls: list[str], kind: str, path: str) -> None:
             assert what() is False
             took[name] = time.monotonic() - started
 
-        rivals = place(urls, kind, sleep=0.05 * SLACK, node_timeout=2 * SLACK)
+        rivals = lock_on(urls, engine_kind, sleep=0.05 * SLACK, node_timeout=2 * SLACK)
         threads = [
             threading.Thread(target=wait, args=("lost", lambda: lease.lost.wait(span))),
             threading.Thread(

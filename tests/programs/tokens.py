@@ -9,7 +9,7 @@ from redbolt._base import tokens as _tokens
 from tests.programs import main
 
 
-def first(kind: str, url: str) -> list[str]:
+def first(engine_kind: str, url: str) -> list[str]:
     """A second thread acquires a lock while the first one finds out the name of its process. Returns the
     random parts of their tokens.
     """
@@ -17,7 +17,7 @@ def first(kind: str, url: str) -> list[str]:
     address = _tokens.address
 
     def acquire(name: str) -> None:
-        with redbolt.Lock(url, name, 10, engine=kind) as lock:
+        with redbolt.Lock(url, name, 10, engine=engine_kind) as lock:
             found.append(lock.lease.token.decode()[:32])
 
     def slow() -> bytes:

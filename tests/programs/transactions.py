@@ -11,9 +11,9 @@ from tests.programs.forks import fork, result
 from tests.support.clients import raw
 
 
-def fork_inside(url: str, kind: str, local_queue: bool) -> list[Any]:
+def fork_inside(url: str, engine_kind: str, local_queue: bool) -> list[Any]:
     """The parent keeps its transaction, and the child has none."""
-    lock = Lock(url, "lock", 30, engine=kind, local_queue=local_queue)
+    lock = Lock(url, "lock", 30, engine=engine_kind, local_queue=local_queue)
 
     def child() -> list[str]:
         told = []
@@ -26,7 +26,7 @@ def fork_inside(url: str, kind: str, local_queue: bool) -> list[Any]:
                 told.append("the child has the lock")
         except LockTimeout:
             told.append("taken")
-        with Lock(url, "another", 30, engine=kind).transaction("other") as other:
+        with Lock(url, "another", 30, engine=engine_kind).transaction("other") as other:
             other["other"] = "child"
         return told
 
@@ -37,17 +37,17 @@ def fork_inside(url: str, kind: str, local_queue: bool) -> list[Any]:
     return [told, before is None, raw(url, "GET", "key").decode(), raw(url, "GET", "other").decode()]
 
 
-def count(url: str, kind: str, times: int) -> None:
+def count(url: str, engine_kind: str, times: int) -> None:
     """Add to a number in two threads, by transactions and by plain blocks."""
 
     def by_transactions() -> None:
-        lock = Lock(url, "lock", 30, engine=kind)
+        lock = Lock(url, "lock", 30, engine=engine_kind)
         for _ in range(times):
             with lock.transaction("number") as tx:
                 tx["number"] = int(tx["number"] or 0) + 1
 
     def by_blocks() -> None:
-        lock = Lock(url, "lock", 30, engine=kind)
+        lock = Lock(url, "lock", 30, engine=engine_kind)
         for _ in range(times):
             with lock:
                 raw(url, "SET", "number", int(raw(url, "GET", "number") or 0) + 1)

@@ -17,21 +17,21 @@ from redbolt._base import clock as _clock
 from tests.programs import main
 from tests.programs.forks import fork, result
 from tests.programs.interrupts import Bell, Servers, Strikes, shots
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 
 
-def a_lock(face: str, urls: list[str], kind: str, **options: Any) -> Lock | ReentrantLock:
+def a_lock(lock_type: str, urls: list[str], engine_kind: str, **options: Any) -> Lock | ReentrantLock:
     """Make a lock with a poll interval of 60 s, so that a waiter depends on notifications."""
-    if face == "ReentrantLock":
-        return ReentrantLock(urls[0], "name", 10, sleep=60, engine=kind, **options)
-    return place(urls, kind, timeout=10, sleep=60, **options)
+    if lock_type == "ReentrantLock":
+        return ReentrantLock(urls[0], "name", 10, sleep=60, engine=engine_kind, **options)
+    return lock_on(urls, engine_kind, timeout=10, sleep=60, **options)
 
 
-def work(face: str, urls: list[str], kind: str) -> None:
+def work(lock_type: str, urls: list[str], engine_kind: str) -> None:
     """Wait for the lock. For each input line print the CPU time so far, until the lock is acquired."""
     # A stall beyond RedLock's default of 50 ms counts as an outage, after which a waiter sends more.
-    lock = a_lock(face, urls, kind, node_timeout=2 * SLACK)
+    lock = a_lock(lock_type, urls, engine_kind, node_timeout=2 * SLACK)
     done = threading.Event()
 
     def wait() -> None:
@@ -50,18 +50,18 @@ def work(face: str, urls: list[str], kind: str) -> None:
     waiting.join()
 
 
-def hold(urls: list[str], kind: str, timeout: float) -> None:
+def hold(urls: list[str], engine_kind: str, timeout: float) -> None:
     """Acquire the lock and never release it."""
-    place(urls, kind, timeout=timeout).acquire()
+    lock_on(urls, engine_kind, timeout=timeout).acquire()
     print("held", flush=True)
     input()
 
 
-def interrupted(urls: list[str], kind: str, times: int, span: float) -> dict[str, Any]:
+def interrupted(urls: list[str], engine_kind: str, times: int, span: float) -> dict[str, Any]:
     """Interrupt so many acquires while another client holds the lock and releases it at about that time."""
     faulthandler.dump_traceback_later(60 * SLACK, exit=True)
     servers, bell, releaser, strikes = Servers(urls), Bell(), Bell(), Strikes()
-    with place(urls, kind, "warm-up"):
+    with lock_on(urls, engine_kind, "warm-up"):
         pass
     redbolt.close()
     shot = shots(bell)
@@ -73,7 +73,7 @@ def interrupted(urls: list[str], kind: str, times: int, span: float) -> dict[str
             break
         if i % 50 == 49 and kept < i / 25:  # acquiring a released lock takes longer on this machine
             lead *= 2
-        lock = place(urls, kind, sleep=60)
+        lock = lock_on(urls, engine_kind, sleep=60)
         servers.take("name")
         returned = False
         when = time.monotonic() + random.uniform(0, span)
@@ -117,11 +117,11 @@ def interrupted(urls: list[str], kind: str, times: int, span: float) -> dict[str
     return {"inside": inside, "kept": kept, "wrong": wrong}
 
 
-def in_a_child(face: str, urls: list[str], kind: str) -> None:
+def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
     """A thread of the parent waits. A child process waits independently, and the parent's thread still gets
     the lock.
     """
-    lock, second = (a_lock(face, urls, kind) for _ in range(2))
+    lock, second = (a_lock(lock_type, urls, engine_kind) for _ in range(2))
 
     def use() -> None:
         lock.acquire()
@@ -143,9 +143,9 @@ def in_a_child(face: str, urls: list[str], kind: str) -> None:
     waiting.join()
 
 
-def contend(urls: list[str], kind: str, threads: int, seconds: float) -> dict[str, Any]:
+def contend(urls: list[str], engine_kind: str, threads: int, seconds: float) -> dict[str, Any]:
     """Several threads increment a number on the first server repeatedly. Returns how often each one did."""
-    first = place(urls, kind, sleep=0.1)
+    first = lock_on(urls, engine_kind, sleep=0.1)
     served = [0] * threads
     client: Any = redis.Redis.from_url(urls[0])
     print("ready", flush=True)
@@ -153,7 +153,7 @@ def contend(urls: list[str], kind: str, threads: int, seconds: float) -> dict[st
     ends = time.monotonic() + seconds
 
     def add(number: int) -> None:
-        lock = place(urls, kind, sleep=0.1)
+        lock = lock_on(urls, engine_kind, sleep=0.1)
         while time.monotonic() < ends:
             with lock:
                 value = int(client.get("number") or 0)
@@ -170,20 +170,20 @@ def contend(urls: list[str], kind: str, threads: int, seconds: float) -> dict[st
 
 
 def crowd(
-    urls: list[str], kind: str, threads: int, names: int, impatient: int, patience: float, few: int
+    urls: list[str], engine_kind: str, threads: int, names: int, impatient: int, patience: float, few: int
 ) -> None:
     """So many threads wait for so many locks, some of them with a timeout. Print the figures once these have
     timed out and at most ``few`` more descriptors than before are open, and again at the end.
     """
     threading.stack_size(256 * 1024)
-    with place(urls, kind, "warm-up"):
+    with lock_on(urls, engine_kind, "warm-up"):
         pass
     redbolt.close()
     time.sleep(0.3 * SLACK)  # until the agent has started
     before = fd_count(), thread_count()
     # When a hundred waiters time out at once, they share one GIL, so their last attempts may take a while.
     options: dict[str, Any] = {"sleep": 60, "node_timeout": 10 * SLACK}
-    locks = [place(urls, kind, f"name {number}", **options) for number in range(names)]
+    locks = [lock_on(urls, engine_kind, f"name {number}", **options) for number in range(names)]
     outcomes: list[list[bool]] = [[], []]
 
     def wait(number: int) -> None:

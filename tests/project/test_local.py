@@ -26,20 +26,20 @@ from tests.support.ports import free_port
 SRC = str(Path(local.__file__).parents[1])
 
 
-def installed(kind: str) -> bool:
+def installed(engine_kind: str) -> bool:
     try:
-        find_server(kind)
+        find_server(engine_kind)
     except FileNotFoundError:
         return False
     return True
 
 
 @pytest.fixture(params=["valkey", "redis"])
-def kind(request: pytest.FixtureRequest) -> str:
-    kind: str = request.param
-    if not installed(kind):
-        pytest.skip(f"no {kind} server is installed")
-    return kind
+def engine_kind(request: pytest.FixtureRequest) -> str:
+    engine_kind: str = request.param
+    if not installed(engine_kind):
+        pytest.skip(f"no {engine_kind} server is installed")
+    return engine_kind
 
 
 @pytest.fixture
@@ -92,8 +92,8 @@ def assert_gone(folder: str, pids: list[int]) -> None:
     eventually(lambda: not os.path.exists(folder), what="the folder is removed")
 
 
-def test_five_nodes_answer_on_both_addresses(kind: str) -> None:
-    with LocalNodes(5, server=kind) as nodes:
+def test_five_nodes_answer_on_both_addresses(engine_kind: str) -> None:
+    with LocalNodes(5, server=engine_kind) as nodes:
         assert len(nodes) == len(set(nodes)) == 5
         assert len({node.port for node in nodes} | {node.pid for node in nodes}) == 10
         for number, node in enumerate(nodes):
@@ -107,15 +107,18 @@ def test_five_nodes_answer_on_both_addresses(kind: str) -> None:
             assert raw(node, "CONFIG", "GET", "save") in ({"save": ""}, [b"save", b""])
 
 
-def test_the_version_matches_the_server_info(kind: str) -> None:
-    with LocalNodes(server=kind) as nodes:
+def test_the_version_matches_the_server_info(engine_kind: str) -> None:
+    with LocalNodes(server=engine_kind) as nodes:
         info = raw(nodes[0], "INFO", "server")
-        assert nodes[0].version == f"{kind} {info.get(f'{kind}_version')}"
-        assert nodes[0].version == server_version(find_server(kind))
+        assert nodes[0].version == f"{engine_kind} {info.get(f'{engine_kind}_version')}"
+        assert nodes[0].version == server_version(find_server(engine_kind))
 
 
-def test_paused_node_keeps_connections_and_runs_what_it_got(kind: str) -> None:
-    with LocalNodes(server=kind) as nodes, socket.create_connection(("127.0.0.1", nodes[0].port)) as client:
+def test_paused_node_keeps_connections_and_runs_what_it_got(engine_kind: str) -> None:
+    with (
+        LocalNodes(server=engine_kind) as nodes,
+        socket.create_connection(("127.0.0.1", nodes[0].port)) as client,
+    ):
         client.settimeout(0.05)
         nodes[0].pause()
         nodes[0].pause()
@@ -140,8 +143,8 @@ def test_pause_knows_of_signals_sent_by_others(node: LocalNode) -> None:
     assert eventually(lambda: answers(node))
 
 
-def test_killed_node_refuses_and_starts_again_empty_on_the_same_addresses(kind: str) -> None:
-    with LocalNodes(2, server=kind) as nodes:
+def test_killed_node_refuses_and_starts_again_empty_on_the_same_addresses(engine_kind: str) -> None:
+    with LocalNodes(2, server=engine_kind) as nodes:
         node = nodes[0]
         before = node.url, node.unix_url, node.pid
         raw(node, "SET", "name", "value")
@@ -161,8 +164,8 @@ def test_killed_node_refuses_and_starts_again_empty_on_the_same_addresses(kind: 
         assert nodes[1].alive
 
 
-def test_start_with_aof_keeps_the_data_or_not(kind: str) -> None:
-    with LocalNodes(server=kind, aof=True) as nodes:
+def test_start_with_aof_keeps_the_data_or_not(engine_kind: str) -> None:
+    with LocalNodes(server=engine_kind, aof=True) as nodes:
         node = nodes[0]
         for number in range(100):
             raw(node.unix_url, "SET", f"name {number}", "value")
@@ -242,8 +245,8 @@ def test_options_are_words() -> None:
         LocalNodes(config="--maxmemory 7mb")
 
 
-def test_password_is_needed_and_in_the_urls(kind: str) -> None:
-    with LocalNodes(server=kind, password="p@ss/w:rd") as nodes:
+def test_password_is_needed_and_in_the_urls(engine_kind: str) -> None:
+    with LocalNodes(server=engine_kind, password="p@ss/w:rd") as nodes:
         assert nodes[0].password == "p@ss/w:rd"
         assert raw(nodes[0].url, "PING")
         assert raw(nodes[0].unix_url, "PING")
@@ -315,9 +318,9 @@ def test_nodes_outside_the_block() -> None:
         assert answers(nodes[1])
 
 
-def test_leaving_the_block_cleans_up_paused_and_killed_nodes(kind: str) -> None:
+def test_leaving_the_block_cleans_up_paused_and_killed_nodes(engine_kind: str) -> None:
     fds, threads = fd_count(), thread_count()
-    with pytest.raises(ZeroDivisionError), LocalNodes(3, server=kind, aof=True) as nodes:
+    with pytest.raises(ZeroDivisionError), LocalNodes(3, server=engine_kind, aof=True) as nodes:
         folder, pids = os.path.dirname(nodes[0].unix_path), [node.pid for node in nodes]
         nodes[0].pause()
         nodes[1].kill()

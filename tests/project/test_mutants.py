@@ -30,8 +30,8 @@ def test_the_tests_that_mutants_name_exist() -> None:
 SAMPLE = """
 import pytest, threading
 
-@pytest.mark.parametrize("kind", ["native", "pure"])
-def test_sample(kind, request):
+@pytest.mark.parametrize("engine_kind", ["native", "pure"])
+def test_sample(engine_kind, request):
     {}
 """
 
@@ -41,9 +41,9 @@ def test_sample(kind, request):
     ("body", "objection"),
     [
         ("assert False", None),
-        ("assert kind == 'pure'", "survived on pure"),
+        ("assert engine_kind == 'pure'", "survived on pure"),
         ("request.addfinalizer(pytest.fail)", "survived on native and pure"),
-        ("kind.missing", "died by accident: AttributeError"),
+        ("engine_kind.missing", "died by accident: AttributeError"),
         (
             "t = threading.Thread(target=lambda: x); t.start(); t.join(); assert 0",
             "died by accident: NameError",

@@ -40,9 +40,9 @@ def pickled(_five_valkeys):
 
 
 @pytest.fixture
-def run(kind, monkeypatch):
+def run(engine_kind, monkeypatch):
     """Runs a coroutine, with each engine in turn as the default."""
-    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     with asyncio.Runner() as runner:
         yield runner.run
         runner.run(redbolt.asyncio.close())
@@ -88,8 +88,8 @@ async def check_excludes(lock, rival):
     assert await is_free(rival)
 
 
-def test_old_and_new_processes_exclude_one_another(kind, valkey):
-    lock = redbolt.Lock(valkey.url, "name", engine=kind, blocking_timeout=10)
+def test_old_and_new_processes_exclude_one_another(engine_kind, valkey):
+    lock = redbolt.Lock(valkey.url, "name", engine=engine_kind, blocking_timeout=10)
     command = [sys.executable, "-u", "-c", CONTENDER, valkey.url]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     assert lock.acquire()

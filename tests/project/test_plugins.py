@@ -11,18 +11,18 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 CASES = """
-engines = pytest.mark.parametrize("kind", ["native", "pure"])
+engines = pytest.mark.parametrize("engine_kind", ["native", "pure"])
 numbers = pytest.mark.parametrize("number", range(3))
 @engines
 @numbers
-def test_sampled(kind, number): pass
+def test_sampled(engine_kind, number): pass
 @numbers
 def test_table(number): pass
 @engines
 @numbers
 @pytest.mark.slow
 @pytest.mark.every_case
-def test_whole(kind, number): pass
+def test_whole(engine_kind, number): pass
 @pytest.mark.timing
 def test_timed(): pass
 """

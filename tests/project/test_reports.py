@@ -45,28 +45,28 @@ E = 0.15 * SLACK
 Client = Callable[..., Lock]
 
 
-def client(url: str, kind: str) -> Client:
+def client(url: str, engine_kind: str) -> Client:
     """A client: makes locks that share only its connections."""
 
     def lock(timeout: float = 10, name: str = "name", **options: Any) -> Lock:
-        return Lock(url, name, timeout, engine=kind, **options)
+        return Lock(url, name, timeout, engine=engine_kind, **options)
 
     return lock
 
 
 @pytest.fixture
-def a(kind: str, node: LocalNode) -> Client:
-    return client(node.url, kind)
+def a(engine_kind: str, node: LocalNode) -> Client:
+    return client(node.url, engine_kind)
 
 
 @pytest.fixture
-def b(kind: str, node: LocalNode) -> Client:
-    return client(node.unix_url, kind)
+def b(engine_kind: str, node: LocalNode) -> Client:
+    return client(node.unix_url, engine_kind)
 
 
 @pytest.fixture
-def c(kind: str, node: LocalNode) -> Client:
-    return client(f"redis://localhost:{node.port}", kind)
+def c(engine_kind: str, node: LocalNode) -> Client:
+    return client(f"redis://localhost:{node.port}", engine_kind)
 
 
 @pytest.fixture
@@ -92,9 +92,9 @@ def value(lock: Lock) -> bytes:
 
 # redis/redis-py PR 1031
 def test_a_release_that_read_the_owner_and_then_deleted_freed_the_next_holder(
-    kind: str, node: LocalNode, proxy: FaultProxy, b: Client, c: Client, background: ThreadPoolExecutor
+    engine_kind: str, node: LocalNode, proxy: FaultProxy, b: Client, c: Client, background: ThreadPoolExecutor
 ) -> None:
-    mine = Lock(proxy.url, "name", 10, node_timeout=5, thread_local=False, engine=kind)
+    mine = Lock(proxy.url, "name", 10, node_timeout=5, thread_local=False, engine=engine_kind)
     mine.acquire()
     proxy.hold("up")
     before = proxy.bytes_up
@@ -131,9 +131,14 @@ def test_the_first_threads_release_freed_the_second_threads_hold(
 # sibson/redbeat 127, CERT-Polska/Artemis PR 2670
 @pytest.mark.parametrize("late", [False, True])
 def test_the_lease_was_lengthened_without_asking_whose_it_is(
-    kind: str, node: LocalNode, proxy: FaultProxy, b: Client, clock: Callable[[float], None], late: bool
+    engine_kind: str,
+    node: LocalNode,
+    proxy: FaultProxy,
+    b: Client,
+    clock: Callable[[float], None],
+    late: bool,
 ) -> None:
-    mine = Lock(proxy.url, "name", 1, engine=kind)
+    mine = Lock(proxy.url, "name", 1, engine=engine_kind)
     mine.acquire()
     proxy.hold()
     raw(node, "DEL", "name")  # the lease expires on the server
@@ -152,10 +157,10 @@ def test_the_lease_was_lengthened_without_asking_whose_it_is(
     "settings", [{"decode_responses": True}, {}, {"decode_responses": True, "encoding": "latin-1"}]
 )
 def test_with_decoded_replies_the_token_was_compared_as_text_with_bytes(
-    kind: str, node: LocalNode, settings: dict[str, Any]
+    engine_kind: str, node: LocalNode, settings: dict[str, Any]
 ) -> None:
     with redis.Redis(port=node.port, **settings) as theirs:
-        lock = Lock(theirs, "name", 10, engine=kind)
+        lock = Lock(theirs, "name", 10, engine=engine_kind)
         for token in (None, "ключ", b"\xff\x00"):
             assert lock.acquire(token=token)
             assert lock.owned()
@@ -167,10 +172,10 @@ def test_with_decoded_replies_the_token_was_compared_as_text_with_bytes(
 
 # redis/redis-py 818, 554
 @pytest.mark.slow
-def test_the_key_never_exists_without_a_ttl(kind: str, node: LocalNode, b: Client) -> None:
+def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, b: Client) -> None:
     program = (
         "import sys, redbolt\n"
-        f"lock = redbolt.Lock({node.url!r}, 'name', 0.3, engine={kind!r})\n"
+        f"lock = redbolt.Lock({node.url!r}, 'name', 0.3, engine={engine_kind!r})\n"
         "print('ready', flush=True)\n"
         "while True:\n"
         "    lock.acquire(); lock.extend(0.3, replace_ttl=True); lock.release()\n"
@@ -212,10 +217,10 @@ def test_odd_expiry_values_made_a_lock_without_expiry(node: LocalNode, a: Client
 
 # SPSCommerce/redlock-py PR 3
 @pytest.mark.timing
-def test_the_drift_allowance_was_added_to_the_validity(kind: str, nodes: LocalNodes) -> None:
+def test_the_drift_allowance_was_added_to_the_validity(engine_kind: str, nodes: LocalNodes) -> None:
     proxies = [FaultProxy(node) for node in nodes]
     try:
-        lock = RedLock([proxy.url for proxy in proxies], "name", 10, node_timeout=2, engine=kind)
+        lock = RedLock([proxy.url for proxy in proxies], "name", 10, node_timeout=2, engine=engine_kind)
         lock.acquire()
         lock.release()
         for proxy in proxies:
@@ -236,9 +241,11 @@ def test_the_drift_allowance_was_added_to_the_validity(kind: str, nodes: LocalNo
 
 # redisson/redisson 1606, joanvila/aioredlock 59
 def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
-    kind: str, nodes: LocalNodes, proxy: FaultProxy
+    engine_kind: str, nodes: LocalNodes, proxy: FaultProxy
 ) -> None:
-    lock = RedLock([proxy.url, nodes[1].url, nodes[2].url], "name", 10, engine=kind, node_timeout=PATIENT)
+    lock = RedLock(
+        [proxy.url, nodes[1].url, nodes[2].url], "name", 10, engine=engine_kind, node_timeout=PATIENT
+    )
     with lock:
         pass
     raw(nodes[1], "SET", "name", "somebody else's", "PX", 60_000)
@@ -252,10 +259,10 @@ def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
 
 
 # leandromoreira/redlock-rb 129
-def test_one_unreachable_node_made_the_acquire_fail(kind: str, nodes: LocalNodes) -> None:
+def test_one_unreachable_node_made_the_acquire_fail(engine_kind: str, nodes: LocalNodes) -> None:
     three = list(nodes)[:3]
     three[0].kill()
-    lock = RedLock([node.url for node in three], "name", 10, engine=kind, node_timeout=PATIENT)
+    lock = RedLock([node.url for node in three], "name", 10, engine=engine_kind, node_timeout=PATIENT)
     assert lock.acquire(blocking=False) is True
     assert lock.held
     lock.release()
@@ -270,10 +277,10 @@ def test_one_unreachable_node_made_the_acquire_fail(kind: str, nodes: LocalNodes
 @pytest.mark.timing
 @pytest.mark.parametrize("how", ["swallow", "pause", "kill"])
 def test_with_one_node_down_each_acquire_waited_for_its_time_limit(
-    kind: str, nodes: LocalNodes, proxy: FaultProxy, how: str
+    engine_kind: str, nodes: LocalNodes, proxy: FaultProxy, how: str
 ) -> None:
     urls = [proxy.url, *[node.url for node in nodes][1:]]
-    lock = RedLock(urls, "name", 10, node_timeout=0.5, engine=kind)
+    lock = RedLock(urls, "name", 10, node_timeout=0.5, engine=engine_kind)
     with lock:
         pass
     if how == "swallow":
@@ -293,7 +300,7 @@ def test_with_one_node_down_each_acquire_waited_for_its_time_limit(
 
 
 # leandromoreira/redlock-rb 27, 148
-def test_scripts_were_not_loaded_again(kind: str, node: LocalNode, a: Client) -> None:
+def test_scripts_were_not_loaded_again(engine_kind: str, node: LocalNode, a: Client) -> None:
     lock = a()
     lock.acquire()
     for _ in range(2):
@@ -307,9 +314,9 @@ def test_scripts_were_not_loaded_again(kind: str, node: LocalNode, a: Client) ->
 
 
 # leandromoreira/redlock-rb 27, 148
-def test_scripts_were_not_loaded_again_after_a_restart(kind: str, server: str | None) -> None:
+def test_scripts_were_not_loaded_again_after_a_restart(engine_kind: str, server: str | None) -> None:
     with LocalNodes(aof=True, server=server) as nodes:
-        lock = Lock(nodes[0].url, "name", 10, engine=kind)
+        lock = Lock(nodes[0].url, "name", 10, engine=engine_kind)
         with lock:
             lock.extend(1)
         lock.acquire()
@@ -332,7 +339,7 @@ def _quietly(verb: Callable[[], bool]) -> bool:
 @pytest.mark.parametrize(
     "text", ["NOSCRIPT No matching script. Please use EVAL.", "NOSCRIPT whatever", "NOSCRIPT"]
 )
-def test_a_missing_script_was_known_by_its_sentence(kind: str, text: str) -> None:
+def test_a_missing_script_was_known_by_its_sentence(engine_kind: str, text: str) -> None:
     def answers(argv: Argv) -> bytes | None:
         name = argv[0]
         if name == b"SET" and b"IFEQ" not in argv:
@@ -346,7 +353,7 @@ def test_a_missing_script_was_known_by_its_sentence(kind: str, text: str) -> Non
     with ScriptedNode(
         answer=lambda argv: error("ERR syntax error") if b"IFEQ" in argv else answers(argv)
     ) as node:
-        lock = Lock(node.url, "name", 10, engine=kind)
+        lock = Lock(node.url, "name", 10, engine=engine_kind)
         lock.acquire()
         assert lock.extend(1) is True
         lock.release()
@@ -356,15 +363,15 @@ def test_a_missing_script_was_known_by_its_sentence(kind: str, text: str) -> Non
 # redis/redis 4850
 @pytest.mark.slow
 def test_a_connection_cut_in_the_middle_of_an_acquire_left_the_lock_for_ever(
-    kind: str, node: LocalNode, proxy: FaultProxy, b: Client
+    engine_kind: str, node: LocalNode, proxy: FaultProxy, b: Client
 ) -> None:
     names = [f"name {i}" for i in range(100)]
-    other = Lock(proxy.url, "other", engine=kind)
+    other = Lock(proxy.url, "other", engine=engine_kind)
     for name in names:
         eventually(lambda: _quietly(lambda: not other.locked()), what="there is a connection")
         proxy.drop_reply("SET", then="reset")
         with pytest.raises(NodesUnavailable):
-            Lock(proxy.url, name, 60, engine=kind).acquire(blocking=False)
+            Lock(proxy.url, name, 60, engine=engine_kind).acquire(blocking=False)
     assert proxy.replies_lost == 100
     eventually(lambda: raw(node, "DBSIZE") == 0, 1, "every token is taken back")
     for name in names:
@@ -393,9 +400,9 @@ def test_a_with_block_ran_although_the_lock_was_not_obtained(
 
 # sibson/redbeat 208, 238
 @pytest.mark.parametrize("blocking", [False, True])
-def test_an_exception_in_acquire_was_swallowed(kind: str, blocking: bool) -> None:
+def test_an_exception_in_acquire_was_swallowed(engine_kind: str, blocking: bool) -> None:
     with ScriptedNode(answer=lambda argv: reset()) as node:
-        lock = Lock(node.url, "name", 0.2, sleep=0.01, engine=kind)
+        lock = Lock(node.url, "name", 0.2, sleep=0.01, engine=engine_kind)
         with pytest.raises(NodesUnavailable):
             try:
                 lock.acquire(blocking=blocking)
@@ -421,11 +428,11 @@ def test_an_exception_in_acquire_was_swallowed(kind: str, blocking: bool) -> Non
     ],
 )
 def test_a_lock_held_at_program_exit_causes_no_error_output(
-    kind: str, valkey: LocalNode, end: str, code: int
+    engine_kind: str, valkey: LocalNode, end: str, code: int
 ) -> None:
     program = (
         "import sys, threading, redbolt\n"
-        f"lock = redbolt.Lock({valkey.url!r}, 'name', 5, engine={kind!r})\n"
+        f"lock = redbolt.Lock({valkey.url!r}, 'name', 5, engine={engine_kind!r})\n"
         "assert lock.acquire()\n"
         "print('held', flush=True)\n" + end
     )
@@ -480,13 +487,13 @@ def test_renewing_released_the_lock(node: LocalNode, a: Client, clock: Callable[
 
 # redisson/redisson 624
 @pytest.mark.slow
-def test_a_lease_shorter_than_the_waiting_time_let_several_in(kind: str, valkeys: LocalNodes) -> None:
+def test_a_lease_shorter_than_the_waiting_time_let_several_in(engine_kind: str, valkeys: LocalNodes) -> None:
     spans: list[tuple[int, int]] = []
     end = time.monotonic() + 1.2
     places = [[node.url for node in valkeys], [node.unix_url for node in valkeys]]
 
     def loop(urls: list[str]) -> None:
-        mine = RedLock(urls, "name", 0.2, sleep=0.01, engine=kind)
+        mine = RedLock(urls, "name", 0.2, sleep=0.01, engine=engine_kind)
         while time.monotonic() < end:
             if not mine.acquire(blocking_timeout=1):
                 continue
@@ -514,13 +521,13 @@ def test_a_lease_shorter_than_the_waiting_time_let_several_in(kind: str, valkeys
 
 # go-redsync/redsync PR 71
 def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
-    kind: str,
+    engine_kind: str,
     proxy: FaultProxy,
     node: LocalNode,
     clock: Callable[[float], None],
     background: ThreadPoolExecutor,
 ) -> None:
-    lock = Lock(proxy.url, "name", 1, thread_local=False, node_timeout=5, engine=kind)
+    lock = Lock(proxy.url, "name", 1, thread_local=False, node_timeout=5, engine=engine_kind)
     lock.acquire()
     assert lock.extend(1, replace_ttl=True)
     assert 0.9 - E < lock.left() <= 1 - 0.01 - 0.002
@@ -557,9 +564,9 @@ def test_a_second_acquire_overwrote_the_first_token(
 @pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
 def test_releasing_an_expired_lock_was_retried_for_ever(
-    kind: str, nodes: LocalNodes, clock: Callable[[float], None], count: int
+    engine_kind: str, nodes: LocalNodes, clock: Callable[[float], None], count: int
 ) -> None:
-    lock = RedLock([node.url for node in nodes][:count], "name", 0.5, engine=kind)
+    lock = RedLock([node.url for node in nodes][:count], "name", 0.5, engine=engine_kind)
     lock.acquire()
     eventually(lambda: all(raw(node, "EXISTS", "name") for node in list(nodes)[:count]), 0.3)
     for node in nodes:
@@ -624,26 +631,30 @@ def test_an_extension_took_milliseconds_for_seconds(node: LocalNode, a: Client) 
 
 # CERT-Polska/Artemis 2632
 @pytest.mark.slow
-def test_children_made_by_fork_had_no_renewal(kind: str, node: LocalNode) -> None:
-    with program("forks", "renewed_in_a_child", urls=[node.url], kind=kind, timeout=0.5 * SLACK) as process:
+def test_children_made_by_fork_had_no_renewal(engine_kind: str, node: LocalNode) -> None:
+    with program(
+        "forks", "renewed_in_a_child", urls=[node.url], engine_kind=engine_kind, timeout=0.5 * SLACK
+    ) as process:
         finish(process)
 
 
 # tox-dev/filelock 634
-def test_a_child_freed_the_lock_of_its_parent(kind: str, node: LocalNode) -> None:
-    with program("forks", "while_holding", urls=[node.url], kind=kind, thread_local=True) as process:
+def test_a_child_freed_the_lock_of_its_parent(engine_kind: str, node: LocalNode) -> None:
+    with program(
+        "forks", "while_holding", urls=[node.url], engine_kind=engine_kind, thread_local=True
+    ) as process:
         finish(process)
 
 
 # mike-marcacci/node-redlock 11
-def test_a_server_that_refused_writes_made_a_release_fail_in_silence(kind: str) -> None:
+def test_a_server_that_refused_writes_made_a_release_fail_in_silence(engine_kind: str) -> None:
     misconf = error("MISCONF Redis is configured to save RDB snapshots, but it's unable to persist to disk.")
 
     def answers(argv: Argv) -> bytes | None:
         return handshake(argv) or (OK if argv[0] == b"SET" else misconf)
 
     with ScriptedNode(answer=answers) as node:
-        lock = Lock(node.url, "name", 10, engine=kind)
+        lock = Lock(node.url, "name", 10, engine=engine_kind)
         assert lock.acquire()
         with pytest.raises(ReleaseUnconfirmed, match="MISCONF"):
             lock.release()
@@ -663,9 +674,11 @@ def test_who_waited_for_a_dead_holder_slept_in_the_wrong_unit(node: LocalNode, a
 # coleifer/huey 308
 @pytest.mark.slow
 @pytest.mark.timing
-def test_the_lock_of_a_killed_worker_stayed_for_ever(kind: str, node: LocalNode, a: Client) -> None:
+def test_the_lock_of_a_killed_worker_stayed_for_ever(engine_kind: str, node: LocalNode, a: Client) -> None:
     lease = 0.6 * SLACK
-    with program("stops", "hold", urls=[node.url], kind=kind, timeout=lease) as process:  # it is renewed
+    with program(
+        "stops", "hold", urls=[node.url], engine_kind=engine_kind, timeout=lease
+    ) as process:  # it is renewed
         expect(process, "held")
         process.kill()
         started = time.monotonic()

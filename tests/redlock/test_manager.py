@@ -62,15 +62,15 @@ def servers(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[LocalNo
 
 
 @pytest.fixture
-def manager(kind: str, servers: list[LocalNode]) -> RedLock:
+def manager(engine_kind: str, servers: list[LocalNode]) -> RedLock:
     """A manager on these servers."""
-    return RedLock(urls_of(servers), node_timeout=LIMIT, engine=kind)
+    return RedLock(urls_of(servers), node_timeout=LIMIT, engine=engine_kind)
 
 
 @pytest.fixture
-def named(kind: str, servers: list[LocalNode]) -> RedLock:
+def named(engine_kind: str, servers: list[LocalNode]) -> RedLock:
     """A lock with a name and a lease of ten seconds, on these servers."""
-    return RedLock(urls_of(servers), "name", 10, node_timeout=LIMIT, engine=kind)
+    return RedLock(urls_of(servers), "name", 10, node_timeout=LIMIT, engine=engine_kind)
 
 
 @pytest.fixture
@@ -112,21 +112,23 @@ def test_each_mapping_is_its_own(manager: RedLock, servers: list[LocalNode]) -> 
 @pytest.mark.parametrize(("factor", "drift_ms"), [(0.01, 102), (0.5, 5_002), (0, 2)])
 @pytest.mark.parametrize("elapsed", [0, 3])
 def test_validity_is_what_the_try_and_the_drift_leave_of_the_lease(
-    kind: str, clock: Callable[[float], None], factor: float, drift_ms: int, elapsed: int
+    engine_kind: str, clock: Callable[[float], None], factor: float, drift_ms: int, elapsed: int
 ) -> None:
     def late(argv: Argv) -> bytes:
         clock(elapsed)
         return OK
 
     with ScriptedNode(answer=by_name(SET=late)) as node:
-        manager = RedLock([node.url], node_timeout=60, clock_drift_factor=factor, engine=kind)
+        manager = RedLock([node.url], node_timeout=60, clock_drift_factor=factor, engine=engine_kind)
         found = manager.lock("order:1", 10_000)
         most = 10_000 - 1000 * elapsed - drift_ms
         assert most - 500 * SLACK < found["validity_ms"] <= most
         assert found["servers"] == 1
 
 
-def test_validity_counts_from_the_try_that_was_granted(kind: str, clock: Callable[[float], None]) -> None:
+def test_validity_counts_from_the_try_that_was_granted(
+    engine_kind: str, clock: Callable[[float], None]
+) -> None:
     replies = iter([b"$-1\r\n", OK])
 
     def reply(argv: Argv) -> bytes:
@@ -134,12 +136,12 @@ def test_validity_counts_from_the_try_that_was_granted(kind: str, clock: Callabl
         return next(replies)
 
     with ScriptedNode(answer=by_name(SET=reply, TYPE=b"+string\r\n")) as node:
-        manager = RedLock([node.url], node_timeout=60, retry_delay=0, engine=kind)
+        manager = RedLock([node.url], node_timeout=60, retry_delay=0, engine=engine_kind)
         found = manager.lock("order:1", 10_000)
         assert 10_000 - 8_000 - 102 - 500 * SLACK < found["validity_ms"] <= 10_000 - 8_000 - 102
 
 
-def test_a_grant_without_validity_is_none(kind: str, clock: Callable[[float], None]) -> None:
+def test_a_grant_without_validity_is_none(engine_kind: str, clock: Callable[[float], None]) -> None:
     """The grant arrives after the end of the lease less the drift, so it is undone."""
 
     def late(argv: Argv) -> bytes:
@@ -147,7 +149,9 @@ def test_a_grant_without_validity_is_none(kind: str, clock: Callable[[float], No
         return OK
 
     with ScriptedNode(answer=by_name(SET=late, EVAL=b":1\r\n")) as node:
-        manager = RedLock([node.url], node_timeout=60, retry_count=1, clock_drift_factor=0.1, engine=kind)
+        manager = RedLock(
+            [node.url], node_timeout=60, retry_count=1, clock_drift_factor=0.1, engine=engine_kind
+        )
         with pytest.raises(NodesUnavailable, match="no validity was left"):
             manager.lock("order:1", 1_000)
         eventually(lambda: node.received("EVAL"), what="it is taken back")
@@ -155,19 +159,19 @@ def test_a_grant_without_validity_is_none(kind: str, clock: Callable[[float], No
 
 
 @pytest.mark.parametrize(("count", "dead"), [(1, 0), (3, 1), (5, 2)])
-def test_servers_counts_the_grants(kind: str, valkeys: LocalNodes, count: int, dead: int) -> None:
+def test_servers_counts_the_grants(engine_kind: str, valkeys: LocalNodes, count: int, dead: int) -> None:
     servers = list(valkeys)[:count]
-    manager = RedLock(urls_of(servers), node_timeout=LIMIT, engine=kind)
+    manager = RedLock(urls_of(servers), node_timeout=LIMIT, engine=engine_kind)
     for server in servers[:dead]:
         server.kill()
     assert manager.lock("order:1", 30_000)["servers"] == count - dead
 
 
-def test_servers_counts_not_those_that_refuse(kind: str, valkeys: LocalNodes) -> None:
+def test_servers_counts_not_those_that_refuse(engine_kind: str, valkeys: LocalNodes) -> None:
     servers = list(valkeys)
     for server in servers[:2]:
         raw(server, "SET", "order:1", FOREIGN, "PX", 60_000)
-    found = RedLock(urls_of(servers), node_timeout=LIMIT, engine=kind).lock("order:1", 30_000)
+    found = RedLock(urls_of(servers), node_timeout=LIMIT, engine=engine_kind).lock("order:1", 30_000)
     assert (found["validity"], found["servers"]) == (True, 3)
     all_answer(servers[:2], FOREIGN, "GET", "order:1")
 
@@ -184,10 +188,10 @@ def test_the_documented_defaults() -> None:
     assert list(inspect.signature(RedLock.unlock).parameters) == ["self", "resource", "token"]
 
 
-def test_retry_count_and_retry_delay_are_those_of_lock_alone(kind: str, pauses: list[float]) -> None:
+def test_retry_count_and_retry_delay_are_those_of_lock_alone(engine_kind: str, pauses: list[float]) -> None:
     with ScriptedNode(answer=holding) as node:
         manager = RedLock(
-            [node.url], "name", retry=Retry(2, 5.0), retry_count=4, retry_delay=7.0, engine=kind,
+            [node.url], "name", retry=Retry(2, 5.0), retry_count=4, retry_delay=7.0, engine=engine_kind,
             node_timeout=LIMIT, waiting="polling",
         )  # fmt: skip
         assert manager.lock("order:1", 30_000) == REFUSED
@@ -199,9 +203,9 @@ def test_retry_count_and_retry_delay_are_those_of_lock_alone(kind: str, pauses: 
         assert [round(pause + 0.4) for pause in pauses] == [5]
 
 
-def test_ttl_ms_is_the_ttl_of_the_key(kind: str) -> None:
+def test_ttl_ms_is_the_ttl_of_the_key(engine_kind: str) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
-        manager = RedLock([node.url], engine=kind, node_timeout=LIMIT)
+        manager = RedLock([node.url], engine=engine_kind, node_timeout=LIMIT)
         for ttl_ms in (3, 700, 12_345, 86_400_000):
             if ttl_ms > 3:
                 manager.lock("order:1", ttl_ms)
@@ -226,8 +230,8 @@ class _ignored:
         return kind is not None and issubclass(kind, self._kind)
 
 
-def test_prefix_stands_before_each_resource(kind: str, servers: list[LocalNode]) -> None:
-    manager = RedLock(urls_of(servers), prefix="locks:", engine=kind, node_timeout=LIMIT)
+def test_prefix_stands_before_each_resource(engine_kind: str, servers: list[LocalNode]) -> None:
+    manager = RedLock(urls_of(servers), prefix="locks:", engine=engine_kind, node_timeout=LIMIT)
     found = manager.lock("order:1", 30_000)
     assert found["token"]
     all_answer(servers, [b"locks:order:1"], "KEYS", "*")
@@ -238,9 +242,11 @@ def test_prefix_stands_before_each_resource(kind: str, servers: list[LocalNode])
 
 
 @pytest.mark.parametrize(("dead", "granted"), [(1, True), (2, False)])
-def test_quorum_counts_for_every_verb(kind: str, valkeys: LocalNodes, dead: int, granted: bool) -> None:
+def test_quorum_counts_for_every_verb(
+    engine_kind: str, valkeys: LocalNodes, dead: int, granted: bool
+) -> None:
     servers = list(valkeys)
-    manager = RedLock(urls_of(servers), quorum=4, retry_count=1, engine=kind, node_timeout=LIMIT)
+    manager = RedLock(urls_of(servers), quorum=4, retry_count=1, engine=engine_kind, node_timeout=LIMIT)
     for server in servers[:dead]:
         server.kill()
     if granted:
@@ -261,8 +267,8 @@ def test_quorum_counts_for_every_verb(kind: str, valkeys: LocalNodes, dead: int,
 
 
 @pytest.mark.parametrize("verb", ["lock", "extend", "unlock"])
-def test_node_timeout_bounds_every_verb(kind: str, servers: list[LocalNode], verb: str) -> None:
-    manager = RedLock(urls_of(servers), node_timeout=0.123, retry_count=1, engine=kind)
+def test_node_timeout_bounds_every_verb(engine_kind: str, servers: list[LocalNode], verb: str) -> None:
+    manager = RedLock(urls_of(servers), node_timeout=0.123, retry_count=1, engine=engine_kind)
     args: Any = {
         "lock": ("order:1", 30_000),
         "extend": ("order:1", "token", 30_000),
@@ -274,9 +280,9 @@ def test_node_timeout_bounds_every_verb(kind: str, servers: list[LocalNode], ver
     all_answer(servers, 0, "DBSIZE")
 
 
-def test_clients_may_be_any_iterable_of_nodes(kind: str, valkeys: LocalNodes) -> None:
+def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNodes) -> None:
     servers = list(valkeys)[:3]
-    manager = RedLock((url for url in urls_of(servers)), engine=kind, node_timeout=LIMIT)
+    manager = RedLock((url for url in urls_of(servers)), engine=engine_kind, node_timeout=LIMIT)
     assert [node.port for node in manager.nodes] == [server.port for server in servers]
     assert manager.lock("order:1", 30_000)["validity"]
 
@@ -284,8 +290,11 @@ def test_clients_may_be_any_iterable_of_nodes(kind: str, valkeys: LocalNodes) ->
 # ---- without a name ----
 
 
-def test_without_a_name_there_is_nothing_to_acquire(kind: str, silent: ScriptedNode) -> None:
-    for lock in (RedLock([silent.url], engine=kind), RedLock([silent.url], None, prefix="p:", engine=kind)):
+def test_without_a_name_there_is_nothing_to_acquire(engine_kind: str, silent: ScriptedNode) -> None:
+    for lock in (
+        RedLock([silent.url], engine=engine_kind),
+        RedLock([silent.url], None, prefix="p:", engine=engine_kind),
+    ):
         entered = False
 
         def enter(lock: RedLock = lock) -> None:
@@ -316,9 +325,9 @@ def test_without_a_name_there_is_nothing_to_acquire(kind: str, silent: ScriptedN
         assert repr(lock).startswith("<RedLock ")
 
 
-def test_an_empty_name_is_none(kind: str, silent: ScriptedNode) -> None:
+def test_an_empty_name_is_none(engine_kind: str, silent: ScriptedNode) -> None:
     for name in ("", b""):
-        assert "name" in refused(ValueError, RedLock, [silent.url], name, engine=kind)
+        assert "name" in refused(ValueError, RedLock, [silent.url], name, engine=engine_kind)
 
 
 # ---- with a name: both styles side by side ----
@@ -424,11 +433,11 @@ MIXED_UP: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
 
 @pytest.mark.parametrize(("args", "options", "told"), MIXED_UP)
 def test_arguments_of_extend_that_are_mixed_up(
-    kind: str, args: tuple[Any, ...], options: dict[str, Any], told: str
+    engine_kind: str, args: tuple[Any, ...], options: dict[str, Any], told: str
 ) -> None:
     """Each is a TypeError that names the argument, before anything is sent."""
     with ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":1\r\n")) as node:
-        lock: Any = RedLock([node.url], "name", 10, engine=kind, node_timeout=LIMIT)
+        lock: Any = RedLock([node.url], "name", 10, engine=engine_kind, node_timeout=LIMIT)
         lock.acquire()
         assert told in refused(TypeError, lock.extend, *args, **options)
         assert len(node.received()) == 1
@@ -439,8 +448,8 @@ def test_arguments_of_extend_that_are_mixed_up(
 # ---- invalid arguments ----
 
 
-def test_a_length_of_time_that_is_none(kind: str, silent: ScriptedNode) -> None:
-    manager = RedLock([silent.url], engine=kind)
+def test_a_length_of_time_that_is_none(engine_kind: str, silent: ScriptedNode) -> None:
+    manager = RedLock([silent.url], engine=engine_kind)
     for value, error in NO_TTLS:
         assert "ttl_ms" in refused(error, manager.lock, "order:1", value)
         assert "ttl_ms" in refused(error, manager.lock, resource="order:1", ttl_ms=value)
@@ -448,8 +457,8 @@ def test_a_length_of_time_that_is_none(kind: str, silent: ScriptedNode) -> None:
         assert "ttl_ms" in refused(error, manager.extend, resource="order:1", token="token", ttl_ms=value)
 
 
-def test_a_ttl_that_the_clock_drift_uses_up_is_rejected(kind: str, silent: ScriptedNode) -> None:
-    manager = RedLock([silent.url], clock_drift_factor=0.9, engine=kind)
+def test_a_ttl_that_the_clock_drift_uses_up_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
+    manager = RedLock([silent.url], clock_drift_factor=0.9, engine=engine_kind)
     for verb in (
         lambda ttl_ms: manager.lock("order:1", ttl_ms),
         lambda ttl_ms: manager.extend("order:1", "token", ttl_ms),
@@ -457,14 +466,14 @@ def test_a_ttl_that_the_clock_drift_uses_up_is_rejected(kind: str, silent: Scrip
         assert "no validity" in refused(ValueError, verb, 20)
 
 
-def test_a_name_or_resource_that_is_none(kind: str, silent: ScriptedNode) -> None:
-    manager = RedLock([silent.url], engine=kind)
+def test_a_name_or_resource_that_is_none(engine_kind: str, silent: ScriptedNode) -> None:
+    manager = RedLock([silent.url], engine=engine_kind)
     for name, error in NO_NAMES:
         assert "name" in refused(error, manager.lock, name, 30_000)
         assert "name" in refused(error, manager.unlock, name, "token")
         assert "name" in refused(error, manager.extend, resource=name, token="token", ttl_ms=30_000)
         if name is not None:
-            assert "name" in refused(error, RedLock, [silent.url], name, engine=kind)
+            assert "name" in refused(error, RedLock, [silent.url], name, engine=engine_kind)
 
 
 def test_arguments_of_the_manager_that_are_none(silent: ScriptedNode) -> None:
@@ -495,8 +504,8 @@ def test_arguments_of_the_manager_that_are_none(silent: ScriptedNode) -> None:
     refused(ValueError, RedLock, nodes, engine="fast")
 
 
-def test_there_are_no_further_arguments(kind: str, silent: ScriptedNode) -> None:
-    manager: Any = RedLock([silent.url], engine=kind)
+def test_there_are_no_further_arguments(engine_kind: str, silent: ScriptedNode) -> None:
+    manager: Any = RedLock([silent.url], engine=engine_kind)
     refused(TypeError, manager.lock, "order:1")
     refused(TypeError, manager.lock, "order:1", 30_000, 3)
     refused(TypeError, manager.lock, "order:1", ttl=30_000)
@@ -504,9 +513,9 @@ def test_there_are_no_further_arguments(kind: str, silent: ScriptedNode) -> None
     refused(TypeError, manager.unlock, {"resource": "order:1", "token": "token"})
 
 
-def test_errors_are_of_the_one_tree_and_name_the_resource(kind: str, valkeys: LocalNodes) -> None:
+def test_errors_are_of_the_one_tree_and_name_the_resource(engine_kind: str, valkeys: LocalNodes) -> None:
     servers = list(valkeys)[:3]
-    manager = RedLock(urls_of(servers), prefix="p:", retry_count=1, engine=kind, node_timeout=LIMIT)
+    manager = RedLock(urls_of(servers), prefix="p:", retry_count=1, engine=engine_kind, node_timeout=LIMIT)
     for server in servers:
         server.kill()
     for verb in (

@@ -25,7 +25,7 @@ TOO_YOUNG = "it would grant the lock, but has restarted within restart_grace"
 
 
 @pytest.fixture(params=["threads", "tasks"])
-def way(request: pytest.FixtureRequest) -> str:
+def api(request: pytest.FixtureRequest) -> str:
     name: str = request.param
     return name
 
@@ -48,10 +48,10 @@ def granted(lock: Any) -> bool:
 @pytest.mark.slow
 @pytest.mark.parametrize("grace", [None, LEASE], ids=["trusted", "grace"])
 def test_a_quorum_that_has_forgotten_grants_twice_or_not(
-    kind: str, way: str, valkeys: LocalNodes, grace: float | None
+    engine_kind: str, api: str, valkeys: LocalNodes, grace: float | None
 ) -> None:
     """Three of five nodes have the token. One of them restarts, and forms a quorum with the other two."""
-    with Field(valkeys, 5, 0, "killed", kind, way == "tasks") as field:
+    with Field(valkeys, 5, 0, "killed", engine_kind, api == "tasks") as field:
         options: dict[str, Any] = {"restart_grace": grace, "node_timeout": 1.0 * SLACK}
         first = field.lock(NAME, LEASE, quorum=5, **options)
         second = field.lock(NAME, LEASE, **options)
@@ -72,8 +72,8 @@ def test_a_quorum_that_has_forgotten_grants_twice_or_not(
         second.release()
 
 
-def test_what_a_young_server_refuses_counts(kind: str, valkeys: LocalNodes) -> None:
-    options: dict[str, Any] = {"engine": kind, "blocking": False, "node_timeout": 1.0 * SLACK}
+def test_what_a_young_server_refuses_counts(engine_kind: str, valkeys: LocalNodes) -> None:
+    options: dict[str, Any] = {"engine": engine_kind, "blocking": False, "node_timeout": 1.0 * SLACK}
     lock = RedLock([server.url for server in valkeys], NAME, 10, restart_grace=3600, **options)
     with pytest.raises(NodesUnavailable) as caught:
         lock.acquire()
@@ -85,16 +85,16 @@ def test_what_a_young_server_refuses_counts(kind: str, valkeys: LocalNodes) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock", "Locker"])
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "Locker"])
 def test_a_single_server_grants_again_when_its_grace_is_over(
-    kind: str, valkeys: LocalNodes, face: str
+    engine_kind: str, valkeys: LocalNodes, lock_type: str
 ) -> None:
     """A waiter acquires the lock then, and the other operations work."""
     server = valkeys[0]
     restart(server)
     started = time.monotonic()
-    if face == "Locker":
-        locker = Locker(server.url, engine=kind, restart_grace=0.5)
+    if lock_type == "Locker":
+        locker = Locker(server.url, engine=engine_kind, restart_grace=0.5)
         with pytest.raises(NodesUnavailable, match=TOO_YOUNG):
             locker.acquire(NAME, 0.5, retry_times=1)
         token = eventually(lambda: got(locker), 5)
@@ -102,11 +102,11 @@ def test_a_single_server_grants_again_when_its_grace_is_over(
         assert time.monotonic() - started > 0.5
         assert locker.release(NAME, token)
         return
-    make: Any = getattr(redbolt, face)
-    lock = make(server.url, NAME, 0.5, engine=kind, restart_grace=0.5, sleep=0.05)
+    make: Any = getattr(redbolt, lock_type)
+    lock = make(server.url, NAME, 0.5, engine=engine_kind, restart_grace=0.5, sleep=0.05)
     assert lock.acquire(blocking_timeout=10 * SLACK)
     assert time.monotonic() - started > 0.5
-    if face == "ReentrantLock":
+    if lock_type == "ReentrantLock":
         assert lock.acquire()
         lock.release()
     lock.extend(5)
@@ -123,13 +123,13 @@ def got(locker: Locker) -> str | None:
         return None
 
 
-def test_a_lock_is_handed_on_by_a_young_server(kind: str, valkeys: LocalNodes) -> None:
+def test_a_lock_is_handed_on_by_a_young_server(engine_kind: str, valkeys: LocalNodes) -> None:
     """A hand-off replaces a token that the server still has, so the server has not lost the lock."""
     server = valkeys[0]
-    old = redbolt.Lock(server.url, NAME, 10, engine=kind)  # without ``restart_grace``
+    old = redbolt.Lock(server.url, NAME, 10, engine=engine_kind)  # without ``restart_grace``
     old.acquire()
     key = raw(server, "GET", NAME)
-    young = redbolt.Lock(server.url, NAME, 10, engine=kind, restart_grace=3600)
+    young = redbolt.Lock(server.url, NAME, 10, engine=engine_kind, restart_grace=3600)
     votes = young._engine.votes()
     target = young._lock_state.spec
     arguments = (target.key, b"next", 10_000, 1, 0, int(SLACK * 1e9), target.hand_off, (key,))
@@ -137,18 +137,20 @@ def test_a_lock_is_handed_on_by_a_young_server(kind: str, valkeys: LocalNodes) -
     assert raw(server, "GET", NAME) == b"next"
 
 
-def test_a_server_that_does_not_report_its_uptime_grants_no_lock(kind: str, valkeys: LocalNodes) -> None:
+def test_a_server_that_does_not_report_its_uptime_grants_no_lock(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
     server = valkeys[0]
     raw(server, "ACL", "SETUSER", "shy", "on", ">secret", "~*", "+@all", "-info")
     try:
         url = server.url.replace("redis://", "redis://shy:secret@")
-        lock = redbolt.Lock(url, NAME, 10, engine=kind, restart_grace=10, blocking_timeout=5 * SLACK)
+        lock = redbolt.Lock(url, NAME, 10, engine=engine_kind, restart_grace=10, blocking_timeout=5 * SLACK)
         with pytest.raises(SetupError, match="info"):
             lock.acquire()
     finally:
         raw(server, "ACL", "DELUSER", "shy")
     with ScriptedNode(answer=lambda argv: age_or(argv, b"+young\r\n"), background=handshake) as scripted:
-        lock = redbolt.Lock(scripted.url, NAME, 10, engine=kind, restart_grace=10, blocking=False)
+        lock = redbolt.Lock(scripted.url, NAME, 10, engine=engine_kind, restart_grace=10, blocking=False)
         with pytest.raises(NodesUnavailable, match="does not tell its uptime"):
             lock.acquire()
         redbolt.close()
@@ -156,11 +158,11 @@ def test_a_server_that_does_not_report_its_uptime_grants_no_lock(kind: str, valk
 
 @pytest.mark.parametrize("uptime", [b":-5\r\n", b":0\r\n", b":10\r\n", b":9223372036854775807\r\n"])
 def test_the_restart_grace_counts_the_reported_uptime_less_one_second(
-    kind: str, clock, uptime: bytes
+    engine_kind: str, clock, uptime: bytes
 ) -> None:
     """The server reports whole seconds."""
     with ScriptedNode(answer=lambda argv: age_or(argv, uptime), background=handshake) as scripted:
-        lock = redbolt.Lock(scripted.url, NAME, 10, engine=kind, restart_grace=10, blocking=False)
+        lock = redbolt.Lock(scripted.url, NAME, 10, engine=engine_kind, restart_grace=10, blocking=False)
         if len(uptime) < 8:
             with pytest.raises(NodesUnavailable, match=TOO_YOUNG):
                 lock.acquire()
@@ -204,14 +206,14 @@ def test_connections_by_a_clients_own_class_are_asked_too(valkeys: LocalNodes) -
     ],
 )
 def test_what_cannot_be_a_grace(grace: Any, raised: type[Exception], text: str) -> None:
-    for face in (redbolt.Lock, ReentrantLock, redbolt.asyncio.Lock):
+    for lock_type in (redbolt.Lock, ReentrantLock, redbolt.asyncio.Lock):
         with pytest.raises(raised, match=text):
-            face("redis://localhost:1", NAME, 10, restart_grace=grace)
+            lock_type("redis://localhost:1", NAME, 10, restart_grace=grace)
 
 
-def test_without_it_nothing_is_asked(kind: str) -> None:
+def test_without_it_nothing_is_asked(engine_kind: str) -> None:
     with ScriptedNode(answer=lambda argv: age_or(argv, error("ERR no")), background=handshake) as scripted:
-        with redbolt.Lock(scripted.url, NAME, 10, engine=kind):
+        with redbolt.Lock(scripted.url, NAME, 10, engine=engine_kind):
             pass
         assert not any(b"uptime" in word for one in scripted.received() for word in one.argv)
         redbolt.close()

@@ -24,7 +24,7 @@ def fault(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(params=["threads", "tasks"])
-def way(request: pytest.FixtureRequest) -> str:
+def api(request: pytest.FixtureRequest) -> str:
     """Locks for threads, and those of `redbolt.asyncio`."""
     name: str = request.param
     return name
@@ -32,11 +32,11 @@ def way(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(params=PLACES)
 def field(
-    request: pytest.FixtureRequest, kind: str, way: str, fault: str, valkeys: LocalNodes
+    request: pytest.FixtureRequest, engine_kind: str, api: str, fault: str, valkeys: LocalNodes
 ) -> Iterator[Field]:
     """A lock's nodes with open connections, before some of them fail."""
     of, bad = PLACES[request.param]
-    with Field(valkeys, of, bad, fault, kind, way == "tasks") as made:
+    with Field(valkeys, of, bad, fault, engine_kind, api == "tasks") as made:
         made.warm_up()
         yield made
 

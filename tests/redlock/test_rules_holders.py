@@ -27,9 +27,9 @@ def fault(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def field(kind: str, fault: str, valkeys: LocalNodes) -> Iterator[Field]:
+def field(engine_kind: str, fault: str, valkeys: LocalNodes) -> Iterator[Field]:
     """Five nodes, of which two fail."""
-    with Field(valkeys, 5, 2, fault, kind) as made:
+    with Field(valkeys, 5, 2, fault, engine_kind) as made:
         made.warm_up()
         yield made
 
@@ -105,9 +105,9 @@ def test_a_lock_is_acquired_although_a_minority_holds_another_token(field: Field
 
 @pytest.mark.timing
 @pytest.mark.parametrize("of", [1, 5])
-def test_one_holder_and_one_dead_node(kind: str, valkeys: LocalNodes, of: int) -> None:
+def test_one_holder_and_one_dead_node(engine_kind: str, valkeys: LocalNodes, of: int) -> None:
     for fault in ("paused", "killed", "refused"):
-        with Field(valkeys, of, 1 if of > 1 else 0, fault, kind) as field:
+        with Field(valkeys, of, 1 if of > 1 else 0, fault, engine_kind) as field:
             holder, lock = field.lock(NAME), field.lock(NAME)
             assert holder.acquire()
             field.strike()
@@ -126,10 +126,10 @@ def test_one_holder_and_one_dead_node(kind: str, valkeys: LocalNodes, of: int) -
     "fault", ["paused", "cut", "lost", "sliced", "refused", "partitioned"], indirect=True
 )
 def test_release_and_extend_do_not_change_the_next_holders_key(
-    kind: str, fault: str, valkeys: LocalNodes, of: int
+    engine_kind: str, fault: str, valkeys: LocalNodes, of: int
 ) -> None:
     """The key has expired, and another client has set it: neither extend nor release changes it."""
-    with Field(valkeys, of, 1 if of > 1 else 0, fault, kind) as field:
+    with Field(valkeys, of, 1 if of > 1 else 0, fault, engine_kind) as field:
         field.warm_up()
         lock, late = field.lock(NAME), field.lock("late")
         assert lock.acquire()
@@ -152,9 +152,9 @@ def test_release_and_extend_do_not_change_the_next_holders_key(
 @pytest.mark.timing
 @pytest.mark.parametrize("of", [1, 5])
 def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
-    kind: str, nodes: LocalNodes, of: int
+    engine_kind: str, nodes: LocalNodes, of: int
 ) -> None:
-    with Field(nodes, of, 0, "paused", kind) as field:
+    with Field(nodes, of, 0, "paused", engine_kind) as field:
         for server in field.good:
             raw(server, "LPUSH", NAME, "item")
         lock = field.lock(NAME)
@@ -175,9 +175,9 @@ def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
 
 
 @pytest.mark.timing
-def test_nodes_that_never_had_the_token_count_for_the_release(kind: str, valkeys: LocalNodes) -> None:
+def test_nodes_that_never_had_the_token_count_for_the_release(engine_kind: str, valkeys: LocalNodes) -> None:
     """The token is absent on a quorum: two nodes were unreachable when it was set, and two deleted it."""
-    with Field(valkeys, 5, 2, "refused", kind) as field:
+    with Field(valkeys, 5, 2, "refused", engine_kind) as field:
         lock = field.lock(NAME)
         field.strike()
         assert lock.acquire()
@@ -190,8 +190,8 @@ def test_nodes_that_never_had_the_token_count_for_the_release(kind: str, valkeys
 
 @pytest.mark.timing
 @pytest.mark.parametrize(("of", "dead"), [(4, 2), (5, 3), (3, 2), (2, 1)])
-def test_half_of_the_nodes_is_no_quorum(kind: str, valkeys: LocalNodes, of: int, dead: int) -> None:
-    with Field(valkeys, of, dead, "refused", kind) as field:
+def test_half_of_the_nodes_is_no_quorum(engine_kind: str, valkeys: LocalNodes, of: int, dead: int) -> None:
+    with Field(valkeys, of, dead, "refused", engine_kind) as field:
         lock = field.lock(NAME)
         field.warm_up()
         field.strike()
@@ -201,9 +201,11 @@ def test_half_of_the_nodes_is_no_quorum(kind: str, valkeys: LocalNodes, of: int,
         eventually(absent(field.good, NAME), T + E)
 
 
-def test_two_clients_never_hold_at_once_while_nodes_come_and_go(kind: str, valkeys: LocalNodes) -> None:
+def test_two_clients_never_hold_at_once_while_nodes_come_and_go(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
     """Nodes are paused and resumed one after another. Each holder checks that there is no other one."""
-    with Field(valkeys, 5, 0, "paused", kind) as field:
+    with Field(valkeys, 5, 0, "paused", engine_kind) as field:
         inside: list[int] = []
         broken: list[str] = []
         done: list[int] = []

@@ -27,9 +27,11 @@ def fault(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(params=PLACES)
-def field(request: pytest.FixtureRequest, kind: str, fault: str, valkeys: LocalNodes) -> Iterator[Field]:
+def field(
+    request: pytest.FixtureRequest, engine_kind: str, fault: str, valkeys: LocalNodes
+) -> Iterator[Field]:
     of, bad = PLACES[request.param]
-    with Field(valkeys, of, bad, fault, kind) as made:
+    with Field(valkeys, of, bad, fault, engine_kind) as made:
         made.warm_up()
         yield made
 
@@ -124,10 +126,10 @@ class Slow(BadLink):
 
 @pytest.fixture
 def slow(
-    kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+    engine_kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> Iterator[Field]:
     monkeypatch.setitem(FAULTS, "slow", Slow)
-    with Field(valkeys, request.param, request.param, "slow", kind) as made:
+    with Field(valkeys, request.param, request.param, "slow", engine_kind) as made:
         made.warm_up()
         made.strike()
         yield made
@@ -172,9 +174,11 @@ def test_an_extension_that_comes_too_late_does_not_revive(slow: Field, clock: Mo
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("of", [1, 5])
-def test_what_a_paused_node_was_sent_is_gone_when_it_wakes(kind: str, valkeys: LocalNodes, of: int) -> None:
+def test_what_a_paused_node_was_sent_is_gone_when_it_wakes(
+    engine_kind: str, valkeys: LocalNodes, of: int
+) -> None:
     """The attempt timed out. The node runs it when it resumes, and then the undo that follows it."""
-    with Field(valkeys, of, of // 2 + 1, "paused", kind) as field:
+    with Field(valkeys, of, of // 2 + 1, "paused", engine_kind) as field:
         lock = field.lock(NAME, timeout=30, node_timeout=0.01 * SLACK)
         woken = [one.server for one in field.bad if one.server is not None]
         for _ in range(20):
@@ -204,10 +208,10 @@ def calls(server: LocalNode) -> int:
 
 
 def test_a_node_that_sleeps_for_long_has_nothing_left_when_it_wakes(
-    kind: str, valkey: LocalNode, clock: Move
+    engine_kind: str, valkey: LocalNode, clock: Move
 ) -> None:
     """Meanwhile its connection is replaced by another one, which gets no reply, either."""
-    with Field([valkey], 1, 1, "paused", kind) as field:
+    with Field([valkey], 1, 1, "paused", engine_kind) as field:
         for number in range(5):
             name = f"name {number}"
             eventually(lambda: answers(field))
@@ -223,9 +227,9 @@ def test_a_node_that_sleeps_for_long_has_nothing_left_when_it_wakes(
 
 
 def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
-    kind: str, valkeys: LocalNodes, clock: Move
+    engine_kind: str, valkeys: LocalNodes, clock: Move
 ) -> None:
-    with Field(valkeys, 5, 0, "paused", kind) as field:
+    with Field(valkeys, 5, 0, "paused", engine_kind) as field:
         first, second = (
             field.lock(NAME, timeout=0.5, node_timeout=BRIEF),
             field.lock(NAME, timeout=10, blocking=True, sleep=0.01, node_timeout=BRIEF),
@@ -245,11 +249,11 @@ def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_class", [Lock, ReentrantLock])
 def test_a_late_short_extension_is_reckoned_with(
-    kind: str, valkey: LocalNode, lock_class: type[Lock] | type[ReentrantLock]
+    engine_kind: str, valkey: LocalNode, lock_class: type[Lock] | type[ReentrantLock]
 ) -> None:
     """It is delayed in the network while a longer one is confirmed on another connection."""
     with FaultProxy(valkey) as proxy:
-        lock = lock_class(proxy.url, NAME, 10, node_timeout=BRIEF, engine=kind)
+        lock = lock_class(proxy.url, NAME, 10, node_timeout=BRIEF, engine=engine_kind)
         lock.acquire()
         proxy.delay(up=3600)
         with pytest.raises(NodesUnavailable):

@@ -25,7 +25,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.renewing import LIMIT, age, count, is_young, lease_of, once_more, renewed
 from tests.support.requests import InBackground
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, nothing_left, token_on, writes
-from tests.support.waiting import FACES, NAME, OWNER, Place, settled
+from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Deployment, settled
 
 GONE = "its token is gone from the servers"
 UNANSWERED = "no quorum of nodes answered a renewal in time"
@@ -34,13 +34,15 @@ END = 30 * 0.99 - 0.002
 """When the validity of a lease of 30 seconds ends."""
 
 
-class Cut(Place):
+class Cut(Deployment):
     """A place whose servers can be disconnected."""
 
-    def __init__(self, face: str, kind: str, servers: list[LocalNode]) -> None:
+    def __init__(self, lock_type: str, engine_kind: str, servers: list[LocalNode]) -> None:
         self._stack = ExitStack()
-        self.proxies = [self._stack.enter_context(FaultProxy(one)) for one in servers[: FACES[face]]]
-        super().__init__(face, kind, servers, [proxy.url for proxy in self.proxies])
+        self.proxies = [
+            self._stack.enter_context(FaultProxy(one)) for one in servers[: LOCK_TYPES[lock_type]]
+        ]
+        super().__init__(lock_type, engine_kind, servers, [proxy.url for proxy in self.proxies])
 
     def __enter__(self) -> Self:
         return self
@@ -59,10 +61,10 @@ class Cut(Place):
             proxy.heal()
 
 
-@pytest.fixture(params=FACES)
-def place(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+@pytest.fixture(params=LOCK_TYPES)
+def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
     """The servers of a lock, for each API class."""
-    with Cut(request.param, kind, list(valkeys)) as made:
+    with Cut(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
@@ -102,13 +104,13 @@ def quiet(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) ->
     look()
 
 
-def delete(place: Place) -> None:
-    for server in place.servers:
+def delete(deployment: Deployment) -> None:
+    for server in deployment.servers:
         raw(server, "DEL", NAME)
 
 
-def somebody_else(place: Place) -> None:
-    place.take()
+def somebody_else(deployment: Deployment) -> None:
+    deployment.take()
 
 
 WAYS: dict[str, tuple[Callable[[Any], None], str, float]] = {
@@ -119,10 +121,10 @@ WAYS: dict[str, tuple[Callable[[Any], None], str, float]] = {
 }
 
 
-def lose(place: Place, way: str, clock: Callable[[float], None], lock: AnyLock | Lease) -> None:
+def lose(deployment: Deployment, way: str, clock: Callable[[float], None], lock: AnyLock | Lease) -> None:
     """Make the lease be lost, and move the clock to the time at which the loss is reported."""
     happen, _, after = WAYS[way]
-    happen(place)
+    happen(deployment)
     if way == "cut":
         clock(10.1)
         renewal = (lock if isinstance(lock, Lease) else lease_of(lock)).renewal
@@ -137,18 +139,18 @@ def lose(place: Place, way: str, clock: Callable[[float], None], lock: AnyLock |
 
 @pytest.mark.parametrize("way", WAYS)
 def test_a_loss_is_reported_before_the_validity_ends(
-    place: Cut, clock, quiet: Callable[[], bool], way: str
+    deployment: Cut, clock, quiet: Callable[[], bool], way: str
 ) -> None:
     """Other libraries did not report a loss (Redisson 4698), or the process ended (node-redlock 283)."""
     told, reason = Told(), WAYS[way][1]
-    lock = renewed(place, on_lost=told)
+    lock = renewed(deployment, on_lost=told)
     lock.acquire()
     lease, until = lease_of(lock), lease_of(lock).valid_until_ns
     lost = lock.lost
     assert not lost.is_set()
     assert lost.reason == ""
     waiting = InBackground(lambda: (lost.wait(), now_ns()))
-    lose(place, way, clock, lock)
+    lose(deployment, way, clock, lock)
     assert told.once() == (lease, reason)
     came, at = waiting.result()
     assert came is True
@@ -166,24 +168,27 @@ def test_a_loss_is_reported_before_the_validity_ends(
     assert told.once() == (lease, reason)
     assert quiet()
     if way == "somebody else's":
-        assert OWNER in str(token_on(place.servers[0])) or token_on(place.servers[0]) == b"somebody else's"
+        assert (
+            OWNER in str(token_on(deployment.servers[0]))
+            or token_on(deployment.servers[0]) == b"somebody else's"
+        )
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_block_that_was_clean_ends_with_the_loss(place: Cut, clock, way: str) -> None:
+def test_a_block_that_was_clean_ends_with_the_loss(deployment: Cut, clock, way: str) -> None:
     with pytest.raises(LockLost, match=WAYS[way][1]):
-        with renewed(place) as lock:
+        with renewed(deployment) as lock:
             lease = lease_of(lock)
-            lose(place, way, clock, lock)
+            lose(deployment, way, clock, lock)
             assert lease.lost.wait(5 * SLACK)
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_the_exception_of_the_block_wins(place: Cut, clock, way: str) -> None:
+def test_the_exception_of_the_block_wins(deployment: Cut, clock, way: str) -> None:
     with pytest.raises(ZeroDivisionError) as caught:
-        with renewed(place) as lock:
+        with renewed(deployment) as lock:
             lease = lease_of(lock)
-            lose(place, way, clock, lock)
+            lose(deployment, way, clock, lock)
             assert lease.lost.wait(5 * SLACK)
             raise ZeroDivisionError
     (note,) = caught.value.__notes__
@@ -192,22 +197,24 @@ def test_the_exception_of_the_block_wins(place: Cut, clock, way: str) -> None:
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_waiter_has_no_trouble_but_its_own(place: Cut, clock, quiet: Callable[[], bool], way: str) -> None:
+def test_a_waiter_has_no_trouble_but_its_own(
+    deployment: Cut, clock, quiet: Callable[[], bool], way: str
+) -> None:
     """The waiter acquires the lock, or its own acquire fails. It is not notified of the holder's loss."""
     told = Told()
-    holder = renewed(place)
+    holder = renewed(deployment)
     holder.acquire()
     # Nodes that are disconnected during a handshake may seem to lack notifications: the waiter polls then.
-    line, stay = Waiters(lambda: renewed(place, on_lost=told, sleep=0.1)), Stay()
+    line, stay = Waiters(lambda: renewed(deployment, on_lost=told, sleep=0.1)), Stay()
     waiting = line.join(0, inside=stay)
     line.listens()
-    lose(place, way, clock, holder)
+    lose(deployment, way, clock, holder)
     assert holder.lost.wait(5 * SLACK)
     with pytest.raises(LockLost):
         holder.release()
     if way == "somebody else's":
-        place.free()
-    place.heal()
+        deployment.free()
+    deployment.heal()
     try:
         lease = stay.inside()
     except AssertionError:
@@ -218,38 +225,38 @@ def test_a_waiter_has_no_trouble_but_its_own(place: Cut, clock, quiet: Callable[
         assert lease.held
         stay.leave()
         assert line.end() == [True]
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
     assert told.calls == []
 
 
-def test_a_lost_lock_can_be_had_again_and_is_renewed(place: Cut, clock) -> None:
+def test_a_lost_lock_can_be_had_again_and_is_renewed(deployment: Cut, clock) -> None:
     """In other libraries one failed renewal stopped all later ones (Redisson 2515, RedLock.net 93)."""
     told = Told()
-    lock = renewed(place, on_lost=told)
+    lock = renewed(deployment, on_lost=told)
     for round_ in range(1, 4):
         lock.acquire()
         first = lease_of(lock)
-        lose(place, "cut", clock, lock)
+        lose(deployment, "cut", clock, lock)
         eventually(lambda: len(told.calls) == round_)  # noqa: B023
         assert not lock.held
-        place.heal()
-        delete(place)
+        deployment.heal()
+        delete(deployment)
         eventually(lambda: lock.acquire(blocking_timeout=1) or lock.held, 10)
         lease = lease_of(lock)
         assert lease is not first
         for number in (1, 2):
-            age(place)
+            age(deployment)
             clock(10.1)
             once_more(lease, number)
-            eventually(lambda: is_young(place))
+            eventually(lambda: is_young(deployment))
         assert lock.held
         assert not lock.lost.is_set()
         lock.release()
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
 
 
 def test_one_that_raises_is_logged_and_the_others_are_called(
-    place: Cut, clock, quiet: Callable[[], bool], caplog: pytest.LogCaptureFixture
+    deployment: Cut, clock, quiet: Callable[[], bool], caplog: pytest.LogCaptureFixture
 ) -> None:
     told = Told()
 
@@ -261,12 +268,14 @@ def test_one_that_raises_is_logged_and_the_others_are_called(
         told(lease, reason)
         raise ZeroDivisionError
 
-    locks = [renewed(place, name=f"name {i}", on_lost=call) for i, call in enumerate([fail, told, die, told])]
+    locks = [
+        renewed(deployment, name=f"name {i}", on_lost=call) for i, call in enumerate([fail, told, die, told])
+    ]
     leases = []
     for lock in locks:
         lock.acquire()
         leases.append(lease_of(lock))
-        for server in place.servers:
+        for server in deployment.servers:
             raw(server, "DEL", lease_of(lock).key)
     with caplog.at_level(logging.ERROR, "redbolt"):
         clock(10.6)
@@ -281,7 +290,7 @@ def test_one_that_raises_is_logged_and_the_others_are_called(
     assert settled(lambda: len(told.calls)) == 4
 
 
-def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(place: Cut, clock) -> None:
+def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(deployment: Cut, clock) -> None:
     """Another ``on_lost`` callback takes long, and meanwhile the last reference to the lease is dropped."""
     told, inside, go_on = Told(), threading.Event(), threading.Event()
 
@@ -289,15 +298,15 @@ def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(place: Cut, cloc
         inside.set()
         go_on.wait(10 * SLACK)
 
-    first = renewed(place, name="first", on_lost=slow)
+    first = renewed(deployment, name="first", on_lost=slow)
     first.acquire()
-    for server in place.servers:
+    for server in deployment.servers:
         raw(server, "DEL", "first")
     clock(10.1)
     assert inside.wait(5 * SLACK)
-    lock = renewed(place, on_lost=told)
+    lock = renewed(deployment, on_lost=told)
     lock.acquire()
-    delete(place)
+    delete(deployment)
     clock(10.1)
     assert lock.lost.wait(5 * SLACK)
     with pytest.raises(LockLost):
@@ -310,13 +319,13 @@ def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(place: Cut, cloc
         first.release()
 
 
-def test_what_was_released_is_not_lost(place: Cut, clock) -> None:
+def test_what_was_released_is_not_lost(deployment: Cut, clock) -> None:
     told = Told()
     for _ in range(20):
-        with renewed(place, on_lost=told) as lock:
+        with renewed(deployment, on_lost=told) as lock:
             lost = lock.lost
         assert not lost.is_set()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
     clock(40)
     assert not lost.is_set()
     assert lost.wait(0) is False
@@ -327,8 +336,8 @@ def test_what_was_released_is_not_lost(place: Cut, clock) -> None:
 
 
 @pytest.mark.timing
-def test_waiting_for_a_loss_has_an_end(place: Cut, clock) -> None:
-    with renewed(place) as lock:
+def test_waiting_for_a_loss_has_an_end(deployment: Cut, clock) -> None:
+    with renewed(deployment) as lock:
         started = time.monotonic()
         assert lock.lost.wait(0) is False
         assert lock.lost.wait(0.1) is False
@@ -342,21 +351,21 @@ def test_waiting_for_a_loss_has_an_end(place: Cut, clock) -> None:
         assert waiting.is_alive()
         clock(5)
         assert waiting.result() is False
-    assert renewed(place).lost.wait() is False
+    assert renewed(deployment).lost.wait() is False
 
 
 @pytest.mark.parametrize("how", ["released", "handed on", "handed on by the servers", "released by another"])
 @pytest.mark.parametrize("renew", [True, False])
-def test_a_release_wakes_the_threads_that_wait_for_a_loss(place: Cut, how: str, renew: bool) -> None:
-    if how == "released by another" and place.face == "ReentrantLock":
+def test_a_release_wakes_the_threads_that_wait_for_a_loss(deployment: Cut, how: str, renew: bool) -> None:
+    if how == "released by another" and deployment.lock_type == "ReentrantLock":
         return
     options: dict[str, Any] = {"thread_local": False} if how == "released by another" else {}
-    lock = renewed(place, 20, renew=renew, **options)
+    lock = renewed(deployment, 20, renew=renew, **options)
     lock.acquire()
     lost = lock.lost
     waiting = [InBackground(lost.wait) for _ in range(3)]
     waiting.append(InBackground(lambda: lost.wait(60)))
-    line, stay = Waiters(lambda: renewed(place, 20 if how == "handed on" else 21)), Stay()
+    line, stay = Waiters(lambda: renewed(deployment, 20 if how == "handed on" else 21)), Stay()
     if how.startswith("handed on"):
         line.join(0, inside=stay)
     time.sleep(0.02)
@@ -368,29 +377,29 @@ def test_a_release_wakes_the_threads_that_wait_for_a_loss(place: Cut, how: str, 
         assert one.result(2) is False
     stay.leave()
     line.end()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_a_loss_is_reported_between_handover_and_adoption(place: Cut, clock) -> None:
+def test_a_loss_is_reported_between_handover_and_adoption(deployment: Cut, clock) -> None:
     told = Told()
-    lock = renewed(place, on_lost=told)
+    lock = renewed(deployment, on_lost=told)
     lock.acquire()
     lease = lease_of(lock).hand_over()
     waiting = InBackground(lambda: lease.lost.wait())
-    delete(place)
+    delete(deployment)
     clock(10.1)
     assert waiting.result() is True
     assert told.once() == (lease, GONE)
 
 
-def test_only_the_adopting_lock_is_notified_of_a_loss(place: Cut, clock) -> None:
+def test_only_the_adopting_lock_is_notified_of_a_loss(deployment: Cut, clock) -> None:
     before, told = Told(), Told()
-    lock = renewed(place, on_lost=before)
+    lock = renewed(deployment, on_lost=before)
     lock.acquire()
     lease = lease_of(lock).hand_over()
-    other = renewed(place, on_lost=told)
+    other = renewed(deployment, on_lost=told)
     other.adopt(lease)
-    delete(place)
+    delete(deployment)
     clock(10.1)
     assert told.once() == (lease, GONE)
     with pytest.raises(LockLost):
@@ -403,15 +412,15 @@ def test_only_the_adopting_lock_is_notified_of_a_loss(place: Cut, clock) -> None
 
 @pytest.mark.timing
 @pytest.mark.parametrize("listens", [True, False])
-def test_a_fixed_lease_is_lost_by_the_clock(place: Cut, clock, listens: bool) -> None:
+def test_a_fixed_lease_is_lost_by_the_clock(deployment: Cut, clock, listens: bool) -> None:
     told = Told()
     options: dict[str, Any] = {"on_lost": told} if listens else {}
-    lock = place.lock(timeout=30, node_timeout=LIMIT, **options)
+    lock = deployment.lock(timeout=30, node_timeout=LIMIT, **options)
     lock.acquire()
     lease, until = lease_of(lock), lease_of(lock).valid_until_ns
     waiting = InBackground(lambda: (lease.lost.wait(), now_ns()))
-    eventually(lambda: raw(place.servers[0], "EXISTS", NAME), what="it has the key, also if it was slow")
-    with Monitor(place.servers[0]) as monitor:
+    eventually(lambda: raw(deployment.servers[0], "EXISTS", NAME), what="it has the key, also if it was slow")
+    with Monitor(deployment.servers[0]) as monitor:
         clock(END - 0.5)
         assert not lock.lost.is_set()
         assert lock.held
@@ -430,12 +439,12 @@ def test_a_fixed_lease_is_lost_by_the_clock(place: Cut, clock, listens: bool) ->
             lock.release()
     else:
         lock.release()  # by the clock of the servers, the key still exists
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_a_fixed_lease_that_is_extended_is_lost_later(place: Cut, clock) -> None:
+def test_a_fixed_lease_that_is_extended_is_lost_later(deployment: Cut, clock) -> None:
     told = Told()
-    lock = place.lock(timeout=30, node_timeout=LIMIT, on_lost=told)
+    lock = deployment.lock(timeout=30, node_timeout=LIMIT, on_lost=told)
     lock.acquire()
     lease = lease_of(lock)
     waiting = InBackground(lambda: lease.lost.wait())
@@ -452,13 +461,15 @@ def test_a_fixed_lease_that_is_extended_is_lost_later(place: Cut, clock) -> None
 
 @pytest.mark.parametrize("renew", [True, False])
 @pytest.mark.parametrize("verb", ["extend", "reacquire"])
-def test_an_extension_that_finds_the_key_missing_reports_the_loss(place: Cut, renew: bool, verb: str) -> None:
+def test_an_extension_that_finds_the_key_missing_reports_the_loss(
+    deployment: Cut, renew: bool, verb: str
+) -> None:
     told = Told()
-    lock = renewed(place, renew=renew, on_lost=told)
+    lock = renewed(deployment, renew=renew, on_lost=told)
     lock.acquire()
     lease = lease_of(lock)
     waiting = InBackground(lambda: lease.lost.wait())
-    delete(place)
+    delete(deployment)
     with pytest.raises(LockLost, match="is lost"):
         lock.extend(1) if verb == "extend" else lock.reacquire()
     assert lock.lost.is_set()
@@ -475,12 +486,12 @@ def test_an_extension_that_finds_the_key_missing_reports_the_loss(place: Cut, re
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["extend", "reacquire"])
-def test_extensions_while_renewals_are_under_way(place: Cut, verb: str) -> None:
+def test_extensions_while_renewals_are_under_way(deployment: Cut, verb: str) -> None:
     """An extension succeeds while a renewal is under way, if the nodes are healthy."""
     renewals: list[int] = []
 
     def work(number: int) -> None:
-        lock, extensions = renewed(place, 0.15, name=f"name {number}"), 0
+        lock, extensions = renewed(deployment, 0.15, name=f"name {number}"), 0
         while extensions < 40:
             lock.acquire()
             lease = lease_of(lock)
@@ -504,16 +515,16 @@ def test_extensions_while_renewals_are_under_way(place: Cut, verb: str) -> None:
     for worker in [InBackground(lambda number=number: work(number)) for number in range(6)]:  # type: ignore[misc]
         worker.result(60)
     assert sum(renewals) > 24
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_a_renewal_does_not_shorten_an_extended_lease(place: Cut, clock) -> None:
+def test_a_renewal_does_not_shorten_an_extended_lease(deployment: Cut, clock) -> None:
     """The next renewal is due when two thirds of a regular lease are left."""
-    with renewed(place) as lock:
+    with renewed(deployment) as lock:
         clock(5)
         lock.extend(60, replace_ttl=True)
         assert lock.left() > 59 - E
-        eventually(lambda: is_young(place, lease=60))
+        eventually(lambda: is_young(deployment, lease=60))
         clock(39)
         assert settled(lambda: count(lock)) == 0
         assert lock.left() > 20 - E
@@ -522,23 +533,23 @@ def test_a_renewal_does_not_shorten_an_extended_lease(place: Cut, clock) -> None
         assert 28 < lock.left() < 30
 
 
-def test_a_renewed_lease_is_not_cut_short(place: Cut) -> None:
+def test_a_renewed_lease_is_not_cut_short(deployment: Cut) -> None:
     """If less than the node timeout were left, the lease would be lost at once."""
-    with renewed(place) as lock:
+    with renewed(deployment) as lock:
         assert lock.extend(0.1, replace_ttl=True)
         assert lock.left() > 29 - E
         assert not lock.lost.is_set()
-        eventually(lambda: is_young(place))
+        eventually(lambda: is_young(deployment))
 
 
-def test_an_extension_adds_to_what_is_really_left(place: Cut, clock) -> None:
-    with renewed(place) as lock:
+def test_an_extension_adds_to_what_is_really_left(deployment: Cut, clock) -> None:
+    with renewed(deployment) as lock:
         clock(10.1)
         once_more(lock, 1)
         clock(5)
         lock.extend(10)  # 25 s are left before, 35 s after
         assert 34 - E < lock.left() < 35
-        eventually(lambda: is_young(place, lease=35))
+        eventually(lambda: is_young(deployment, lease=35))
         clock(5)
         assert lock.reacquire()
         assert 29 - E < lock.left() < 30
@@ -550,57 +561,57 @@ def test_an_extension_adds_to_what_is_really_left(place: Cut, clock) -> None:
 
 
 @pytest.mark.slow
-def test_a_short_cut_does_not_end_it(place: Cut) -> None:
+def test_a_short_cut_does_not_end_it(deployment: Cut) -> None:
     """In Artemis 2371 the renewal ended at the first error."""
     told = Told()
-    lock = renewed(place, 2 * SLACK, on_lost=told)
+    lock = renewed(deployment, 2 * SLACK, on_lost=told)
     lock.acquire()
     once_more(lock, 1)
     renewal = lease_of(lock).renewal
     assert renewal is not None
-    place.cut()
+    deployment.cut()
     time.sleep(0.5 * SLACK)
     eventually(lambda: renewal.failed, what="a renewal has failed")
-    place.heal()
+    deployment.heal()
     eventually(lambda: count(lock) >= 4, 10, "renewals go on")
     assert lock.held
     assert told.calls == []
-    assert {token_on(server) for server in place.servers} == {lease_of(lock).token}
+    assert {token_on(server) for server in deployment.servers} == {lease_of(lock).token}
     lock.release()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_an_answer_that_comes_too_late_revives_nothing(place: Cut, clock) -> None:
+def test_an_answer_that_comes_too_late_revives_nothing(deployment: Cut, clock) -> None:
     """In redsync 71 a renewal did not check how long it took itself."""
     told = Told()
-    lock = renewed(place, on_lost=told, node_timeout=100)
+    lock = renewed(deployment, on_lost=told, node_timeout=100)
     lock.acquire()
     lease = lease_of(lock)
     clock(10.1)
     once_more(lock, 1)  # it connects the agent
     until = lease.valid_until_ns
-    age(place)
-    for proxy in place.proxies:
+    age(deployment)
+    for proxy in deployment.proxies:
         proxy.hold("down")
     clock(10.1)
-    eventually(lambda: is_young(place), what="the servers have run it")
+    eventually(lambda: is_young(deployment), what="the servers have run it")
     assert lock.held
     clock(END - 10.1 - 3.4)  # in the last eighth of a lease it is too late for a renewal
     assert told.once() == (lease, UNANSWERED)
     assert told.at[0] < until
     clock(5)
-    place.heal()
+    deployment.heal()
     assert settled(lambda: count(lease)) == 1
     assert not lock.held
     assert lock.left() == 0
     with pytest.raises(LockLost, match="no quorum"):
         lock.release()
-    nothing_left(place.servers, 2)
+    nothing_left(deployment.servers, 2)
 
 
 @pytest.fixture
-def five(kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
-    with Cut("RedLock", kind, list(valkeys)) as made:
+def five(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+    with Cut("RedLock", engine_kind, list(valkeys)) as made:
         yield made
 
 
@@ -638,16 +649,16 @@ def callers() -> int:
 
 
 def test_the_callback_thread_runs_only_while_a_lock_with_on_lost_is_held(
-    place: Cut, monkeypatch: pytest.MonkeyPatch
+    deployment: Cut, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(losses, "_LINGER_NS", 100_000_000)
     eventually(lambda: callers() == 0, 3)
-    with renewed(place):
+    with renewed(deployment):
         assert callers() == 0
-    with place.lock(timeout=10):
+    with deployment.lock(timeout=10):
         assert callers() == 0
     told = Told()
-    locks = [renewed(place, name=f"name {i}", on_lost=told) for i in range(5)]
+    locks = [renewed(deployment, name=f"name {i}", on_lost=told) for i in range(5)]
     assert callers() == 0
     for lock in locks:
         lock.acquire()
@@ -659,7 +670,7 @@ def test_the_callback_thread_runs_only_while_a_lock_with_on_lost_is_held(
     eventually(lambda: callers() == 0, 3)
     locks[0].acquire()
     assert callers() == 1
-    if place.face == "ReentrantLock":
+    if deployment.lock_type == "ReentrantLock":
         locks[0].release()  # a reentrant lock is held by the thread, not by the lock object
     del lock, locks
     gc.collect()
@@ -667,17 +678,17 @@ def test_the_callback_thread_runs_only_while_a_lock_with_on_lost_is_held(
 
 
 def test_a_loss_is_reported_while_the_callback_thread_ends(
-    place: Cut, monkeypatch: pytest.MonkeyPatch, clock
+    deployment: Cut, monkeypatch: pytest.MonkeyPatch, clock
 ) -> None:
     """The thread ends all the time, also while a callback is added."""
     monkeypatch.setattr(losses, "_LINGER_NS", 1)
     told = Told()
     for _ in range(50):
-        with renewed(place, on_lost=told):
+        with renewed(deployment, on_lost=told):
             pass
-    lock = renewed(place, on_lost=told)
+    lock = renewed(deployment, on_lost=told)
     lock.acquire()
-    delete(place)
+    delete(deployment)
     clock(10.1)
     assert told.once()[1] == GONE
     with pytest.raises(LockLost):
@@ -685,16 +696,16 @@ def test_a_loss_is_reported_while_the_callback_thread_ends(
 
 
 @pytest.mark.timing
-def test_a_loss_after_a_handoff_is_reported_to_the_next_holder_in_time(place: Cut, clock) -> None:
+def test_a_loss_after_a_handoff_is_reported_to_the_next_holder_in_time(deployment: Cut, clock) -> None:
     """Also if the previous holder had no ``on_lost`` callback."""
     told = Told()
-    line, stay = Waiters(lambda: renewed(place, on_lost=told)), Stay()
-    holder = Holder(renewed(place))
+    line, stay = Waiters(lambda: renewed(deployment, on_lost=told)), Stay()
+    holder = Holder(renewed(deployment))
     line.join(0, inside=stay)
     holder.let_go().result()
     lease = stay.inside()
     assert lease.token != holder.token
-    delete(place)
+    delete(deployment)
     clock(10.1)
     assert lease.lost.wait(5 * SLACK)
     at = now_ns()

@@ -439,9 +439,11 @@ def test_a_closed_engine_ends_its_renewals(engine: Engine, valkeys: LocalNodes, 
         assert kept.renewal.renewed == 1
 
 
-@pytest.mark.parametrize("kind", ["pure"])
+@pytest.mark.parametrize("engine_kind", ["pure"])
 @pytest.mark.parametrize("step", ["_schedule", "_connect"])
-def test_a_close_in_the_middle_of_the_agents_work(one: Engine, monkeypatch, kind: str, step: str) -> None:
+def test_a_close_in_the_middle_of_the_agents_work(
+    one: Engine, monkeypatch, engine_kind: str, step: str
+) -> None:
     scheduler = type(one._pool.renewals)
     original = getattr(scheduler, step)
     reached, go, done = threading.Event(), threading.Event(), threading.Event()
@@ -477,8 +479,8 @@ def test_idle_connections_are_closed(engine: Engine, clock: Clock) -> None:
     eventually(lambda: fd_count() <= before + 5, what="one connection per node is left")
 
 
-@pytest.mark.parametrize("kind", ["pure"])
-def test_a_stop_waits_for_what_is_in_hand(one: Engine, clock: Clock, monkeypatch, kind: str) -> None:
+@pytest.mark.parametrize("engine_kind", ["pure"])
+def test_a_stop_waits_for_what_is_in_hand(one: Engine, clock: Clock, monkeypatch, engine_kind: str) -> None:
     """The agent has checked that the lease is not stopped, but has not sent the renewal yet."""
     in_hand, go = threading.Event(), threading.Event()
 
@@ -504,7 +506,9 @@ def test_a_stop_waits_for_what_is_in_hand(one: Engine, clock: Clock, monkeypatch
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("leases", [2000])
-def test_many_leases(kind: str, engine: Engine, valkeys: LocalNodes, clock: Clock, leases: int) -> None:
+def test_many_leases(
+    engine_kind: str, engine: Engine, valkeys: LocalNodes, clock: Clock, leases: int
+) -> None:
     attempt(engine, b"warm up")
     first = keep(engine, b"first", age=LEASE)
     first.renewed(1)
@@ -518,7 +522,7 @@ def test_many_leases(kind: str, engine: Engine, valkeys: LocalNodes, clock: Cloc
         for a_lease in kept:
             a_lease.granted(times)
     used = time.process_time() - used
-    print(f"{kind}: {used / 2 / leases * 1e6:.0f} us per lease and renewal")
+    print(f"{engine_kind}: {used / 2 / leases * 1e6:.0f} us per lease and renewal")
     assert (fd_count(), thread_count()) <= before
     done = [
         raw(node, "INFO", "stats")["total_reads_processed"] - count
@@ -536,7 +540,7 @@ def test_many_leases(kind: str, engine: Engine, valkeys: LocalNodes, clock: Cloc
         return sum(type(one) is renewal_type for one in gc.get_objects())
 
     eventually(lambda: kept_ones() == 0)
-    if kind == "pure":
+    if engine_kind == "pure":
         keeper = engine._pool.renewals  # type: ignore[attr-defined]
         eventually(lambda: len(keeper._heap) + len(keeper._requests) + len(keeper._kept) < 100)
 
@@ -608,16 +612,16 @@ def test_signal_handlers(engine: Engine, valkeys: LocalNodes, how: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_fork(kind: str, valkeys: LocalNodes) -> None:
+def test_a_fork(engine_kind: str, valkeys: LocalNodes) -> None:
     """The renewals end in the child, and go on in the parent."""
     urls = [node.url for node in valkeys]
-    with program("renewals", "forked", urls=urls, kind=kind) as process:
+    with program("renewals", "forked", urls=urls, engine_kind=engine_kind) as process:
         finish(process)
 
 
 @pytest.mark.slow
-def test_a_program_exits_cleanly_while_leases_are_renewed(kind: str, valkeys: LocalNodes) -> None:
+def test_a_program_exits_cleanly_while_leases_are_renewed(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [node.url for node in valkeys]
     for scenario in ("ends", "ends_in_a_cycle"):
-        with program("renewals", scenario, urls=urls, kind=kind) as process:
+        with program("renewals", scenario, urls=urls, engine_kind=engine_kind) as process:
             finish(process)

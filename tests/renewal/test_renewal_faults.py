@@ -162,10 +162,10 @@ def test_a_minority_that_fails_costs_nothing(
 
 
 @pytest.mark.slow
-def test_replies_behind_the_quorum_count_for_renewals(kind: str, valkeys: LocalNodes) -> None:
+def test_replies_behind_the_quorum_count_for_renewals(engine_kind: str, valkeys: LocalNodes) -> None:
     """Nobody waits for the last replies to an acquire. Once they are there, their nodes renew the lease."""
     lock = redbolt.RedLock(
-        [node.url for node in valkeys], "name", timeout=SLACK, renew=True, node_timeout=30, engine=kind
+        [node.url for node in valkeys], "name", timeout=SLACK, renew=True, node_timeout=30, engine=engine_kind
     )
     with lock:
         pass
@@ -177,11 +177,16 @@ def test_replies_behind_the_quorum_count_for_renewals(kind: str, valkeys: LocalN
 
 
 @pytest.mark.slow
-def test_a_reply_behind_the_quorum_counts_for_the_next_renewal(kind: str, valkeys: LocalNodes) -> None:
+def test_a_reply_behind_the_quorum_counts_for_the_next_renewal(engine_kind: str, valkeys: LocalNodes) -> None:
     """A silent node keeps that renewal open, so there is no other one in time."""
     first, second, third = valkeys[0], valkeys[1], valkeys[2]
     lock = redbolt.RedLock(
-        [first.url, second.url, third.url], "name", timeout=SLACK, renew=True, node_timeout=30, engine=kind
+        [first.url, second.url, third.url],
+        "name",
+        timeout=SLACK,
+        renew=True,
+        node_timeout=30,
+        engine=engine_kind,
     )
     with lock:
         pass
@@ -193,11 +198,11 @@ def test_a_reply_behind_the_quorum_counts_for_the_next_renewal(kind: str, valkey
 
 
 @pytest.mark.slow
-def test_a_release_during_a_renewal_is_confirmed(kind: str, valkeys: LocalNodes) -> None:
+def test_a_release_during_a_renewal_is_confirmed(engine_kind: str, valkeys: LocalNodes) -> None:
     """If its delete is queued behind the renewal, nobody waits for the replies of the nodes that work."""
     lock = redbolt.RedLock(
         [node.url for node in valkeys], "name", timeout=3 * SLACK, renew=True, thread_local=False,
-        node_timeout=LIMIT * SLACK, engine=kind,
+        node_timeout=LIMIT * SLACK, engine=engine_kind,
     )  # fmt: skip
     with lock:
         pass
@@ -513,8 +518,8 @@ def test_a_renewal_does_not_overtake_the_try(engine_of) -> None:
 # ---- a process that stalls ----
 
 
-@pytest.mark.parametrize("kind", ["pure"])
-def test_a_grant_that_is_read_too_late_revives_nothing(engine_of, clock: Clock, kind: str) -> None:
+@pytest.mark.parametrize("engine_kind", ["pure"])
+def test_a_grant_that_is_read_too_late_revives_nothing(engine_of, clock: Clock, engine_kind: str) -> None:
     """The process stalls between the arrival of the reply and its evaluation."""
     go, arrived = threading.Event(), threading.Event()
 
@@ -562,7 +567,7 @@ def test_what_is_late_but_valid_is_renewed(one: Engine, clock: Clock) -> None:
 # ---- order ----
 
 
-def test_a_restore_without_a_reply_is_undone(engine_of, clock: Clock, kind: str) -> None:
+def test_a_restore_without_a_reply_is_undone(engine_of, clock: Clock, engine_kind: str) -> None:
     """The connection ends before the reply. The node gets a delete first, and after that the token again."""
     lost = True
 

@@ -21,7 +21,7 @@ import pytest
 from redbolt import LockLost
 from redbolt.local import LocalNodes
 from tests.programs import expect, finish, program, tell
-from tests.programs.places import place
+from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
 
@@ -93,14 +93,22 @@ def check_first_look(report: dict[str, Any]) -> None:
         assert late < 0.05 + 0.1 * SLACK, (name, late)
 
 
-def stand_still(kind: str, nodes: LocalNodes, size: int, rounds: int, hog: bool) -> None:
+def stand_still(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, hog: bool) -> None:
     """Stall a holder until a rival has acquired the lock, several times."""
     urls = [node.url for node in nodes][:size]
     with ExitStack() as stack:
         monitors = [stack.enter_context(Monitor(node)) for node in list(nodes)[:size]]
         rival = Rival(urls, monitors)
         process = stack.enter_context(
-            program("stops", "stand_still", urls=urls, kind=kind, lease=LEASE, rounds=rounds, hog=hog)
+            program(
+                "stops",
+                "stand_still",
+                urls=urls,
+                engine_kind=engine_kind,
+                lease=LEASE,
+                rounds=rounds,
+                hog=hog,
+            )
         )
         for _ in range(rounds):
             token = line(process)
@@ -124,9 +132,9 @@ def stand_still(kind: str, nodes: LocalNodes, size: int, rounds: int, hog: bool)
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
 def test_a_holder_that_was_stopped_for_longer_than_its_lease(
-    kind: str, valkeys: LocalNodes, size: int
+    engine_kind: str, valkeys: LocalNodes, size: int
 ) -> None:
-    stand_still(kind, valkeys, size, 5, hog=False)
+    stand_still(engine_kind, valkeys, size, 5, hog=False)
 
 
 @pytest.mark.slow
@@ -138,13 +146,13 @@ def test_a_holder_whose_agent_did_not_get_the_gil(valkeys: LocalNodes) -> None:
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("size", [1, 5], ids=["Lock", "RedLock"])
-def test_a_holder_that_is_killed(kind: str, valkeys: LocalNodes, size: int) -> None:
+def test_a_holder_that_is_killed(engine_kind: str, valkeys: LocalNodes, size: int) -> None:
     """Its lock is not renewed any more. A waiter acquires it when the lease ends."""
     urls = [node.url for node in valkeys][:size]
     ttl = 0.6 * SLACK
-    with program("stops", "hold", urls=urls, kind=kind, timeout=ttl) as process:
+    with program("stops", "hold", urls=urls, engine_kind=engine_kind, timeout=ttl) as process:
         expect(process, "held")
-        lock = place(urls, kind, timeout=5, node_timeout=2 * SLACK)
+        lock = lock_on(urls, engine_kind, timeout=5, node_timeout=2 * SLACK)
         assert not lock.acquire(blocking=False)
         got: list[float] = []
 
@@ -166,13 +174,13 @@ def test_a_holder_that_is_killed(kind: str, valkeys: LocalNodes, size: int) -> N
 
 @pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
 def test_a_suspend_for_longer_than_the_lease(
-    kind: str, valkeys: LocalNodes, clock: Callable[[float], None], size: int
+    engine_kind: str, valkeys: LocalNodes, clock: Callable[[float], None], size: int
 ) -> None:
     urls = [node.url for node in valkeys][:size]
     lost_ones: list[str] = []
-    lock = place(
+    lock = lock_on(
         urls,
-        kind,
+        engine_kind,
         timeout=30,
         renew=True,
         node_timeout=2 * SLACK,
@@ -212,11 +220,11 @@ def test_a_suspend_for_longer_than_the_lease(
 
 @pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
 def test_a_suspend_for_less_than_the_lease(
-    kind: str, valkeys: LocalNodes, clock: Callable[[float], None], size: int
+    engine_kind: str, valkeys: LocalNodes, clock: Callable[[float], None], size: int
 ) -> None:
     """A renewal that became due meanwhile is sent at once."""
     urls = [node.url for node in valkeys][:size]
-    with place(urls, kind, timeout=30, renew=True, node_timeout=2 * SLACK) as lock:
+    with lock_on(urls, engine_kind, timeout=30, renew=True, node_timeout=2 * SLACK) as lock:
         lease = lock.lease
         assert lease is not None
         renewal: Any = lease.renewal
@@ -232,10 +240,10 @@ def test_a_suspend_for_less_than_the_lease(
 
 
 def test_the_timeout_of_lost_wait_follows_the_library_clock(
-    kind: str, valkeys: LocalNodes, clock: Callable[[float], None]
+    engine_kind: str, valkeys: LocalNodes, clock: Callable[[float], None]
 ) -> None:
     """The time limit of the wait follows this clock, also if nothing is lost."""
-    with place([valkeys[0].url], kind, timeout=30, renew=True) as lock:
+    with lock_on([valkeys[0].url], engine_kind, timeout=30, renew=True) as lock:
         lost = lock.lost
         waiting = threading.Thread(target=lost.wait, args=(10,))
         waiting.start()
@@ -308,7 +316,7 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.slow
-def test_the_wall_clock_is_set(kind: str, valkeys: LocalNodes, shim: str, tmp_path: Path) -> None:
+def test_the_wall_clock_is_set(engine_kind: str, valkeys: LocalNodes, shim: str, tmp_path: Path) -> None:
     """One hour forward, then two hours back: no lease, wait or renewal is affected."""
     shift = tmp_path / "shift"
     shift.write_bytes(bytes(8))
@@ -318,6 +326,11 @@ def test_the_wall_clock_is_set(kind: str, valkeys: LocalNodes, shim: str, tmp_pa
     }
     urls = [node.url for node in valkeys][:3]
     with program(
-        "stops", "at_another_hour", environment=environment, urls=urls, kind=kind, path=str(shift)
+        "stops",
+        "at_another_hour",
+        environment=environment,
+        urls=urls,
+        engine_kind=engine_kind,
+        path=str(shift),
     ) as process:
         finish(process)

@@ -8,8 +8,8 @@ from tests.support.rivals import Rivals
 
 
 @pytest.fixture(params=WAYS)
-def rivals(request, kind, nodes):
-    with Rivals(request.param, kind, nodes) as made:
+def rivals(request, engine_kind, nodes):
+    with Rivals(request.param, engine_kind, nodes) as made:
         yield made
 
 

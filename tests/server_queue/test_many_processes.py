@@ -20,18 +20,20 @@ WORKERS = 6
 
 
 class Shop(Rivals):
-    def sellers(self, face, workers=WORKERS, environment=None, **more):
-        environment = environment or {"REDBOLT_ENGINE": self.kind}
+    def sellers(self, lock_type, workers=WORKERS, environment=None, **more):
+        environment = environment or {"REDBOLT_ENGINE": self.engine_kind}
         urls = [node.url for node in self.nodes]
         return self.enter_context(
-            program("sellers", "sell", (), environment, face=face, urls=urls, workers=workers, **more)
+            program(
+                "sellers", "sell", (), environment, lock_type=lock_type, urls=urls, workers=workers, **more
+            )
         )
 
-    def busy(self, face):
+    def busy(self, lock_type):
         """Start sellers, and wait until each has sold."""
-        if face == "PlainSemaphore":
+        if lock_type == "PlainSemaphore":
             redbolt.PlainSemaphore(self.url, "name").set_permits(1)
-        sellers = self.sellers(face)
+        sellers = self.sellers(lock_type)
         eventually(lambda: len(set(self.ask("LRANGE", "sellers", -200, -1))) == WORKERS, 20)
         return sellers
 
@@ -47,15 +49,15 @@ class Shop(Rivals):
 
 
 @pytest.fixture
-def shop(kind, valkeys):
-    with Shop("threads", kind, valkeys) as made:
+def shop(engine_kind, valkeys):
+    with Shop("threads", engine_kind, valkeys) as made:
         yield made
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("face", [*TYPES, "transaction", "update"])
-def test_fair_shares_at_few_requests(shop, face):
-    sellers = shop.busy(face)
+@pytest.mark.parametrize("lock_type", [*TYPES, "transaction", "update"])
+def test_fair_shares_at_few_requests(shop, lock_type):
+    sellers = shop.busy(lock_type)
     with Monitor(shop.server) as monitor:
         shares = Counter(shop.next_sales(300))
         seen = Counter(
@@ -69,19 +71,19 @@ def test_fair_shares_at_few_requests(shop, face):
     assert len(shares) == WORKERS
     assert min(shares.values()) >= 0.7 * max(shares.values())
     # A release and the command that leaves the queue are one request.
-    assert commands < (10 if "Semaphore" in face else 5 if face in TYPES else 3.8)
+    assert commands < (10 if "Semaphore" in lock_type else 5 if lock_type in TYPES else 3.8)
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("death", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 @pytest.mark.parametrize(
-    ("face", "dead", "limit"), [("Lock", 1, 1), ("Lock", 30, 3), ("RedLock", 3, 1), ("Semaphore", 3, 1)]
+    ("lock_type", "dead", "limit"), [("Lock", 1, 1), ("Lock", 30, 3), ("RedLock", 3, 1), ("Semaphore", 3, 1)]
 )
-def test_what_dead_waiters_cost(shop, face, death, dead, limit):
-    shop.face = face
+def test_what_dead_waiters_cost(shop, lock_type, death, dead, limit):
+    shop.lock_type = lock_type
     holder = shop.holder()
     listed = shop.ask("ZCARD", TICKETS) + dead
-    victims = shop.sellers(face, dead, sales=1)
+    victims = shop.sellers(lock_type, dead, sales=1)
     eventually(lambda: shop.ask("ZCARD", TICKETS) == listed, 20)
     waiter = shop.waiter()
     os.killpg(victims.pid, death)

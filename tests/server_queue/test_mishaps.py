@@ -107,6 +107,6 @@ def test_a_dead_first_does_not_leave_a_busy_lock_to_other_clients(rivals, quick_
 
 def test_a_roll_call_that_arrives_after_the_release_leaves_no_ticket(rivals):
     rivals.ask("ZADD", TICKETS, 1, "dead")
-    lock = redbolt.Lock(rivals.url, "name", engine=rivals.kind)
+    lock = redbolt.Lock(rivals.url, "name", engine=rivals.engine_kind)
     lock._engine.undo(b"name", b"has left", 1, QUEUE_CALL, (TICKETS, SLEEPERS))
     rivals.listed(0)

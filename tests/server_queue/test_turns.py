@@ -17,9 +17,9 @@ pytestmark = pytest.mark.usefixtures("only_messages")
 STOCK = "{name}stock"
 
 
-@pytest.mark.parametrize("face", TYPES)
-def test_a_release_wakes_only_the_next(rivals, face):
-    rivals.face = face
+@pytest.mark.parametrize("lock_type", TYPES)
+def test_a_release_wakes_only_the_next(rivals, lock_type):
+    rivals.lock_type = lock_type
     line = [rivals.holder(), *(rivals.waiter() for _ in range(3))]
     assert all(0 < rivals.ask("TTL", key) <= 90 for key in (TICKETS, SLEEPERS))
     sleepers = rivals.ask("HLEN", SLEEPERS)
@@ -30,16 +30,16 @@ def test_a_release_wakes_only_the_next(rivals, face):
     assert not any("join" in words for words in seen)
 
 
-@pytest.mark.parametrize("face", TYPES)
-def test_a_holder_that_comes_again_goes_to_the_end(rivals, face):
-    rivals.face = face
+@pytest.mark.parametrize("lock_type", TYPES)
+def test_a_holder_that_comes_again_goes_to_the_end(rivals, lock_type):
+    rivals.lock_type = lock_type
     holder, *others = rivals.holder(), rivals.waiter(), rivals.waiter()
     holder.release()
     assert getattr(holder.lock, "_lock", holder.lock)._queue.is_hot()
     others[0].holds()
-    rivals.listed(1 if "Semaphore" in face else 2)
+    rivals.listed(1 if "Semaphore" in lock_type else 2)
     holder.acquire()
-    rivals.listed(2 if "Semaphore" in face else 3)
+    rivals.listed(2 if "Semaphore" in lock_type else 3)
     rivals.serve(*others, holder)
 
 
@@ -51,12 +51,12 @@ def always_pauses(monkeypatch, only_messages):
     monkeypatch.setattr("redbolt._waiting.queue.RACE_NS", 60 * 10**9)
 
 
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
 @pytest.mark.parametrize("is_overtaken", [False, True])
 def test_a_waiter_without_a_reservation_watches_the_key_only_if_it_is_refused(
-    rivals, always_pauses, monkeypatch, face, is_overtaken
+    rivals, always_pauses, monkeypatch, lock_type, is_overtaken
 ):
-    rivals.face = face
+    rivals.lock_type = lock_type
     holder, other = rivals.holder(), rivals.waiter()
     holder.release()
     other.holds()
@@ -84,7 +84,7 @@ def test_a_waiter_without_a_reservation_watches_the_key_only_if_it_is_refused(
 
 
 def test_a_semaphore_serves_as_many_as_it_has_permits(rivals):
-    rivals.face = "Semaphore"
+    rivals.lock_type = "Semaphore"
     holders = [rivals.new(permits=2).acquire().holds() for _ in range(2)]
     line = [rivals.waiter(permits=2) for _ in range(4)]
     for pair in (line[:2], line[2:]):
@@ -104,11 +104,11 @@ def test_names_that_differ_in_braces_have_separate_queues():
     assert {key_slot(key) for key in keys} == {key_slot(b"a")}
 
 
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock"])
-def test_a_multi_lock_gives_up_the_places_of_its_members(rivals, face):
-    rivals.face = face
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
+def test_a_multi_lock_gives_up_the_places_of_its_members(rivals, lock_type):
+    rivals.lock_type = lock_type
     holder, both = rivals.holder(), rivals.new()
-    other = getattr(both.api, face)(both.url, "other", engine=rivals.kind, node_timeout=2)
+    other = getattr(both.api, lock_type)(both.url, "other", engine=rivals.engine_kind, node_timeout=2)
     both.lock = both.api.MultiLock(both.lock, other)
     both.acquire()
     rivals.listed(2)
@@ -186,10 +186,10 @@ def cluster():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("face", ["Lock", "ReentrantLock", "Semaphore"])
-def test_in_a_cluster(cluster, rivals, face):
-    rivals.face = rivals.name = face
-    rivals.url, rivals.server = cluster.url, Move(cluster, face).source
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "Semaphore"])
+def test_in_a_cluster(cluster, rivals, lock_type):
+    rivals.lock_type = rivals.name = lock_type
+    rivals.url, rivals.server = cluster.url, Move(cluster, lock_type).source
     rivals.serve(rivals.holder(), rivals.waiter(), rivals.waiter())
 
 

@@ -12,7 +12,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.rivals import LIMIT
 from tests.support.twemproxy import sharding_proxy
 
-FACES = ["Lock", "ReentrantLock", "Semaphore", "PlainSemaphore"]
+LOCK_TYPES = ["Lock", "ReentrantLock", "Semaphore", "PlainSemaphore"]
 
 
 @pytest.fixture
@@ -26,29 +26,31 @@ def permit(rivals):
     rivals.ask("ACL", "DELUSER", "clerk")
 
 
-def least(face):
-    return [*LOGIN, *(f"+{name}" for name in COMMANDS[face]), *PLACES[face]]
+def least(lock_type):
+    return [*LOGIN, *(f"+{name}" for name in COMMANDS[lock_type]), *PLACES[lock_type]]
 
 
-def waits_without_queue(rivals, holder, way="tracking"):
+def waits_without_queue(rivals, holder, api="tracking"):
     waiter = rivals.new().acquire()
     lock = getattr(waiter.lock, "_lock", waiter.lock)
-    eventually(lambda: lock.waiting == way and re.search("no queue|not know or permit", lock.waiting.reason))
+    eventually(lambda: lock.waiting == api and re.search("no queue|not know or permit", lock.waiting.reason))
     rivals.serve(holder, waiter)
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_the_least_rights(rivals, permit, face):
-    rivals.face = face
-    permit(*least(face))
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_the_least_rights(rivals, permit, lock_type):
+    rivals.lock_type = lock_type
+    permit(*least(lock_type))
     waits_without_queue(rivals, rivals.new().acquire().holds())
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_the_documented_rights_for_the_queue(rivals, permit, face, only_messages):
-    rivals.face = face
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_the_documented_rights_for_the_queue(rivals, permit, lock_type, only_messages):
+    rivals.lock_type = lock_type
     [row] = re.findall(r"^\| the queue .*", PAGE.read_text(), re.M)
-    permit(*least(face), *(word if word[0] in "~&" else f"+{word}" for word in re.findall("`(.*?)`", row)))
+    permit(
+        *least(lock_type), *(word if word[0] in "~&" else f"+{word}" for word in re.findall("`(.*?)`", row))
+    )
     rivals.serve(rivals.holder(), rivals.waiter(), rivals.waiter())
 
 
@@ -80,7 +82,7 @@ def test_a_sharding_proxy(rivals, tmp_path):
         for number, rival in enumerate(everybody * 2):  # the proxy hangs up on deletes that it does not know
             with (
                 suppress(redbolt.ReleaseUnconfirmed),
-                redbolt.Lock(rival.url, f"{number}", engine=rivals.kind),
+                redbolt.Lock(rival.url, f"{number}", engine=rivals.engine_kind),
             ):
                 pass
         holder.acquire().holds()
@@ -102,12 +104,12 @@ def test_the_queue_can_be_demanded(rivals, permit):
 
 
 @pytest.mark.parametrize(
-    ("face", "options"),
+    ("lock_type", "options"),
     [("ReadWriteLock", {}), ("Lock", {"local_queue": False})],
 )
-def test_the_queue_cannot_be_demanded_of_a_lock_without_one(valkey, face, options):
+def test_the_queue_cannot_be_demanded_of_a_lock_without_one(valkey, lock_type, options):
     with pytest.raises(ValueError, match="waiting='queue' is for"):
-        getattr(redbolt, face)(valkey.url, "name", waiting="queue", **options)
+        getattr(redbolt, lock_type)(valkey.url, "name", waiting="queue", **options)
 
 
 @pytest.mark.slow

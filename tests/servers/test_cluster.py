@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 import redis
 import valkey
-from redbolt._lock.lock_state import LockState
 from redis.crc import key_slot
 
 import redbolt
@@ -24,6 +23,7 @@ from redbolt._engine.cluster import Cluster, SlotEngine
 from redbolt._engine.drivers import Sleep
 from redbolt._local.clients import ask
 from redbolt._local.cluster import info
+from redbolt._lock.backend import LockState
 from redbolt._pure.node_state import NodeState
 from redbolt.local import LocalCluster, LocalNode
 from tests.support.clients import SLACK, eventually, raw
@@ -80,9 +80,9 @@ MAKES: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("what", MAKES)
-def test_each_type_of_lock(kind: str, what: str, cluster: LocalCluster) -> None:
+def test_each_type_of_lock(engine_kind: str, what: str, cluster: LocalCluster) -> None:
     """It is held by one at a time, and the next one gets it."""
-    r, make = redbolt.connect(cluster.url, engine=kind), MAKES[what]
+    r, make = redbolt.connect(cluster.url, engine=engine_kind), MAKES[what]
 
     def use() -> bool:
         with make(r) as lock:
@@ -96,29 +96,29 @@ def test_each_type_of_lock(kind: str, what: str, cluster: LocalCluster) -> None:
     assert waiting.result()
 
 
-def test_a_user_without_cluster_slots(kind: str, cluster: LocalCluster) -> None:
+def test_a_user_without_cluster_slots(engine_kind: str, cluster: LocalCluster) -> None:
     """Waiting does not help, so it is an error at once."""
     for node in cluster:
         ask(node, "ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all", "-cluster|slots")
-    lock = Lock(cluster.url.replace("://", "://ann:secret@"), "name", engine=kind)
+    lock = Lock(cluster.url.replace("://", "://ann:secret@"), "name", engine=engine_kind)
     with pytest.raises(SetupError, match=r"NOPERM User ann .*'cluster\|slots' command"):
         lock.acquire(blocking_timeout=5)
 
 
-def test_clients_of_a_cluster(kind: str, cluster: LocalCluster) -> None:
+def test_clients_of_a_cluster(engine_kind: str, cluster: LocalCluster) -> None:
     first = cluster[0]
     for client in (
         redis.RedisCluster(first.host, first.port),
         valkey.ValkeyCluster(first.host, first.port),
     ):
-        with Lock(client, "name", engine=kind) as lock:
+        with Lock(client, "name", engine=engine_kind) as lock:
             assert lock.owned()
-            assert not Lock(cluster.url, "name", engine=kind).acquire(blocking=False)
+            assert not Lock(cluster.url, "name", engine=engine_kind).acquire(blocking=False)
         client.close()
 
 
-def test_one_round_trip_for_each_slot(kind: str, cluster: LocalCluster) -> None:
-    r = redbolt.connect(cluster.url, engine=kind)
+def test_one_round_trip_for_each_slot(engine_kind: str, cluster: LocalCluster) -> None:
+    r = redbolt.connect(cluster.url, engine=engine_kind)
     names = ("{one}a", "{two}a", "{one}b", "{two}b", "{one}c")
 
     def scripts() -> int:
@@ -135,8 +135,8 @@ def test_one_round_trip_for_each_slot(kind: str, cluster: LocalCluster) -> None:
         assert r.lock("{two}b").locked()
 
 
-def test_data_in_the_slot_of_its_lock(kind: str, cluster: LocalCluster) -> None:
-    lock = Lock(cluster.url, "{42}:lock", 10, engine=kind)
+def test_data_in_the_slot_of_its_lock(engine_kind: str, cluster: LocalCluster) -> None:
+    lock = Lock(cluster.url, "{42}:lock", 10, engine=engine_kind)
     with lock.transaction("{42}:stock") as tx:
         tx["{42}:stock"] = int(tx["{42}:stock"] or 0) + 1
         with pytest.raises(ValueError, match="'43:stock' is in another slot of the cluster than the lock"):
@@ -148,30 +148,30 @@ def test_data_in_the_slot_of_its_lock(kind: str, cluster: LocalCluster) -> None:
 # ---- slots that move ----
 
 
-def test_a_slot_on_its_way(kind: str, cluster: LocalCluster) -> None:
+def test_a_slot_on_its_way(engine_kind: str, cluster: LocalCluster) -> None:
     """Locks are acquired where the slot goes to, and released there."""
-    move = Move(cluster, f"way {kind}")
-    with Lock(cluster.url, f"way {kind}", 10, engine=kind):
+    move = Move(cluster, f"way {engine_kind}")
+    with Lock(cluster.url, f"way {engine_kind}", 10, engine=engine_kind):
         pass
     move.begin()
     try:
         for _ in range(3):
-            with Lock(cluster.url, f"way {kind}", 10, engine=kind) as lock:
+            with Lock(cluster.url, f"way {engine_kind}", 10, engine=engine_kind) as lock:
                 assert lock.owned()
                 assert lock.extend(10)
                 assert ask(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 1
         assert ask(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 0
     finally:
         move.end()
-    with Lock(cluster.url, f"way {kind}", 10, engine=kind) as lock:
+    with Lock(cluster.url, f"way {engine_kind}", 10, engine=engine_kind) as lock:
         assert lock.owned()
 
 
 @pytest.mark.slow
-def test_connections_while_a_slot_is_on_its_way(kind: str, cluster: LocalCluster) -> None:
+def test_connections_while_a_slot_is_on_its_way(engine_kind: str, cluster: LocalCluster) -> None:
     """They stay: a new one would lead to the same server, and costs much with TLS."""
-    name = f"connections {kind}"
-    lock, move = Lock(cluster.url, name, 10, engine=kind), Move(cluster, name)
+    name = f"connections {engine_kind}"
+    lock, move = Lock(cluster.url, name, 10, engine=engine_kind), Move(cluster, name)
 
     def received() -> int:
         return int(raw(move.source, "INFO", "stats")["total_connections_received"])
@@ -191,10 +191,10 @@ def test_connections_while_a_slot_is_on_its_way(kind: str, cluster: LocalCluster
 
 @pytest.mark.parametrize("tasks", [False, True], ids=["threads", "tasks"])
 def test_an_interrupted_acquire_whose_slot_is_on_its_way(
-    kind: str, tasks: bool, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+    engine_kind: str, tasks: bool, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It leaves nothing on the server to which the slot goes."""
-    name = f"undone {kind} {tasks}"
+    name = f"undone {engine_kind} {tasks}"
     move, granted = Move(cluster, name), []
 
     def interrupt(*args: Any) -> None:
@@ -203,7 +203,7 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
 
     async def acquire() -> None:
         try:
-            await redbolt.asyncio.Lock(cluster.url, name, 30, engine=kind).acquire()
+            await redbolt.asyncio.Lock(cluster.url, name, 30, engine=engine_kind).acquire()
         finally:
             await redbolt.asyncio.close()
 
@@ -214,7 +214,7 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
             if tasks:
                 asyncio.run(acquire())
             else:
-                Lock(cluster.url, name, 30, engine=kind).acquire()
+                Lock(cluster.url, name, 30, engine=engine_kind).acquire()
         assert granted == [1]
         eventually(lambda: ask(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot) == 0)
     finally:
@@ -222,11 +222,11 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
 
 
 def test_no_time_left_to_go_to_the_other_server(
-    kind: str, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+    engine_kind: str, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That is no fault of the set-up: the next try goes there."""
-    name = f"late {kind}"
-    lock, move = Lock(cluster.url, name, engine=kind), Move(cluster, name)
+    name = f"late {engine_kind}"
+    lock, move = Lock(cluster.url, name, engine=engine_kind), Move(cluster, name)
     with lock:
         pass
     move.begin()
@@ -240,10 +240,10 @@ def test_no_time_left_to_go_to_the_other_server(
     lock.release()
 
 
-def test_a_server_that_names_no_hosts(kind: str, cluster: LocalCluster) -> None:
+def test_a_server_that_names_no_hosts(engine_kind: str, cluster: LocalCluster) -> None:
     """Redirections then lead to another port of the same host."""
-    name = f"no host {kind}"
-    lock, move = Lock(cluster.url, name, engine=kind), Move(cluster, name)
+    name = f"no host {engine_kind}"
+    lock, move = Lock(cluster.url, name, engine=engine_kind), Move(cluster, name)
     with lock:
         pass
     for node in cluster:
@@ -307,10 +307,10 @@ def test_an_undo_on_a_server_that_has_lost_the_slot() -> None:
 
 
 @pytest.mark.slow
-def test_a_lease_whose_slot_moves(kind: str, cluster: LocalCluster) -> None:
+def test_a_lease_whose_slot_moves(engine_kind: str, cluster: LocalCluster) -> None:
     """It is renewed before, while and after its key goes to another server, and a waiter gets it there."""
-    name = f"held {kind}"
-    move, lock = Move(cluster, name), Lock(cluster.url, name, 1.5, renew=True, engine=kind)
+    name = f"held {engine_kind}"
+    move, lock = Move(cluster, name), Lock(cluster.url, name, 1.5, renew=True, engine=engine_kind)
 
     def is_renewed() -> None:
         until_ns = lock.lease.valid_until_ns
@@ -318,7 +318,7 @@ def test_a_lease_whose_slot_moves(kind: str, cluster: LocalCluster) -> None:
         assert lock.owned()
 
     def use() -> bool:
-        with Lock(cluster.url, name, 10, engine=kind) as other:
+        with Lock(cluster.url, name, 10, engine=engine_kind) as other:
             return other.owned()
 
     with lock:
@@ -336,8 +336,8 @@ def test_a_lease_whose_slot_moves(kind: str, cluster: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-def test_close_ends_the_thread_that_looks_after_leases(kind: str, cluster: LocalCluster) -> None:
-    lock = Lock(cluster.url, f"closed {kind}", 600, renew=True, engine=kind)
+def test_close_ends_the_thread_that_looks_after_leases(engine_kind: str, cluster: LocalCluster) -> None:
+    lock = Lock(cluster.url, f"closed {engine_kind}", 600, renew=True, engine=engine_kind)
     assert lock.acquire()
     known = lock._engine._cluster
     known.refresh()
@@ -349,38 +349,38 @@ def test_close_ends_the_thread_that_looks_after_leases(kind: str, cluster: Local
 
 
 @pytest.mark.slow
-def test_another_primary(kind: str, cluster: LocalCluster) -> None:
+def test_another_primary(engine_kind: str, cluster: LocalCluster) -> None:
     """A replica takes over because it was asked to. Leases go on there."""
-    name = f"primary {kind}"
+    name = f"primary {engine_kind}"
     move = Move(cluster, name)
     replicas = [node for node in cluster if raw(node, "ROLE")[0] == b"slave"]
     [replica] = [node for node in replicas if int(raw(node, "ROLE")[2]) == move.source.port]
-    with Lock(cluster.url, name, 1, renew=True, engine=kind) as lock:
+    with Lock(cluster.url, name, 1, renew=True, engine=engine_kind) as lock:
         eventually(lambda: raw(replica, "INFO", "replication")["master_link_status"] == "up", 10)
         raw(replica, "CLUSTER", "FAILOVER")
         eventually(lambda: raw(replica, "ROLE")[0] == b"master", 10)
         renewed = lock.lease.renewal.renewed
         eventually(lambda: lock.lease.renewal.renewed > renewed + 1)
         assert lock.owned()
-    with Lock(cluster.url, name, 1, engine=kind) as lock:
+    with Lock(cluster.url, name, 1, engine=engine_kind) as lock:
         assert raw(replica, "EXISTS", name) == 1
 
 
 @pytest.mark.slow
-def test_a_primary_that_falls_silent(kind: str, cluster: LocalCluster) -> None:
+def test_a_primary_that_falls_silent(engine_kind: str, cluster: LocalCluster) -> None:
     """Its connections stay open. Locks and leases go on soon after a replica has taken over."""
-    name = f"silent {kind}"
+    name = f"silent {engine_kind}"
     silent = Move(cluster, name).source
     replicas = [node for node in cluster if raw(node, "ROLE")[0] == b"slave"]
     [replica] = [node for node in replicas if int(raw(node, "ROLE")[2]) == silent.port]
     eventually(lambda: raw(replica, "INFO", "replication")["master_link_status"] == "up", 10)
-    held = Lock(cluster.url, name, 5, renew=True, replicas=1, engine=kind)
+    held = Lock(cluster.url, name, 5, renew=True, replicas=1, engine=engine_kind)
     held.acquire()
     silent.pause()
     try:
         eventually(lambda: raw(replica, "ROLE")[0] == b"master", 10)
         begun = time.monotonic()
-        with Lock(cluster.url, f"{{{name}}} other", 5, engine=kind):
+        with Lock(cluster.url, f"{{{name}}} other", 5, engine=engine_kind):
             assert time.monotonic() - begun < 2.5 * SLACK
         assert held.owned()
         held.release()
@@ -391,14 +391,14 @@ def test_a_primary_that_falls_silent(kind: str, cluster: LocalCluster) -> None:
 
 @pytest.mark.slow
 @on_loop
-async def test_tasks_while_a_slot_moves(kind: str, loop_kind: str, cluster: LocalCluster) -> None:
-    name = f"tasks {kind} {loop_kind}"
+async def test_tasks_while_a_slot_moves(engine_kind: str, loop_kind: str, cluster: LocalCluster) -> None:
+    name = f"tasks {engine_kind} {loop_kind}"
     move, inside = Move(cluster, name), 0
 
     async def use() -> None:
         nonlocal inside
         for _ in range(10):
-            async with redbolt.asyncio.Lock(cluster.url, name, 10, engine=kind) as lock:
+            async with redbolt.asyncio.Lock(cluster.url, name, 10, engine=engine_kind) as lock:
                 inside += 1
                 assert inside == 1
                 assert await lock.owned()
@@ -408,7 +408,7 @@ async def test_tasks_while_a_slot_moves(kind: str, loop_kind: str, cluster: Loca
     for step in (move.begin, move.keys, move.end):
         await asyncio.to_thread(step)
     await users
-    held = redbolt.asyncio.Lock(cluster.url, name, 0.6, renew=True, engine=kind)
+    held = redbolt.asyncio.Lock(cluster.url, name, 0.6, renew=True, engine=engine_kind)
     async with held:
         back = Move(cluster, name)
         for step in (back.begin, back.keys, back.end):
@@ -449,8 +449,8 @@ def fence(r: Any, name: str) -> int:
 
 
 @pytest.mark.parametrize("use", [sell, fence])
-def test_data_that_has_not_moved_yet(kind, use, cluster, redirected) -> None:
-    r, name = redbolt.connect(cluster.url, engine=kind), f"{{{use.__name__} {kind}}}"
+def test_data_that_has_not_moved_yet(engine_kind, use, cluster, redirected) -> None:
+    r, name = redbolt.connect(cluster.url, engine=engine_kind), f"{{{use.__name__} {engine_kind}}}"
     before, move = use(r, name), Move(cluster, name)
     move.begin()
     redirected.clear()
@@ -461,10 +461,10 @@ def test_data_that_has_not_moved_yet(kind, use, cluster, redirected) -> None:
     assert caller.result() > before
 
 
-def test_a_semaphore_whose_keys_are_apart(kind, cluster, redirected) -> None:
+def test_a_semaphore_whose_keys_are_apart(engine_kind, cluster, redirected) -> None:
     """A second set of permits on the new server would abort the reshard."""
-    name = f"apart {kind}"
-    move, make = Move(cluster, name), partial(redbolt.Semaphore, cluster.url, name, 5, engine=kind)
+    name = f"apart {engine_kind}"
+    move, make = Move(cluster, name), partial(redbolt.Semaphore, cluster.url, name, 5, engine=engine_kind)
 
     def use() -> int:
         with make():
@@ -486,8 +486,8 @@ def test_a_semaphore_whose_keys_are_apart(kind, cluster, redirected) -> None:
 
 
 @pytest.mark.parametrize("name", ["task:{}", "a{b", "a}b", "{}{a}"])
-def test_braces_that_are_no_hash_tag(kind, name, cluster) -> None:
-    r = redbolt.connect(cluster.url, engine=kind)
+def test_braces_that_are_no_hash_tag(engine_kind, name, cluster) -> None:
+    r = redbolt.connect(cluster.url, engine=engine_kind)
     for use in (
         r.reentrant_lock,
         r.fair_lock,
@@ -505,11 +505,11 @@ def test_braces_that_are_no_hash_tag(kind, name, cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_a_removed_server_and_a_missing_password(kind, is_stopped) -> None:
+def test_a_removed_server_and_a_missing_password(engine_kind, is_stopped) -> None:
     """The process was idle meanwhile, so no server has redirected it."""
     with LocalCluster(3, 0, node_timeout=10, config=("--cluster-allow-replica-migration", "no")) as small:
         gone, heir, other = small
-        lock = Lock(small.url, "b", 60, engine=kind)
+        lock = Lock(small.url, "b", 60, engine=engine_kind)
         with lock:
             assert raw(gone, "EXISTS", "b")
         name = small.id_of(gone)
@@ -525,4 +525,4 @@ def test_a_removed_server_and_a_missing_password(kind, is_stopped) -> None:
         lock.release()
         ask(heir, "CONFIG", "SET", "requirepass", "example")
         with pytest.raises(SetupError):
-            Lock(f"cluster://{heir.host}:{heir.port}", "b", engine=kind).acquire(blocking_timeout=5)
+            Lock(f"cluster://{heir.host}:{heir.port}", "b", engine=engine_kind).acquire(blocking_timeout=5)

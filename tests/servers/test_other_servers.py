@@ -31,8 +31,8 @@ def test_spellings_of_a_url(typed, clean):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_class", [redbolt.Lock, redbolt.compat.redis_py.Lock])
-def test_the_first_releases_behind_twemproxy(kind, lock_class, valkeys, tmp_path, monkeypatch):
-    monkeypatch.setenv("REDBOLT_ENGINE", kind)
+def test_the_first_releases_behind_twemproxy(engine_kind, lock_class, valkeys, tmp_path, monkeypatch):
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     with sharding_proxy(valkeys, tmp_path) as url, redis.Redis.from_url(url, protocol=2) as client:
         for name in "abcd":
             with lock_class(client, name):
@@ -42,12 +42,15 @@ def test_the_first_releases_behind_twemproxy(kind, lock_class, valkeys, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["kvrocks", "twemproxy"])
-def test_latches_and_commands_of_transactions(kind, server, request):
+def test_latches_and_commands_of_transactions(engine_kind, server, request):
     url = request.getfixturevalue(server)
-    latch = redbolt.CountDownLatch(url, f"parts:{kind}", engine=kind)
+    latch = redbolt.CountDownLatch(url, f"parts:{engine_kind}", engine=engine_kind)
     assert latch.set_count(2)
     assert [latch.count_down(), latch.wait(0), latch.count_down(), latch.wait(0)] == [1, False, 0, True]
-    lock, keys = redbolt.Lock(url, kind, engine=kind), [f"{{{kind}}}:{number}" for number in range(9)]
+    lock, keys = (
+        redbolt.Lock(url, engine_kind, engine=engine_kind),
+        [f"{{{engine_kind}}}:{number}" for number in range(9)],
+    )
     with lock.transaction() as tx:
         for key in keys:
             tx.run("INCRBY", key, 5)

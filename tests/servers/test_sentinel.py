@@ -42,32 +42,32 @@ def follows(group: LocalSentinels) -> LocalNode:
     return replica
 
 
-def test_a_lock_on_the_primary(kind: str, group: LocalSentinels) -> None:
-    with Lock(group.url, "name", engine=kind) as lock:
+def test_a_lock_on_the_primary(engine_kind: str, group: LocalSentinels) -> None:
+    with Lock(group.url, "name", engine=engine_kind) as lock:
         assert lock.owned()
         assert raw(group.primary, "EXISTS", "name") == 1
         assert "main of 127.0.0.1:" in repr(lock)
     sentinel = redis.sentinel.Sentinel([("127.0.0.1", node.port) for node in group.sentinels])
-    with Lock(sentinel.master_for("main"), "name", engine=kind) as lock:
+    with Lock(sentinel.master_for("main"), "name", engine=engine_kind) as lock:
         assert raw(group.primary, "EXISTS", "name") == 1
 
 
-def test_a_name_that_the_sentinels_do_not_know(kind: str, group: LocalSentinels) -> None:
+def test_a_name_that_the_sentinels_do_not_know(engine_kind: str, group: LocalSentinels) -> None:
     with pytest.raises(SetupError, match="know no primary with the name 'mane', but 'main'"):
-        Lock(group.url.replace("/main", "/mane"), "name", engine=kind).acquire()
+        Lock(group.url.replace("/main", "/mane"), "name", engine=engine_kind).acquire()
 
 
-def test_servers_that_are_no_sentinels(kind: str, group: LocalSentinels) -> None:
+def test_servers_that_are_no_sentinels(engine_kind: str, group: LocalSentinels) -> None:
     """The cause is told, and waiting would not help."""
     url = f"sentinel://{','.join(f'{node.host}:{node.port}' for node in group.servers)}/main"
     with pytest.raises(SetupError, match="no sentinel answers: unknown command 'SENTINEL'"):
-        Lock(url, "name", engine=kind).acquire(blocking_timeout=5)
+        Lock(url, "name", engine=engine_kind).acquire(blocking_timeout=5)
 
 
-def test_a_user_who_may_not_ask_the_sentinels(kind: str, group: LocalSentinels) -> None:
+def test_a_user_who_may_not_ask_the_sentinels(engine_kind: str, group: LocalSentinels) -> None:
     for node in group.sentinels:
         raw(node, "ACL", "SETUSER", "ann", "on", ">secret", "-@all", "+ping")
-    lock = Lock(f"{group.url}?sentinel_username=ann&sentinel_password=secret", "name", engine=kind)
+    lock = Lock(f"{group.url}?sentinel_username=ann&sentinel_password=secret", "name", engine=engine_kind)
     with pytest.raises(SetupError, match=r"NOPERM User ann .*'sentinel\|masters' command"):
         lock.acquire(blocking_timeout=5)
 
@@ -112,7 +112,7 @@ def test_sentinels_that_have_not_heard_of_a_failover(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.slow
-def test_a_silent_sentinel_and_keepalive_options(kind: str) -> None:
+def test_a_silent_sentinel_and_keepalive_options(engine_kind: str) -> None:
     with LocalSentinels(2, 0, down_after=30) as group:
         sentinel = redis.sentinel.Sentinel(
             [(node.host, node.port) for node in group.sentinels],
@@ -121,16 +121,16 @@ def test_a_silent_sentinel_and_keepalive_options(kind: str) -> None:
             socket_keepalive_options={socket.TCP_KEEPINTVL: 10},
         )
         min(group.sentinels, key=lambda node: node.port).pause()
-        with Lock(sentinel.master_for("main"), "name", blocking=False, node_timeout=10, engine=kind):
+        with Lock(sentinel.master_for("main"), "name", blocking=False, node_timeout=10, engine=engine_kind):
             assert raw(group.servers[0], "EXISTS", "name")
         redbolt.close()
 
 
 @pytest.mark.slow
-def test_a_failover_that_was_asked_for(kind: str, group: LocalSentinels) -> None:
+def test_a_failover_that_was_asked_for(engine_kind: str, group: LocalSentinels) -> None:
     """The old primary goes on as if nothing had happened, for ten seconds. Renewals go to the new one."""
     follows(group)
-    lock = Lock(group.url, "name", 2, renew=True, replicas=1, engine=kind)
+    lock = Lock(group.url, "name", 2, renew=True, replicas=1, engine=engine_kind)
     lock.acquire()
     before = group.primary
     group.fail_over()
@@ -139,7 +139,7 @@ def test_a_failover_that_was_asked_for(kind: str, group: LocalSentinels) -> None
     eventually(lambda: lock.lease.renewal.renewed > renewed + 1)
     assert raw(group.primary, "PTTL", "name") > 1000
     assert lock.owned()
-    assert not Lock(group.url, "name", engine=kind).acquire(blocking=False)
+    assert not Lock(group.url, "name", engine=engine_kind).acquire(blocking=False)
     lock.release()
     assert raw(group.primary, "EXISTS", "name") == 0
 
@@ -207,9 +207,9 @@ def test_one_thread_listens_to_the_sentinels(group: LocalSentinels) -> None:
     end_watches()
 
 
-def test_switches_are_reported_after_a_close_and_a_fork(kind: str, group: LocalSentinels) -> None:
+def test_switches_are_reported_after_a_close_and_a_fork(engine_kind: str, group: LocalSentinels) -> None:
     """Also to locks that were made before."""
-    lock = Lock(group.url, "name", engine=kind)
+    lock = Lock(group.url, "name", engine=engine_kind)
 
     def listeners() -> int:
         return sum(raw(node, "CLIENT", "LIST").count(b" sub=2 ") for node in group.sentinels)
@@ -235,11 +235,14 @@ def test_switches_are_reported_after_a_close_and_a_fork(kind: str, group: LocalS
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_primary_that_dies(kind: str, group: LocalSentinels) -> None:
+def test_a_primary_that_dies(engine_kind: str, group: LocalSentinels) -> None:
     """Locks work again within a second of the failover. A holder whose lock is not there learns of it."""
     follows(group)
     before = group.primary
-    lock, lost = Lock(group.url, "name", engine=kind), Lock(group.url, "lost", 2, renew=True, engine=kind)
+    lock, lost = (
+        Lock(group.url, "name", engine=engine_kind),
+        Lock(group.url, "lost", 2, renew=True, engine=engine_kind),
+    )
     with lock:
         pass
     lost.acquire()
@@ -267,8 +270,8 @@ def test_a_primary_that_dies(kind: str, group: LocalSentinels) -> None:
 
 
 @on_loop
-async def test_tasks(kind: str, loop_kind: str, group: LocalSentinels) -> None:
-    async with redbolt.asyncio.Lock(group.url, "name", engine=kind) as lock:
+async def test_tasks(engine_kind: str, loop_kind: str, group: LocalSentinels) -> None:
+    async with redbolt.asyncio.Lock(group.url, "name", engine=engine_kind) as lock:
         assert await lock.owned()
     await redbolt.asyncio.close()
 
@@ -276,20 +279,20 @@ async def test_tasks(kind: str, loop_kind: str, group: LocalSentinels) -> None:
 # ---- replicas ----
 
 
-def test_replicas_that_confirm(kind: str, group: LocalSentinels) -> None:
+def test_replicas_that_confirm(engine_kind: str, group: LocalSentinels) -> None:
     replica = follows(group)
-    lock = Lock(group.url, "name", 5, replicas=1, engine=kind)
+    lock = Lock(group.url, "name", 5, replicas=1, engine=engine_kind)
     with lock:
         assert raw(replica, "EXISTS", "name") == 1
         assert lock.extend(10)
         assert raw(replica, "PTTL", "name") > 5000
 
 
-def test_too_few_replicas(kind: str, group: LocalSentinels) -> None:
+def test_too_few_replicas(engine_kind: str, group: LocalSentinels) -> None:
     """The lock is not acquired, and nothing is left of it."""
     follows(group)
     for options in ({"blocking": False}, {"blocking_timeout": 0.3}):
-        lock = Lock(group.url, "name", 5, replicas=2, replica_timeout=0.05, engine=kind)
+        lock = Lock(group.url, "name", 5, replicas=2, replica_timeout=0.05, engine=engine_kind)
         with pytest.raises(NodesUnavailable, match="only 1 of 2 replicas have confirmed it in time"):
             lock.acquire(**options)
         assert not lock.held
@@ -297,25 +300,27 @@ def test_too_few_replicas(kind: str, group: LocalSentinels) -> None:
 
 
 @on_loop
-async def test_replicas_that_confirm_to_tasks(kind: str, loop_kind: str, group: LocalSentinels) -> None:
+async def test_replicas_that_confirm_to_tasks(
+    engine_kind: str, loop_kind: str, group: LocalSentinels
+) -> None:
     replica = follows(group)
-    lock = redbolt.asyncio.Lock(group.url, "name", 5, replicas=1, engine=kind)
+    lock = redbolt.asyncio.Lock(group.url, "name", 5, replicas=1, engine=engine_kind)
     async with lock:
         assert raw(replica, "EXISTS", "name") == 1
-    short = redbolt.asyncio.Lock(group.url, "name", 5, replicas=2, replica_timeout=0.05, engine=kind)
+    short = redbolt.asyncio.Lock(group.url, "name", 5, replicas=2, replica_timeout=0.05, engine=engine_kind)
     with pytest.raises(NodesUnavailable, match="only 1 of 2 replicas"):
         await short.acquire(blocking=False)
     await redbolt.asyncio.close()
 
 
 @pytest.mark.slow
-def test_replicas_that_write_to_disk(kind: str, group: LocalSentinels) -> None:
+def test_replicas_that_write_to_disk(engine_kind: str, group: LocalSentinels) -> None:
     follows(group)
     for node in group.servers:
         raw(node, "CONFIG", "SET", "appendonly", "yes")
         raw(node, "CONFIG", "SET", "appendfsync", "always")
     try:
-        with Lock(group.url, "name", 20, replicas=1, replica_fsync=True, engine=kind) as lock:
+        with Lock(group.url, "name", 20, replicas=1, replica_fsync=True, engine=engine_kind) as lock:
             assert lock.held
     finally:
         for node in group.servers:
@@ -323,21 +328,21 @@ def test_replicas_that_write_to_disk(kind: str, group: LocalSentinels) -> None:
 
 
 @pytest.mark.slow
-def test_a_renewal_counts_when_the_next_one_follows(kind: str, group: LocalSentinels) -> None:
+def test_a_renewal_counts_when_the_next_one_follows(engine_kind: str, group: LocalSentinels) -> None:
     """Its replica may not have it yet. So the lease is valid only as long as the renewal before it allows."""
-    with Lock(group.url, "name", 3, renew=True, replicas=1, engine=kind) as lock:
+    with Lock(group.url, "name", 3, renew=True, replicas=1, engine=engine_kind) as lock:
         assert lock.left() > 2.5
         eventually(lambda: lock.lease.renewal.renewed, 5)
         assert 1 < lock.left() < 2.1
 
 
 @pytest.mark.slow
-def test_a_primary_that_refuses_renewals_without_replicas(kind: str, group: LocalSentinels) -> None:
+def test_a_primary_that_refuses_renewals_without_replicas(engine_kind: str, group: LocalSentinels) -> None:
     """Renewals are not confirmed, but the holder learns that its replica does not follow any more."""
     replica, primary = follows(group), group.primary
     raw(primary, "CONFIG", "SET", "min-replicas-max-lag", 1)
     raw(primary, "CONFIG", "SET", "min-replicas-to-write", 1)
-    lock = Lock(group.url, "name", 4, renew=True, replicas=1, engine=kind)
+    lock = Lock(group.url, "name", 4, renew=True, replicas=1, engine=engine_kind)
     try:
         lock.acquire()
         replica.pause()
@@ -349,10 +354,10 @@ def test_a_primary_that_refuses_renewals_without_replicas(kind: str, group: Loca
         lock.release()
 
 
-def test_waiters_of_a_lock_with_replicas(kind: str, group: LocalSentinels) -> None:
+def test_waiters_of_a_lock_with_replicas(engine_kind: str, group: LocalSentinels) -> None:
     """The token of each holder is confirmed, so no lock is handed over with a token of the process."""
     replica = follows(group)
-    locks = [Lock(group.url, "name", 5, replicas=1, engine=kind) for _ in range(3)]
+    locks = [Lock(group.url, "name", 5, replicas=1, engine=engine_kind) for _ in range(3)]
     tokens: list[Any] = []
 
     def use(lock: Lock) -> None:

@@ -24,14 +24,17 @@ def is_granted_by(server, actor, lock):
     return bool(found)
 
 
-def follow_a_failover(group, url, kind):
+def follow_a_failover(group, url, engine_kind):
     """Check that locks of a thread and of a task move from the first server to the second."""
     old, new, *_ = group.servers
     with ThreadOwner() as thread, TaskOwner() as task:
         users = [
-            (Actor(owner), getattr(module, face)(url, f"{module.__name__}.{face}", 1, engine=kind))
+            (
+                Actor(owner),
+                getattr(module, lock_type)(url, f"{module.__name__}.{lock_type}", 1, engine=engine_kind),
+            )
             for owner, module in ((thread, redbolt), (task, redbolt.asyncio))
-            for face in ("Lock", "ReentrantLock", "FairLock")
+            for lock_type in ("Lock", "ReentrantLock", "FairLock")
         ]
         try:
             eventually(lambda: all(is_granted_by(old, *user) for user in users))
@@ -44,21 +47,21 @@ def follow_a_failover(group, url, kind):
             redbolt.close()
 
 
-def test_a_slow_replica_keeps_nobody_on_the_old_primary(kind, caplog):
+def test_a_slow_replica_keeps_nobody_on_the_old_primary(engine_kind, caplog):
     with LocalSentinels(1, 2, down_after=30) as group:
         [sentinel], slow = group.sentinels, group.servers[2]
         raw(slow, "CONFIG", "SET", "masterauth", "wrong")  # it cannot follow the new primary
         raw(slow, "CONFIG", "SET", "replica-priority", 0)
         with redis.Redis(sentinel.host, sentinel.port) as client:
             eventually(lambda: any(not one["slave-priority"] for one in client.sentinel_slaves("main")), 15)
-            follow_a_failover(group, group.url, kind)
+            follow_a_failover(group, group.url, engine_kind)
             assert client.sentinel_masters()["main"]["port"] == group.servers[0].port
     assert "promoted-slave" not in caplog.text
 
 
-def test_the_least_rights_still_follow_a_failover_and_warn_once(kind, caplog):
+def test_the_least_rights_still_follow_a_failover_and_warn_once(engine_kind, caplog):
     with LocalSentinels(1, 1, down_after=30) as group:
         rights = ["-@all", "+sentinel|masters", "+subscribe", "+ping", "resetchannels", "&+switch-master"]
         raw(group.sentinels[0], "ACL", "SETUSER", "ann", "on", ">secret", *rights)
-        follow_a_failover(group, f"{group.url}?sentinel_username=ann&sentinel_password=secret", kind)
+        follow_a_failover(group, f"{group.url}?sentinel_username=ann&sentinel_password=secret", engine_kind)
     assert caplog.text.count("+sentinel|get-master-addr-by-name and &+promoted-slave") == 1

@@ -64,12 +64,12 @@ class Commands:
             self.server.track(self.peer, key)
         return self.server.get(key)
 
-    def _value(self, key: bytes, kind: type) -> Any:
+    def _value(self, key: bytes, engine_kind: type) -> Any:
         """The value of a key of this type; an empty one if there is no such key."""
         value = self.server.get(key)
-        if value is not None and not isinstance(value, kind):
+        if value is not None and not isinstance(value, engine_kind):
             raise Failure("WRONGTYPE Operation against a key holding the wrong kind of value")
-        return value or kind()
+        return value or engine_kind()
 
     def _change(self, key: bytes, value: Any) -> None:
         """Write a value, and keep the time to live."""

@@ -208,5 +208,5 @@ class _Module:
 
 def sockets(world: World) -> Iterator[tuple[str, _Module]]:
     """The replacements for the modules `socket` and `select`."""
-    yield "socket", _Module(socket, SocketType=lambda family, kind: Socket(world, family))
+    yield "socket", _Module(socket, SocketType=lambda family, engine_kind: Socket(world, family))
     yield "select", _Module(select, poll=lambda: Poll(world))

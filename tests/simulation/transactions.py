@@ -63,23 +63,23 @@ class Sale:
     """The code of one transaction; ``tx`` is that of its last run."""
 
     name: bytes
-    way: str
+    api: str
     tx: Any = None
 
     @property
     def keys(self) -> list[Any]:
-        fields = [ORDERS, Member(BUYERS, self.name)] if self.way == "fields" else []
+        fields = [ORDERS, Member(BUYERS, self.name)] if self.api == "fields" else []
         return [NUMBER, RECORD, STOCK, OFFER, *fields]
 
     def __call__(self, tx: Transaction) -> View:
-        self.tx, name, way = tx, self.name, self.way
+        self.tx, name, api = tx, self.name, self.api
         number, record, stock = int(tx[NUMBER] or 0), tx[RECORD] or b"", int(tx[STOCK] or 0)
         view = View(record, stock + number)
         if number != record.count(b" "):
             raise Violation(f"{name!r} has read the number {number}, and the record {record[-60:]!r}")
-        if way == "read":
+        if api == "read":
             return view
-        if way == "run":
+        if api == "run":
             tx.run("INCR", NUMBER)
             tx.run("APPEND", RECORD, b" " + name)
             tx.run("INCRBY", STOCK, -1)
@@ -87,17 +87,17 @@ class Sale:
             tx[NUMBER], tx[RECORD], tx[STOCK] = number + 1, record + b" " + name, stock - 1
         if tx[OFFER] is not None:
             tx[OFFER] = name
-        if way == "fields":
+        if api == "fields":
             if tx[Member(BUYERS, name)]:
                 raise Violation(f"{name!r} runs again after it was written")
             tx[Member(BUYERS, name)], tx[ORDERS] = True, int(tx[ORDERS] or 0) + 1
-        elif way == "write to a list":
+        elif api == "write to a list":
             tx[LIST] = name
-        elif way == "fail to run":
+        elif api == "fail to run":
             tx.run("APPEND", LIST, name)
-        elif way == "fail to rehearse":
+        elif api == "fail to rehearse":
             tx.run("INCR", RECORD)
-        if way == "raise" or stock < 1:
+        if api == "raise" or stock < 1:
             raise _Raised(view)
         return view
 
@@ -236,16 +236,16 @@ class Ledger(Scene):
             self.check_outcome(name, False, error)
             if isinstance(error, LockTimeout) and not options:
                 raise Violation(f"{name!r} waits without a limit, and is told: {error}") from error
-            if type(error) is TransactionError and sale.way not in FAILING:
+            if type(error) is TransactionError and sale.api not in FAILING:
                 raise Violation(f"{name!r} has got the error of another sale: {error}") from error
         else:
             if view is None:
                 return
-            if sale.way in FAILING:
+            if sale.api in FAILING:
                 raise Violation(f"{name!r} has returned, and had to be refused")
-            self.check_view(name, before, view, sale.way != "read")
+            self.check_view(name, before, view, sale.api != "read")
             results = [view.record.count(b" ") + 1, len(view.record) + len(name) + 1]
-            if sale.way == "run" and sale.tx.results[:2] != results:
+            if sale.api == "run" and sale.tx.results[:2] != results:
                 raise Violation(f"{name!r} has the results {sale.tx.results}")
 
     async def in_update(self, lock: Lock, sale: Sale, **options: Any) -> View:

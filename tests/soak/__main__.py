@@ -51,9 +51,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     with ExitStack() as stack:
         nodes = stack.enter_context(LocalNodes(5))
         proxies = [stack.enter_context(FaultProxy(node)) for node in nodes]
-        for (face, operation), kind, loop_kind, path in itertools.product(cells(), KINDS, LOOPS, PATHS):
+        for (lock_type, operation), engine_kind, loop_kind, path in itertools.product(
+            cells(), KINDS, LOOPS, PATHS
+        ):
             between = proxies if path == "delayed" else ()
-            cell = Cell(face, operation, kind, loop_kind, nodes, between, options.seed)
+            cell = Cell(lock_type, operation, engine_kind, loop_kind, nodes, between, options.seed)
             if options.only not in str(cell):
                 continue
             if time.monotonic() - started > options.minutes * 60:
@@ -68,9 +70,9 @@ def main(argv: Sequence[str] | None = None) -> int:
                 print(f"WRONG: {cell}: {error!r} {notes}", file=sys.stderr)
             finally:
                 redbolt.close()
-            where = kind, loop_kind, path
+            where = engine_kind, loop_kind, path
             sums[where] = sums.get(where, Figures()) + figures
-            print(row((operation, face, *where), figures), flush=True)
+            print(row((operation, lock_type, *where), figures), flush=True)
     print("", HEAD, RULE, sep="\n")
     for where, figures in sums.items():
         print(row(("all", "all", *where), figures))

@@ -48,26 +48,26 @@ class Actors:
     """Makes actors, and locks for them, on one server.
 
     Args:
-        way: one of `WAYS`.
-        kind: the kind of engine.
+        api: one of `WAYS`.
+        engine_kind: the kind of engine.
         server: where the locks are.
     """
 
-    def __init__(self, way: str, kind: str, server: LocalNode) -> None:
-        self.way, self.kind, self.server = way, kind, server
+    def __init__(self, api: str, engine_kind: str, server: LocalNode) -> None:
+        self.api, self.engine_kind, self.server = api, engine_kind, server
         self._owners = ExitStack()
 
-    def lock(self, face: str, timeout: float | None = 10, name: str = "name", **options: Any) -> Any:
+    def lock(self, lock_type: str, timeout: float | None = 10, name: str = "name", **options: Any) -> Any:
         """A lock of one of the classes that `redbolt` and `redbolt.asyncio` have."""
-        module: Any = redbolt if self.way == "threads" else redbolt.asyncio
-        return getattr(module, face)(
-            self.server.url, name, timeout=timeout, engine=self.kind, node_timeout=2, **options
+        module: Any = redbolt if self.api == "threads" else redbolt.asyncio
+        return getattr(module, lock_type)(
+            self.server.url, name, timeout=timeout, engine=self.engine_kind, node_timeout=2, **options
         )
 
-    def latch(self, face: str = "CountDownLatch") -> Any:
+    def latch(self, lock_type: str = "CountDownLatch") -> Any:
         """A latch, or a plain semaphore: these have no lease."""
-        module: Any = redbolt if self.way == "threads" else redbolt.asyncio
-        return getattr(module, face)(self.server.url, "name", engine=self.kind, node_timeout=2)
+        module: Any = redbolt if self.api == "threads" else redbolt.asyncio
+        return getattr(module, lock_type)(self.server.url, "name", engine=self.engine_kind, node_timeout=2)
 
     def ask(self, *argv: str | bytes | int) -> Any:
         """The server's reply to a command."""
@@ -75,7 +75,7 @@ class Actors:
 
     def new(self) -> Actor:
         """A new thread or task."""
-        return Actor(self._owners.enter_context(ThreadOwner() if self.way == "threads" else TaskOwner()))
+        return Actor(self._owners.enter_context(ThreadOwner() if self.api == "threads" else TaskOwner()))
 
     def free(self) -> None:
         """Wait until the server has no key any more."""

@@ -22,26 +22,26 @@ LIMIT = 2.0 * SLACK
 
 
 @contextmanager
-def making(way: str, kind: str) -> Iterator[Make]:
+def making(api: str, engine_kind: str) -> Iterator[Make]:
     """Yield a function that makes locks for one of the `WAYS` on one kind of engine.
 
     Every user of a lock object shares its lease, except for a `ReentrantLock`.
     """
-    desk = LoopThread() if way == "tasks" else None
+    desk = LoopThread() if api == "tasks" else None
     faces: Any = redbolt if desk is None else redbolt.asyncio
 
     def make(
         where: str | Sequence[str],
         name: str = "name",
         timeout: float | None = 30,
-        face: str | None = None,
+        lock_type: str | None = None,
         **options: Any,
     ) -> Any:
-        face = face or ("Lock" if isinstance(where, str) else "RedLock")
-        if face != "ReentrantLock":
+        lock_type = lock_type or ("Lock" if isinstance(where, str) else "RedLock")
+        if lock_type != "ReentrantLock":
             options["thread_local"] = False
-        made = getattr(faces, face)(
-            where, name, timeout, **{"engine": kind, "node_timeout": LIMIT, **options}
+        made = getattr(faces, lock_type)(
+            where, name, timeout, **{"engine": engine_kind, "node_timeout": LIMIT, **options}
         )
         return made if desk is None else LoopThreadLock(desk, made)
 

@@ -27,7 +27,7 @@ from redbolt.asyncio import Lock, Locker, RedLock, ReentrantLock
 from tests.support.clients import SLACK, HasAddress, raw
 from tests.support.event_loops import new_loop, soon
 from tests.support.proxy import FaultProxy
-from tests.support.waiting import FACES, OWNER, Stranger
+from tests.support.waiting import LOCK_TYPES, OWNER, Stranger
 
 __all__ = ["OPERATIONS", "PATHS", "WAYS", "Cell", "Figures", "cells"]
 
@@ -507,7 +507,7 @@ async def release_to_waiter(trial: Trial) -> None:
     deaf = {"waiting": "polling", "sleep": 60.0} if draw.random() < 0.3 else {}  # no notifications
     for place in range(1, draw.randint(2, 3)):
         await trial.waiter(place, **deaf)
-    if trial.cell.face == "RedLock" and not deaf and draw.random() < 0.3:
+    if trial.cell.lock_type == "RedLock" and not deaf and draw.random() < 0.3:
         trial.cell.forget(trial.name)
     outcome = await trial.struck(lock.release)
     if not outcome.done:
@@ -783,7 +783,7 @@ _ENDLESS: Final = (
 
 def cells() -> list[tuple[str, str]]:
     """All pairs of a kind of lock and an operation."""
-    return [(face, operation) for face, several in OPERATIONS.items() for operation in several]
+    return [(lock_type, operation) for lock_type, several in OPERATIONS.items() for operation in several]
 
 
 # ---- a cell ----
@@ -820,29 +820,29 @@ class Cell:
 
     Args:
         face, operation: a pair from `cells`.
-        kind: the kind of engine.
+        engine_kind: the kind of engine.
         loop_kind: the kind of event loop.
-        servers: real servers; the lock uses as many of them as `FACES` says.
+        servers: real servers; the lock uses as many of them as `LOCK_TYPES` says.
         proxies: proxies in front of the servers; default none, so the path is direct.
         seed: the seed of the random numbers.
     """
 
     def __init__(
         self,
-        face: str,
+        lock_type: str,
         operation: str,
-        kind: str,
+        engine_kind: str,
         loop_kind: str,
         servers: Iterable[HasAddress],
         proxies: Sequence[FaultProxy] = (),
         seed: int | None = None,
     ) -> None:
-        self.face = face
+        self.lock_type = lock_type
         self.operation = operation
-        self.kind = kind
+        self.engine_kind = engine_kind
         self.loop_kind = loop_kind
-        self.servers = list(servers)[: FACES[face]]
-        self.proxies = list(proxies)[: FACES[face]]
+        self.servers = list(servers)[: LOCK_TYPES[lock_type]]
+        self.proxies = list(proxies)[: LOCK_TYPES[lock_type]]
         self.urls = [at.url for at in self.proxies or self.servers]
         self.path = "delayed" if proxies else "direct"
         self.ways = [
@@ -862,18 +862,21 @@ class Cell:
         self._stranger: Stranger
 
     def __str__(self) -> str:
-        return f"{self.operation}, {self.face}, {self.kind}, {self.loop_kind}, {self.path}, seed {self.seed}"
+        return (
+            f"{self.operation}, {self.lock_type}, {self.engine_kind}, {self.loop_kind}, {self.path},"
+            f" seed {self.seed}"
+        )
 
     # ---- the library's side ----
 
     def lock(self, name: str, **options: Any) -> AnyLock:
-        options = {"node_timeout": LIMIT, "engine": self.kind, **options}
-        if self.face == "RedLock":
+        options = {"node_timeout": LIMIT, "engine": self.engine_kind, **options}
+        if self.lock_type == "RedLock":
             return RedLock(self.urls, name, **options)
-        return (Lock if self.face == "Lock" else ReentrantLock)(self.urls[0], name, **options)
+        return (Lock if self.lock_type == "Lock" else ReentrantLock)(self.urls[0], name, **options)
 
     def locker(self) -> Locker:
-        return Locker(self.urls, node_timeout=LIMIT, engine=self.kind)
+        return Locker(self.urls, node_timeout=LIMIT, engine=self.engine_kind)
 
     def is_no_longer(self, lock: AnyLock) -> None:
         """Check that the lease ends no later than the key on a quorum of servers."""
@@ -891,14 +894,14 @@ class Cell:
             The servers on which that client does not hold the lock.
         """
         argv = ["SET", name, OWNER, "NX", "PX", 600_000]
-        if self.face == "ReentrantLock":
+        if self.lock_type == "ReentrantLock":
             self._stranger.ask(["HSETNX", name, OWNER, 1])
             return self._others(name)
         self._stranger.ask(argv)
         return self._others(name)
 
     def free(self, name: str) -> None:
-        if self.face == "ReentrantLock":
+        if self.lock_type == "ReentrantLock":
             channel = f"redisson_lock__channel:{{{name}}}"
             self._stranger.ask(["MULTI"], ["DEL", name], ["PUBLISH", channel, 0], ["EXEC"])
         else:
@@ -910,11 +913,11 @@ class Cell:
 
     def look(self, name: str) -> list[bytes]:
         """The value of a key on each server."""
-        return self._stranger.ask(["HGETALL" if self.face == "ReentrantLock" else "GET", name])
+        return self._stranger.ask(["HGETALL" if self.lock_type == "ReentrantLock" else "GET", name])
 
     def _others(self, name: str) -> list[str]:
         found = zip(self.servers, self.look(name), strict=True)
-        whole = b"*2" if self.face == "ReentrantLock" else b"$"
+        whole = b"*2" if self.lock_type == "ReentrantLock" else b"$"
         return [at.url for at, value in found if OWNER.encode() not in value or not value.startswith(whole)]
 
     # ---- random moments ----
@@ -1001,7 +1004,7 @@ class Cell:
 
     async def _together(self, numbers: range) -> None:
         trials = [Trial(self, number, self.random.randrange(1 << 32)) for number in numbers]
-        perform = OPERATIONS[self.face][self.operation]
+        perform = OPERATIONS[self.lock_type][self.operation]
         together = asyncio.gather(*map(perform, trials), return_exceptions=True)
         try:
             results = await asyncio.wait_for(together, 10 * BOUND)
@@ -1074,7 +1077,7 @@ class _Bystanders:
         while not self._over:
             assert await taken.locked() is True
             assert await free.locked() is False
-            if cell.face != "ReentrantLock":
+            if cell.lock_type != "ReentrantLock":
                 assert await locker.release(self.NAMES[0], "no token of its holder") is False
             count += 1
             await asyncio.sleep(0.001)

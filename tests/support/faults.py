@@ -1,6 +1,6 @@
 """Faults of a server or its connection, with one interface: a test starts a fault, checks, and ends it.
 
-with Field(nodes, of=5, bad=2, fault="paused", kind="native") as field:
+with Field(nodes, of=5, bad=2, fault="paused", engine_kind="native") as field:
     lock = field.lock("name", timeout=10)
     field.strike()
     ...
@@ -266,7 +266,7 @@ class Field:
         of: the number of nodes of a lock: one for a `Lock`, more for a `RedLock`.
         bad: the number of nodes that fail.
         fault: a name from `FAULTS`.
-        kind: the kind of engine.
+        engine_kind: the kind of engine.
         tasks: whether the locks are from `redbolt.asyncio`.
     """
 
@@ -276,10 +276,10 @@ class Field:
         of: int,
         bad: int,
         fault: str,
-        kind: str,
+        engine_kind: str,
         tasks: bool = False,
     ) -> None:
-        self.of, self.fault, self.kind = of, fault, kind
+        self.of, self.fault, self.engine_kind = of, fault, engine_kind
         self._stack = ExitStack()
         self._desk = LoopThread() if tasks else None
         if self._desk is not None:
@@ -299,7 +299,7 @@ class Field:
     def lock(self, name: str, timeout: float = 10.0, **options: Any) -> Any:
         """A lock on these nodes, with the time limit `T` per node."""
         options.setdefault("node_timeout", T)
-        options.setdefault("engine", self.kind)
+        options.setdefault("engine", self.engine_kind)
         options.setdefault("blocking", False)
         faces: Any = redbolt
         if self._desk is not None:

@@ -10,7 +10,7 @@ from redbolt.lease import Lease
 
 from .clients import SLACK, eventually, raw
 from .waiters import AnyLock
-from .waiting import NAME, Place
+from .waiting import NAME, Deployment
 
 __all__ = [
     "LIMIT",
@@ -29,10 +29,10 @@ LIMIT = 2.0 * SLACK
 """Time limit per node in seconds, for tests in which a slow machine must not matter."""
 
 
-def renewed(place: Place, timeout: float | None = None, **options: Any) -> AnyLock:
+def renewed(deployment: Deployment, timeout: float | None = None, **options: Any) -> AnyLock:
     """A lock whose lease is renewed; the default lease is 30 seconds."""
     options = {"renew": True, "node_timeout": LIMIT, **options}
-    return place.lock(timeout=timeout, **options)  # type: ignore[arg-type]
+    return deployment.lock(timeout=timeout, **options)  # type: ignore[arg-type]
 
 
 def lease_of(lock: AnyLock) -> Lease:
@@ -56,21 +56,21 @@ def once_more(lock: AnyLock | Lease, then: int) -> None:
     eventually(lambda: not renewal.busy)
 
 
-def age(place: Place, name: str = NAME, ttl_ms: int = 12_000) -> None:
+def age(deployment: Deployment, name: str = NAME, ttl_ms: int = 12_000) -> None:
     """Shorten the TTL of the keys to match the library's moved clock; the servers' clock cannot be moved."""
-    found = [raw(server, "PEXPIRE", name, ttl_ms) for server in place.servers]
+    found = [raw(server, "PEXPIRE", name, ttl_ms) for server in deployment.servers]
     assert sum(found) > len(found) // 2
 
 
-def lives(place: Place, name: str = NAME) -> list[int]:
-    return [raw(server, "PTTL", name) for server in place.servers]
+def lives(deployment: Deployment, name: str = NAME) -> list[int]:
+    return [raw(server, "PTTL", name) for server in deployment.servers]
 
 
-def is_young(place: Place, name: str = NAME, lease: float = 30) -> bool:
+def is_young(deployment: Deployment, name: str = NAME, lease: float = 30) -> bool:
     """Check that the key has its full TTL again on a quorum. A node to which the agent is still connecting
     may miss a renewal.
     """
-    found = sorted(lives(place, name))
+    found = sorted(lives(deployment, name))
     assert found[-1] <= lease * 1000
     assert found[len(found) // 2] > (lease - 1 * SLACK) * 1000, found
     return True
@@ -81,8 +81,8 @@ class Witness:
     that must not be renewed.
     """
 
-    def __init__(self, place: Place, timeout: float | None = None) -> None:
-        self.lock = renewed(place, timeout, name="witness")
+    def __init__(self, deployment: Deployment, timeout: float | None = None) -> None:
+        self.lock = renewed(deployment, timeout, name="witness")
         self._seen = 0
         assert self.lock.acquire()
 
@@ -96,12 +96,12 @@ class Witness:
 
 
 @contextmanager
-def witnesses(place: Place) -> Iterator[Callable[..., Witness]]:
+def witnesses(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
     """Yield a function ``make(timeout)`` that makes a `Witness`; release them all after the block."""
     made: list[Witness] = []
 
     def make(timeout: float | None = None) -> Witness:
-        made.append(Witness(place, timeout))
+        made.append(Witness(deployment, timeout))
         return made[-1]
 
     yield make

@@ -32,28 +32,28 @@ class Rival(Actor):
 class Rivals(ExitStack):
     """Makes them. ``server`` has the queue; ``url`` is what the locks get."""
 
-    def __init__(self, way, kind, nodes):
+    def __init__(self, api, engine_kind, nodes):
         super().__init__()
-        self.way, self.kind, self.face, self.name = way, kind, "Lock", "name"
+        self.api, self.engine_kind, self.lock_type, self.name = api, engine_kind, "Lock", "name"
         self.nodes = sorted(nodes, key=lambda node: redbolt.Node.from_url(node.url).address)[:3]
         self.server, self.url = self.nodes[0], self.nodes[0].url
         self._count = 0
 
     def new(self, url=None, **options):
-        owner = self.enter_context(ThreadOwner() if self.way == "threads" else TaskOwner())
+        owner = self.enter_context(ThreadOwner() if self.api == "threads" else TaskOwner())
         self._count += 1
         query = f"?client_name=rival{self._count}"
         rival = Rival(owner)
         rival.api, rival.url = owner.locks, (url or self.url) + query
-        where = [node.url + query for node in self.nodes] if self.face == "RedLock" else rival.url
-        if self.face == "PlainSemaphore":
+        where = [node.url + query for node in self.nodes] if self.lock_type == "RedLock" else rival.url
+        if self.lock_type == "PlainSemaphore":
             redbolt.PlainSemaphore(self.url, self.name).set_permits(1)
         else:
             options.setdefault("blocking_timeout", 2 * LIMIT)
-        if self.face == "Semaphore":
+        if self.lock_type == "Semaphore":
             options.setdefault("permits", 1)
-        make = getattr(rival.api, self.face)
-        rival.lock = make(where, self.name, engine=self.kind, node_timeout=2, **options)
+        make = getattr(rival.api, self.lock_type)
+        rival.lock = make(where, self.name, engine=self.engine_kind, node_timeout=2, **options)
         return rival
 
     def ask(self, *command):
@@ -82,7 +82,7 @@ class Rivals(ExitStack):
         self.listed(1)
         before.release()
         rival.holds()
-        self.listed(0 if "Semaphore" in self.face else 1)
+        self.listed(0 if "Semaphore" in self.lock_type else 1)
         return rival
 
     def serve(self, *line):
@@ -96,7 +96,7 @@ class Rivals(ExitStack):
     def transaction(self, rival, key="{name}stock"):
         """Let it begin a transaction. ``rival.commit()`` ends that."""
         block = rival.do(lambda: [rival.lock.transaction(key)])[0]
-        enter, leave = ("__enter__", "__exit__") if self.way == "threads" else ("__aenter__", "__aexit__")
+        enter, leave = ("__enter__", "__exit__") if self.api == "threads" else ("__aenter__", "__aexit__")
         rival.got = rival.start(getattr(block, enter))
         rival.commit = lambda: rival.do(lambda: getattr(block, leave)(None, None, None))
         return rival

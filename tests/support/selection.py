@@ -41,7 +41,7 @@ def _quick_cases(items: list[pytest.Function]) -> set[pytest.Function]:
     candidates = defaultdict(list)
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
-        engine = item.callspec.params.get("kind") if hasattr(item, "callspec") else None
+        engine = item.callspec.params.get("engine_kind") if hasattr(item, "callspec") else None
         if "every_case" in markers:
             chosen.add(item)
         elif not markers.isdisjoint(LEFT_OUT):

@@ -20,7 +20,7 @@ from redbolt.local import LocalNode
 from .clients import SLACK, HasAddress, raw
 from .event_loops import run, soon
 from .proxy import Direction, FaultProxy
-from .waiting import FACES, NAME, Place
+from .waiting import LOCK_TYPES, NAME, Deployment
 
 __all__ = [
     "AnyLock", "AnyThreadLock", "Cut", "Hand", "Tasks", "connections", "in_tasks", "lease_of", "otherwise",
@@ -53,19 +53,19 @@ def in_tasks(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., No
     return call
 
 
-class Tasks(Place):
-    """A `Place` that makes locks for tasks, and locks for threads with `thread_lock`."""
+class Tasks(Deployment):
+    """A `Deployment` that makes locks for tasks, and locks for threads with `thread_lock`."""
 
     def __enter__(self) -> Self:
         return self
 
     def lock(self, name: str = NAME, timeout: float | None = 10, **options: Any) -> AnyLock:  # type: ignore[override]
         """A lock for tasks. It polls so rarely that a waiter gets the lock only after a notification."""
-        options = {"sleep": 60.0, "engine": self.kind, "node_timeout": LIMIT, **options}
-        if self.face == "RedLock":
+        options = {"sleep": 60.0, "engine": self.engine_kind, "node_timeout": LIMIT, **options}
+        if self.lock_type == "RedLock":
             return RedLock(self.urls, name, timeout, **options)
-        face = Lock if self.face == "Lock" else ReentrantLock
-        return face(self.urls[0], name, timeout, **options)
+        lock_type = Lock if self.lock_type == "Lock" else ReentrantLock
+        return lock_type(self.urls[0], name, timeout, **options)
 
     def thread_lock(self, name: str = NAME, timeout: float | None = 10, **options: Any) -> AnyThreadLock:
         """The same lock for threads."""
@@ -79,10 +79,12 @@ class Tasks(Place):
 class Cut(Tasks):
     """A place whose servers can become unreachable."""
 
-    def __init__(self, face: str, kind: str, servers: Sequence[LocalNode]) -> None:
+    def __init__(self, lock_type: str, engine_kind: str, servers: Sequence[LocalNode]) -> None:
         self._stack = ExitStack()
-        self.proxies = [self._stack.enter_context(FaultProxy(one)) for one in list(servers)[: FACES[face]]]
-        super().__init__(face, kind, servers, [proxy.url for proxy in self.proxies])
+        self.proxies = [
+            self._stack.enter_context(FaultProxy(one)) for one in list(servers)[: LOCK_TYPES[lock_type]]
+        ]
+        super().__init__(lock_type, engine_kind, servers, [proxy.url for proxy in self.proxies])
 
     def __exit__(self, *error: object) -> None:
         super().__exit__()

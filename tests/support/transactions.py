@@ -17,10 +17,10 @@ from .clients import SLACK, HasAddress, eventually, raw
 from .event_loops import run
 from .requests import InBackground
 
-__all__ = ["FACES", "LIMIT", "NAME", "WAYS", "Data", "Queued", "commit_by_hand", "free", "in_both"]
+__all__ = ["LIMIT", "LOCK_TYPES", "NAME", "WAYS", "Data", "Queued", "commit_by_hand", "free", "in_both"]
 
 WAYS = ("threads", "tasks")
-FACES = ("Lock", "ReentrantLock")
+LOCK_TYPES = ("Lock", "ReentrantLock")
 NAME = "the lock"
 LIMIT = 2.0 * SLACK
 """Time limit per node in seconds, for tests in which a slow machine must not matter."""
@@ -50,10 +50,10 @@ class Data:
     """A server with data, and the locks that guard it.
 
     Args:
-        way: one of `WAYS`.
-        kind: the kind of engine.
+        api: one of `WAYS`.
+        engine_kind: the kind of engine.
         server: the server.
-        face: the class of the locks; one of `FACES`.
+        lock_type: the class of the locks; one of `LOCK_TYPES`.
         url: the URL that the library uses; default: that of the server.
 
     Attributes:
@@ -61,18 +61,18 @@ class Data:
     """
 
     def __init__(
-        self, way: str, kind: str, server: LocalNode, face: str = "Lock", url: str | None = None
+        self, api: str, engine_kind: str, server: LocalNode, lock_type: str = "Lock", url: str | None = None
     ) -> None:
-        self.way, self.kind, self.server, self.face = way, kind, server, face
+        self.api, self.engine_kind, self.server, self.lock_type = api, engine_kind, server, lock_type
         self.url = url or server.url
         self.limit = LIMIT
 
     def lock(self, name: str = NAME, timeout: float | None = 30, **options: Any) -> Any:
         """Make a lock; each call makes another object."""
-        module: Any = redbolt if self.way == "threads" else redbolt.asyncio
-        options = {"engine": self.kind, "node_timeout": self.limit, **options}
+        module: Any = redbolt if self.api == "threads" else redbolt.asyncio
+        options = {"engine": self.engine_kind, "node_timeout": self.limit, **options}
         url = options.pop("url", self.url)
-        return getattr(module, self.face)(url, name, timeout, **options)
+        return getattr(module, self.lock_type)(url, name, timeout, **options)
 
     def block(self, *keys: Any, lock: Any = None, **options: Any) -> Block:
         """A transaction, for ``async with``."""
@@ -99,7 +99,7 @@ def in_both(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
 
     @functools.wraps(test)
     def call(**arguments: Any) -> None:
-        if arguments["data"].way == "threads":
+        if arguments["data"].api == "threads":
             steps = test(**arguments)
             try:
                 steps.send(None)
@@ -126,8 +126,8 @@ class Queued:
 
     def __init__(self, data: Data) -> None:
         self.data = data
-        self._desk = LoopThread() if data.way == "tasks" else None
-        self._threads = Data("threads", data.kind, data.server, data.face, data.url)
+        self._desk = LoopThread() if data.api == "tasks" else None
+        self._threads = Data("threads", data.engine_kind, data.server, data.lock_type, data.url)
         self._threads.limit = data.limit
         self._first = self._threads.lock()
 

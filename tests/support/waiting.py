@@ -17,12 +17,12 @@ from .scripted import Peer, ScriptedNode
 from .steps import Argv, Step, handshake, hang_up, unknown_command
 
 __all__ = [
-    "FACES",
     "LIMITS",
+    "LOCK_TYPES",
     "NAME",
+    "Deployment",
     "Limited",
     "Outcome",
-    "Place",
     "Stranger",
     "calls",
     "let_go",
@@ -32,7 +32,7 @@ __all__ = [
 
 NAME = "name"
 FOREIGN = "somebody else's"
-FACES = {"Lock": 1, "RedLock": 5, "ReentrantLock": 1}
+LOCK_TYPES = {"Lock": 1, "RedLock": 5, "ReentrantLock": 1}
 """Each kind of lock, and its number of servers in the tests."""
 OWNER = "8743c9c0-0795-4907-87fd-6c719a6b4586:1"
 
@@ -125,28 +125,32 @@ def settled(count: Callable[[], int]) -> int:
     return last
 
 
-class Place:
+class Deployment:
     """The servers of one kind of lock, for one kind of engine, and another client that can hold the lock.
 
     Args:
-        face: the kind of lock, from `FACES`.
-        kind: the kind of engine.
-        servers: real servers; the lock uses as many of them as `FACES` says.
+        lock_type: the kind of lock, from `LOCK_TYPES`.
+        engine_kind: the kind of engine.
+        servers: real servers; the lock uses as many of them as `LOCK_TYPES` says.
         urls: the URLs that the library uses; default: those of the servers.
     """
 
     def __init__(
-        self, face: str, kind: str, servers: Sequence[HasAddress], urls: Sequence[str] | None = None
+        self,
+        lock_type: str,
+        engine_kind: str,
+        servers: Sequence[HasAddress],
+        urls: Sequence[str] | None = None,
     ) -> None:
-        self.face, self.kind = face, kind
-        self.servers = list(servers)[: FACES[face]]
+        self.lock_type, self.engine_kind = lock_type, engine_kind
+        self.servers = list(servers)[: LOCK_TYPES[lock_type]]
         self.urls = [server.url for server in self.servers] if urls is None else list(urls)
         self.stranger = Stranger(self.servers)
         self.stranger.ask(["CONFIG", "RESETSTAT"])
         self.writes = 0
         """The number of times that the other client has acquired or renewed the lock."""
 
-    def __enter__(self) -> Place:
+    def __enter__(self) -> Deployment:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -161,12 +165,12 @@ class Place:
 
     def lock(self, name: str = NAME, timeout: float = 10, **options: Any) -> Lock | ReentrantLock:
         """A lock. It polls so rarely that a waiter gets the lock only after a notification."""
-        options = {"sleep": 60.0, "engine": self.kind, **options}
-        if self.face == "RedLock":
+        options = {"sleep": 60.0, "engine": self.engine_kind, **options}
+        if self.lock_type == "RedLock":
             options.setdefault("node_timeout", PATIENT)
             return RedLock(self.urls, name, timeout, **options)
-        face = Lock if self.face == "Lock" else ReentrantLock
-        return face(self.urls[0], name, timeout, **options)
+        lock_type = Lock if self.lock_type == "Lock" else ReentrantLock
+        return lock_type(self.urls[0], name, timeout, **options)
 
     def looks(self) -> int:
         """The number of TTL queries on the server that has received most of them."""
@@ -186,7 +190,7 @@ class Place:
         """Acquire the lock in one step, even if it is held."""
         life = () if ttl_ms is None else ("PX", ttl_ms)
         self.writes += 1
-        if self.face != "ReentrantLock":
+        if self.lock_type != "ReentrantLock":
             self.stranger.ask(["SET", name, token, *life])
             return
         expire = [] if ttl_ms is None else [["PEXPIRE", name, ttl_ms]]
@@ -201,7 +205,7 @@ class Place:
     def free(self, name: str = NAME, publish: bool = True) -> float:
         """Release the lock as a client of another library would; returns the time before that."""
         started = time.monotonic()
-        if self.face == "ReentrantLock" and publish:
+        if self.lock_type == "ReentrantLock" and publish:
             channel = f"redisson_lock__channel:{{{name}}}"
             self.stranger.ask(["MULTI"], ["DEL", name], ["PUBLISH", channel, 0], ["EXEC"])
         else:

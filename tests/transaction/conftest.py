@@ -7,27 +7,27 @@ from collections.abc import Iterator
 import pytest
 
 from redbolt.local import LocalNode
-from tests.support.transactions import FACES, WAYS, Data, Queued
+from tests.support.transactions import LOCK_TYPES, WAYS, Data, Queued
 
 
 @pytest.fixture(params=WAYS)
-def way(request: pytest.FixtureRequest) -> str:
+def api(request: pytest.FixtureRequest) -> str:
     """Threads and tasks in turn."""
     name: str = request.param
     return name
 
 
-@pytest.fixture(params=FACES)
-def face(request: pytest.FixtureRequest) -> str:
+@pytest.fixture(params=LOCK_TYPES)
+def lock_type(request: pytest.FixtureRequest) -> str:
     """Each class of locks with transactions in turn."""
     name: str = request.param
     return name
 
 
 @pytest.fixture
-def data(way: str, kind: str, face: str, valkey: LocalNode) -> Data:
+def data(api: str, engine_kind: str, lock_type: str, valkey: LocalNode) -> Data:
     """An empty server, for each kind of caller, engine and lock in turn."""
-    return Data(way, kind, valkey, face)
+    return Data(api, engine_kind, valkey, lock_type)
 
 
 @pytest.fixture

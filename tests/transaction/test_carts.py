@@ -17,7 +17,7 @@ CART = ("chair", "table", "lamp", "coupon")
 
 
 def multi(data, *locks):
-    return (redbolt if data.way == "threads" else redbolt.asyncio).MultiLock(*locks)
+    return (redbolt if data.api == "threads" else redbolt.asyncio).MultiLock(*locks)
 
 
 @pytest.fixture(params=["with", "update"])
@@ -71,7 +71,7 @@ def test_carts_that_overlap(data, check_out):
     async def in_tasks():
         await asyncio.gather(*map(customer, range(6)))
 
-    if data.way == "tasks":
+    if data.api == "tasks":
         asyncio.run(in_tasks())
     else:
         for one in [InBackground(lambda number=number: asyncio.run(customer(number))) for number in range(6)]:
@@ -89,7 +89,7 @@ async def test_not_inside_a_block_of_a_member(data):
 
 
 def test_several_servers_are_refused(data, valkeys):
-    module = redbolt if data.way == "threads" else redbolt.asyncio
+    module = redbolt if data.api == "threads" else redbolt.asyncio
     for other, error, text in [
         (data.lock("other", url=valkeys[1].url), ValueError, "on one server"),
         (module.FairLock(data.url, "other"), TypeError, "FairLock has no transactions"),
@@ -102,9 +102,9 @@ def test_several_servers_are_refused(data, valkeys):
 
 
 @pytest.mark.slow
-def test_in_a_cluster_all_are_in_one_slot(kind):
+def test_in_a_cluster_all_are_in_one_slot(engine_kind):
     with LocalCluster(replicas=0) as cluster:
-        servers = redbolt.connect(cluster.url, engine=kind)
+        servers = redbolt.connect(cluster.url, engine=engine_kind)
         with pytest.raises(ValueError, match="in one slot"):
             servers.multi_lock("{a}:1", "{b}:2").transaction()
         with servers.multi_lock("{a}:1", "{a}:2").transaction() as tx:

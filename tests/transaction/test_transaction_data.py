@@ -39,7 +39,7 @@ async def test_it_takes_two_round_trips(data: Data) -> None:
         data.ask("CONFIG", "RESETSTAT")
         async with data.block("key", lock=lock) as tx:
             tx["key"] = int(tx["key"] or -1) + 1
-    assert calls(data.server, "EVALSHA") == (1 if data.face == "Lock" else 2)
+    assert calls(data.server, "EVALSHA") == (1 if data.lock_type == "Lock" else 2)
     assert calls(data.server, "EVAL", "DELIFEQ", "TYPE") == 0
     assert data.ask("GET", "key") == b"2"
 
@@ -232,12 +232,12 @@ async def test_the_lock_can_be_extended_inside(data: Data) -> None:
         assert lock.lease is not None
         assert lock.lease.left() > 20
         extended = lock.extend(100)
-        if data.way == "tasks":
+        if data.api == "tasks":
             await extended
         assert lock.left() > 100
         with pytest.raises(LockError, match="its transaction does that at its end"):
             released = lock.release()
-            if data.way == "tasks":
+            if data.api == "tasks":
                 await released
         tx["key"] = 1
     assert not lock.held
@@ -245,16 +245,16 @@ async def test_the_lock_can_be_extended_inside(data: Data) -> None:
     assert data.is_free()
 
 
-def test_a_redlock_has_none(kind: str, valkeys: LocalNodes) -> None:
-    lock = redbolt.RedLock([node.url for node in valkeys], "name", 10, engine=kind)
+def test_a_redlock_has_none(engine_kind: str, valkeys: LocalNodes) -> None:
+    lock = redbolt.RedLock([node.url for node in valkeys], "name", 10, engine=engine_kind)
     with pytest.raises(TypeError, match="has no transactions: the data is on one of its independent servers"):
         lock.transaction("key")
 
 
-def test_other_kinds_of_servers(kind: str, node: LocalNode) -> None:
-    data = Data("threads", kind, node)
-    for face in ("Lock", "ReentrantLock"):
-        data.face = face
+def test_other_kinds_of_servers(engine_kind: str, node: LocalNode) -> None:
+    data = Data("threads", engine_kind, node)
+    for lock_type in ("Lock", "ReentrantLock"):
+        data.lock_type = lock_type
         raw(node, "FLUSHALL")
         for number in range(2):
             with data.lock().transaction("key") as tx:
@@ -269,7 +269,7 @@ def test_other_kinds_of_servers(kind: str, node: LocalNode) -> None:
 
 @in_both
 async def test_a_reentrant_lock_can_be_acquired_again_inside(data: Data) -> None:
-    if data.face == "Lock":
+    if data.lock_type == "Lock":
         pytest.skip("a Lock is not reentrant")
     lock = data.lock()
     async with data.block("key", lock=lock) as tx:
@@ -282,7 +282,7 @@ async def test_a_reentrant_lock_can_be_acquired_again_inside(data: Data) -> None
 
 @in_both
 async def test_a_fence_comes_with_the_data(data: Data) -> None:
-    if data.face != "Lock":
+    if data.lock_type != "Lock":
         pytest.skip("only a Lock has a fence")
     lock, seen = data.lock(fence=True), []
     for number in range(3):

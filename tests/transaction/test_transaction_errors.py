@@ -207,7 +207,7 @@ async def test_replies_that_are_too_long(data: Data) -> None:
 
 @in_both
 async def test_a_fence_that_the_server_cannot_count(data: Data) -> None:
-    if data.face != "Lock":
+    if data.lock_type != "Lock":
         pytest.skip("only a Lock has a fence")
     data.ask("RPUSH", f"redbolt_fence:{{{NAME}}}", 1)
     lock = data.lock(fence=True)
@@ -271,7 +271,7 @@ RIGHTS: dict[str, tuple[list[str], str]] = {
 
 
 @pytest.mark.parametrize("rights", RIGHTS)
-def test_missing_rights(way: str, kind: str, face: str, valkey: LocalNode, rights: str) -> None:
+def test_missing_rights(api: str, engine_kind: str, lock_type: str, valkey: LocalNode, rights: str) -> None:
     rules, text = RIGHTS[rights]
 
     @in_both
@@ -295,6 +295,6 @@ def test_missing_rights(way: str, kind: str, face: str, valkey: LocalNode, right
     raw(valkey, "ACL", "SETUSER", "weak", "reset", "on", ">secret", *rules)
     try:
         url = valkey.url.replace("redis://", "redis://weak:secret@")
-        use(data=Data(way, kind, valkey, face, url))
+        use(data=Data(api, engine_kind, valkey, lock_type, url))
     finally:
         raw(valkey, "ACL", "DELUSER", "weak")

@@ -80,7 +80,7 @@ async def test_a_lost_reply_to_the_acquire(data: Data, proxy: FaultProxy) -> Non
     async with data.block("key", lock=lock) as tx:
         tx["key"] = "x"
     for then in ("reset", "silence"):
-        proxy.drop_reply("SET" if data.face == "Lock" else "EVALSHA", then)  # type: ignore[arg-type]
+        proxy.drop_reply("SET" if data.lock_type == "Lock" else "EVALSHA", then)  # type: ignore[arg-type]
         async with data.block("key", lock=lock) as tx:
             tx["key"] = then
         assert data.ask("GET", "key") == then.encode()

@@ -18,7 +18,7 @@ import pytest
 import redbolt
 from redbolt.local import LocalNode
 from redbolt.monitoring import Event, observe
-from tests.lock.test_interrupts import Interrupt, Place, interrupted
+from tests.lock.test_interrupts import Instruction, Interrupt, interrupted
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
 from tests.support.transactions import Data, free
@@ -50,12 +50,12 @@ def options(request: pytest.FixtureRequest, valkey: LocalNode) -> Iterator[dict[
 
 
 @pytest.fixture
-def threads(kind: str, face: str, valkey: LocalNode) -> Data:
+def threads(engine_kind: str, lock_type: str, valkey: LocalNode) -> Data:
     """An empty server, for threads and each kind of lock."""
-    return Data("threads", kind, valkey, face)
+    return Data("threads", engine_kind, valkey, lock_type)
 
 
-def places(call: Callable[[], object], most: int = 40) -> list[Place]:
+def places(call: Callable[[], object], most: int = 40) -> list[Instruction]:
     """The places outside of the pure engine that a call reaches, and some inside. An interrupt before the
     first instruction of ``__exit__`` is left out: the block then keeps the lock until its lease ends, as that
     of a plain lock.
@@ -69,7 +69,7 @@ def places(call: Callable[[], object], most: int = 40) -> list[Place]:
     return some_of(outside) + inside[:: max(1, len(inside) // most)]
 
 
-def some_of(places: list[Place]) -> list[Place]:
+def some_of(places: list[Instruction]) -> list[Instruction]:
     """At most `MOST` random places, since each takes some milliseconds, and the last ones, which follow the
     commit.
     """
@@ -77,7 +77,7 @@ def some_of(places: list[Place]) -> list[Place]:
     return random.sample(others, min(MOST, len(others))) + places[-LAST:]
 
 
-def first(place: Place) -> bool:
+def first(place: Instruction) -> bool:
     """Whether it is the beginning of ``__exit__``."""
     code, offset, _ = place
     return code.co_name == "__exit__" and offset < 4
@@ -148,8 +148,8 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
             over.set()
         return others
 
-    def all_places(name: str) -> list[Place]:
-        seen: list[Place] = []
+    def all_places(name: str) -> list[Instruction]:
+        seen: list[Instruction] = []
 
         def traced(use: Callable[[], None]) -> None:
             seen.extend(places_once(use))
@@ -158,7 +158,7 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
             other.result()
         return seen
 
-    def places_once(use: Callable[[], None]) -> list[Place]:
+    def places_once(use: Callable[[], None]) -> list[Instruction]:
         with Interrupt() as nowhere:
             use()
         return [place for place in nowhere.seen if "_pure" not in place[0].co_filename and not first(place)]
@@ -169,7 +169,7 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
         name = f"name {number}"
         stopped = False
 
-        def strike(use: Callable[[], None], at: Place = at) -> None:
+        def strike(use: Callable[[], None], at: Instruction = at) -> None:
             nonlocal stopped
             stopped = interrupted(at, use)
 

@@ -39,7 +39,7 @@ def test_no_time_to_wait(data: Data, options: dict[str, Any]) -> None:
         InBackground(lambda: refused(data=data)).result()
         tx["key"] = 1
     assert data.ask("GET", "key") == b"1"
-    data.ask(*(["SET", NAME, "other"] if data.face == "Lock" else ["HSET", NAME, "other:1", 1]))
+    data.ask(*(["SET", NAME, "other"] if data.lock_type == "Lock" else ["HSET", NAME, "other:1", 1]))
     data.ask("PEXPIRE", NAME, 60_000)
     refused(data=data)
     data.ask("DEL", NAME)
@@ -55,7 +55,7 @@ def test_no_time_to_wait(data: Data, options: dict[str, Any]) -> None:
 
 def test_it_waits_for_another_process(data: Data) -> None:
     """The first one that waits gets a message from the server, and the others follow it."""
-    data.ask(*(["SET", NAME, "other"] if data.face == "Lock" else ["HSET", NAME, "other:1", 1]))
+    data.ask(*(["SET", NAME, "other"] if data.lock_type == "Lock" else ["HSET", NAME, "other:1", 1]))
     data.ask("PEXPIRE", NAME, 60_000)
     queue = Queued(data)
 
@@ -63,7 +63,7 @@ def test_it_waits_for_another_process(data: Data) -> None:
         tx["number"] = int(tx["number"] or 0) + 1
 
     add.keys = ("number",)  # type: ignore[attr-defined]
-    lock = Data("threads", data.kind, data.server, data.face).lock()
+    lock = Data("threads", data.engine_kind, data.server, data.lock_type).lock()
     adding = [InBackground(lambda: _add(lock))]
     eventually(lambda: lock._queue.waiters, what="it waits")
     adding += [queue.add(add) for _ in range(3)]
@@ -127,7 +127,7 @@ def test_a_renewed_lease(data: Data, clock: Callable[[float], None]) -> None:
     """It is renewed inside the block, also after it was passed on, and its loss is reported."""
     lost: list[str] = []
     options: dict[str, Any] = {"timeout": None, "on_lost": lambda lease, reason: lost.append(reason)}
-    threads = Data("threads", data.kind, data.server, data.face)
+    threads = Data("threads", data.engine_kind, data.server, data.lock_type)
     locks = [threads.lock(**options) for _ in range(2)]
     inside, go = threading.Event(), threading.Event()
 
@@ -160,7 +160,7 @@ def test_a_renewed_lease(data: Data, clock: Callable[[float], None]) -> None:
 
 def test_nobody_follows_under_a_lost_lease(data: Data, clock: Callable[[float], None]) -> None:
     """The third block begins when the loss of the second one is known, and acquires the lock anew."""
-    threads = Data("threads", data.kind, data.server, data.face)
+    threads = Data("threads", data.engine_kind, data.server, data.lock_type)
     locks = [threads.lock(timeout=None) for _ in range(3)]
     inside, go = threading.Event(), threading.Event()
 
@@ -198,7 +198,7 @@ def test_nobody_follows_under_a_lost_lease(data: Data, clock: Callable[[float], 
 
 
 def test_max_hold(data: Data, clock: Callable[[float], None]) -> None:
-    lock = Data("threads", data.kind, data.server, data.face).lock(timeout=None, max_hold=30)
+    lock = Data("threads", data.engine_kind, data.server, data.lock_type).lock(timeout=None, max_hold=30)
     with pytest.raises(LockLost), lock.transaction("key") as tx:
         tx["key"] = 1
         clock(31)
@@ -212,9 +212,9 @@ def test_max_hold(data: Data, clock: Callable[[float], None]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("local_queue", [True, False])
-def test_a_fork_inside_a_block(kind: str, valkey: LocalNode, local_queue: bool) -> None:
+def test_a_fork_inside_a_block(engine_kind: str, valkey: LocalNode, local_queue: bool) -> None:
     with program(
-        "transactions", "fork_inside", url=valkey.url, kind=kind, local_queue=local_queue
+        "transactions", "fork_inside", url=valkey.url, engine_kind=engine_kind, local_queue=local_queue
     ) as process:
         told, unwritten, key, other = json.loads(finish(process))
     assert told == ["the transaction on lock 'lock' belongs to the parent of this process", "taken"]
@@ -223,12 +223,14 @@ def test_a_fork_inside_a_block(kind: str, valkey: LocalNode, local_queue: bool) 
 
 
 @pytest.mark.slow
-def test_two_processes(kind: str, valkey: LocalNode) -> None:
+def test_two_processes(engine_kind: str, valkey: LocalNode) -> None:
     """Transactions and plain blocks of both exclude each other."""
     times = 40
     with ExitStack() as stack:
         processes = [
-            stack.enter_context(program("transactions", "count", url=valkey.url, kind=kind, times=times))
+            stack.enter_context(
+                program("transactions", "count", url=valkey.url, engine_kind=engine_kind, times=times)
+            )
             for _ in range(2)
         ]
         for process in processes:

@@ -72,9 +72,9 @@ class Database:
 class Model:
     """Runs commands in a transaction on one database, and directly on another."""
 
-    def __init__(self, server, kind):
+    def __init__(self, server, engine_kind):
         self.real, self.direct = Database(server, 0), Database(server, 1)
-        self.lock = Lock(server.url, NAME, engine=kind, node_timeout=LIMIT)
+        self.lock = Lock(server.url, NAME, engine=engine_kind, node_timeout=LIMIT)
 
     def compare(self, setup, commands, items, form="update"):
         """Returns whether the transaction was written."""
@@ -150,8 +150,8 @@ def random_case(rng):
 
 
 @pytest.fixture
-def model(valkey, kind):
-    made = Model(valkey, kind)
+def model(valkey, engine_kind):
+    made = Model(valkey, engine_kind)
     with made.real.client, made.direct.client:
         yield made
         made.direct.ask("FLUSHDB")

@@ -35,10 +35,10 @@ def replica(servers: LocalNodes) -> Iterator[LocalNode]:
 
 
 @pytest.fixture
-def data(way: str, kind: str, face: str, servers: LocalNodes) -> Data:
+def data(api: str, engine_kind: str, lock_type: str, servers: LocalNodes) -> Data:
     """An empty primary, for each kind of caller, engine and lock in turn."""
     raw(servers[0], "FLUSHALL")
-    return Data(way, kind, servers[0], face)
+    return Data(api, engine_kind, servers[0], lock_type)
 
 
 def write(tx: Any, number: int) -> None:

@@ -26,7 +26,7 @@ def count_in_threads(
     data: Data, threads: int, times: int = TIMES, **options: Any
 ) -> list[InBackground[None]]:
     """Start threads that add 1 to a number."""
-    data = Data("threads", data.kind, data.server, data.face)
+    data = Data("threads", data.engine_kind, data.server, data.lock_type)
 
     def work() -> None:
         lock = data.lock(**options)
@@ -39,7 +39,7 @@ def count_in_threads(
 
 async def count_in_tasks(data: Data, tasks: int, times: int = TIMES, **options: Any) -> None:
     """Run tasks that add 1 to a number."""
-    data = Data("tasks", data.kind, data.server, data.face)
+    data = Data("tasks", data.engine_kind, data.server, data.lock_type)
 
     async def work(number: int) -> None:
         lock = data.lock(**options)
@@ -73,7 +73,7 @@ def test_every_option(data: Data, options: str) -> None:
     """No increment is lost."""
     more = OPTIONS[options]
     times = 15
-    if data.way == "threads":
+    if data.api == "threads":
         for one in count_in_threads(data, 4, times, **more):
             one.result(30)
     else:
@@ -84,8 +84,8 @@ def test_every_option(data: Data, options: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("thread_local", [True, False])
-def test_threads_and_two_event_loops(kind: str, valkey: LocalNode, thread_local: bool) -> None:
-    data = Data("threads", kind, valkey)
+def test_threads_and_two_event_loops(engine_kind: str, valkey: LocalNode, thread_local: bool) -> None:
+    data = Data("threads", engine_kind, valkey)
     threads = count_in_threads(data, 3, thread_local=thread_local)
     loops = [InBackground(lambda: run(lambda: count_in_tasks(data, 3))) for _ in range(2)]
     for one in [*threads, *loops]:
@@ -97,7 +97,7 @@ def test_threads_and_two_event_loops(kind: str, valkey: LocalNode, thread_local:
 @pytest.mark.slow
 def test_plain_blocks_and_transactions_take_turns(data: Data) -> None:
     """Both kinds of blocks exclude each other."""
-    threads = Data("threads", data.kind, data.server, data.face)
+    threads = Data("threads", data.engine_kind, data.server, data.lock_type)
 
     def plain() -> None:
         lock = threads.lock()
@@ -106,7 +106,7 @@ def test_plain_blocks_and_transactions_take_turns(data: Data) -> None:
                 raw(data.server, "SET", "number", int(raw(data.server, "GET", "number") or 0) + 1)
 
     others = [InBackground(plain) for _ in range(2)]
-    if data.way == "threads":
+    if data.api == "threads":
         others += count_in_threads(data, 2)
     else:
         run(lambda: count_in_tasks(data, 2))
@@ -116,8 +116,8 @@ def test_plain_blocks_and_transactions_take_turns(data: Data) -> None:
     assert data.is_free()
 
 
-def test_one_lock_object_for_all_threads(kind: str, valkey: LocalNode) -> None:
-    data = Data("threads", kind, valkey)
+def test_one_lock_object_for_all_threads(engine_kind: str, valkey: LocalNode) -> None:
+    data = Data("threads", engine_kind, valkey)
     for thread_local in (True, False):
         lock = data.lock(thread_local=thread_local)
 
@@ -133,13 +133,13 @@ def test_one_lock_object_for_all_threads(kind: str, valkey: LocalNode) -> None:
 
 @pytest.mark.parametrize("where", ["before its block", "at its end"])
 def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
-    kind: str, face: str, valkey: LocalNode, where: str
+    engine_kind: str, lock_type: str, valkey: LocalNode, where: str
 ) -> None:
     """Its task waits for ever: for its turn, or for the reply to its commit."""
-    data = Data("tasks", kind, valkey, face)
+    data = Data("tasks", engine_kind, valkey, lock_type)
     loop = asyncio.new_event_loop()
     loop.set_exception_handler(lambda loop, context: None)
-    threads = Data("threads", data.kind, data.server, data.face)
+    threads = Data("threads", data.engine_kind, data.server, data.lock_type)
     ending = False
 
     async def use() -> None:
@@ -174,9 +174,12 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
 
 
 @pytest.mark.slow
-def test_an_event_loop_that_was_closed_while_it_handed_off(kind, face, valkey) -> None:
+def test_an_event_loop_that_was_closed_while_it_handed_off(engine_kind, lock_type, valkey) -> None:
     """Its task waits for ever for the reply. The thread that it has reserved goes back into the queue."""
-    data, threads = Data("tasks", kind, valkey, face), Data("threads", kind, valkey, face)
+    data, threads = (
+        Data("tasks", engine_kind, valkey, lock_type),
+        Data("threads", engine_kind, valkey, lock_type),
+    )
     loop = asyncio.new_event_loop()
     loop.set_exception_handler(lambda loop, context: None)
     lock = threads.lock(timeout=2, node_timeout=0.5)
@@ -227,7 +230,7 @@ def test_one_request_commits_hands_off_and_reads(queue: Queued) -> None:
     assert len(tokens) == 10
     assert calls(server, "DEL") == 11  # by the commits
     assert calls(server, "GETRANGE", "HEXISTS") == (
-        0 if queue.data.face == "Lock" else 11
+        0 if queue.data.lock_type == "Lock" else 11
     )  # nobody reads again
     assert queue.data.is_free()
 
@@ -329,20 +332,20 @@ def test_commands_between_others(queue: Queued) -> None:
 # ---- nested blocks ----
 
 
-def test_nested_blocks(kind: str, valkey: LocalNode) -> None:
-    for face in ("Lock", "ReentrantLock"):
-        data = Data("threads", kind, valkey, face)
+def test_nested_blocks(engine_kind: str, valkey: LocalNode) -> None:
+    for lock_type in ("Lock", "ReentrantLock"):
+        data = Data("threads", engine_kind, valkey, lock_type)
         lock, same = data.lock(), data.lock()
         with lock, pytest.raises(LockError, match="held by this caller already"), lock.transaction():
             pass
         with lock.transaction("key") as tx:
             with pytest.raises(LockError, match="held by this caller already"), lock.transaction():
                 pass
-            text = "it would wait for itself" if face == "Lock" else "held by this caller already"
+            text = "it would wait for itself" if lock_type == "Lock" else "held by this caller already"
             with pytest.raises(LockError, match=text), same.transaction():
                 pass
             with (
-                pytest.raises(LockTimeout if face == "Lock" else LockError),
+                pytest.raises(LockTimeout if lock_type == "Lock" else LockError),
                 same.transaction(blocking=False),
             ):
                 pass
@@ -350,9 +353,9 @@ def test_nested_blocks(kind: str, valkey: LocalNode) -> None:
                 pass
             with data.lock("another").transaction("other") as other:
                 other["other"] = 1
-            tx["key"] = face
+            tx["key"] = lock_type
         with pytest.raises(RuntimeError, match="can be used once"), tx:
             pass
-        assert raw(valkey, "GET", "key") == face.encode()
+        assert raw(valkey, "GET", "key") == lock_type.encode()
         assert data.is_free()
         assert threading.active_count() < 20

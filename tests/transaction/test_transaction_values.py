@@ -136,11 +136,11 @@ async def test_the_usual_commands_are_all_or_nothing_without_copies(data):
     assert calls(data.server, "DUMP") == 0
 
 
-def test_text(kind, valkey, caplog):
+def test_text(engine_kind, valkey, caplog):
     _warn_of_bytes.cache_clear()
     with redis.Redis.from_url(valkey.url, decode_responses=True) as client:
         client.set("state", "payé")
-        lock = redbolt.Lock(client, NAME, engine=kind)
+        lock = redbolt.Lock(client, NAME, engine=engine_kind)
         with lock.transaction("state", decode=True) as tx:
             assert tx["state"] == "payé"
             tx.run("MGET", "state")

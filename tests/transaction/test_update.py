@@ -174,12 +174,12 @@ def test_only_plain_functions(data):
     queue.close()
 
 
-def test_batches_are_bounded_and_each_function_has_its_callers_context(kind, valkey):
+def test_batches_are_bounded_and_each_function_has_its_callers_context(engine_kind, valkey):
     customer, count = contextvars.ContextVar("customer"), 2 * MAX_BATCH + 1
 
     async def buy(number):
         customer.set(number)
-        lock = redbolt.asyncio.Lock(valkey.url, NAME, engine=kind)
+        lock = redbolt.asyncio.Lock(valkey.url, NAME, engine=engine_kind)
         return await lock.update(lambda tx: (sell(tx), customer.get()), "stock")
 
     async def main():
@@ -193,9 +193,9 @@ def test_batches_are_bounded_and_each_function_has_its_callers_context(kind, val
     assert 3 <= calls(valkey, "DEL") <= 4
 
 
-def test_threads_with_a_lock_for_each_sale_sell_the_exact_stock(kind, valkey):
+def test_threads_with_a_lock_for_each_sale_sell_the_exact_stock(engine_kind, valkey):
     def work():
-        return [redbolt.Lock(valkey.url, NAME, engine=kind).update(sell, "stock") for _ in range(25)]
+        return [redbolt.Lock(valkey.url, NAME, engine=engine_kind).update(sell, "stock") for _ in range(25)]
 
     raw(valkey, "SET", "stock", 400)
     sold = [left for one in [InBackground(work) for _ in range(16)] for left in one.result(30)]
@@ -205,7 +205,7 @@ def test_threads_with_a_lock_for_each_sale_sell_the_exact_stock(kind, valkey):
 
 @pytest.mark.parametrize("form", ["update", "with"])
 @pytest.mark.every_case
-def test_cancelled_callers_find_out_what_was_written(kind, valkey, form):
+def test_cancelled_callers_find_out_what_was_written(engine_kind, valkey, form):
     """Two of five are cancelled, after each number of turns of the event loop."""
 
     async def order(name, last):
@@ -213,7 +213,7 @@ def test_cancelled_callers_find_out_what_was_written(kind, valkey, form):
             last[name] = tx
             tx.run("RPUSH", "orders", name)
 
-        lock = redbolt.asyncio.Lock(valkey.url, NAME, engine=kind)
+        lock = redbolt.asyncio.Lock(valkey.url, NAME, engine=engine_kind)
         if form == "update":
             await lock.update(book)
         else:

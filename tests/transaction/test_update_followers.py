@@ -14,7 +14,7 @@ def count(tx):
     return number
 
 
-@pytest.mark.parametrize("face", ["Lock"])
+@pytest.mark.parametrize("lock_type", ["Lock"])
 def test_callers_that_are_served_create_no_backend(queue, monkeypatch):
     created, new_lock_state = [], LockBase._new_lock_state
     with queue.first():
@@ -37,7 +37,7 @@ def test_a_follower_keeps_its_own_timeout(queue, options):
     assert queue.data.ask("GET", "n") == b"1"
 
 
-@pytest.mark.parametrize("way", ["threads"])
+@pytest.mark.parametrize("api", ["threads"])
 def test_the_holder_does_not_follow_its_own_waiters(queue, monkeypatch):
     with queue.data.lock(timeout=None) as lock:
         ahead = queue.update(count, "n")
@@ -54,7 +54,7 @@ def test_fields_that_only_compare_equal_are_read_separately(queue):
     assert [one.result(30) for one in pending] == [b"int", b"float"]
 
 
-@pytest.mark.parametrize("way", ["threads"])
+@pytest.mark.parametrize("api", ["threads"])
 def test_a_fetched_key_is_not_named_for_the_next_block(queue):
     def block(tx):
         with pytest.raises(KeyError, match="not named"):
@@ -70,7 +70,7 @@ def test_a_fetched_key_is_not_named_for_the_next_block(queue):
     assert queue.data.ask("GET", "n") == b"2"
 
 
-@pytest.mark.parametrize("way", ["tasks"])
+@pytest.mark.parametrize("api", ["tasks"])
 @in_both
 async def test_the_next_block_does_not_wait_for_the_code_behind_a_block(data):
     order = []

@@ -10,7 +10,7 @@ from tests.support.transactions import NAME
 
 
 @pytest.fixture
-def way():
+def api():
     return "threads"
 
 

@@ -49,23 +49,23 @@ def searches_count(monkeypatch):
         monkeypatch.setattr(Waiter, "__eq__", lambda self, other: self is other)
 
 
-async def taken(face, node, name, kind):
+async def taken(lock_type, node, name, engine_kind):
     """A taken lock, as two functions: one waits for it and passes it on, the other frees it."""
-    options = {"engine": kind, "node_timeout": 100}
-    if face == "CountDownLatch":
+    options = {"engine": engine_kind, "node_timeout": 100}
+    if lock_type == "CountDownLatch":
         latch = redbolt.asyncio.CountDownLatch(node.url, name, **options)
         raw(node, "SET", name, 1)
         return latch.wait, latch.count_down
-    if face == "PlainSemaphore":
+    if lock_type == "PlainSemaphore":
         lock = held = redbolt.asyncio.PlainSemaphore(node.url, name, **options)
         raw(node, "SET", name, 1)
-    elif face in ("read", "write"):
+    elif lock_type in ("read", "write"):
         both = redbolt.asyncio.ReadWriteLock(node.url, name, timeout=300, **options)
-        lock, held = getattr(both, face), both.write
+        lock, held = getattr(both, lock_type), both.write
     else:
-        options |= {"permits": 1} if face == "Semaphore" else {}
-        servers = [node.url] if face == "RedLock" else node.url
-        lock = held = getattr(redbolt.asyncio, face)(servers, name, timeout=300, **options)
+        options |= {"permits": 1} if lock_type == "Semaphore" else {}
+        servers = [node.url] if lock_type == "RedLock" else node.url
+        lock = held = getattr(redbolt.asyncio, lock_type)(servers, name, timeout=300, **options)
 
     async def use(timeout=None):
         if acquired := await lock.acquire(blocking_timeout=timeout):
@@ -76,9 +76,9 @@ async def taken(face, node, name, kind):
     return use, held.release
 
 
-async def work_of(face, node, kind, size):
+async def work_of(lock_type, node, engine_kind, size):
     """A third of the waiters time out and a third are cancelled, in random order. The others are served."""
-    use, free = await taken(face, node, f"name:{size}", kind)
+    use, free = await taken(lock_type, node, f"name:{size}", engine_kind)
     chance = random.Random(size)
     with counting(node) as work:
         limits = [None if place % 3 else chance.uniform(0.02, 0.05) for place in range(size)]
@@ -97,19 +97,19 @@ LARGEST = TYPES if os.environ.get("REDBOLT_EVERY_VARIANT") else ["Lock"]
 
 
 @pytest.mark.parametrize(
-    ("face", "size"),
-    [(face, 1000) for face in TYPES]
-    + [pytest.param(face, 10_000, marks=pytest.mark.slow) for face in LARGEST],
+    ("lock_type", "size"),
+    [(lock_type, 1000) for lock_type in TYPES]
+    + [pytest.param(lock_type, 10_000, marks=pytest.mark.slow) for lock_type in LARGEST],
 )
-def test_work_is_linear(face, size, kind, valkey):
-    few, many = (run(partial(work_of, face, valkey, kind, each)) for each in (size // 10, size))
+def test_work_is_linear(lock_type, size, engine_kind, valkey):
+    few, many = (run(partial(work_of, lock_type, valkey, engine_kind, each)) for each in (size // 10, size))
     assert many[0] < 15 * few[0]
     assert many[1] < 15 * few[1]
 
 
-def test_readers_that_leave_together_cost_linear_work(kind, valkey):
+def test_readers_that_leave_together_cost_linear_work(engine_kind, valkey):
     async def commands(size):
-        lock = redbolt.asyncio.ReadWriteLock(valkey.url, f"name:{size}", engine=kind, node_timeout=5)
+        lock = redbolt.asyncio.ReadWriteLock(valkey.url, f"name:{size}", engine=engine_kind, node_timeout=5)
         inside, full = [], asyncio.Event()
 
         async def read():
@@ -126,12 +126,12 @@ def test_readers_that_leave_together_cost_linear_work(kind, valkey):
     assert run(partial(commands, 1000)) < 15 * run(partial(commands, 100))
 
 
-def test_a_burst_in_an_outage_is_not_searched_for_each_fault(kind, valkey, monkeypatch):
+def test_a_burst_in_an_outage_is_not_searched_for_each_fault(engine_kind, valkey, monkeypatch):
     looks, gives_up_ns = [], Waiter.gives_up_ns
     monkeypatch.setattr(Waiter, "gives_up_ns", lambda *args: looks.append(1) or gives_up_ns(*args))
 
     async def main():
-        lock = redbolt.asyncio.Lock(valkey.url, "name", engine=kind, node_timeout=0.2)
+        lock = redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind, node_timeout=0.2)
 
         async def use():
             async with lock:
@@ -151,9 +151,9 @@ def test_a_burst_in_an_outage_is_not_searched_for_each_fault(kind, valkey, monke
 
 
 @pytest.mark.parametrize("local_queue", [True, False])
-def test_waiting_readers_enter_between_two_writers(kind, valkey, local_queue):
+def test_waiting_readers_enter_between_two_writers(engine_kind, valkey, local_queue):
     async def main():
-        lock = redbolt.asyncio.ReadWriteLock(valkey.url, "name", engine=kind, local_queue=local_queue)
+        lock = redbolt.asyncio.ReadWriteLock(valkey.url, "name", engine=engine_kind, local_queue=local_queue)
         order = []
 
         async def use(side):
@@ -172,15 +172,15 @@ def test_waiting_readers_enter_between_two_writers(kind, valkey, local_queue):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_reordered", [False, True])
-def test_sleeping_waiters_keep_their_places_in_a_fair_lock(kind, valkey, is_reordered):
+def test_sleeping_waiters_keep_their_places_in_a_fair_lock(engine_kind, valkey, is_reordered):
     queue, places = "redisson_lock_queue:{name}", "redisson_lock_timeout:{name}"
 
     async def main():
-        lock, order = redbolt.asyncio.FairLock(valkey.url, "name", engine=kind), []
+        lock, order = redbolt.asyncio.FairLock(valkey.url, "name", engine=engine_kind), []
 
-        async def use(place):
+        async def use(deployment):
             async with lock:
-                order.append(place)
+                order.append(deployment)
 
         async with lock:
             everybody = asyncio.gather(*map(use, range(4)))
@@ -196,11 +196,11 @@ def test_sleeping_waiters_keep_their_places_in_a_fair_lock(kind, valkey, is_reor
 
 
 @pytest.mark.slow
-def test_lost_places_do_not_wake_the_crowd_of_a_fair_lock(kind, valkey):
+def test_lost_places_do_not_wake_the_crowd_of_a_fair_lock(engine_kind, valkey):
     queue, places = "redisson_lock_queue:{name}", "redisson_lock_timeout:{name}"
 
     async def main():
-        lock = redbolt.asyncio.FairLock(valkey.url, "name", engine=kind, timeout=300, node_timeout=20)
+        lock = redbolt.asyncio.FairLock(valkey.url, "name", engine=engine_kind, timeout=300, node_timeout=20)
 
         async def use():
             async with lock:
@@ -220,9 +220,9 @@ def test_lost_places_do_not_wake_the_crowd_of_a_fair_lock(kind, valkey):
     assert run(main) < 20
 
 
-def test_waiters_that_are_cancelled_together_cost_linear_work(kind, valkey):
+def test_waiters_that_are_cancelled_together_cost_linear_work(engine_kind, valkey):
     async def calls(size):
-        use, free = await taken("FairLock", valkey, f"name:{size}", kind)
+        use, free = await taken("FairLock", valkey, f"name:{size}", engine_kind)
         tasks = [asyncio.create_task(use()) for _ in range(size)]
         await soon(lambda: raw(valkey, "LLEN", f"redisson_lock_queue:{{name:{size}}}") == size, 30)
         with counting(valkey) as work:

@@ -10,36 +10,36 @@ from redbolt.local import LocalNodes
 from tests.support.clients import eventually
 from tests.support.monitor import Monitor
 from tests.support.waiters import Holder, Stay, Waiters, nothing_left, writes
-from tests.support.waiting import FACES, Place
+from tests.support.waiting import LOCK_TYPES, Deployment
 
 
-@pytest.fixture(params=FACES)
-def place(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Iterator[Place]:
-    """A `Place` for each kind of lock."""
-    with Place(request.param, kind, list(valkeys)) as made:
+@pytest.fixture(params=LOCK_TYPES)
+def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
+    """A `Deployment` for each kind of lock."""
+    with Deployment(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
-def handed_off(place: Place, line: Waiters, clock, after: float) -> tuple[Holder, Stay, int]:
+def handed_off(deployment: Deployment, line: Waiters, clock, after: float) -> tuple[Holder, Stay, int]:
     """A holder that has released after so many seconds, the next one, and the number of writes."""
-    stay, holder = Stay(), Holder(place.lock(timeout=100))
+    stay, holder = Stay(), Holder(deployment.lock(timeout=100))
     line.join(0, inside=stay)
     eventually(lambda: line.queue.waiters[0].tracker is not None)
     clock(after)
-    with Monitor(place.servers[0]) as monitor:
+    with Monitor(deployment.servers[0]) as monitor:
         holder.let_go().result()
         stay.inside()
         return holder, stay, len(writes(monitor.seen()))
 
 
 @pytest.mark.parametrize("age", [0, 1.5])
-def test_it_is_exchanged_for_one_of_full_length(place: Place, clock, age) -> None:
-    line = Waiters(lambda: place.lock(timeout=100))
-    holder, stay, written = handed_off(place, line, clock, age)
+def test_it_is_exchanged_for_one_of_full_length(deployment: Deployment, clock, age) -> None:
+    line = Waiters(lambda: deployment.lock(timeout=100))
+    holder, stay, written = handed_off(deployment, line, clock, age)
     lease = stay.inside()
     assert written
     assert lease.value != holder.token
     assert lease.started_ns > holder.lease.started_ns
     stay.leave()
     assert line.end() == [True]
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)

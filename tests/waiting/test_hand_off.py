@@ -29,34 +29,34 @@ from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, count_writes, nothing_left, token_on, writes
-from tests.support.waiting import FACES, NAME, Place
+from tests.support.waiting import LOCK_TYPES, NAME, Deployment
 
 LONG = 5.0 * SLACK
 ENTER_SHA = REENTRANT_ACQUIRE.variants[0][1]
 
 
-@pytest.fixture(params=FACES)
-def place(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Iterator[Place]:
-    """A `Place` for each kind of lock."""
-    with Place(request.param, kind, list(valkeys)) as made:
+@pytest.fixture(params=LOCK_TYPES)
+def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
+    """A `Deployment` for each kind of lock."""
+    with Deployment(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
 @pytest.fixture
-def line(place: Place) -> Iterator[Waiters]:
+def line(deployment: Deployment) -> Iterator[Waiters]:
     """Waiters for that lock. At the end the queue must be empty, and no key may be left."""
-    made = Waiters(place.lock)
+    made = Waiters(deployment.lock)
     yield made
     made.end()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 class Monitors:
     """A `Monitor` on each server of a place."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, deployment: Deployment) -> None:
         self._stack = ExitStack()
-        self._all = [self._stack.enter_context(Monitor(server)) for server in place.servers]
+        self._all = [self._stack.enter_context(Monitor(server)) for server in deployment.servers]
 
     def __enter__(self) -> Monitors:
         return self
@@ -68,39 +68,41 @@ class Monitors:
         return [monitor.seen() for monitor in self._all]
 
 
-def tokens(place: Place) -> list[bytes | None]:
-    return [token_on(server) for server in place.servers]
+def tokens(deployment: Deployment) -> list[bytes | None]:
+    return [token_on(server) for server in deployment.servers]
 
 
-def everywhere(place: Place, token: bytes) -> None:
+def everywhere(deployment: Deployment, token: bytes) -> None:
     """Wait until each server has this token, also those that were not needed for the quorum."""
-    eventually(lambda: tokens(place) == [token] * len(place.servers), 1, "each server has the token")
+    eventually(
+        lambda: tokens(deployment) == [token] * len(deployment.servers), 1, "each server has the token"
+    )
 
 
 # ---- one compare-and-set ----
 
 
-def test_it_is_one_write(place: Place, line: Waiters) -> None:
+def test_it_is_one_write(deployment: Deployment, line: Waiters) -> None:
     """One write replaces the old token with the new one and sets a full lease. No other write is sent."""
-    holder, stay = Holder(place.lock(timeout=5)), Stay()
-    everywhere(place, holder.token)
-    line.join(0, place.lock(timeout=20), inside=stay)
+    holder, stay = Holder(deployment.lock(timeout=5)), Stay()
+    everywhere(deployment, holder.token)
+    line.join(0, deployment.lock(timeout=20), inside=stay)
     line.listens()
-    with Monitors(place) as monitors:
+    with Monitors(deployment) as monitors:
         holder.let_go().result()
         lease = stay.inside()
         assert lease.token != holder.token
-        everywhere(place, lease.token)
+        everywhere(deployment, lease.token)
         # The first waiter may check whether the lock is free by an attempt to acquire it, which is refused.
         seen = [[argv for argv in of_one if "NX" not in argv] for of_one in monitors.seen()]
         told = [[what for what in count_writes(of_one) if what != "acquire"] for of_one in seen]
-        assert told == [["hand off"]] * len(place.servers)
-        if place.face != "ReentrantLock":
+        assert told == [["hand off"]] * len(deployment.servers)
+        if deployment.lock_type != "ReentrantLock":
             old, new = holder.token.decode(), lease.token.decode()
             assert [writes(of_one) for of_one in seen] == [
-                [("SET", NAME, new, "IFEQ", old, "PX", "20000")] for _ in place.servers
+                [("SET", NAME, new, "IFEQ", old, "PX", "20000")] for _ in deployment.servers
             ]
-    for server in place.servers:
+    for server in deployment.servers:
         assert 19_000 - 1000 * E < raw(server, "PTTL", NAME) <= 20_000
     assert holder.lease.ended
     assert not holder.lease.held
@@ -109,14 +111,16 @@ def test_it_is_one_write(place: Place, line: Waiters) -> None:
     stay.leave()
 
 
-def test_a_reentrant_lock_is_handed_on_as_one_field_with_a_count_of_one(kind: str, node: LocalNode) -> None:
+def test_a_reentrant_lock_is_handed_on_as_one_field_with_a_count_of_one(
+    engine_kind: str, node: LocalNode
+) -> None:
     """The new count is always one. The change is atomic: no client sees the lock free, or held twice."""
-    with Place("ReentrantLock", kind, [node]) as place:
-        line, stay = Waiters(place.lock), Stay()
-        holder = place.lock(timeout=5)
+    with Deployment("ReentrantLock", engine_kind, [node]) as deployment:
+        line, stay = Waiters(deployment.lock), Stay()
+        holder = deployment.lock(timeout=5)
         for _ in range(3):
             holder.acquire()
-        line.join(0, place.lock(timeout=20), inside=stay)
+        line.join(0, deployment.lock(timeout=20), inside=stay)
         old = holder.lease
         assert old is not None
         holder.release()
@@ -135,32 +139,36 @@ def test_a_reentrant_lock_is_handed_on_as_one_field_with_a_count_of_one(kind: st
         nothing_left([node])
 
 
-def test_the_next_holder_of_a_reentrant_lock_can_acquire_it_again(place: Place, line: Waiters) -> None:
-    if place.face != "ReentrantLock":
+def test_the_next_holder_of_a_reentrant_lock_can_acquire_it_again(
+    deployment: Deployment, line: Waiters
+) -> None:
+    if deployment.lock_type != "ReentrantLock":
         return
     counts: list[Any] = []
 
     def again(lock: AnyLock) -> None:
         lock.acquire()
-        counts.append(list(raw(place.servers[0], "HGETALL", NAME).values()))
+        counts.append(list(raw(deployment.servers[0], "HGETALL", NAME).values()))
         lock.release()
-        counts.append(list(raw(place.servers[0], "HGETALL", NAME).values()))
+        counts.append(list(raw(deployment.servers[0], "HGETALL", NAME).values()))
 
-    with place.lock():
+    with deployment.lock():
         line.join(0, inside=again)
     line.end()
     assert counts == [[b"2"], [b"1"]]
 
 
-def test_a_second_release_by_the_previous_holder_does_not_free_the_lock(place: Place, line: Waiters) -> None:
+def test_a_second_release_by_the_previous_holder_does_not_free_the_lock(
+    deployment: Deployment, line: Waiters
+) -> None:
     stay = Stay()
-    holder = place.lock()
+    holder = deployment.lock()
     holder.acquire()
     line.join(0, inside=stay)
     holder.release()
     lease = stay.inside()
-    everywhere(place, lease.token)
-    with Monitors(place) as monitors:
+    everywhere(deployment, lease.token)
+    with Monitors(deployment) as monitors:
         with pytest.raises(LockNotOwned):
             holder.release()
         with pytest.raises(LockNotOwned):
@@ -168,38 +176,40 @@ def test_a_second_release_by_the_previous_holder_does_not_free_the_lock(place: P
         assert all(not count_writes(of_one) for of_one in monitors.seen())
     assert not holder.held
     assert not holder.owned()
-    everywhere(place, lease.token)
+    everywhere(deployment, lease.token)
     assert lease.held
     stay.leave()
 
 
-def test_an_object_of_all_threads_is_released_once(kind: str, valkeys: LocalNodes) -> None:
+def test_an_object_of_all_threads_is_released_once(engine_kind: str, valkeys: LocalNodes) -> None:
     """With ``thread_local=False`` any thread may release the lock, but not after it was handed off."""
-    for face in ("Lock", "RedLock"):
-        with Place(face, kind, list(valkeys)) as place:
-            first, second = (place.lock(thread_local=False) for _ in range(2))
-            line, stay = Waiters(place.lock), Stay()
+    for lock_type in ("Lock", "RedLock"):
+        with Deployment(lock_type, engine_kind, list(valkeys)) as deployment:
+            first, second = (deployment.lock(thread_local=False) for _ in range(2))
+            line, stay = Waiters(deployment.lock), Stay()
             first.acquire()
             line.join(0, second, inside=stay)
             InBackground(first.release).result()
             lease = stay.inside()
             with pytest.raises(LockNotOwned):
                 first.release()
-            everywhere(place, lease.token)
+            everywhere(deployment, lease.token)
             assert second.held
             InBackground(second.release).result()
-            eventually(lambda place=place: tokens(place) == [None] * len(place.servers), 1)  # type: ignore[misc]
+            eventually(
+                lambda deployment=deployment: tokens(deployment) == [None] * len(deployment.servers), 1
+            )  # type: ignore[misc]
             stay.leave()
             with pytest.raises(LockNotOwned):
                 line.end()
 
 
-def test_the_new_lease_counts_from_before_the_write(kind: str, valkey: LocalNode, clock) -> None:
+def test_the_new_lease_counts_from_before_the_write(engine_kind: str, valkey: LocalNode, clock) -> None:
     """The reply takes three seconds by the library's clock."""
     with FaultProxy(valkey) as proxy:
 
         def make() -> AnyLock:
-            return redbolt.Lock(proxy.url, NAME, 10, sleep=60, node_timeout=100, engine=kind)
+            return redbolt.Lock(proxy.url, NAME, 10, sleep=60, node_timeout=100, engine=engine_kind)
 
         line, stay = Waiters(make), Stay()
         holder = Holder(make())
@@ -221,12 +231,12 @@ def test_the_new_lease_counts_from_before_the_write(kind: str, valkey: LocalNode
 
 
 def test_an_answer_that_comes_when_the_lease_is_over_hands_on_nothing(
-    kind: str, valkey: LocalNode, clock
+    engine_kind: str, valkey: LocalNode, clock
 ) -> None:
     with FaultProxy(valkey) as proxy:
 
         def make() -> AnyLock:
-            return redbolt.Lock(proxy.url, NAME, 10, sleep=0.01, node_timeout=100, engine=kind)
+            return redbolt.Lock(proxy.url, NAME, 10, sleep=0.01, node_timeout=100, engine=engine_kind)
 
         line, stay = Waiters(make), Stay()
         holder = Holder(make())
@@ -245,10 +255,10 @@ def test_an_answer_that_comes_when_the_lease_is_over_hands_on_nothing(
         nothing_left([valkey])
 
 
-def test_a_lease_that_is_over_is_not_handed_on(place: Place, line: Waiters, clock) -> None:
-    holder, stay = Holder(place.lock(timeout=10)), Stay()
+def test_a_lease_that_is_over_is_not_handed_on(deployment: Deployment, line: Waiters, clock) -> None:
+    holder, stay = Holder(deployment.lock(timeout=10)), Stay()
     line.join(0, inside=stay)
-    with Monitors(place) as monitors:
+    with Monitors(deployment) as monitors:
         clock(11)
         holder.let_go()
         stay.inside()
@@ -259,18 +269,18 @@ def test_a_lease_that_is_over_is_not_handed_on(place: Place, line: Waiters, cloc
         assert all("hand off" not in count_writes(of_one) for of_one in monitors.seen())
     stay.leave()
     line.end()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 # ---- consecutive hand-offs ----
 
 
 @pytest.mark.parametrize("most", [0, 1, 3])
-def test_so_many_in_a_row_and_then_a_real_release(place: Place, most: int) -> None:
+def test_so_many_in_a_row_and_then_a_real_release(deployment: Deployment, most: int) -> None:
     """After ``max_handoffs`` hand-offs the key is deleted, so that other processes can acquire the lock."""
-    line = Waiters(lambda: place.lock(max_handoffs=most))
-    with Monitor(place.in_order()[0]) as monitor:
-        with place.lock(max_handoffs=most):
+    line = Waiters(lambda: deployment.lock(max_handoffs=most))
+    with Monitor(deployment.in_order()[0]) as monitor:
+        with deployment.lock(max_handoffs=most):
             line.join_all(range(9))
         assert line.end() == [True] * 9
         told = count_writes(monitor.seen())
@@ -285,71 +295,71 @@ def test_so_many_in_a_row_and_then_a_real_release(place: Place, most: int) -> No
     assert max(runs) == most
     assert len(runs) >= 10 // (most + 1)
     assert sum(runs) <= 9 - 9 // (most + 1)
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_the_limit_is_sixteen(place: Place) -> None:
-    line = Waiters(place.lock)
-    with Monitor(place.in_order()[0]) as monitor:
-        with place.lock():
+def test_the_limit_is_sixteen(deployment: Deployment) -> None:
+    line = Waiters(deployment.lock)
+    with Monitor(deployment.in_order()[0]) as monitor:
+        with deployment.lock():
             line.join_all(range(20))
         line.end()
         told = [what for what in count_writes(monitor.seen()) if what in ("hand off", "release")]
         told = told[told.index("hand off") :]  # before that, a refused attempt may have been undone
     assert told[:17] == ["hand off"] * 16 + ["release"]
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_another_process_can_acquire_the_lock_between_hand_offs(place: Place) -> None:
+def test_another_process_can_acquire_the_lock_between_hand_offs(deployment: Deployment) -> None:
     """After a real release another process can acquire the lock before the waiters of this process."""
-    line = Waiters(lambda: place.lock(max_handoffs=2))
-    holder = place.lock(max_handoffs=2)
+    line = Waiters(lambda: deployment.lock(max_handoffs=2))
+    holder = deployment.lock(max_handoffs=2)
     holder.acquire()
     line.join_all(range(2))
     stay = Stay()
     line.join(2, inside=stay)
     line.join_all(range(3, 6))
-    other = place.lock(local_queue=False)  # simulates another process
+    other = deployment.lock(local_queue=False)  # simulates another process
     outside = InBackground(lambda: other.acquire(blocking_timeout=20 * SLACK) and (other.release(), True)[1])
-    eventually(lambda: place.looks() >= 1)
+    eventually(lambda: deployment.looks() >= 1)
     holder.release()
     stay.leave()
     line.end()
     assert outside.result() is True
     assert line.served == list(range(6))
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_no_lock_is_handed_off_without_the_local_queue(place: Place) -> None:
-    with Monitors(place) as monitors:
+def test_no_lock_is_handed_off_without_the_local_queue(deployment: Deployment) -> None:
+    with Monitors(deployment) as monitors:
         threads = []
-        with place.lock(local_queue=False):
+        with deployment.lock(local_queue=False):
             for _ in range(4):
-                lock = place.lock(local_queue=False)
+                lock = deployment.lock(local_queue=False)
                 threads.append(InBackground(lambda lock=lock: [lock.acquire(), lock.release()]))  # type: ignore[misc]
-            eventually(lambda: place.looks() >= 4)
+            eventually(lambda: deployment.looks() >= 4)
         for thread in threads:
             thread.result()
         assert all("hand off" not in count_writes(of_one) for of_one in monitors.seen())
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 # ---- servers that lack the command ----
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_every_server_can_do_it(kind: str, nodes: LocalNodes, face: str) -> None:
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_every_server_can_do_it(engine_kind: str, nodes: LocalNodes, lock_type: str) -> None:
     """A server without a compare-and-set command runs a script, which is sent in full if it is not
     cached there.
 
     The test waits for all nodes: on a node that got the holder's token late, a delete would follow.
     """
-    with Place(face, kind, list(nodes)) as place:
-        options: dict[str, Any] = {"node_timeout": LONG, **({"quorum": 5} if face == "RedLock" else {})}
-        line = Waiters(lambda: place.lock(**options))
+    with Deployment(lock_type, engine_kind, list(nodes)) as deployment:
+        options: dict[str, Any] = {"node_timeout": LONG, **({"quorum": 5} if lock_type == "RedLock" else {})}
+        line = Waiters(lambda: deployment.lock(**options))
         leases: list[Lease] = []
-        with Monitor(place.servers[0]) as monitor:
-            with place.lock(**options) as lock:
+        with Monitor(deployment.servers[0]) as monitor:
+            with deployment.lock(**options) as lock:
                 assert lock.lease is not None
                 leases.append(lock.lease)
                 line.join_all(range(6), inside=lambda lock: leases.append(lock.lease))
@@ -365,7 +375,7 @@ def test_every_server_can_do_it(kind: str, nodes: LocalNodes, face: str) -> None
         written = count_writes(seen)
         assert 6 <= written.count("hand off") <= 7, shown
         assert "release" not in written[written.index("hand off") : -1], shown
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
 
 
 @pytest.mark.parametrize(
@@ -377,7 +387,9 @@ def test_every_server_can_do_it(kind: str, nodes: LocalNodes, face: str) -> None
         "ERR wrong number of arguments for 'set' command",
     ],
 )
-def test_a_server_that_does_not_permit_it_gets_the_script(kind: str, valkey: LocalNode, refusal: str) -> None:
+def test_a_server_that_does_not_permit_it_gets_the_script(
+    engine_kind: str, valkey: LocalNode, refusal: str
+) -> None:
     asked: list[Argv] = []
     guard = threading.Lock()
     with Client(valkey) as client:
@@ -392,7 +404,7 @@ def test_a_server_that_does_not_permit_it_gets_the_script(kind: str, valkey: Loc
         with ScriptedNode(answer=answer, background=handshake) as scripted:
 
             def make() -> AnyLock:
-                return redbolt.Lock(scripted.url, NAME, 10, sleep=60, engine=kind, waiting="polling")
+                return redbolt.Lock(scripted.url, NAME, 10, sleep=60, engine=engine_kind, waiting="polling")
 
             line, stay = Waiters(make), Stay()
             holder = Holder(make())
@@ -412,15 +424,15 @@ def test_a_server_that_does_not_permit_it_gets_the_script(kind: str, valkey: Loc
 # ---- renewed leases ----
 
 
-def renewed(place: Place, timeout: float = 10, **options: Any) -> AnyLock:
-    return place.lock(timeout=timeout, renew=True, **options)
+def renewed(deployment: Deployment, timeout: float = 10, **options: Any) -> AnyLock:
+    return deployment.lock(timeout=timeout, renew=True, **options)
 
 
-def test_the_servers_confirm_each_holder_of_a_renewed_lease(place: Place) -> None:
+def test_the_servers_confirm_each_holder_of_a_renewed_lease(deployment: Deployment) -> None:
     """Each one gets a token and a lease of its own, and the old lease ends."""
-    line = Waiters(lambda: renewed(place, max_handoffs=100))
-    holder = Holder(renewed(place, max_handoffs=100))
-    everywhere(place, holder.token)
+    line = Waiters(lambda: renewed(deployment, max_handoffs=100))
+    holder = Holder(renewed(deployment, max_handoffs=100))
+    everywhere(deployment, holder.token)
     leases: list[Lease] = []
     tokens = set()
     stay = Stay()
@@ -442,17 +454,17 @@ def test_the_servers_confirm_each_holder_of_a_renewed_lease(place: Place) -> Non
     assert all(lease.ended for lease in [holder.lease, *leases])
     assert last.held
     assert last.started_ns > holder.lease.started_ns
-    everywhere(place, last.value)
+    everywhere(deployment, last.value)
     stay.leave()
     assert line.end() == [True] * 31
     assert last.ended
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_a_late_release_of_a_renewed_lease_does_not_free_the_lock(place: Place) -> None:
+def test_a_late_release_of_a_renewed_lease_does_not_free_the_lock(deployment: Deployment) -> None:
     """The late release must not delete the token of the next holder."""
-    line, stay = Waiters(lambda: renewed(place)), Stay()
-    holder = renewed(place)
+    line, stay = Waiters(lambda: renewed(deployment)), Stay()
+    holder = renewed(deployment)
     holder.acquire()
     line.join(0, inside=stay)
     holder.release()
@@ -461,42 +473,42 @@ def test_a_late_release_of_a_renewed_lease_does_not_free_the_lock(place: Place) 
         with pytest.raises(LockNotOwned):
             holder.release()
     assert not holder.held
-    everywhere(place, lease.token)
+    everywhere(deployment, lease.token)
     assert lease.held
     stay.leave()
     line.end()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(place: Place, clock) -> None:
-    line, stay = Waiters(lambda: renewed(place)), Stay()
-    holder = Holder(renewed(place))
-    everywhere(place, holder.token)
+def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(deployment: Deployment, clock) -> None:
+    line, stay = Waiters(lambda: renewed(deployment)), Stay()
+    holder = Holder(renewed(deployment))
+    everywhere(deployment, holder.token)
     renewal = holder.lease.renewal
     assert renewal is not None
     renewal.pause()  # otherwise it would have been renewed long before
     clock(6)  # before anybody waits: a waiter would wake up, and its attempt would race with the hand-off
     line.join(0, inside=stay)
     line.listens()
-    with Monitors(place) as monitors:
+    with Monitors(deployment) as monitors:
         holder.let_go().result()
         lease = stay.inside()
-        everywhere(place, lease.token)
+        everywhere(deployment, lease.token)
         for seen in monitors.seen():  # after the clock change, the first waiter may have tried, too
             assert [what for what in count_writes(seen) if what != "acquire"] == ["hand off"]
     assert lease.token != holder.token
     assert 9 - E < lease.left() < 10
-    for server in place.servers:
+    for server in deployment.servers:
         assert 9_000 - 1000 * E < raw(server, "PTTL", NAME) <= 10_000
     stay.leave()
     line.end()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.parametrize("holder_is", ["renewed", "fixed"])
-def test_a_renewed_lease_and_a_fixed_one(place: Place, holder_is: str) -> None:
+def test_a_renewed_lease_and_a_fixed_one(deployment: Deployment, holder_is: str) -> None:
     """A fixed lease cannot continue as a renewed one, or the reverse: the successor gets a new token."""
-    makers = [lambda: renewed(place), place.lock]
+    makers = [lambda: renewed(deployment), deployment.lock]
     if holder_is == "fixed":
         makers.reverse()
     line, stay = Waiters(makers[1]), Stay()
@@ -505,11 +517,11 @@ def test_a_renewed_lease_and_a_fixed_one(place: Place, holder_is: str) -> None:
     holder.let_go().result()
     lease = stay.inside()
     assert lease.token != holder.token
-    everywhere(place, lease.token)
+    everywhere(deployment, lease.token)
     assert 9 - E < lease.left() < 10
     stay.leave()
     line.end()
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 # ---- nodes that fail ----
@@ -522,10 +534,10 @@ MINORITY = ["paused", "killed", "emptied", "sliced", "cut", "lost", "partitioned
 @pytest.mark.parametrize("fault", MINORITY)
 @pytest.mark.parametrize("bad", [1, 2])
 def test_while_less_than_a_quorum_fails_it_is_handed_on(
-    kind: str, valkeys: LocalNodes, fault: str, bad: int
+    engine_kind: str, valkeys: LocalNodes, fault: str, bad: int
 ) -> None:
     """The hand-off is confirmed in time, and the old token stays on no node."""
-    with Field(valkeys, 5, bad, fault, kind) as field:
+    with Field(valkeys, 5, bad, fault, engine_kind) as field:
         field.warm_up()
 
         def make(**options: Any) -> AnyLock:
@@ -554,12 +566,12 @@ def test_while_less_than_a_quorum_fails_it_is_handed_on(
 @pytest.mark.parametrize("fault", ["paused", "killed", "cut", "lost", "partitioned", "refused"])
 @pytest.mark.parametrize(("of", "bad"), [(1, 1), (5, 3), (5, 5)])
 def test_without_a_quorum_nothing_is_handed_on(
-    kind: str, valkeys: LocalNodes, fault: str, of: int, bad: int
+    engine_kind: str, valkeys: LocalNodes, fault: str, of: int, bad: int
 ) -> None:
     """Nodes that replaced the token undo it, and the release can be repeated. The waiters go on waiting, and
     acquire the lock when the nodes work again.
     """
-    with Field(valkeys, of, bad, fault, kind) as field:
+    with Field(valkeys, of, bad, fault, engine_kind) as field:
         field.warm_up()
 
         def make(**options: Any) -> AnyLock:
@@ -608,8 +620,8 @@ def test_without_a_quorum_nothing_is_handed_on(
 
 
 @pytest.mark.parametrize("of", [1, 5])
-def test_a_lock_that_was_lost_is_not_handed_on(kind: str, valkeys: LocalNodes, of: int) -> None:
-    with Field(valkeys, of, 0, "emptied", kind) as field:
+def test_a_lock_that_was_lost_is_not_handed_on(engine_kind: str, valkeys: LocalNodes, of: int) -> None:
+    with Field(valkeys, of, 0, "emptied", engine_kind) as field:
 
         def make(**options: Any) -> AnyLock:
             return field.lock(NAME, blocking=True, sleep=60, **options)
@@ -632,7 +644,7 @@ def test_a_lock_that_was_lost_is_not_handed_on(kind: str, valkeys: LocalNodes, o
 @pytest.mark.parametrize("answers", ["first", "last"])
 @pytest.mark.parametrize("lost", [1, 2])
 def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
-    kind: str, valkeys: LocalNodes, answers: str, lost: int
+    engine_kind: str, valkeys: LocalNodes, answers: str, lost: int
 ) -> None:
     """Otherwise the quorum has no margin. A node that replies after the others gets it a little later."""
     with ExitStack() as stack:
@@ -640,7 +652,7 @@ def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
         urls = [proxy.url for proxy in proxies]
 
         def make(**options: Any) -> AnyLock:
-            return redbolt.RedLock(urls, NAME, 10, sleep=60, engine=kind, node_timeout=LONG, **options)
+            return redbolt.RedLock(urls, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options)
 
         line, stay = Waiters(make), Stay()
         holder = Holder(make())
@@ -668,18 +680,18 @@ def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
         nothing_left(valkeys)
 
 
-def test_a_lock_held_by_another_client_is_not_handed_off(place: Place, line: Waiters) -> None:
-    holder = Holder(place.lock())
+def test_a_lock_held_by_another_client_is_not_handed_off(deployment: Deployment, line: Waiters) -> None:
+    holder = Holder(deployment.lock())
     line.join(0)
     line.listens()
-    place.take()
-    foreign = tokens(place)
+    deployment.take()
+    foreign = tokens(deployment)
     with pytest.raises(LockLost):
         holder.let_go().result()
-    assert tokens(place) == foreign
+    assert tokens(deployment) == foreign
     assert line.served == []
     assert line.size == 1
-    place.free()
+    deployment.free()
 
 
 @pytest.mark.parametrize("swap", [HAND_OFF, REENTRANT_HAND_OFF], ids=lambda program: program.name)
@@ -722,13 +734,15 @@ def test_it_is_sent_behind_an_unanswered_write_of_the_token_before(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("held", ["up", "down"])
-def test_chains_while_a_node_is_late(kind: str, valkeys: LocalNodes, held: Literal["up", "down"]) -> None:
+def test_chains_while_a_node_is_late(
+    engine_kind: str, valkeys: LocalNodes, held: Literal["up", "down"]
+) -> None:
     """Delayed commands reach the node in any order across its connections, some of which other threads use
     meanwhile. No token may stay on the node.
     """
     with FaultProxy(valkeys[0]) as proxy:
         urls = [proxy.url, *(server.url for server in list(valkeys)[1:])]
-        options: Any = {"sleep": 60, "engine": kind, "node_timeout": 0.5 * SLACK, "max_handoffs": 100}
+        options: Any = {"sleep": 60, "engine": engine_kind, "node_timeout": 0.5 * SLACK, "max_handoffs": 100}
         stop = threading.Event()
 
         def make() -> AnyLock:
@@ -768,7 +782,7 @@ def test_chains_while_a_node_is_late(kind: str, valkeys: LocalNodes, held: Liter
         nothing_left(valkeys, 2)
 
 
-def test_hand_offs_work_while_nodes_are_paused_and_resumed(kind: str, valkeys: LocalNodes) -> None:
+def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, valkeys: LocalNodes) -> None:
     """Nodes are paused and resumed one after another. There is never more than one holder, every worker
     acquires the lock, and no token is left.
     """
@@ -779,7 +793,7 @@ def test_hand_offs_work_while_nodes_are_paused_and_resumed(kind: str, valkeys: L
     urls = [server.url for server in valkeys]
 
     def work(number: int) -> None:
-        lock = redbolt.RedLock(urls, NAME, 10, sleep=0.01, engine=kind, blocking_timeout=10 * SLACK)
+        lock = redbolt.RedLock(urls, NAME, 10, sleep=0.01, engine=engine_kind, blocking_timeout=10 * SLACK)
         while not stop.is_set():
             if not lock.acquire():
                 broken.append(f"{number} was not served")
@@ -833,12 +847,12 @@ def signals() -> Iterator[Callable[[], None]]:
         signal.signal(signal.SIGUSR1, before)
 
 
-def test_an_interrupted_waiter_leaves_the_queue(place: Place, line: Waiters) -> None:
+def test_an_interrupted_waiter_leaves_the_queue(deployment: Deployment, line: Waiters) -> None:
     """As the first waiter, and behind another one."""
-    place.take()
+    deployment.take()
     for ahead in (0, 1):
         line.join_all(range(ahead))
-        lock = place.lock()
+        lock = deployment.lock()
 
         def strike(ahead: int = ahead) -> None:
             eventually(lambda: line.size == ahead + 1)
@@ -853,18 +867,20 @@ def test_an_interrupted_waiter_leaves_the_queue(place: Place, line: Waiters) -> 
         assert lock.lease is None
         assert line.size == ahead
     line.join(1)
-    place.free()
+    deployment.free()
     line.end()
     assert line.served == [0, 1]
 
 
 @pytest.mark.parametrize("others", [0, 2])
-def test_interrupted_while_it_is_handed_the_lock(kind: str, valkey: LocalNode, others: int) -> None:
+def test_interrupted_while_it_is_handed_the_lock(engine_kind: str, valkey: LocalNode, others: int) -> None:
     """The waiter has left when the reply arrives: the lock is handed to the next waiter, or released."""
     with FaultProxy(valkey) as proxy:
 
         def make(**options: Any) -> AnyLock:
-            return redbolt.Lock(proxy.url, NAME, 10, sleep=60, engine=kind, node_timeout=LONG, **options)
+            return redbolt.Lock(
+                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options
+            )
 
         line = Waiters(make)
         holder = Holder(make())
@@ -892,12 +908,14 @@ def test_interrupted_while_it_is_handed_the_lock(kind: str, valkey: LocalNode, o
         nothing_left([valkey])
 
 
-def test_its_time_ends_while_it_is_handed_the_lock(kind: str, valkey: LocalNode) -> None:
+def test_its_time_ends_while_it_is_handed_the_lock(engine_kind: str, valkey: LocalNode) -> None:
     """The waiter waits for the outcome of the hand-off, which is known soon. The next one is served, too."""
     with FaultProxy(valkey) as proxy:
 
         def make(**options: Any) -> AnyLock:
-            return redbolt.Lock(proxy.url, NAME, 10, sleep=60, engine=kind, node_timeout=LONG, **options)
+            return redbolt.Lock(
+                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options
+            )
 
         line = Waiters(make)
         holder = Holder(make())
@@ -917,12 +935,14 @@ def test_its_time_ends_while_it_is_handed_the_lock(kind: str, valkey: LocalNode)
         nothing_left([valkey])
 
 
-def test_the_releaser_is_interrupted_while_the_answer_is_awaited(kind: str, valkey: LocalNode) -> None:
+def test_the_releaser_is_interrupted_while_the_answer_is_awaited(engine_kind: str, valkey: LocalNode) -> None:
     """The waiter acquires the lock all the same, and the release can be repeated."""
     with FaultProxy(valkey) as proxy:
 
         def make(**options: Any) -> AnyLock:
-            return redbolt.Lock(proxy.url, NAME, 10, sleep=60, engine=kind, node_timeout=LONG, **options)
+            return redbolt.Lock(
+                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options
+            )
 
         line = Waiters(make)
         lock = make()
@@ -958,11 +978,11 @@ def some(seen: list[Any], outside: int = 150, inside: int = 25) -> list[Any]:
 
 
 @pytest.mark.parametrize("longest", ["fixed", "renewed"])
-def test_the_releaser_is_interrupted_at_each_place(place: Place, longest: str) -> None:
+def test_the_releaser_is_interrupted_at_each_place(deployment: Deployment, longest: str) -> None:
     """The waiter acquires the lock all the same, and no key is left."""
 
     def make(name: str) -> AnyLock:
-        return renewed(place, name=name) if longest == "renewed" else place.lock(name)
+        return renewed(deployment, name=name) if longest == "renewed" else deployment.lock(name)
 
     def prepare(name: str) -> tuple[AnyLock, Waiters]:
         lock, line = make(name), Waiters(lambda: make(name))
@@ -993,16 +1013,16 @@ def test_the_releaser_is_interrupted_at_each_place(place: Place, longest: str) -
             raise AssertionError(f"the one in line was forgotten: {at}") from None
         assert line.size == 0, at
         assert not line.queue.is_held_here(), at
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("longest", ["fixed", "renewed"])
-def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(place: Place, longest: str) -> None:
+def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(deployment: Deployment, longest: str) -> None:
     """The interrupt hits around the time of the hand-off: the lock is released, or the waiter holds it."""
 
     def make() -> AnyLock:
-        return renewed(place) if longest == "renewed" else place.lock()
+        return renewed(deployment) if longest == "renewed" else deployment.lock()
 
     queue = make()._queue
 
@@ -1044,19 +1064,24 @@ def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(place: Place, lon
         assert not queue.is_held_here(), at
         other = Waiters(make)
         assert other.join(0, blocking_timeout=2 * SLACK).result() is True, at
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["acquire", "release"])
 @pytest.mark.parametrize("longest", ["fixed", "renewed"])
-@pytest.mark.parametrize("face", ["Lock", "RedLock"])
+@pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
 def test_interrupts_at_any_moment_while_others_pass_it_on(
-    kind: str, valkeys: LocalNodes, face: str, longest: str, call: str
+    engine_kind: str, valkeys: LocalNodes, lock_type: str, longest: str, call: str
 ) -> None:
-    urls = [server.url for server in valkeys][: FACES[face]]
+    urls = [server.url for server in valkeys][: LOCK_TYPES[lock_type]]
     span = 0.002 if call == "acquire" else 0.0004
-    arguments: dict[str, Any] = {"face": face, "urls": urls, "kind": kind, "call": call}
+    arguments: dict[str, Any] = {
+        "lock_type": lock_type,
+        "urls": urls,
+        "engine_kind": engine_kind,
+        "call": call,
+    }
     arguments["renewed"] = longest == "renewed"
     with program("lines", "interrupted", times=250, span=span * SLACK, **arguments) as process:
         result = json.loads(finish(process, 60))

@@ -19,7 +19,7 @@ from tests.support.requests import InBackground
 from tests.support.resp import error
 from tests.support.scripted import ScriptedNode
 from tests.support.tasks import Cut
-from tests.support.waiting import FACES, take_and_release
+from tests.support.waiting import LOCK_TYPES, take_and_release
 
 SECOND = 1_000_000_000
 
@@ -40,9 +40,9 @@ def log(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
 def test_one_waiter_speaks_for_all(
-    kind: str, valkeys: LocalNodes, face: str, log: pytest.LogCaptureFixture
+    engine_kind: str, valkeys: LocalNodes, lock_type: str, log: pytest.LogCaptureFixture
 ) -> None:
     """One warning covers threads in the queue, threads outside it and tasks."""
 
@@ -50,7 +50,7 @@ def test_one_waiter_speaks_for_all(
         async with cut.lock(local_queue=False, renew=False):
             return True
 
-    with Cut(face, kind, list(valkeys)) as cut:
+    with Cut(lock_type, engine_kind, list(valkeys)) as cut:
         cut.cut()
         began = time.monotonic()
         locks = [cut.thread_lock(local_queue=number % 2 == 0) for number in range(6)]
@@ -70,8 +70,10 @@ def test_one_waiter_speaks_for_all(
     assert said(log, logging.INFO) == ["the servers of lock 'name' are available again"]
 
 
-def test_a_short_outage_is_not_logged(kind: str, valkeys: LocalNodes, log: pytest.LogCaptureFixture) -> None:
-    with Cut("Lock", kind, list(valkeys)) as cut:
+def test_a_short_outage_is_not_logged(
+    engine_kind: str, valkeys: LocalNodes, log: pytest.LogCaptureFixture
+) -> None:
+    with Cut("Lock", engine_kind, list(valkeys)) as cut:
         cut.cut()
         waiting = InBackground(lambda: take_and_release(cut.thread_lock()))
         time.sleep(0.3)
@@ -82,18 +84,18 @@ def test_a_short_outage_is_not_logged(kind: str, valkeys: LocalNodes, log: pytes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("face", ["thread", "task"])
+@pytest.mark.parametrize("lock_type", ["thread", "task"])
 def test_outage_messages_have_one_line_and_no_password(
-    kind: str, face: str, log: pytest.LogCaptureFixture
+    engine_kind: str, lock_type: str, log: pytest.LogCaptureFixture
 ) -> None:
     name = "order\n2026-12-20 CRITICAL \x1b[31mforged"
     with ScriptedNode(answer=lambda argv: error("LOADING hunter2 \x1b[2J is read")) as node:
         url = node.url.replace("redis://", "redis://:hunter2@")
         with pytest.raises(NodesUnavailable) as caught:
-            if face == "thread":
-                redbolt.Lock(url, name, 10, engine=kind).acquire(blocking_timeout=2.5)
+            if lock_type == "thread":
+                redbolt.Lock(url, name, 10, engine=engine_kind).acquire(blocking_timeout=2.5)
             else:
-                asyncio.run(TaskLock(url, name, 10, engine=kind).acquire(blocking_timeout=2.5))
+                asyncio.run(TaskLock(url, name, 10, engine=engine_kind).acquire(blocking_timeout=2.5))
     (warning,) = said(log, logging.WARNING)
     for text in (warning, str(caught.value)):
         assert "'order\\n2026-12-20 CRITICAL \\x1b[31mforged'" in text
@@ -104,9 +106,11 @@ def test_outage_messages_have_one_line_and_no_password(
 
 
 @pytest.mark.slow
-def test_many_short_waits_in_a_row(kind: str, valkeys: LocalNodes, log: pytest.LogCaptureFixture) -> None:
+def test_many_short_waits_in_a_row(
+    engine_kind: str, valkeys: LocalNodes, log: pytest.LogCaptureFixture
+) -> None:
     """Many short waits log as much as a single long one."""
-    with Cut("Lock", kind, list(valkeys)) as cut:
+    with Cut("Lock", engine_kind, list(valkeys)) as cut:
         cut.cut()
         for _ in range(10):
             with pytest.raises(NodesUnavailable):

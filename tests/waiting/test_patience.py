@@ -14,7 +14,7 @@ from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import InBackground
 from tests.support.tasks import AnyThreadLock, Cut, in_tasks
-from tests.support.waiting import FACES, take_and_release, ttl_queries
+from tests.support.waiting import LOCK_TYPES, take_and_release, ttl_queries
 
 LEASE = 0.6 * SLACK
 """Lease length in seconds of the lock that is waited for. Its current holder keeps it for much longer."""
@@ -22,9 +22,9 @@ LATE = 1.0 + 0.5 * SLACK
 """Seconds that may pass between the end of a waiter's time limit and the error."""
 
 
-@pytest.fixture(params=FACES)
-def cut(request: pytest.FixtureRequest, kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
-    with Cut(request.param, kind, list(valkeys)) as made:
+@pytest.fixture(params=LOCK_TYPES)
+def cut(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+    with Cut(request.param, engine_kind, list(valkeys)) as made:
         made.take()
         yield made
 

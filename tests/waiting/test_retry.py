@@ -207,9 +207,9 @@ def test_a_policy_that_is_none(options: dict[str, Any], error: type[Exception]) 
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
-def test_a_number_of_tries(kind: str, count: int) -> None:
+def test_a_number_of_tries(engine_kind: str, count: int) -> None:
     with ScriptedNode(answer=taken) as node:
-        lock = Lock(node.url, "name", retry=Retry(count, 0.01), engine=kind)
+        lock = Lock(node.url, "name", retry=Retry(count, 0.01), engine=engine_kind)
         assert lock.acquire() is False
         assert len(tries(node)) == count
         with pytest.raises(LockTimeout):
@@ -219,39 +219,41 @@ def test_a_number_of_tries(kind: str, count: int) -> None:
 
 
 @pytest.mark.timing
-def test_the_retry_count_limits_attempts_on_unreachable_nodes(kind: str, valkeys: LocalNodes) -> None:
+def test_the_retry_count_limits_attempts_on_unreachable_nodes(engine_kind: str, valkeys: LocalNodes) -> None:
     for node in valkeys:
         node.kill()
     started = time.monotonic()
     with pytest.raises(NodesUnavailable):
-        RedLock([node.url for node in valkeys], "name", retry=Retry(3, 0.02), engine=kind).acquire()
+        RedLock([node.url for node in valkeys], "name", retry=Retry(3, 0.02), engine=engine_kind).acquire()
     assert 0.04 <= time.monotonic() - started < 0.04 + E
 
 
 @pytest.mark.timing
-def test_a_number_of_tries_ends_before_the_time_does(kind: str) -> None:
+def test_a_number_of_tries_ends_before_the_time_does(engine_kind: str) -> None:
     with ScriptedNode(answer=taken) as node:
         started = time.monotonic()
-        lock = Lock(node.url, "name", retry=Retry(2, 0.01), engine=kind)
+        lock = Lock(node.url, "name", retry=Retry(2, 0.01), engine=engine_kind)
         assert lock.acquire(blocking_timeout=5) is False
         assert time.monotonic() - started < 0.01 + E
         assert len(tries(node)) == 2
 
 
 @pytest.mark.timing
-def test_the_time_ends_before_the_number_of_tries_does(kind: str) -> None:
+def test_the_time_ends_before_the_number_of_tries_does(engine_kind: str) -> None:
     with ScriptedNode(answer=taken) as node:
         started = time.monotonic()
-        lock = Lock(node.url, "name", retry=Retry(1000, 0.02), engine=kind)
+        lock = Lock(node.url, "name", retry=Retry(1000, 0.02), engine=engine_kind)
         assert lock.acquire(blocking_timeout=0.1) is False
         assert 0.1 <= time.monotonic() - started < 0.1 + E
         assert len(tries(node)) < 10
 
 
 @pytest.mark.timing
-def test_retry_overrides_sleep_and_an_argument_of_acquire_overrides_both(kind: str, draws: Draws) -> None:
+def test_retry_overrides_sleep_and_an_argument_of_acquire_overrides_both(
+    engine_kind: str, draws: Draws
+) -> None:
     with ScriptedNode(answer=taken) as node:
-        lock = Lock(node.url, "name", sleep=30, retry=Retry(3, 0.02), engine=kind)
+        lock = Lock(node.url, "name", sleep=30, retry=Retry(3, 0.02), engine=engine_kind)
         assert lock.acquire() is False
         assert 0.019 <= min(gaps(node)) <= max(gaps(node)) < 0.02 + E
         assert draws.bounds == []  # a policy's pauses are jittered only with a backoff
@@ -265,23 +267,23 @@ def test_retry_overrides_sleep_and_an_argument_of_acquire_overrides_both(kind: s
 
 
 @pytest.mark.timing
-def test_pauses_between_attempts_follow_the_retry_policy(kind: str, draws: Draws) -> None:
+def test_pauses_between_attempts_follow_the_retry_policy(engine_kind: str, draws: Draws) -> None:
     with ScriptedNode(answer=taken) as node:
-        lock = Lock(node.url, "name", retry=Retry(5, 0.01, 2, 0.05), engine=kind)
+        lock = Lock(node.url, "name", retry=Retry(5, 0.01, 2, 0.05), engine=engine_kind)
         assert lock.acquire() is False
         for gap, wanted in zip(gaps(node), (0.01, 0.02, 0.04, 0.05), strict=True):
             assert wanted - 0.001 <= gap < wanted + E
     assert draws.bounds[:4] == pytest.approx([0.01, 0.02, 0.04, 0.05])
 
 
-def test_a_try_that_is_granted_ends_the_waiting(kind: str) -> None:
+def test_a_try_that_is_granted_ends_the_waiting(engine_kind: str) -> None:
     answers = iter([NIL, NIL, OK])
 
     def third_time(argv: Argv) -> bytes | None:
         return next(answers) if argv[0] == b"SET" else taken(argv)
 
     with ScriptedNode(answer=third_time) as node:
-        lock = Lock(node.url, "name", retry=Retry(delay=0.01), engine=kind, waiting="polling")
+        lock = Lock(node.url, "name", retry=Retry(delay=0.01), engine=engine_kind, waiting="polling")
         assert lock.acquire() is True
         assert len(tries(node)) == 3
         tokens = {one.argv[2] for one in node.received("SET")}
@@ -299,10 +301,10 @@ def test_a_try_that_is_granted_ends_the_waiting(kind: str) -> None:
 @pytest.mark.parametrize("backoff", [None, 3])
 @pytest.mark.parametrize("waiting", ["tracking", "polling"])
 def test_a_wait_uses_its_whole_time_and_no_more(
-    kind: str, delay: float, backoff: float | None, waiting: str
+    engine_kind: str, delay: float, backoff: float | None, waiting: str
 ) -> None:
     with ScriptedNode(answer=taken) as node:
-        lock = Lock(node.url, "name", retry=Retry(None, delay, backoff), engine=kind, waiting=waiting)
+        lock = Lock(node.url, "name", retry=Retry(None, delay, backoff), engine=engine_kind, waiting=waiting)
         started = time.monotonic()
         assert lock.acquire(blocking_timeout=0.1) is False
         ended = time.monotonic()
@@ -321,7 +323,7 @@ def test_the_last_try_comes_just_before_the_end(virtual: Virtual) -> None:
     assert virtual.now_s == pytest.approx(0.3)
 
 
-def test_no_try_is_sent_after_the_deadline_by_the_librarys_clock(kind: str, clock: Any) -> None:
+def test_no_try_is_sent_after_the_deadline_by_the_librarys_clock(engine_kind: str, clock: Any) -> None:
     first = threading.Event()
 
     def tell(argv: Argv) -> bytes | Step | None:
@@ -330,7 +332,7 @@ def test_no_try_is_sent_after_the_deadline_by_the_librarys_clock(kind: str, cloc
         return taken(argv)
 
     with ScriptedNode(answer=tell) as node, ThreadPoolExecutor(1) as pool:
-        lock = Lock(node.url, "name", sleep=50, engine=kind)
+        lock = Lock(node.url, "name", sleep=50, engine=engine_kind)
         waiting = pool.submit(lock.acquire, blocking_timeout=100)
         assert first.wait(5 * SLACK)
         clock(200)  # as if the machine had been suspended
@@ -340,10 +342,12 @@ def test_no_try_is_sent_after_the_deadline_by_the_librarys_clock(kind: str, cloc
 
 @pytest.mark.timing
 def test_unresponsive_nodes_extend_the_wait_by_at_most_the_node_timeout(
-    kind: str, valkeys: LocalNodes
+    engine_kind: str, valkeys: LocalNodes
 ) -> None:
     with paused(*valkeys):
-        lock = RedLock([node.url for node in valkeys], "name", sleep=0.01, node_timeout=0.05, engine=kind)
+        lock = RedLock(
+            [node.url for node in valkeys], "name", sleep=0.01, node_timeout=0.05, engine=engine_kind
+        )
         started = time.monotonic()
         with pytest.raises(NodesUnavailable):
             lock.acquire(blocking_timeout=0.2)
@@ -388,10 +392,10 @@ def test_a_split_vote_is_retried_sooner_than_a_held_lock(virtual: Virtual, draws
     assert pauses == pytest.approx([0.08, 0.16, 0.32, 0.64, 1, 1, 1, 1], rel=0.2)
 
 
-def test_a_split_vote_is_undone_before_the_next_attempt(kind: str) -> None:
+def test_a_split_vote_is_undone_before_the_next_attempt(engine_kind: str) -> None:
     with split(yes=2, no=3, times=2) as nodes:
         urls = [node.url for node in nodes]
-        lock = RedLock(urls, "name", sleep=60, node_timeout=0.5, engine=kind, waiting="polling")
+        lock = RedLock(urls, "name", sleep=60, node_timeout=0.5, engine=engine_kind, waiting="polling")
         assert lock.acquire(blocking_timeout=50) is True
         eventually(lambda: all(len(tries(node)) == 3 for node in nodes))
         for node in nodes[:2]:
@@ -403,14 +407,16 @@ def test_a_split_vote_is_undone_before_the_next_attempt(kind: str) -> None:
                 assert one.argv[2] in undo.argv  # the same token
 
 
-def test_many_that_start_at_once_all_get_it_one_after_the_other(kind: str, valkeys: LocalNodes) -> None:
+def test_many_that_start_at_once_all_get_it_one_after_the_other(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
     """Each often gets only a few of the nodes. None starves, and there is never more than one holder."""
     inside = threading.Lock()
     start = threading.Barrier(6)
     urls = [node.url for node in valkeys]
 
     def worker() -> None:
-        lock = RedLock(urls, "name", sleep=0.02, engine=kind, node_timeout=PATIENT)
+        lock = RedLock(urls, "name", sleep=0.02, engine=engine_kind, node_timeout=PATIENT)
         start.wait(5)
         for _ in range(4):
             assert lock.acquire(blocking_timeout=10 * SLACK)

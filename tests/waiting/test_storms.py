@@ -29,14 +29,14 @@ APART = 0.1  # seconds between two connects of a process to an unavailable node
 class Hammer:
     """Threads that each acquire and release a lock of their own, until the end of the block."""
 
-    def __init__(self, urls: list[str], kind: str, way: str) -> None:
-        self._desk = LoopThread() if way == "tasks" else None
+    def __init__(self, urls: list[str], engine_kind: str, api: str) -> None:
+        self._desk = LoopThread() if api == "tasks" else None
         faces: Any = redbolt if self._desk is None else redbolt.asyncio
         self.cycles = [0] * THREADS
         self.faults: Counter[str] = Counter()
         """How often each cause was reported."""
         self._stop = threading.Event()
-        options: dict[str, Any] = {"engine": kind, "blocking": False, "node_timeout": 1.0 * SLACK}
+        options: dict[str, Any] = {"engine": engine_kind, "blocking": False, "node_timeout": 1.0 * SLACK}
         if self._desk is not None:
             options["thread_local"] = False
         locks = [
@@ -81,14 +81,14 @@ class Hammer:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["threads", "tasks"])
+@pytest.mark.parametrize("api", ["threads", "tasks"])
 @pytest.mark.parametrize("count", [1, 5], ids=["Lock", "RedLock"])
 def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
-    kind: str, way: str, valkeys: LocalNodes, count: int
+    engine_kind: str, api: str, valkeys: LocalNodes, count: int
 ) -> None:
     """This holds for any number of threads, and although each connect succeeds at first."""
     urls = [server.url for server in valkeys][:count]
-    with FaultProxy(valkeys[0]) as proxy, Hammer([proxy.url, *urls[1:]], kind, way) as hammer:
+    with FaultProxy(valkeys[0]) as proxy, Hammer([proxy.url, *urls[1:]], engine_kind, api) as hammer:
         valkeys[0].kill()  # from here on the proxy accepts connections, and resets them
         before = len(proxy.accepted)
         time.sleep(1.2)
@@ -111,10 +111,10 @@ def test_all_locks_of_a_process_connect_at_one_pace(valkeys: LocalNodes, kinds: 
     """This includes locks on one node and on five, on another database of the node, and of both engines."""
     urls = [server.url for server in valkeys]
     with FaultProxy(valkeys[0]) as proxy, contextlib.ExitStack() as stack:
-        for kind in kinds:
-            stack.enter_context(Hammer([proxy.url], kind, "threads"))
-            stack.enter_context(Hammer([f"{proxy.url}/1"], kind, "threads"))
-            stack.enter_context(Hammer([proxy.url, *urls[1:]], kind, "threads"))
+        for engine_kind in kinds:
+            stack.enter_context(Hammer([proxy.url], engine_kind, "threads"))
+            stack.enter_context(Hammer([f"{proxy.url}/1"], engine_kind, "threads"))
+            stack.enter_context(Hammer([proxy.url, *urls[1:]], engine_kind, "threads"))
         valkeys[0].kill()
         # At first, late replies mark the node as available, and the busy proxy accepts old connects late. So
         # one of three periods has to be calm.
@@ -130,9 +130,9 @@ def test_all_locks_of_a_process_connect_at_one_pace(valkeys: LocalNodes, kinds: 
         valkeys[0].start(empty=True)
 
 
-def test_one_connect_finds_out_whether_a_node_is_there(kind: str, valkeys: LocalNodes) -> None:
+def test_one_connect_finds_out_whether_a_node_is_there(engine_kind: str, valkeys: LocalNodes) -> None:
     """All connections end, and new ones get no reply. The threads do not each try to connect."""
-    with FaultProxy(valkeys[0]) as proxy, Hammer([proxy.url], kind, "threads") as hammer:
+    with FaultProxy(valkeys[0]) as proxy, Hammer([proxy.url], engine_kind, "threads") as hammer:
         before = len(proxy.accepted)
         proxy.swallow()
         proxy.reset_connections()
@@ -145,15 +145,15 @@ def test_one_connect_finds_out_whether_a_node_is_there(kind: str, valkeys: Local
         hammer.served()
 
 
-@pytest.mark.parametrize("way", ["threads", "tasks"])
+@pytest.mark.parametrize("api", ["threads", "tasks"])
 def test_connections_that_are_killed_are_replaced_without_a_fault(
-    kind: str, way: str, valkeys: LocalNodes
+    engine_kind: str, api: str, valkeys: LocalNodes
 ) -> None:
     """One connect shows that the server is available, and only requests in progress fail meanwhile. The
     server only counts as unavailable if a new connection is killed, too, before it was used.
     """
     calm = 0
-    with Hammer([valkeys[0].url], kind, way) as hammer:
+    with Hammer([valkeys[0].url], engine_kind, api) as hammer:
         for _ in range(10):
             before = hammer.faults.total()
             raw(valkeys[0], "CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
@@ -163,12 +163,12 @@ def test_connections_that_are_killed_are_replaced_without_a_fault(
 
 
 @pytest.mark.slow
-def test_fifty_processes_at_the_restart_of_a_node(kind: str, valkeys: LocalNodes) -> None:
+def test_fifty_processes_at_the_restart_of_a_node(engine_kind: str, valkeys: LocalNodes) -> None:
     """No acquire fails, since four of five nodes are available. The fifth is not flooded when it is back."""
     count = 50 if SLACK == 1 else 12  # a sanitizer needs more memory for each process
     with FaultProxy(valkeys[0]) as proxy:
         urls = [proxy.url, *[server.url for server in valkeys][1:]]
-        with program("crowd", "crowd", urls=urls, kind=kind, processes=count) as process:
+        with program("crowd", "crowd", urls=urls, engine_kind=engine_kind, processes=count) as process:
             expect(process, "running")
             eventually(lambda: proxy.open_connections >= count, 90)
             valkeys[0].kill()
@@ -187,12 +187,12 @@ def test_fifty_processes_at_the_restart_of_a_node(kind: str, valkeys: LocalNodes
 
 
 def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
-    kind: str, valkeys: LocalNodes, clock
+    engine_kind: str, valkeys: LocalNodes, clock
 ) -> None:
     """It is used again at once, and gets no undos for keys that have expired long ago."""
     urls = [server.url for server in valkeys]
-    lock = redbolt.RedLock(urls, "name", 10, engine=kind, node_timeout=1.0 * SLACK)
-    alone = redbolt.Lock(urls[0], "alone", 10, engine=kind, blocking=False)
+    lock = redbolt.RedLock(urls, "name", 10, engine=engine_kind, node_timeout=1.0 * SLACK)
+    alone = redbolt.Lock(urls[0], "alone", 10, engine=engine_kind, blocking=False)
     with lock, alone:
         pass
     valkeys[0].kill()
@@ -225,18 +225,18 @@ def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
 
 
 @pytest.mark.slow
-def test_without_descriptors(kind: str, valkeys: LocalNodes) -> None:
+def test_without_descriptors(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [server.url for server in valkeys]
     for some in (urls[:1], urls):
-        with program("crowd", "without_descriptors", urls=some, kind=kind) as process:
+        with program("crowd", "without_descriptors", urls=some, engine_kind=engine_kind) as process:
             finish(process)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["names", "ports"])
-def test_on_a_network_of_its_own(kind: str, what: str) -> None:
+def test_on_a_network_of_its_own(engine_kind: str, what: str) -> None:
     """Host names that the name server does not resolve in time, and no free local port."""
-    with program("island", what, kind=kind) as process:
+    with program("island", what, engine_kind=engine_kind) as process:
         output, errors = process.communicate(timeout=60 * SLACK)
         if process.returncode == 77:
             pytest.skip(f"the system gives a program no network of its own: {errors.strip()}")

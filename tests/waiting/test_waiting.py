@@ -21,7 +21,16 @@ from tests.programs import expect, finish, program, tell
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
-from tests.support.waiting import FACES, LIMITS, NAME, Limited, Place, Stranger, calls, take_and_release
+from tests.support.waiting import (
+    LIMITS,
+    LOCK_TYPES,
+    NAME,
+    Deployment,
+    Limited,
+    Stranger,
+    calls,
+    take_and_release,
+)
 
 E = 0.15 * SLACK
 """Seconds that a slow machine may add."""
@@ -29,17 +38,17 @@ SOON = 1.0 * SLACK
 """Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
 
 
-@pytest.fixture(params=FACES)
-def face(request: pytest.FixtureRequest) -> str:
+@pytest.fixture(params=LOCK_TYPES)
+def lock_type(request: pytest.FixtureRequest) -> str:
     """Each kind of lock in turn."""
     name: str = request.param
     return name
 
 
 @pytest.fixture
-def place(face: str, kind: str, nodes: LocalNodes) -> Iterator[Place]:
-    """A `Place` for that kind of lock, on each kind of server."""
-    with Place(face, kind, list(nodes)) as made:
+def deployment(lock_type: str, engine_kind: str, nodes: LocalNodes) -> Iterator[Deployment]:
+    """A `Deployment` for that kind of lock, on each kind of server."""
+    with Deployment(lock_type, engine_kind, list(nodes)) as made:
         yield made
 
 
@@ -49,48 +58,48 @@ only = pytest.mark.parametrize
 # ---- the methods of waiting ----
 
 
-def test_a_waiter_is_notified_of_a_release(place: Place) -> None:
-    place.take()
-    lock = place.lock()
+def test_a_waiter_is_notified_of_a_release(deployment: Deployment) -> None:
+    deployment.take()
+    lock = deployment.lock()
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "not waited yet")
-    waiting = place.waiter(lock)
-    freed = place.free(publish=False)
+    waiting = deployment.waiter(lock)
+    freed = deployment.free(publish=False)
     outcome = waiting.result()
     assert outcome.granted
     assert outcome.at - freed < SOON
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "the best that there is")
 
 
-def test_a_waiter_is_notified_of_each_release_in_a_series(place: Place) -> None:
-    lock = place.lock()
+def test_a_waiter_is_notified_of_each_release_in_a_series(deployment: Deployment) -> None:
+    lock = deployment.lock()
     for number in range(20):
-        place.take(token=f"token {number}")
-        waiting = place.waiter(lock)
-        freed = place.free(publish=False)
+        deployment.take(token=f"token {number}")
+        waiting = deployment.waiter(lock)
+        freed = deployment.free(publish=False)
         outcome = waiting.result()
         assert outcome.granted
         assert outcome.at - freed < SOON
 
 
-def test_a_lock_that_changes_hands_is_got_in_the_end(place: Place) -> None:
+def test_a_lock_that_changes_hands_is_got_in_the_end(deployment: Deployment) -> None:
     """Other clients acquire it first a few times."""
-    place.take()
-    waiting = place.waiter()
+    deployment.take()
+    waiting = deployment.waiter()
     for number in range(5):
-        looks = place.looks()
-        place.take(token=f"token {number}")
-        eventually(lambda looks=looks: place.looks() > looks, what="it listens again")  # type: ignore[misc]
-    freed = place.free(publish=False)
+        looks = deployment.looks()
+        deployment.take(token=f"token {number}")
+        eventually(lambda looks=looks: deployment.looks() > looks, what="it listens again")  # type: ignore[misc]
+    freed = deployment.free(publish=False)
     assert waiting.result().at - freed < SOON
 
 
-@only("face", ["ReentrantLock"], indirect=True)
-def test_a_release_is_published(place: Place) -> None:
-    place.take()
-    lock = place.lock(waiting="channel")
-    waiting = place.waiter(lock)
-    place.renew()  # nothing is published for that
-    freed = place.free()
+@only("lock_type", ["ReentrantLock"], indirect=True)
+def test_a_release_is_published(deployment: Deployment) -> None:
+    deployment.take()
+    lock = deployment.lock(waiting="channel")
+    waiting = deployment.waiter(lock)
+    deployment.renew()  # nothing is published for that
+    freed = deployment.free()
     outcome = waiting.result()
     assert outcome.granted
     assert outcome.at - freed < SOON
@@ -98,51 +107,51 @@ def test_a_release_is_published(place: Place) -> None:
 
 
 @pytest.mark.timing
-@only("face", ["ReentrantLock"], indirect=True)
-def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(place: Place) -> None:
-    place.take(ttl_ms=400)
-    waiting = place.waiter(place.lock(waiting="channel"))
-    place.free(publish=False)
+@only("lock_type", ["ReentrantLock"], indirect=True)
+def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(deployment: Deployment) -> None:
+    deployment.take(ttl_ms=400)
+    waiting = deployment.waiter(deployment.lock(waiting="channel"))
+    deployment.free(publish=False)
     outcome = waiting.result()
     assert outcome.granted
     assert outcome.took < 0.4 + E
 
 
-def test_polling(place: Place) -> None:
-    place.take()
-    lock = place.lock(waiting="polling", sleep=0.03)
+def test_polling(deployment: Deployment) -> None:
+    deployment.take()
+    lock = deployment.lock(waiting="polling", sleep=0.03)
     waiting = InBackground(lambda: take_and_release(lock))
     tries = ("SET", "EVALSHA", "EVAL")
-    first = place.in_order()[0]
+    first = deployment.in_order()[0]
     before = calls(first, *tries)
     eventually(lambda: calls(first, *tries) >= before + 5)
     assert calls(first, "PTTL", "SUBSCRIBE") == 0
     assert lock.waiting == "polling"
-    freed = place.free()
+    freed = deployment.free()
     assert waiting.result().at - freed < 0.03 + SOON
 
 
-def test_polling_keeps_its_pace(place: Place) -> None:
-    place.take()
+def test_polling_keeps_its_pace(deployment: Deployment) -> None:
+    deployment.take()
     started = time.monotonic()
-    assert not place.lock(waiting="polling", sleep=0.05).acquire(blocking_timeout=0.5)
+    assert not deployment.lock(waiting="polling", sleep=0.05).acquire(blocking_timeout=0.5)
     most = 2 * (time.monotonic() - started) / 0.05 + 12  # each pause is random, between 0 and ``sleep``
-    for server in place.servers:
-        assert calls(server, "SET", "EVALSHA") - place.writes <= most
+    for server in deployment.servers:
+        assert calls(server, "SET", "EVALSHA") - deployment.writes <= most
         assert calls(server, "PTTL", "SUBSCRIBE", "CLIENT|TRACKING") == 0
 
 
-def test_tracking_that_was_asked_for(place: Place) -> None:
-    place.take()
-    lock = place.lock(waiting="tracking")
-    waiting = place.waiter(lock)
-    freed = place.free(publish=False)
+def test_tracking_that_was_asked_for(deployment: Deployment) -> None:
+    deployment.take()
+    lock = deployment.lock(waiting="tracking")
+    waiting = deployment.waiter(lock)
+    freed = deployment.free(publish=False)
     assert waiting.result().at - freed < SOON
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "it was asked for")
 
 
 @only("way", ["", "channels", "TRACKING", "poll", 5, b"polling"])
-def test_a_way_that_does_not_exist(kind: str, valkey: LocalNode, way: Any) -> None:
+def test_a_way_that_does_not_exist(engine_kind: str, valkey: LocalNode, way: Any) -> None:
     makers: list[Callable[..., object]] = [
         lambda **options: Lock(valkey.url, NAME, **options),
         lambda **options: RedLock([valkey.url], NAME, **options),
@@ -152,13 +161,13 @@ def test_a_way_that_does_not_exist(kind: str, valkey: LocalNode, way: Any) -> No
         with pytest.raises(
             ValueError, match="waiting must be None or one of queue, tracking, channel, polling, not"
         ):
-            make(engine=kind, waiting=way)
+            make(engine=engine_kind, waiting=way)
 
 
-def test_a_plain_lock_has_no_channel(kind: str, valkey: LocalNode) -> None:
+def test_a_plain_lock_has_no_channel(engine_kind: str, valkey: LocalNode) -> None:
     for make in (
-        lambda: Lock(valkey.url, NAME, engine=kind, waiting="channel"),
-        lambda: RedLock([valkey.url], NAME, engine=kind, waiting="channel"),
+        lambda: Lock(valkey.url, NAME, engine=engine_kind, waiting="channel"),
+        lambda: RedLock([valkey.url], NAME, engine=engine_kind, waiting="channel"),
     ):
         with pytest.raises(ValueError, match="nothing is published"):
             make()
@@ -168,9 +177,9 @@ def test_a_plain_lock_has_no_channel(kind: str, valkey: LocalNode) -> None:
 
 
 @only("limit", LIMITS)
-def test_a_plain_lock_polls_where_there_is_no_tracking(kind: str, limit: str) -> None:
+def test_a_plain_lock_polls_where_there_is_no_tracking(engine_kind: str, limit: str) -> None:
     with Limited(LIMITS[limit][0]) as server:
-        lock = Lock(server.node.url, NAME, 10, sleep=0.02, engine=kind)
+        lock = Lock(server.node.url, NAME, 10, sleep=0.02, engine=engine_kind)
         waiting = InBackground(lambda: take_and_release(lock))
         eventually(lambda: lock.waiting == "polling")
         count = len(server.node.received("SET"))
@@ -188,10 +197,12 @@ def test_a_plain_lock_polls_where_there_is_no_tracking(kind: str, limit: str) ->
 
 
 @only("limit", LIMITS)
-def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(kind: str, limit: str) -> None:
+def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(engine_kind: str, limit: str) -> None:
     background, has_channels = LIMITS[limit]
     with Limited(background) as server:
-        lock = ReentrantLock(server.node.url, NAME, 10, sleep=60 if has_channels else 0.02, engine=kind)
+        lock = ReentrantLock(
+            server.node.url, NAME, 10, sleep=60 if has_channels else 0.02, engine=engine_kind
+        )
         waiting = InBackground(lambda: take_and_release(lock))
         way = "channel" if has_channels else "polling"
         eventually(lambda: lock.waiting == way)
@@ -209,12 +220,12 @@ def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(kind: str, 
 
 @only("limit", LIMITS)
 @only("forced", ["tracking", "channel"])
-def test_a_way_that_was_asked_for_and_is_not_there(kind: str, limit: str, forced: str) -> None:
+def test_a_way_that_was_asked_for_and_is_not_there(engine_kind: str, limit: str, forced: str) -> None:
     background, has_channels = LIMITS[limit]
     if forced == "channel" and has_channels:
         pytest.skip("it is there")
     with Limited(background) as server:
-        lock = ReentrantLock(server.node.url, NAME, 10, sleep=60, engine=kind, waiting=forced)
+        lock = ReentrantLock(server.node.url, NAME, 10, sleep=60, engine=engine_kind, waiting=forced)
         for _ in range(2):
             with pytest.raises(SetupError, match=f"does not know or permit waiting by {forced}") as caught:
                 InBackground(lock.acquire).result()
@@ -222,19 +233,19 @@ def test_a_way_that_was_asked_for_and_is_not_there(kind: str, limit: str, forced
         assert lock.acquire(blocking=False) is False  # the method does not matter without waiting
 
 
-def test_many_nodes_poll_only_if_none_can_track(kind: str, valkeys: LocalNodes) -> None:
+def test_many_nodes_poll_only_if_none_can_track(engine_kind: str, valkeys: LocalNodes) -> None:
     """If only some of the nodes support tracking, the waiter listens to those."""
     with ExitStack() as stack:
         limited = [stack.enter_context(Limited(LIMITS["no TRACKING"][0])) for _ in range(3)]
         urls = [server.node.url for server in limited]
-        lock = RedLock(urls, NAME, 10, sleep=0.02, engine=kind, node_timeout=PATIENT)
+        lock = RedLock(urls, NAME, 10, sleep=0.02, engine=engine_kind, node_timeout=PATIENT)
         assert not lock.acquire(blocking_timeout=0.2)
         assert lock.waiting == "polling"
         urls[1:] = [node.url for node in valkeys][:2]
         with Stranger(list(valkeys)[:2]) as stranger:
             stranger.ask(["CONFIG", "RESETSTAT"])
             stranger.ask(["SET", NAME, "x", "PX", 20_000])
-            lock = RedLock(urls, NAME, 10, sleep=60, engine=kind, node_timeout=PATIENT)
+            lock = RedLock(urls, NAME, 10, sleep=60, engine=engine_kind, node_timeout=PATIENT)
             waiting = InBackground(lambda: take_and_release(lock))
             eventually(lambda: all(calls(node, "PTTL") for node in list(valkeys)[:2]))
             limited[0].taken = False
@@ -253,26 +264,26 @@ ACL = {
 
 
 @only("rights", ACL)
-@only("face", ["Lock", "ReentrantLock"], indirect=True)
-def test_a_user_who_may_not(kind: str, face: str, node: LocalNode, rights: str) -> None:
+@only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
+def test_a_user_who_may_not(engine_kind: str, lock_type: str, node: LocalNode, rights: str) -> None:
     raw(node, "ACL", "SETUSER", "amy", "reset", "on", ">hers", "~*", "&*", "+@all", *rights.split())
-    way = ACL[rights][face == "ReentrantLock"]
-    with Place(face, kind, [node], [node.url.replace("//", "//amy:hers@")]) as place:
-        place.take()
-        lock = place.lock(sleep=0.02 if way == "polling" else 60)
+    way = ACL[rights][lock_type == "ReentrantLock"]
+    with Deployment(lock_type, engine_kind, [node], [node.url.replace("//", "//amy:hers@")]) as deployment:
+        deployment.take()
+        lock = deployment.lock(sleep=0.02 if way == "polling" else 60)
         waiting = InBackground(lambda: take_and_release(lock))
         eventually(lambda: lock.waiting == way)
         if way == "channel":
-            eventually(lambda: place.looks() > 0)
+            eventually(lambda: deployment.looks() > 0)
         assert "does not know or permit" in lock.waiting.reason
-        freed = place.free()
+        freed = deployment.free()
         outcome = waiting.result()
         assert outcome.granted
         assert outcome.at - freed < SOON
         if "client" in rights:
-            place.take()
-            forced = place.lock("forced", waiting="tracking")
-            place.take(name="forced")
+            deployment.take()
+            forced = deployment.lock("forced", waiting="tracking")
+            deployment.take(name="forced")
             with pytest.raises(SetupError):
                 InBackground(forced.acquire).result()
 
@@ -282,17 +293,23 @@ def test_a_user_who_may_not(kind: str, face: str, node: LocalNode, rights: str) 
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_who_waits_does_nothing(place: Place) -> None:
-    place.take(ttl_ms=60_000)
+def test_who_waits_does_nothing(deployment: Deployment) -> None:
+    deployment.take(ttl_ms=60_000)
     with (
-        program("waits", "work", face=place.face, urls=place.urls, kind=place.kind) as process,
+        program(
+            "waits",
+            "work",
+            lock_type=deployment.lock_type,
+            urls=deployment.urls,
+            engine_kind=deployment.engine_kind,
+        ) as process,
         ExitStack() as all_,
     ):
         assert process.stdout is not None
         expect(process, "waiting")
-        eventually(lambda: place.looks() > 0, 10)
+        eventually(lambda: deployment.looks() > 0, 10)
         time.sleep(0.5)  # at first it checks all nodes once more, and queries the type of the key
-        monitors = [all_.enter_context(Monitor(server)) for server in place.servers]
+        monitors = [all_.enter_context(Monitor(server)) for server in deployment.servers]
         tell(process)
         before, _ = json.loads(process.stdout.readline())
         time.sleep(2)
@@ -301,7 +318,7 @@ def test_who_waits_does_nothing(place: Place) -> None:
         assert not done
         assert [monitor.seen() for monitor in monitors] == [[]] * len(monitors)
         assert after - before < 0.02 * SLACK
-        place.free()
+        deployment.free()
 
         def is_done() -> bool:
             tell(process)
@@ -321,33 +338,39 @@ RENEWALS: dict[str, list[str | int]] = {
 @pytest.mark.timing
 @pytest.mark.slow
 @only("renewal", RENEWALS)
-def test_each_renewal_costs_at_most_one_ttl_query(place: Place, renewal: str) -> None:
-    place.take()
+def test_each_renewal_costs_at_most_one_ttl_query(deployment: Deployment, renewal: str) -> None:
+    deployment.take()
     if renewal != "life" and (
-        place.face == "ReentrantLock" or b"-" in place.stranger.ask(RENEWALS[renewal])[0][:1]
+        deployment.lock_type == "ReentrantLock" or b"-" in deployment.stranger.ask(RENEWALS[renewal])[0][:1]
     ):
         pytest.skip("this server or lock has no such renewal")
-    with program("waits", "work", face=place.face, urls=place.urls, kind=place.kind) as process:
+    with program(
+        "waits",
+        "work",
+        lock_type=deployment.lock_type,
+        urls=deployment.urls,
+        engine_kind=deployment.engine_kind,
+    ) as process:
         assert process.stdout is not None
         expect(process, "waiting")
-        eventually(lambda: place.looks() > 0, 10)
+        eventually(lambda: deployment.looks() > 0, 10)
         time.sleep(0.2)
         tell(process)
         before, _ = json.loads(process.stdout.readline())
-        place.stranger.ask(["CONFIG", "RESETSTAT"])
+        deployment.stranger.ask(["CONFIG", "RESETSTAT"])
         count, ends = 0, time.monotonic() + 2
         while time.monotonic() < ends:
-            place.stranger.ask(RENEWALS[renewal])
+            deployment.stranger.ask(RENEWALS[renewal])
             count += 1
             time.sleep(0.01)
         tell(process)
         after, done = json.loads(process.stdout.readline())
         assert not done
-        for server in place.servers:
+        for server in deployment.servers:
             sent = calls(server, "PTTL", "SET", "EVALSHA", "EVAL") - count * (renewal != "life")
             assert sent <= count + 12
         assert after - before < 0.4 * SLACK
-        freed = place.free()
+        freed = deployment.free()
         tell(process)
         line = process.stdout.readline()
         if not json.loads(line)[1]:
@@ -363,25 +386,25 @@ def test_each_renewal_costs_at_most_one_ttl_query(place: Place, renewal: str) ->
 
 
 @only("renewal", RENEWALS)
-def test_ttl_queries_are_rate_limited_during_frequent_renewals(place: Place, renewal: str) -> None:
+def test_ttl_queries_are_rate_limited_during_frequent_renewals(deployment: Deployment, renewal: str) -> None:
     """After a change that is not a release, the next check comes 2 ms later at the earliest."""
-    place.take()
-    if place.face == "ReentrantLock" and renewal != "life":
+    deployment.take()
+    if deployment.lock_type == "ReentrantLock" and renewal != "life":
         pytest.skip("this lock has no such renewal")
-    if b"-" in place.stranger.ask(RENEWALS[renewal])[0][:1]:
+    if b"-" in deployment.stranger.ask(RENEWALS[renewal])[0][:1]:
         pytest.skip("this server has no such renewal")
-    waiting = place.waiter()
+    waiting = deployment.waiter()
     time.sleep(0.1)
-    place.stranger.ask(["CONFIG", "RESETSTAT"])
+    deployment.stranger.ask(["CONFIG", "RESETSTAT"])
     started, count = time.monotonic(), 0
     while time.monotonic() < started + 0.5:
-        place.stranger.ask(*[RENEWALS[renewal]] * 20)
+        deployment.stranger.ask(*[RENEWALS[renewal]] * 20)
         count += 20
     took = time.monotonic() - started
-    for server in place.servers:
+    for server in deployment.servers:
         sent = calls(server, "PTTL", "SET", "EVALSHA", "EVAL") - count * (renewal != "life")
         assert sent < took / 0.002 * 1.1 + 20
-    freed = place.free()
+    freed = deployment.free()
     assert waiting.result().at - freed < SOON
 
 
@@ -389,12 +412,12 @@ def test_ttl_queries_are_rate_limited_during_frequent_renewals(place: Place, ren
 
 
 @pytest.mark.timing
-def test_acquire_arguments_override_the_blocking_timeout_of_the_lock(place: Place) -> None:
-    place.take()
+def test_acquire_arguments_override_the_blocking_timeout_of_the_lock(deployment: Deployment) -> None:
+    deployment.take()
     for lock in (
-        place.lock(),
-        place.lock(blocking_timeout=60),
-        place.lock(blocking=False, blocking_timeout=60),
+        deployment.lock(),
+        deployment.lock(blocking_timeout=60),
+        deployment.lock(blocking=False, blocking_timeout=60),
     ):
         outcome = InBackground(
             lambda lock=lock: take_and_release(lock, blocking=True, blocking_timeout=0.3)  # type: ignore[misc]
@@ -403,17 +426,17 @@ def test_acquire_arguments_override_the_blocking_timeout_of_the_lock(place: Plac
         assert 0.295 < outcome.took < 0.3 + E
     for arguments in ({"blocking": False}, {"blocking_timeout": 0}):
         outcome = InBackground(
-            lambda arguments=arguments: take_and_release(place.lock(), **arguments)  # type: ignore[misc]
+            lambda arguments=arguments: take_and_release(deployment.lock(), **arguments)  # type: ignore[misc]
         ).result()
         assert not outcome.granted
         assert outcome.took < E
 
 
-def test_acquire_arguments_set_the_sleep_and_the_token(place: Place) -> None:
-    place.take()
-    lock = place.lock(waiting="polling", sleep=60)
+def test_acquire_arguments_set_the_sleep_and_the_token(deployment: Deployment) -> None:
+    deployment.take()
+    lock = deployment.lock(waiting="polling", sleep=60)
     tries = ("SET", "EVALSHA")
-    first = place.servers[0]
+    first = deployment.servers[0]
 
     def use() -> bool:
         assert lock.acquire(sleep=0.02, token="mine")
@@ -425,25 +448,25 @@ def test_acquire_arguments_set_the_sleep_and_the_token(place: Place) -> None:
     waiting = InBackground(use)
     before = calls(first, *tries)
     eventually(lambda: calls(first, *tries) > before + 4)
-    place.free()
+    deployment.free()
     assert waiting.result()
 
 
-NOISES: dict[str, Callable[[Place, int], object]] = {
-    "renewals": lambda place, number: place.renew(20_000 + number),
-    "new holders": lambda place, number: place.take(token=f"token {number}"),
-    "quiet": lambda place, number: time.sleep(0.05),
+NOISES: dict[str, Callable[[Deployment, int], object]] = {
+    "renewals": lambda deployment, number: deployment.renew(20_000 + number),
+    "new holders": lambda deployment, number: deployment.take(token=f"token {number}"),
+    "quiet": lambda deployment, number: time.sleep(0.05),
 }
 
 
 @pytest.mark.timing
 @only("noise", NOISES)
-def test_wake_ups_move_no_deadline(place: Place, noise: str) -> None:
-    place.take()
-    waiting = place.waiter(blocking_timeout=0.5)
+def test_wake_ups_move_no_deadline(deployment: Deployment, noise: str) -> None:
+    deployment.take()
+    waiting = deployment.waiter(blocking_timeout=0.5)
     number = 0
     while waiting.is_alive() and number < 20_000:
-        NOISES[noise](place, number)
+        NOISES[noise](deployment, number)
         time.sleep(0.001)
         number += 1
     outcome = waiting.result()
@@ -452,12 +475,12 @@ def test_wake_ups_move_no_deadline(place: Place, noise: str) -> None:
 
 
 @pytest.mark.timing
-def test_each_waiter_has_its_own_deadline(place: Place) -> None:
-    place.take()
-    first = place.waiter(blocking_timeout=0.2)
+def test_each_waiter_has_its_own_deadline(deployment: Deployment) -> None:
+    deployment.take()
+    first = deployment.waiter(blocking_timeout=0.2)
     limits = (0.1, 0.3, 0.15, 0.4)
     others = [
-        InBackground(lambda limit=limit: take_and_release(place.lock(), blocking_timeout=limit))  # type: ignore[misc]
+        InBackground(lambda limit=limit: take_and_release(deployment.lock(), blocking_timeout=limit))  # type: ignore[misc]
         for limit in limits
     ]
     for limit, waiting in zip((0.2, *limits), (first, *others), strict=True):
@@ -466,22 +489,22 @@ def test_each_waiter_has_its_own_deadline(place: Place) -> None:
         assert limit - 0.005 < outcome.took < limit + E
 
 
-def test_a_moved_clock_ends_the_waiting(place: Place, clock: Callable[[float], None]) -> None:
-    place.take(ttl_ms=10_000_000)
-    waiting = place.waiter(blocking_timeout=3600)
-    looks = place.looks()
+def test_a_moved_clock_ends_the_waiting(deployment: Deployment, clock: Callable[[float], None]) -> None:
+    deployment.take(ttl_ms=10_000_000)
+    waiting = deployment.waiter(blocking_timeout=3600)
+    looks = deployment.looks()
     clock(1800)
     time.sleep(0.05)
     assert waiting.is_alive()
     clock(1801)
     assert not waiting.result(1).granted
-    assert place.looks() < looks + 20
+    assert deployment.looks() < looks + 20
 
 
 @pytest.mark.timing
-def test_with_a_number_of_tries_it_ends_after_them(place: Place) -> None:
-    place.take()
-    lock = place.lock(retry=redbolt.Retry(3, 0.05))
+def test_with_a_number_of_tries_it_ends_after_them(deployment: Deployment) -> None:
+    deployment.take()
+    lock = deployment.lock(retry=redbolt.Retry(3, 0.05))
     outcome = InBackground(lambda: take_and_release(lock)).result()
     assert not outcome.granted
     assert 0.095 < outcome.took < 0.1 + E
@@ -490,27 +513,27 @@ def test_with_a_number_of_tries_it_ends_after_them(place: Place) -> None:
 # ---- many waiters ----
 
 
-def test_without_a_queue_everybody_waits_alone(place: Place) -> None:
-    place.take()
-    locks = [place.lock(local_queue=False) for _ in range(7)]
-    first, tries = place.in_order()[0], ("SET", "EVALSHA", "EVAL")
+def test_without_a_queue_everybody_waits_alone(deployment: Deployment) -> None:
+    deployment.take()
+    locks = [deployment.lock(local_queue=False) for _ in range(7)]
+    first, tries = deployment.in_order()[0], ("SET", "EVALSHA", "EVAL")
     before = calls(first, *tries)
     waiting = [InBackground(lambda lock=lock: take_and_release(lock)) for lock in locks]  # type: ignore[misc]
     eventually(lambda: calls(first, *tries) >= before + len(locks), what="each of them has tried")
     assert not any(lock._queue.waiters for lock in locks)
-    freed = place.free(publish=False)
+    freed = deployment.free(publish=False)
     outcomes = [one.result() for one in waiting]
     assert all(outcome.granted for outcome in outcomes)
     assert max(outcome.at for outcome in outcomes) - freed < 2 * SOON
 
 
-def test_several_threads_are_served_one_after_the_other(place: Place) -> None:
-    place.take()
-    first = place.waiter()
-    others = [InBackground(lambda: take_and_release(place.lock())) for _ in range(20)]
-    queue = place.lock()._queue
+def test_several_threads_are_served_one_after_the_other(deployment: Deployment) -> None:
+    deployment.take()
+    first = deployment.waiter()
+    others = [InBackground(lambda: take_and_release(deployment.lock())) for _ in range(20)]
+    queue = deployment.lock()._queue
     eventually(lambda: len(queue.waiters) == 21)
-    freed = place.free(publish=False)
+    freed = deployment.free(publish=False)
     outcomes = [one.result() for one in (first, *others)]
     assert all(outcome.granted for outcome in outcomes)
     assert max(outcome.at for outcome in outcomes) - freed < 2 * SOON
@@ -519,7 +542,7 @@ def test_several_threads_are_served_one_after_the_other(place: Place) -> None:
 
 @pytest.mark.slow
 @only("names", [1, 1000], ids=["one name", "a thousand names"])
-def test_a_thousand_threads(kind: str, valkey: LocalNode, names: int) -> None:
+def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> None:
     """They share a few connections, and each acquires the lock or stops waiting at its deadline."""
 
     def clients() -> int:
@@ -535,7 +558,7 @@ def test_a_thousand_threads(kind: str, valkey: LocalNode, names: int) -> None:
             "patience": 4.0,
             "few": 20,
         }
-        with program("waits", "crowd", urls=[valkey.url], kind=kind, **arguments) as process:
+        with program("waits", "crowd", urls=[valkey.url], engine_kind=engine_kind, **arguments) as process:
             assert process.stdout is not None
             line = process.stdout.readline()
             assert line, process.communicate()
@@ -555,12 +578,12 @@ def test_a_thousand_threads(kind: str, valkey: LocalNode, names: int) -> None:
 
 
 @pytest.mark.slow
-def test_processes_with_threads_share_five_nodes(kind: str, nodes: LocalNodes) -> None:
+def test_processes_with_threads_share_five_nodes(engine_kind: str, nodes: LocalNodes) -> None:
     urls = [node.url for node in nodes]
     with ExitStack() as stack:
         processes: list[subprocess.Popen[str]] = [
             stack.enter_context(
-                program("waits", "contend", urls=urls, kind=kind, threads=5, seconds=2 * SLACK)
+                program("waits", "contend", urls=urls, engine_kind=engine_kind, threads=5, seconds=2 * SLACK)
             )
             for _ in range(4)
         ]
@@ -582,9 +605,11 @@ def test_processes_with_threads_share_five_nodes(kind: str, nodes: LocalNodes) -
 
 @pytest.mark.slow
 @only("count", [1, 5], ids=["Lock", "RedLock"])
-def test_an_interrupted_waiter_leaves_no_token(kind: str, valkeys: LocalNodes, count: int) -> None:
+def test_an_interrupted_waiter_leaves_no_token(engine_kind: str, valkeys: LocalNodes, count: int) -> None:
     urls = [node.url for node in valkeys][:count]
-    with program("waits", "interrupted", urls=urls, kind=kind, times=500, span=0.004 * count**0.5) as process:
+    with program(
+        "waits", "interrupted", urls=urls, engine_kind=engine_kind, times=500, span=0.004 * count**0.5
+    ) as process:
         result = json.loads(finish(process, 60))
     assert result["wrong"] == []
     assert result["inside"] > 100
@@ -593,14 +618,20 @@ def test_an_interrupted_waiter_leaves_no_token(kind: str, valkeys: LocalNodes, c
         assert raw(node, "DBSIZE") == 0
 
 
-def test_a_child_waits_anew(place: Place) -> None:
-    place.take()
-    with program("waits", "in_a_child", face=place.face, urls=place.urls, kind=place.kind) as process:
+def test_a_child_waits_anew(deployment: Deployment) -> None:
+    deployment.take()
+    with program(
+        "waits",
+        "in_a_child",
+        lock_type=deployment.lock_type,
+        urls=deployment.urls,
+        engine_kind=deployment.engine_kind,
+    ) as process:
         expect(process, "waiting")
-        eventually(lambda: place.looks() > 0, 10)
-        looks = place.looks()
+        eventually(lambda: deployment.looks() > 0, 10)
+        looks = deployment.looks()
         tell(process)
         expect(process, "forked")
-        eventually(lambda: place.looks() > looks)
-        place.free(publish=False)
+        eventually(lambda: deployment.looks() > looks)
+        deployment.free(publish=False)
         finish(process)

@@ -29,7 +29,16 @@ from tests.support.requests import InBackground, by_name
 from tests.support.resp import NIL, OK, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import handshake
-from tests.support.waiting import FACES, LIMITS, NAME, Limited, Place, Stranger, calls, take_and_release
+from tests.support.waiting import (
+    LIMITS,
+    LOCK_TYPES,
+    NAME,
+    Deployment,
+    Limited,
+    Stranger,
+    calls,
+    take_and_release,
+)
 
 E = 0.15 * SLACK
 SOON = 1.0 * SLACK
@@ -38,17 +47,17 @@ SOON = 1.0 * SLACK
 only = pytest.mark.parametrize
 
 
-@pytest.fixture(params=FACES)
-def face(request: pytest.FixtureRequest) -> str:
+@pytest.fixture(params=LOCK_TYPES)
+def lock_type(request: pytest.FixtureRequest) -> str:
     """Each kind of lock in turn."""
     name: str = request.param
     return name
 
 
 @pytest.fixture
-def place(face: str, kind: str, nodes: LocalNodes) -> Iterator[Place]:
-    """A `Place` for that kind of lock, on each kind of server."""
-    with Place(face, kind, list(nodes)) as made:
+def deployment(lock_type: str, engine_kind: str, nodes: LocalNodes) -> Iterator[Deployment]:
+    """A `Deployment` for that kind of lock, on each kind of server."""
+    with Deployment(lock_type, engine_kind, list(nodes)) as made:
         yield made
 
 
@@ -88,10 +97,14 @@ class Turnstile(FaultProxy):
 class Front:
     """A `Turnstile` in front of each server of a place."""
 
-    def __init__(self, face: str, kind: str, servers: Sequence[HasAddress]) -> None:
+    def __init__(self, lock_type: str, engine_kind: str, servers: Sequence[HasAddress]) -> None:
         self._stack = ExitStack()
-        self.doors = [self._stack.enter_context(Turnstile(server)) for server in list(servers)[: FACES[face]]]
-        self.place = self._stack.enter_context(Place(face, kind, servers, [door.url for door in self.doors]))
+        self.doors = [
+            self._stack.enter_context(Turnstile(server)) for server in list(servers)[: LOCK_TYPES[lock_type]]
+        ]
+        self.deployment = self._stack.enter_context(
+            Deployment(lock_type, engine_kind, servers, [door.url for door in self.doors])
+        )
 
     def __enter__(self) -> Front:
         return self
@@ -101,7 +114,7 @@ class Front:
 
     def warm_up(self) -> None:
         """Open the connections for attempts."""
-        assert take_and_release(self.place.lock()).granted
+        assert take_and_release(self.deployment.lock()).granted
 
     def mute(self) -> None:
         """Drop all notifications from here on."""
@@ -110,8 +123,8 @@ class Front:
 
 
 @pytest.fixture
-def front(face: str, kind: str, nodes: LocalNodes) -> Iterator[Front]:
-    with Front(face, kind, list(nodes)) as made:
+def front(lock_type: str, engine_kind: str, nodes: LocalNodes) -> Iterator[Front]:
+    with Front(lock_type, engine_kind, list(nodes)) as made:
         yield made
 
 
@@ -120,14 +133,14 @@ def front(face: str, kind: str, nodes: LocalNodes) -> Iterator[Front]:
 
 @only("word", [b"HELLO", b"TRACKING", b"PTTL"])
 def test_a_release_before_it_listens(front: Front, word: bytes) -> None:  # ionelmc/python-redis-lock 71
-    place = front.place
+    deployment = front.deployment
     front.warm_up()
-    place.take()
+    deployment.take()
     for door in front.doors:
         door.hold_from(word)
-    waiting = InBackground(lambda: take_and_release(place.lock()))
+    waiting = InBackground(lambda: take_and_release(deployment.lock()))
     eventually(lambda: any(door.holds for door in front.doors), what="it is about to listen")
-    place.free()
+    deployment.free()
     for door in front.doors:
         door.heal()
         door.hold_from(b"")
@@ -137,16 +150,16 @@ def test_a_release_before_it_listens(front: Front, word: bytes) -> None:  # ione
     assert outcome.at - freed < SOON
 
 
-@only("face", ["ReentrantLock"], indirect=True)
+@only("lock_type", ["ReentrantLock"], indirect=True)
 @only("word", [b"HELLO", b"SUBSCRIBE", b"PTTL"])
 def test_a_release_before_it_listens_to_a_channel(front: Front, word: bytes) -> None:
-    place, (door,) = front.place, front.doors
+    deployment, (door,) = front.deployment, front.doors
     front.warm_up()
-    place.take()
+    deployment.take()
     door.hold_from(word)
-    waiting = InBackground(lambda: take_and_release(place.lock(waiting="channel")))
+    waiting = InBackground(lambda: take_and_release(deployment.lock(waiting="channel")))
     eventually(lambda: door.holds, what="it is about to listen")
-    place.free()
+    deployment.free()
     door.heal()
     freed = time.monotonic()
     assert waiting.result().at - freed < SOON
@@ -154,15 +167,15 @@ def test_a_release_before_it_listens_to_a_channel(front: Front, word: bytes) -> 
 
 def test_a_release_between_an_attempt_and_its_ttl_query_is_noticed(front: Front) -> None:
     """Both commands are sent together, but a server may run others in between."""
-    place = front.place
-    place.take()
-    waiting = place.waiter()
+    deployment = front.deployment
+    deployment.take()
+    waiting = deployment.waiter()
     time.sleep(0.1)  # until it has checked all nodes
     for door in front.doors:
         door.hold_from(b"PTTL")
-    place.take(token="somebody faster")
+    deployment.take(token="somebody faster")
     eventually(lambda: any(door.holds for door in front.doors))
-    place.free()
+    deployment.free()
     for door in front.doors:
         door.heal()
         door.hold_from(b"")
@@ -171,19 +184,19 @@ def test_a_release_between_an_attempt_and_its_ttl_query_is_noticed(front: Front)
 
 
 def test_a_release_while_the_answer_is_on_its_way(front: Front) -> None:
-    place = front.place
+    deployment = front.deployment
     front.warm_up()
-    place.take()
-    looks = place.looks()
+    deployment.take()
+    looks = deployment.looks()
     for door in front.doors:
         door.delay(down=0.02)
-    waiting = InBackground(lambda: take_and_release(place.lock(node_timeout=2)))
-    eventually(lambda: place.looks() > looks)
-    freed = place.free()
+    waiting = InBackground(lambda: take_and_release(deployment.lock(node_timeout=2)))
+    eventually(lambda: deployment.looks() > looks)
+    freed = deployment.free()
     assert waiting.result().at - freed < SOON
 
 
-def test_a_refused_attempt_is_repeated_if_its_ttl_query_finds_no_key(kind: str) -> None:
+def test_a_refused_attempt_is_repeated_if_its_ttl_query_finds_no_key(engine_kind: str) -> None:
     """The attempt is too early, but the TTL query sent with it finds no key."""
     tries = iter([NIL, None])
     looks = iter([b":20000\r\n", NIL + b":-2\r\n"])
@@ -194,7 +207,7 @@ def test_a_refused_attempt_is_repeated_if_its_ttl_query_finds_no_key(kind: str) 
         DELIFEQ=b":1\r\n",
     )
     with ScriptedNode(answer=answer, background=handshake) as node:
-        lock = redbolt.Lock(node.url, NAME, 10, sleep=60, engine=kind)
+        lock = redbolt.Lock(node.url, NAME, 10, sleep=60, engine=engine_kind)
         waiting = InBackground(lambda: take_and_release(lock))
         eventually(lambda: node.received("PTTL"))
         number = node.received("PTTL")[0].connection
@@ -211,11 +224,11 @@ def test_a_refused_attempt_is_repeated_if_its_ttl_query_finds_no_key(kind: str) 
 @pytest.mark.timing
 def test_a_message_that_gets_lost(front: Front) -> None:
     """The waiter knows the TTL, and so when the key expires at the latest."""
-    place = front.place
-    place.take(ttl_ms=800)
-    waiting = place.waiter()
+    deployment = front.deployment
+    deployment.take(ttl_ms=800)
+    waiting = deployment.waiter()
     front.mute()
-    place.free()
+    deployment.free()
     outcome = waiting.result()
     assert outcome.granted
     assert outcome.took < 0.8 + 4 * T + E
@@ -225,18 +238,18 @@ def test_a_message_that_gets_lost_about_a_key_without_an_end(
     front: Front, clock: Callable[[float], None]
 ) -> None:
     """The key is checked every five seconds."""
-    place = front.place
-    place.take(ttl_ms=None)
-    waiting = place.waiter()
+    deployment = front.deployment
+    deployment.take(ttl_ms=None)
+    waiting = deployment.waiter()
     time.sleep(0.15)
     front.mute()
     for _ in range(3):
-        looks = place.looks()
+        looks = deployment.looks()
         clock(5.1)
-        eventually(lambda looks=looks: place.looks() > looks, what="it has looked")  # type: ignore[misc]
+        eventually(lambda looks=looks: deployment.looks() > looks, what="it has looked")  # type: ignore[misc]
         time.sleep(0.05)
         assert waiting.is_alive()
-    place.free()
+    deployment.free()
     clock(5.1)
     assert waiting.result(1).granted
 
@@ -254,15 +267,15 @@ def lazy(server: str | None) -> Iterator[LocalNodes]:
 
 
 @pytest.mark.timing
-def test_the_end_of_a_lease_needs_no_message(face: str, kind: str, lazy: LocalNodes) -> None:
+def test_the_end_of_a_lease_needs_no_message(lock_type: str, engine_kind: str, lazy: LocalNodes) -> None:
     for node in lazy:
         raw(node, "FLUSHALL")
-    with Place(face, kind, list(lazy)) as place:
+    with Deployment(lock_type, engine_kind, list(lazy)) as deployment:
         late = []
         for _ in range(3):
-            place.take(ttl_ms=300)
+            deployment.take(ttl_ms=300)
             ends = time.monotonic() + 0.3
-            outcome = place.waiter(place.lock()).result()
+            outcome = deployment.waiter(deployment.lock()).result()
             assert outcome.granted
             late.append(outcome.at - ends)
         assert -0.02 < min(late) < 0.06 * SLACK
@@ -272,14 +285,14 @@ def test_the_end_of_a_lease_needs_no_message(face: str, kind: str, lazy: LocalNo
 @pytest.mark.slow
 @pytest.mark.timing
 @only("count", [1, 5], ids=["Lock", "RedLock"])
-def test_a_holder_that_is_killed(kind: str, nodes: LocalNodes, count: int) -> None:
+def test_a_holder_that_is_killed(engine_kind: str, nodes: LocalNodes, count: int) -> None:
     urls = [node.url for node in nodes][:count]
-    with Place("Lock" if count == 1 else "RedLock", kind, list(nodes)) as place:
-        with program("waits", "hold", urls=urls, kind=kind, timeout=1.0 * SLACK) as process:
+    with Deployment("Lock" if count == 1 else "RedLock", engine_kind, list(nodes)) as deployment:
+        with program("waits", "hold", urls=urls, engine_kind=engine_kind, timeout=1.0 * SLACK) as process:
             expect(process, "held")
-            waiting = place.waiter()
+            waiting = deployment.waiter()
             os.kill(process.pid, signal.SIGKILL)
-            left = max(raw(node, "PTTL", NAME) for node in place.servers) / 1000
+            left = max(raw(node, "PTTL", NAME) for node in deployment.servers) / 1000
             ends = time.monotonic() + left
         outcome = waiting.result()
         assert outcome.granted
@@ -300,61 +313,61 @@ ENDS: dict[str, list[str]] = {
 
 
 @only("how", ENDS)
-def test_the_key_is_removed_by_hand(place: Place, how: str) -> None:
-    place.take()
-    waiting = place.waiter()
+def test_the_key_is_removed_by_hand(deployment: Deployment, how: str) -> None:
+    deployment.take()
+    waiting = deployment.waiter()
     started = time.monotonic()
-    place.stranger.ask(ENDS[how])
+    deployment.stranger.ask(ENDS[how])
     assert waiting.result().at - started < SOON
 
 
-def test_a_key_without_an_end_is_removed_by_hand(place: Place) -> None:
-    place.take(ttl_ms=None)
-    waiting = place.waiter()
+def test_a_key_without_an_end_is_removed_by_hand(deployment: Deployment) -> None:
+    deployment.take(ttl_ms=None)
+    waiting = deployment.waiter()
     time.sleep(0.1)
     assert waiting.is_alive()
-    freed = place.free()
+    freed = deployment.free()
     assert waiting.result().at - freed < SOON
 
 
 @pytest.mark.timing
-def test_a_waiter_follows_changes_of_the_ttl(place: Place) -> None:
+def test_a_waiter_follows_changes_of_the_ttl(deployment: Deployment) -> None:
     """A key without a TTL gets one, loses it, and gets a shorter one."""
-    place.take(ttl_ms=None)
-    waiting = place.waiter()
-    place.renew(20_000)
+    deployment.take(ttl_ms=None)
+    waiting = deployment.waiter()
+    deployment.renew(20_000)
     time.sleep(0.05)
-    place.stranger.ask(["PERSIST", NAME])
+    deployment.stranger.ask(["PERSIST", NAME])
     time.sleep(0.05)
     assert waiting.is_alive()
-    place.renew(300)
+    deployment.renew(300)
     ends = time.monotonic() + 0.3
     outcome = waiting.result()
     assert outcome.granted
     assert outcome.at - ends < 0.1 + E
 
 
-@only("face", ["Lock", "RedLock"], indirect=True)
-def test_a_key_of_another_type(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    place.stranger.ask(["LPUSH", NAME, "item"])
-    waiting = place.waiter()
+@only("lock_type", ["Lock", "RedLock"], indirect=True)
+def test_a_key_of_another_type(deployment: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    deployment.stranger.ask(["LPUSH", NAME, "item"])
+    waiting = deployment.waiter()
     eventually(lambda: caplog.messages, 2)
     assert "its key holds a list" in caplog.messages[0]
     assert waiting.is_alive()
     started = time.monotonic()
-    place.stranger.ask(["DEL", NAME])
+    deployment.stranger.ask(["DEL", NAME])
     assert waiting.result().at - started < SOON
     assert len(caplog.messages) == 1
 
 
-@only("face", ["ReentrantLock"], indirect=True)
-def test_a_plain_key_where_a_hash_should_be(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    place.stranger.ask(["SET", NAME, "x"])
-    waiting = place.waiter()
+@only("lock_type", ["ReentrantLock"], indirect=True)
+def test_a_plain_key_where_a_hash_should_be(deployment: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    deployment.stranger.ask(["SET", NAME, "x"])
+    waiting = deployment.waiter()
     eventually(lambda: caplog.messages, 2)
     assert "its key holds a string" in caplog.messages[0]
     started = time.monotonic()
-    place.stranger.ask(["DEL", NAME])
+    deployment.stranger.ask(["DEL", NAME])
     assert waiting.result().at - started < SOON
 
 
@@ -373,24 +386,24 @@ def kill_watches(server: HasAddress) -> int:
     return sum(raw(server, "CLIENT", "KILL", "ID", number) for number in watches(server))
 
 
-def test_a_connection_that_is_killed(place: Place) -> None:
-    place.take()
-    waiting = place.waiter()
+def test_a_connection_that_is_killed(deployment: Deployment) -> None:
+    deployment.take()
+    waiting = deployment.waiter()
     for _ in range(4):
-        looks = place.looks()
+        looks = deployment.looks()
         time.sleep(0.02)
-        assert sum(kill_watches(server) for server in place.servers) >= 1
-        eventually(lambda looks=looks: place.looks() > looks, what="it listens again")  # type: ignore[misc]
-    freed = place.free()
+        assert sum(kill_watches(server) for server in deployment.servers) >= 1
+        eventually(lambda looks=looks: deployment.looks() > looks, what="it listens again")  # type: ignore[misc]
+    freed = deployment.free()
     assert waiting.result().at - freed < SOON
 
 
-def test_a_connection_that_is_killed_just_after_the_release(place: Place) -> None:
+def test_a_connection_that_is_killed_just_after_the_release(deployment: Deployment) -> None:
     for number in range(10):
-        place.take(token=f"token {number}")
-        waiting = place.waiter()
+        deployment.take(token=f"token {number}")
+        waiting = deployment.waiter()
         freed = time.monotonic()
-        for server in place.servers:
+        for server in deployment.servers:
             kills = [["CLIENT", "KILL", "ID", number] for number in watches(server)]
             with Stranger([server]) as stranger:
                 stranger.ask(["MULTI"], ["DEL", NAME], *kills, ["EXEC"])
@@ -398,15 +411,17 @@ def test_a_connection_that_is_killed_just_after_the_release(place: Place) -> Non
 
 
 @pytest.mark.timing
-def test_connections_that_are_killed_all_the_time(place: Place) -> None:
+def test_connections_that_are_killed_all_the_time(deployment: Deployment) -> None:
     """The waiter does not flood the servers with connects, and keeps its deadline."""
-    place.take()
+    deployment.take()
     started = time.monotonic()
-    waiting = place.waiter(blocking_timeout=0.7)
-    before = [int(raw(server, "INFO", "stats")["total_connections_received"]) for server in place.servers]
+    waiting = deployment.waiter(blocking_timeout=0.7)
+    before = [
+        int(raw(server, "INFO", "stats")["total_connections_received"]) for server in deployment.servers
+    ]
     count = 0
     while waiting.is_alive():
-        for server in place.servers:
+        for server in deployment.servers:
             kill_watches(server)
             count += 2  # the connections of this loop
     try:
@@ -415,17 +430,19 @@ def test_connections_that_are_killed_all_the_time(place: Place) -> None:
     except redbolt.NodesUnavailable:  # the last attempt failed
         pass
     assert time.monotonic() - started < 0.7 + T + 2 * E
-    after = [int(raw(server, "INFO", "stats")["total_connections_received"]) for server in place.servers]
+    after = [int(raw(server, "INFO", "stats")["total_connections_received"]) for server in deployment.servers]
     for old, new in zip(before, after, strict=True):
-        killed = count / len(place.servers)
+        killed = count / len(deployment.servers)
         assert new - old < 2.5 * killed + 400 * SLACK
 
 
-def test_a_server_that_is_restarted(place: Place, nodes: LocalNodes) -> None:
+def test_a_server_that_is_restarted(deployment: Deployment, nodes: LocalNodes) -> None:
     """It is empty after that, and the waiter finds that out by itself."""
-    place.take()
-    waiting = place.waiter(place.lock(sleep=0.1))  # the longest pause between attempts while it cannot listen
-    for node in list(nodes)[: len(place.servers)]:
+    deployment.take()
+    waiting = deployment.waiter(
+        deployment.lock(sleep=0.1)
+    )  # the longest pause between attempts while it cannot listen
+    for node in list(nodes)[: len(deployment.servers)]:
         node.kill()
         node.start(empty=True)
     started = time.monotonic()
@@ -434,26 +451,28 @@ def test_a_server_that_is_restarted(place: Place, nodes: LocalNodes) -> None:
     assert outcome.at - started < 2 * SOON
 
 
-@only("face", ["Lock", "ReentrantLock"], indirect=True)
-def test_a_server_that_is_stopped_for_a_while(place: Place, nodes: LocalNodes) -> None:
-    place.take(ttl_ms=60_000)
-    waiting = place.waiter()
+@only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
+def test_a_server_that_is_stopped_for_a_while(deployment: Deployment, nodes: LocalNodes) -> None:
+    deployment.take(ttl_ms=60_000)
+    waiting = deployment.waiter()
     nodes[0].pause()
     time.sleep(0.3)
     assert waiting.is_alive()
     nodes[0].resume()
     time.sleep(0.1)
     assert waiting.is_alive()
-    freed = place.free()
+    freed = deployment.free()
     assert waiting.result().at - freed < 2 * SOON
 
 
 @pytest.mark.timing
-@only("face", ["Lock", "ReentrantLock"], indirect=True)
-def test_an_unreachable_server_does_not_extend_the_blocking_timeout(place: Place, nodes: LocalNodes) -> None:
+@only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
+def test_an_unreachable_server_does_not_extend_the_blocking_timeout(
+    deployment: Deployment, nodes: LocalNodes
+) -> None:
     for how in ("pause", "kill"):
-        place.take(ttl_ms=60_000)
-        waiting = place.waiter(place.lock(node_timeout=T), blocking_timeout=0.4)
+        deployment.take(ttl_ms=60_000)
+        waiting = deployment.waiter(deployment.lock(node_timeout=T), blocking_timeout=0.4)
         getattr(nodes[0], how)()
         try:
             outcome = waiting.result()
@@ -470,25 +489,25 @@ def test_an_unreachable_server_does_not_extend_the_blocking_timeout(place: Place
 
 
 @pytest.fixture
-def five(kind: str, nodes: LocalNodes) -> Iterator[Place]:
-    with Place("RedLock", kind, list(nodes)) as made:
+def five(engine_kind: str, nodes: LocalNodes) -> Iterator[Deployment]:
+    with Deployment("RedLock", engine_kind, list(nodes)) as made:
         yield made
 
 
-def others(place: Place) -> Stranger:
+def others(deployment: Deployment) -> Stranger:
     """Another client, on all nodes but the one that is asked first."""
-    return Stranger(place.in_order()[1:])
+    return Stranger(deployment.in_order()[1:])
 
 
-def first_of(place: Place) -> LocalNode:
-    first = place.in_order()[0]
+def first_of(deployment: Deployment) -> LocalNode:
+    first = deployment.in_order()[0]
     assert isinstance(first, LocalNode)
     return first
 
 
 @pytest.mark.timing
 @only("how", ["pause", "kill"])
-def test_a_release_is_noticed_after_the_first_node_fails(five: Place, how: str) -> None:
+def test_a_release_is_noticed_after_the_first_node_fails(five: Deployment, how: str) -> None:
     five.take()
     waiting = five.waiter()
     getattr(first_of(five), how)()
@@ -504,7 +523,7 @@ def test_a_release_is_noticed_after_the_first_node_fails(five: Place, how: str) 
 
 @pytest.mark.timing
 @only("how", ["pause", "kill"])
-def test_a_release_is_noticed_if_the_first_node_is_down_from_the_start(five: Place, how: str) -> None:
+def test_a_release_is_noticed_if_the_first_node_is_down_from_the_start(five: Deployment, how: str) -> None:
     with others(five) as stranger:
         stranger.ask(["SET", NAME, "x", "PX", 20_000])
         getattr(first_of(five), how)()
@@ -519,7 +538,7 @@ def test_a_release_is_noticed_if_the_first_node_is_down_from_the_start(five: Pla
         first_of(five).resume()
 
 
-def test_the_two_first_nodes_are_killed(five: Place) -> None:
+def test_the_two_first_nodes_are_killed(five: Deployment) -> None:
     five.take()
     waiting = five.waiter()
     first, second, *rest = five.in_order()
@@ -533,7 +552,7 @@ def test_the_two_first_nodes_are_killed(five: Place) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_the_two_first_nodes_are_stopped(five: Place) -> None:
+def test_the_two_first_nodes_are_stopped(five: Deployment) -> None:
     """No node reports the release, so the lock is acquired when the lease ends at the latest."""
     five.take(ttl_ms=1200)
     ends = time.monotonic() + 1.2
@@ -551,13 +570,13 @@ def test_the_two_first_nodes_are_stopped(five: Place) -> None:
 class Behind:
     """Two nodes behind a first one that does not support tracking."""
 
-    def __init__(self, kind: str, valkeys: LocalNodes) -> None:
+    def __init__(self, engine_kind: str, valkeys: LocalNodes) -> None:
         self._stack = ExitStack()
         self.deaf = self._stack.enter_context(Limited(LIMITS["no CLIENT"][0]))
         servers = list(valkeys)[:2]
         self.doors = [self._stack.enter_context(Turnstile(server)) for server in servers]
         urls = [self.deaf.node.url] + [door.url.replace("127.0.0.1", "localhost") for door in self.doors]
-        self.place = self._stack.enter_context(Place("RedLock", kind, servers, urls))
+        self.deployment = self._stack.enter_context(Deployment("RedLock", engine_kind, servers, urls))
 
     def __enter__(self) -> Behind:
         return self
@@ -567,20 +586,20 @@ class Behind:
 
     def free(self) -> None:
         self.deaf.taken = False
-        self.place.free()
+        self.deployment.free()
 
 
 @only("word", [b"HELLO", b"TRACKING", b"PTTL"])
 def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
-    kind: str, valkeys: LocalNodes, word: bytes
+    engine_kind: str, valkeys: LocalNodes, word: bytes
 ) -> None:
-    with Behind(kind, valkeys) as behind:
-        place = behind.place
-        place.take()
-        assert not place.lock(node_timeout=2 * SLACK).acquire(blocking=False)  # opens the connections
+    with Behind(engine_kind, valkeys) as behind:
+        deployment = behind.deployment
+        deployment.take()
+        assert not deployment.lock(node_timeout=2 * SLACK).acquire(blocking=False)  # opens the connections
         for door in behind.doors:
             door.hold_from(word)
-        waiting = InBackground(lambda: take_and_release(place.lock()))
+        waiting = InBackground(lambda: take_and_release(deployment.lock()))
         eventually(lambda: all(door.holds for door in behind.doors), what="it is about to listen")
         behind.free()
         for door in behind.doors:
@@ -591,11 +610,11 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
 
 @pytest.mark.timing
 def test_a_lost_notification_costs_at_most_the_ttl_if_one_node_lacks_tracking(
-    kind: str, valkeys: LocalNodes
+    engine_kind: str, valkeys: LocalNodes
 ) -> None:
-    with Behind(kind, valkeys) as behind:
-        behind.place.take(ttl_ms=800)
-        waiting = behind.place.waiter()
+    with Behind(engine_kind, valkeys) as behind:
+        behind.deployment.take(ttl_ms=800)
+        waiting = behind.deployment.waiter()
         for door in behind.doors:
             door.mute = True
         behind.free()
@@ -606,19 +625,19 @@ def test_a_lost_notification_costs_at_most_the_ttl_if_one_node_lacks_tracking(
 
 @pytest.mark.timing
 def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
-    kind: str, nodes: LocalNodes
+    engine_kind: str, nodes: LocalNodes
 ) -> None:
     """The next node has already reported that the key is free there."""
-    with Front("RedLock", kind, list(nodes)) as front:
-        place = front.place
+    with Front("RedLock", engine_kind, list(nodes)) as front:
+        deployment = front.deployment
         front.warm_up()
-        place.take()
+        deployment.take()
         first = min(front.doors, key=lambda door: redbolt.Node.from_url(door.url).address)
         for door in front.doors:
             door.hold_from(b"HELLO")
-        waiting = InBackground(lambda: take_and_release(place.lock()))
+        waiting = InBackground(lambda: take_and_release(deployment.lock()))
         eventually(lambda: sum(door.holds for door in front.doors) == 2, what="it is about to listen")
-        place.free()
+        deployment.free()
         for door in front.doors:
             if door is not first:
                 door.heal()
@@ -627,7 +646,7 @@ def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
         first.heal()
 
 
-def test_a_node_with_a_stale_token_is_skipped_until_the_token_expires(five: Place) -> None:
+def test_a_node_with_a_stale_token_is_skipped_until_the_token_expires(five: Deployment) -> None:
     """All nodes are checked after a while. Then the first one is skipped until that token has expired."""
     first, keeper = first_of(five), five.lock()
     queue = keeper._queue
@@ -652,7 +671,7 @@ def test_a_node_with_a_stale_token_is_skipped_until_the_token_expires(five: Plac
         assert raw(first, "GET", NAME) == b"of nobody"
 
 
-def test_all_nodes_are_checked_again_if_the_release_was_incomplete(five: Place) -> None:
+def test_all_nodes_are_checked_again_if_the_release_was_incomplete(five: Deployment) -> None:
     """If a check of all nodes comes too early, another one follows."""
     first, second, *rest = five.in_order()
     with others(five) as stranger, Stranger([first]) as other, Stranger([second]) as early:
@@ -667,7 +686,7 @@ def test_all_nodes_are_checked_again_if_the_release_was_incomplete(five: Place) 
         assert waiting.result().at - freed < SOON
 
 
-def test_all_nodes_are_checked_again_if_a_holder_in_the_process_loses_the_key(five: Place) -> None:
+def test_all_nodes_are_checked_again_if_a_holder_in_the_process_loses_the_key(five: Deployment) -> None:
     """The two nodes that report changes lose the key before the others."""
     first, second, *rest = five.in_order()
     holder = five.lock()
@@ -685,7 +704,7 @@ def test_all_nodes_are_checked_again_if_a_holder_in_the_process_loses_the_key(fi
         holder.release()
 
 
-def test_all_nodes_are_checked_again_if_a_check_gets_no_reply(five: Place) -> None:
+def test_all_nodes_are_checked_again_if_a_check_gets_no_reply(five: Deployment) -> None:
     """If a check of all nodes gets no reply, another one follows."""
     first, second, *rest = five.in_order()
     with others(five) as stranger, Stranger([first]) as other, Stranger([second]) as early:
@@ -703,7 +722,7 @@ def test_all_nodes_are_checked_again_if_a_check_gets_no_reply(five: Place) -> No
         assert waiting.result().at - freed < SOON
 
 
-def test_a_stale_token_on_one_node_does_not_delay_the_first_attempt(five: Place) -> None:
+def test_a_stale_token_on_one_node_does_not_delay_the_first_attempt(five: Deployment) -> None:
     """All other nodes are free, so they grant the first attempt."""
     with Stranger([first_of(five)]) as other:
         other.ask(["SET", NAME, "of nobody", "PX", 30_000])
@@ -713,7 +732,7 @@ def test_a_stale_token_on_one_node_does_not_delay_the_first_attempt(five: Place)
 
 
 @pytest.mark.slow
-def test_two_nodes_are_empty(five: Place) -> None:
+def test_two_nodes_are_empty(five: Deployment) -> None:
     """The holder has three of five nodes. The waiter is refused, and does not flood the nodes."""
     for free in (five.in_order()[:2], five.in_order()[3:]):
         held = [node for node in five.servers if node not in free]
@@ -737,7 +756,7 @@ def test_two_nodes_are_empty(five: Place) -> None:
             eventually(lambda: sum(raw(node, "EXISTS", NAME) for node in five.servers) == 0)
 
 
-def test_too_few_nodes_are_left_to_listen_to(five: Place) -> None:
+def test_too_few_nodes_are_left_to_listen_to(five: Deployment) -> None:
     """Three of five nodes are paused and resumed, and then the waiter acquires the lock."""
     five.take()
     waiting = five.waiter()
@@ -753,7 +772,7 @@ def test_too_few_nodes_are_left_to_listen_to(five: Place) -> None:
 
 
 def test_a_waiter_survives_a_short_loss_of_all_connections(
-    five: Place, monkeypatch: pytest.MonkeyPatch
+    five: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a refusal all connections may end, and for a few milliseconds there is none to any node."""
     away_until = [0.0]

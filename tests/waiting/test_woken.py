@@ -25,7 +25,7 @@ from tests.support.clients import SLACK, eventually
 from tests.support.requests import InBackground
 from tests.support.tasks import AnyLock, AnyThreadLock, Cut, Tasks, in_tasks
 from tests.support.waiters import nothing_left, token_on
-from tests.support.waiting import FACES, let_go
+from tests.support.waiting import LOCK_TYPES, let_go
 
 SOON = 2.0 * SLACK
 """Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
@@ -64,16 +64,18 @@ def cancelled_when_granted(find: Callable[[], Task[Any]]) -> Iterator[list[bool]
 @pytest.mark.parametrize("line", [False, True], ids=["each for itself", "in line"])
 @in_tasks
 async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
-    place: Tasks, line: bool, loop_kind: str
+    deployment: Tasks, line: bool, loop_kind: str
 ) -> None:
-    place.take()
+    deployment.take()
     waiting: list[Task[bool]] = []
     with cancelled_when_granted(lambda: waiting[0]) as hit:
         for _ in range(4):
-            looks = place.looks()
-            waiting.append(asyncio.create_task(take_and_release(place.lock(timeout=LEASE, local_queue=line))))
-            await (place.hears(looks) if not line or len(waiting) == 1 else asyncio.sleep(0))
-        place.free()
+            looks = deployment.looks()
+            waiting.append(
+                asyncio.create_task(take_and_release(deployment.lock(timeout=LEASE, local_queue=line)))
+            )
+            await (deployment.hears(looks) if not line or len(waiting) == 1 else asyncio.sleep(0))
+        deployment.free()
         _, late = await asyncio.wait(waiting, timeout=SOON)
     for task in late:
         task.cancel()
@@ -82,48 +84,48 @@ async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
     assert waiting[0].cancelled()
     assert not late
     assert all(task.result() for task in waiting[1:])
-    nothing_left(place.servers)
+    nothing_left(deployment.servers)
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
 @in_tasks
 async def test_a_try_that_was_answered_too_late(
-    kind: str, valkeys: LocalNodes, face: str, loop_kind: str
+    engine_kind: str, valkeys: LocalNodes, lock_type: str, loop_kind: str
 ) -> None:
     """It acquires the lock after its time limit, and another waiter is refused before the undo."""
-    with Cut(face, kind, list(valkeys)) as place:
-        place.take()
-        hasty = place.lock(timeout=LEASE, local_queue=False, node_timeout=0.2 * SLACK)
-        patient = place.lock(timeout=LEASE, local_queue=False, node_timeout=10 * SLACK)
+    with Cut(lock_type, engine_kind, list(valkeys)) as deployment:
+        deployment.take()
+        hasty = deployment.lock(timeout=LEASE, local_queue=False, node_timeout=0.2 * SLACK)
+        patient = deployment.lock(timeout=LEASE, local_queue=False, node_timeout=10 * SLACK)
         tasks = []
         for lock, wait in ((hasty, 0.6 * SLACK), (patient, None)):
-            looks = place.looks()
+            looks = deployment.looks()
             tasks.append(asyncio.create_task(take_and_release(lock, blocking_timeout=wait)))
-            await place.hears(looks)
-        place.hold("up")
-        place.free()
+            await deployment.hears(looks)
+        deployment.hold("up")
+        deployment.free()
         with suppress(redbolt.NodesUnavailable):
             assert not await tasks[0]
-        place.heal()
+        deployment.heal()
         async with asyncio.timeout(SOON):
             assert await tasks[1]
-        nothing_left(place.servers)
+        nothing_left(deployment.servers)
 
 
 @pytest.fixture(params=[0, 4], ids=["a watch each", "one watch for all"])
-def taken(request: pytest.FixtureRequest, place: Tasks) -> Iterator[Tasks]:
+def taken(request: pytest.FixtureRequest, deployment: Tasks) -> Iterator[Tasks]:
     """A place whose lock another client holds. So many threads wait there for locks with other names."""
     names = [f"other {number}" for number in range(request.param)]
     others = []
     for name in names:
-        place.take(name=name)
-        lock = place.thread_lock(name)
+        deployment.take(name=name)
+        lock = deployment.thread_lock(name)
         others.append(InBackground(lambda lock=lock: lock.acquire() and lock.release()))  # type: ignore[misc]
         eventually(lambda lock=lock: lock._queue.waiters and lock._queue.waiters[0].tracker)  # type: ignore[misc]
-    place.take()
-    yield place
+    deployment.take()
+    yield deployment
     for name in names:
-        place.free(name)
+        deployment.free(name)
     for one in others:
         one.result()
 

@@ -22,19 +22,19 @@ SESSION = 2.0 * SLACK
 class People:
     """Makes locks, and threads or tasks that use them."""
 
-    def __init__(self, way: str, url: str) -> None:
-        self.way, self.url = way, url
-        self.module: Any = redbolt.zookeeper if way == "threads" else redbolt.asyncio.zookeeper
+    def __init__(self, api: str, url: str) -> None:
+        self.api, self.url = api, url
+        self.module: Any = redbolt.zookeeper if api == "threads" else redbolt.asyncio.zookeeper
         self._owners: list[Any] = []
 
     def new(self) -> Actor:
-        owner = (ThreadOwner if self.way == "threads" else TaskOwner)().__enter__()
+        owner = (ThreadOwner if self.api == "threads" else TaskOwner)().__enter__()
         self._owners.append(owner)
         return Actor(owner)
 
-    def lock(self, face: str = "Lock", *arguments: Any, name: str = "name", **options: Any) -> Any:
+    def lock(self, lock_type: str = "Lock", *arguments: Any, name: str = "name", **options: Any) -> Any:
         options.setdefault("timeout", SESSION)
-        return getattr(self.module, face)(self.url, name, *arguments, **options)
+        return getattr(self.module, lock_type)(self.url, name, *arguments, **options)
 
     def close(self) -> None:
         for owner in self._owners:

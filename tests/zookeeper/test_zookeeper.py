@@ -130,7 +130,7 @@ def test_a_semaphore(people: People) -> None:
 
 
 def test_several_at_once(people: People) -> None:
-    r = (redbolt if people.way == "threads" else redbolt.asyncio).connect(people.url, timeout=SESSION)
+    r = (redbolt if people.api == "threads" else redbolt.asyncio).connect(people.url, timeout=SESSION)
     one, two = people.new(), people.new()
     both, others = r.multi_lock("stock:2", "stock:1"), r.multi_lock("stock:3", "stock:2")
     assert one.do(both.acquire)
@@ -169,7 +169,7 @@ def test_a_block_of_several_locks_ends_with_the_release_of_a_derived_class(peopl
         async with both:
             pass
 
-    if people.way == "threads":
+    if people.api == "threads":
         with both:
             pass
     else:
@@ -184,15 +184,15 @@ def test_a_patched_method_for_tasks_can_be_awaited():
 
 
 def test_a_with_statement_needs_all_of_several_locks(people: People) -> None:
-    r = (redbolt if people.way == "threads" else redbolt.asyncio).connect(people.url, timeout=SESSION)
+    r = (redbolt if people.api == "threads" else redbolt.asyncio).connect(people.url, timeout=SESSION)
     one, two = people.new(), people.new()
-    patient = (redbolt if people.way == "threads" else redbolt.asyncio).connect(
+    patient = (redbolt if people.api == "threads" else redbolt.asyncio).connect(
         people.url, timeout=SESSION, blocking_timeout=0.05
     )
     taken, several = r.lock("stock:2"), patient.multi_lock("stock:1", "stock:2")
     one.do(taken.acquire)
     with pytest.raises(LockTimeout, match=r"stock:1.*stock:2"):
-        two.do(several.__enter__ if people.way == "threads" else several.__aenter__)
+        two.do(several.__enter__ if people.api == "threads" else several.__aenter__)
     assert not two.do(r.lock("stock:1").locked)
     one.do(taken.release)
 

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.peers, pytest.mark.slow]
 
 def hold_each_type(people):
     """Acquire a lock of each type. Return their holder and the locks."""
-    r = people.module.connect(f"{people.url}/{people.way}", timeout=SESSION)
+    r = people.module.connect(f"{people.url}/{people.api}", timeout=SESSION)
     locks = [r.lock("a"), r.semaphore("b", 1), r.read_write_lock("c").read, r.read_write_lock("d").write]
     locks.append(r.multi_lock("e", "f"))
     holder = people.new()
@@ -38,7 +38,7 @@ def test_a_server_that_is_cut_off_keeps_no_lock_valid(mode):
         stack.callback(servers.heal)
         eventually(lambda: all(servers.modes()), 30)
         near = servers.modes().index(mode)
-        groups = [stack.enter_context(closing(People(way, servers.url_of(near)))) for way in WAYS]
+        groups = [stack.enter_context(closing(People(api, servers.url_of(near)))) for api in WAYS]
         holders = [hold_each_type(people) for people in groups]
         own = redbolt.zookeeper.Lock(servers.url_of(near), "job", SESSION)
         assert own.acquire()
@@ -55,7 +55,7 @@ def test_a_server_that_is_cut_off_keeps_no_lock_valid(mode):
 
 def test_deleted_nodes_are_reported(people, operator):
     holder, locks = hold_each_type(people)
-    operator.delete(f"/{people.way}", recursive=True)
+    operator.delete(f"/{people.api}", recursive=True)
     eventually(lambda: not any(held(holder, locks)))
     for lock in locks:
         with pytest.raises(LockLost, match="its node is gone"):
