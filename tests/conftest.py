@@ -27,6 +27,8 @@ from tests.support.tasks import Tasks
 from tests.support.waiting import LOCK_TYPES
 
 pytest_plugins = ["tests.support.selection", "tests.support.real_time"]
+# Failed assertions in the helper modules of these folders show their values too.
+pytest.register_assert_rewrite("tests.asyncio", "tests.compat", "tests.engine", "tests.lock", "tests.waiting")
 
 KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()  # for wheels without the native engine
 SERVERS = {"valkey": None, "redis": "redis-server"}

@@ -18,10 +18,10 @@ import redbolt
 
 ENGINES = ("native", "pure")
 TESTS = [
-    "tests/lock/test_lock.py",
-    "tests/lock/test_reentrant.py",
+    "tests/lock/plain",
+    "tests/lock/reentrant",
     "tests/redlock/test_manager.py",
-    "tests/asyncio/test_asyncio_locks.py",
+    "tests/asyncio/locks",
     "tests/transaction/test_transaction_data.py",
 ]
 

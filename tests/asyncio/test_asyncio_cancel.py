@@ -21,7 +21,8 @@ import redbolt.asyncio
 from redbolt import LockTimeout, NodesUnavailable
 from redbolt.asyncio import Lock, RedLock
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.cancels import PATHS, Cell, cells
+from tests.support.cancels.cell import PATHS, Cell
+from tests.support.cancels.operations import cells
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import LOOPS, on_loop, soon
 from tests.support.proxy import FaultProxy

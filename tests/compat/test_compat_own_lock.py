@@ -17,7 +17,7 @@ import valkey.asyncio
 import redbolt
 from redbolt.compat.redis_py import AsyncLock, Lock
 from redbolt.local import LocalNode
-from tests.compat.test_compat_redis_py_async import in_loop
+from tests.compat.redis_py_async.helpers import in_loop
 from tests.support.clients import raw
 
 LIBRARIES: dict[str, Any] = {"redis": redis, "valkey": valkey}

@@ -19,9 +19,9 @@ from valkey.retry import Retry
 
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode, LocalNodes
-from tests.compat import test_compat_redis_py as threads
-from tests.compat import test_compat_redis_py_async as tasks
-from tests.compat.test_compat_redis_py_async import in_loop
+from tests.compat.redis_py import helpers as threads
+from tests.compat.redis_py_async import helpers as tasks
+from tests.compat.redis_py_async.helpers import in_loop
 from tests.support.clients import SLACK, raw
 
 THEIRS = valkey.lock.Lock

@@ -12,7 +12,7 @@ import pytest
 from redbolt import LockLost, LockNotOwned, LockTimeout, ReentrantLock
 from redbolt.local import LocalNode
 from tests.interop.nodejs import NodeRedisson, RedissonLock
-from tests.lock.test_reentrant import Ear, Spot, owner_of
+from tests.lock.reentrant.helpers import Ear, Spot, owner_of
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.peers import Call, PeerError

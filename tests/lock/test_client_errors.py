@@ -20,7 +20,7 @@ import redbolt.asyncio
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, RedboltError
 from redbolt._clients.valkey_errors import also_of_valkey
 from redbolt.local import LocalNode, LocalNodes
-from tests.compat.test_compat_redis_py_async import in_loop
+from tests.compat.redis_py_async.helpers import in_loop
 from tests.support.clients import raw
 
 THEIRS = valkey.exceptions

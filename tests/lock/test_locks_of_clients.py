@@ -12,7 +12,7 @@ import valkey.asyncio
 import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNode
-from tests.compat.test_compat_redis_py_async import in_loop
+from tests.compat.redis_py_async.helpers import in_loop
 from tests.lock.test_client_keys import prefix_commands
 from tests.support.clients import raw
 

@@ -10,12 +10,13 @@ BLOCKS = "tests/lock/test_blocks.py"
 CLOCK = "tests/lock/test_clock.py"
 FAST_BLOCKS = "tests/fast_blocks/test_fast_blocks.py"
 GRACE = "tests/redlock/test_restart_grace.py"
-HAND_ON = "tests/waiting/test_hand_off.py"
+HAND_ON = "tests/waiting/hand_off/test_hand_off.py"
 LEASES = "tests/lock/test_leases.py"
 RENEWALS = "tests/renewal/test_renewal_engine.py"
 RENEWAL_FAULTS = "tests/renewal/test_renewal_faults.py"
 ORDER = "tests/engine/test_order_and_undo.py"
-QUEUE = "tests/waiting/test_queue.py"
+QUEUE = "tests/waiting/process_queue/test_queue.py"
+QUEUE_STEPS = "tests/waiting/process_queue/test_queue_steps.py"
 RULES = "tests/mutants/test_rules.py"
 SUSPECTS = "tests/engine/test_unresponsive_nodes.py"
 UPDATES = "tests/transaction/test_update.py"
@@ -295,7 +296,7 @@ MUTANTS = (
             ("        if waiter.handed and not waiter.accepted:\n            self.undo_handed(waiter)\n"),
             "",
         ),
-        tests=(f"{QUEUE}::test_a_lease_is_undone_if_the_waiter_leaves_without_accepting_it",),
+        tests=(f"{QUEUE_STEPS}::test_a_lease_is_undone_if_the_waiter_leaves_without_accepting_it",),
     ),
     _both(
         "what is given to a waiter that has gone stays on the servers",
@@ -304,7 +305,7 @@ MUTANTS = (
             ("        if waiter.gone and not waiter.accepted:\n            self.undo_handed(waiter)\n"),
             "        if waiter.gone and not waiter.accepted:\n",
         ),
-        tests=(f"{QUEUE}::test_a_lease_for_a_reserved_waiter_that_has_left_is_undone",),
+        tests=(f"{QUEUE_STEPS}::test_a_lease_for_a_reserved_waiter_that_has_left_is_undone",),
     ),
     _both(
         "last come, first served",

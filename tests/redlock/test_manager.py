@@ -1,6 +1,6 @@
 """The manager style of `RedLock`: the mapping that it returns, its arguments, and both styles together.
 
-What it has in common with `Locker` is in test_locker.py.
+What it has in common with `Locker` is in tests/lock/locker.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ import pytest
 
 from redbolt import LockError, LockLost, LockNotOwned, NodesUnavailable, RedLock, ReleaseUnconfirmed, Retry
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
-from tests.lock.test_locker import (
+from tests.lock.locker.helpers import (
     FOREIGN,
     LIMIT,
     NO_COUNTS,
@@ -27,6 +26,7 @@ from tests.lock.test_locker import (
     ttl_is,
     urls_of,
 )
+from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.requests import InBackground, by_name

@@ -15,7 +15,8 @@ from contextlib import ExitStack
 
 import redbolt
 from redbolt.local import LocalNodes
-from tests.support.cancels import PATHS, Cell, Figures, cells
+from tests.support.cancels.cell import PATHS, Cell, Figures
+from tests.support.cancels.operations import cells
 from tests.support.event_loops import LOOPS
 from tests.support.proxy import FaultProxy
 

@@ -32,7 +32,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_itemcollected(item: pytest.Function) -> None:
     if not PEER_FIXTURES.isdisjoint(item.fixturenames):
         item.add_marker("peers")
-    if item.path.parent.name == "benchmark":
+    if item.nodeid.startswith("tests/benchmark/"):
         item.add_marker("slow")
 
 

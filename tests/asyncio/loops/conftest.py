@@ -1,0 +1,55 @@
+"""Fixtures for the tests of event loops."""
+
+from __future__ import annotations
+
+import gc
+import logging
+from collections.abc import Iterator
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt.local import LocalNodes
+from tests.support.proxy import FaultProxy
+
+
+@pytest.fixture(
+    params=[("asyncio", 1), ("asyncio", 5), ("uvloop", 1)], ids=["Lock", "RedLock", "Lock-uvloop"]
+)
+def where(request: pytest.FixtureRequest) -> tuple[str, int]:
+    """The kind of loop, and the number of servers."""
+    where: tuple[str, int] = request.param
+    return where
+
+
+@pytest.fixture
+def loop_kind(where: tuple[str, int]) -> str:
+    return where[0]
+
+
+@pytest.fixture
+def urls(where: tuple[str, int], valkeys: LocalNodes) -> list[str]:
+    return [node.url for node in valkeys][: where[1]]
+
+
+@pytest.fixture
+def slow_urls(urls: list[str], valkeys: LocalNodes) -> Iterator[list[str]]:
+    """The same servers, with a round trip of 20 ms."""
+    proxies = [FaultProxy(node) for node in list(valkeys)[: len(urls)]]
+    for proxy in proxies:
+        proxy.delay(0.01, 0.01)
+    yield [proxy.url for proxy in proxies]
+    redbolt.close()
+    for proxy in proxies:
+        proxy.close()
+
+
+@pytest.fixture(autouse=True)
+def _nobody_complains(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Check that neither asyncio nor the library logs a warning."""
+    with caplog.at_level(logging.WARNING):
+        yield
+        gc.collect()
+    said = [record.getMessage() for when in ("setup", "call") for record in caplog.get_records(when)]
+    assert not said, said

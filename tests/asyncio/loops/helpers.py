@@ -1,0 +1,56 @@
+"""Shared by the tests of event loops."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Sequence
+from typing import Any
+
+from redbolt.asyncio import Lock, RedLock, ReentrantLock
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.event_loops import new_loop
+
+LIMIT = 5.0 * SLACK
+"""Seconds that a node may take: long, because slowness is not tested here."""
+
+AnyLock = Lock | RedLock | ReentrantLock
+
+
+def lock_at(
+    urls: Sequence[str], engine_kind: str, name: str = "name", timeout: float | None = 10, **options: Any
+) -> AnyLock:
+    options = {"engine": engine_kind, "node_timeout": LIMIT, **options}
+    return (
+        Lock(urls[0], name, timeout, **options) if len(urls) == 1 else RedLock(urls, name, timeout, **options)
+    )
+
+
+def run(main: Coroutine[Any, Any, Any], loop_kind: str = "asyncio", debug: bool = True) -> Any:
+    """Like `asyncio.run`, in debug mode. What the loop reports is logged."""
+    with asyncio.Runner(debug=debug, loop_factory=lambda: new_loop(loop_kind)) as runner:
+        runner.get_loop().slow_callback_duration = 3600.0  # the machine may be slow
+        return runner.run(main)
+
+
+def keys(urls: Sequence[str]) -> set[bytes]:
+    """The keys on the servers, except those of unlock latches."""
+    return {
+        key for url in urls for key in raw(url, "KEYS", "*") if not key.startswith(b"redisson_unlock_latch")
+    }
+
+
+def connections(urls: Sequence[str]) -> int:
+    """The number of clients of the servers."""
+    return sum(int(raw(url, "INFO", "clients")["connected_clients"]) for url in urls)
+
+
+def no_key_is_left(urls: Sequence[str], limit: float = 2.0) -> None:
+    eventually(lambda: not keys(urls), limit, "no key is left")
+
+
+async def started(call: Coroutine[Any, Any, Any], turns: int) -> asyncio.Task[Any]:
+    """Start a task, and let the loop turn so often."""
+    task = asyncio.create_task(call)
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    return task

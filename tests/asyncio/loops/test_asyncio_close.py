@@ -1,0 +1,277 @@
+"""Closing a lock in each of its states, and coroutines that do not run to their end."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import random
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt import LockError, LockLost, NodesUnavailable, ReleaseUnconfirmed
+from redbolt._waiting import queue as queues
+from tests.asyncio.loops.helpers import LIMIT, connections, keys, lock_at, no_key_is_left, run, started
+from tests.support.clients import raw
+from tests.support.event_loops import soon
+from tests.support.requests import InBackground
+from tests.support.waiting import settled
+
+# ---- close ----
+
+
+async def idle(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    async with lock_at(urls, engine_kind):
+        pass
+    return []
+
+
+async def fresh(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    return []
+
+
+async def trying(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    await idle(urls, engine_kind)
+    return [await started(take_and_release(urls, engine_kind), random.randint(0, 4))]
+
+
+async def releasing(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    lock = lock_at(urls, engine_kind)
+    assert await lock.acquire()
+    return [await started(lock.release(), random.randint(0, 4))]
+
+
+async def extending(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    lock = lock_at(urls, engine_kind)
+    assert await lock.acquire()
+
+    async def extend_and_release() -> None:
+        try:
+            await extension
+        finally:
+            await lock.release()
+
+    extension = lock.extend(20)
+    task = await started(extension, random.randint(0, 4))
+
+    async def after() -> None:
+        try:
+            await task
+        finally:
+            await released
+
+    released = lock.release()
+    return [asyncio.create_task(after())]
+
+
+async def waiting(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
+    for url in urls:
+        raw(url, "SET", "name", "somebody else's", "PX", 60_000)
+    tasks = [asyncio.create_task(take_and_release(urls, engine_kind)) for _ in range(2)]
+    queue = lock_at(urls, engine_kind)._queue
+    await soon(lambda: len(queue.waiters) == 2)
+    await asyncio.sleep(random.choice((0, 0, 0.01)))
+    return tasks
+
+
+async def take_and_release(urls: list[str], engine_kind: str) -> None:
+    async with lock_at(urls, engine_kind, sleep=0.02):
+        pass
+
+
+STATES = {each.__name__: each for each in (fresh, idle, trying, releasing, extending, waiting)}
+
+
+async def _by_loop() -> None:
+    await redbolt.asyncio.close()
+
+
+async def _by_all() -> None:
+    redbolt.close()
+
+
+async def _by_thread() -> None:
+    await asyncio.to_thread(redbolt.close)
+
+
+async def _twice() -> None:
+    await redbolt.asyncio.close()
+    redbolt.close()
+    await redbolt.asyncio.close()
+
+
+@pytest.mark.parametrize("close", [_by_loop, _by_all, _by_thread, _twice])
+@pytest.mark.parametrize("state", STATES)
+def test_close_in_the_middle(
+    engine_kind: str,
+    loop_kind: str,
+    urls: list[str],
+    state: str,
+    close: Callable[[], Coroutine[Any, Any, None]],
+) -> None:
+    """Calls that are under way fail, or go on with new connections. Afterwards everything works as before."""
+
+    async def use() -> None:
+        tasks = await STATES[state](urls, engine_kind)
+        await close()
+        for url in urls:
+            if raw(url, "GET", "name") == b"somebody else's":
+                raw(url, "DEL", "name")
+        results = await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), LIMIT)
+        for result in results:
+            known = (NodesUnavailable, ReleaseUnconfirmed, LockLost)
+            assert result is None or isinstance(result, known), repr(result)
+        await soon(lambda: not keys(urls) or (state == "extending"), what="no key is left")
+        for url in urls:
+            raw(url, "DEL", "name")
+        async with lock_at(urls, engine_kind):
+            assert keys(urls) - {b"redbolt_queue:{name}"} == {b"name"}
+        await soon(lambda: not keys(urls), what="no key is left")
+
+    before = set(queues._queues)
+    for _ in range(3):
+        run(use(), loop_kind)
+    assert not [queue for queue in set(queues._queues) - before if queue.waiters]
+
+
+@pytest.mark.parametrize("close", [_by_loop, _by_all, _by_thread])
+def test_close_retires_connections(
+    engine_kind: str, loop_kind: str, urls: list[str], close: Callable[[], Coroutine[Any, Any, None]]
+) -> None:
+    """It closes the connections of a loop, and those on which its tasks get notifications."""
+
+    async def use() -> None:
+        async with lock_at(urls, engine_kind):
+            waiter = asyncio.ensure_future(lock_at(urls, engine_kind).acquire())
+            await soon(lambda: connections(urls) > before + len(urls), what="the waiter listens")
+            waiter.cancel()
+            await asyncio.wait([waiter])
+        await close()
+        agent = len(urls) // 2  # to nodes that were slower than the quorum, for pending undos
+        if len(urls) == 1 and close is _by_loop:
+            agent = 1  # that does not close the connections of the agent
+        await soon(lambda: connections(urls) <= before + agent, what="they are closed")
+        async with lock_at(urls, engine_kind):
+            pass
+
+    with redbolt.Lock(urls[0], "before", 10, engine=engine_kind):  # the agent has connections of its own
+        pass
+    redbolt.close()
+    before = settled(lambda: connections(urls))
+    run(use(), loop_kind)
+
+
+def test_close_while_other_loops_run(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    over = threading.Event()
+    problems: list[BaseException] = []
+
+    async def work(number: int) -> int:
+        count = 0
+        while not over.is_set():
+            try:
+                async with lock_at(
+                    urls, engine_kind, f"name {number % 2}", sleep=0.01, raise_on_release_error=True
+                ):
+                    await asyncio.sleep(0)
+                count += 1
+            except (NodesUnavailable, ReleaseUnconfirmed):
+                pass
+            except LockError as error:
+                problems.append(error)
+        return count
+
+    threads = [InBackground(lambda number=number: run(work(number), loop_kind)) for number in range(3)]  # type: ignore[misc]
+    for _ in range(15):
+        time.sleep(0.02)
+        redbolt.close()
+    over.set()
+    counts = [thread.result(20) for thread in threads]
+    assert min(counts) > 0
+    assert not problems
+    no_key_is_left(urls)
+
+
+# ---- coroutines that do not run to their end ----
+
+
+def test_a_call_that_is_never_awaited_has_no_effect(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
+    async def use() -> None:
+        lock = lock_at(urls, engine_kind)
+        lock.acquire().close()
+        assert lock.lease is None
+        assert not keys(urls)
+        assert await lock.acquire()
+        for call in (lock.release(), lock.extend(1), lock.reacquire(), lock.owned(), lock.locked()):
+            call.close()
+        assert lock.held
+        await lock.release()
+
+    run(use(), loop_kind)
+    no_key_is_left(urls)
+
+
+@pytest.mark.parametrize("steps", [1, 2, 3])
+@pytest.mark.parametrize("how", ["closed", "dropped", "closed in another thread"])
+def test_an_acquire_abandoned_before_its_reply_is_undone(
+    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], how: str, steps: int
+) -> None:
+    async def use() -> None:
+        async with lock_at(slow_urls, engine_kind, "before"):  # opens the connections
+            pass
+        lock = lock_at(slow_urls, engine_kind)
+        call = lock.acquire()
+        awaited = call.send(None)
+        for _ in range(steps - 1):
+            await asyncio.sleep(0)
+        assert not awaited.done()
+        if how == "closed":
+            call.close()
+        elif how == "dropped":
+            del call, awaited
+            gc.collect()
+        else:
+            await asyncio.to_thread(call.close)
+        assert lock.lease is None
+        await asyncio.sleep(0.05)
+        await soon(lambda: not keys(urls), what="no key is left")
+        async with lock:
+            pass
+
+    run(use(), loop_kind)
+    no_key_is_left(urls)
+
+
+@pytest.mark.parametrize("how", ["closed", "dropped"])
+def test_an_abandoned_waiting_acquire_leaves_the_queue(
+    engine_kind: str, loop_kind: str, urls: list[str], how: str
+) -> None:
+    async def use() -> None:
+        lock, other = lock_at(urls, engine_kind), lock_at(urls, engine_kind)
+        async with lock:
+            # Without a limit this raises LockError, because the task would wait for itself.
+            call = other.acquire(blocking_timeout=LIMIT)
+            awaited = call.send(None)
+            deadline = time.monotonic() + LIMIT
+            while not other._queue.waiters:  # drives the call as a task would
+                assert time.monotonic() < deadline
+                await asyncio.wait([awaited], timeout=LIMIT)
+                awaited._asyncio_future_blocking = False
+                awaited = call.send(None)
+            behind = asyncio.create_task(take_and_release(urls, engine_kind))
+            await soon(lambda: len(other._queue.waiters) == 2)
+            if how == "closed":
+                call.close()
+            del call, awaited
+            gc.collect()
+            assert len(other._queue.waiters) == 1
+        await asyncio.wait_for(behind, LIMIT)
+
+    run(use(), loop_kind)
+    no_key_is_left(urls)

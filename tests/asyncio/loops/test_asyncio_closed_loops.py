@@ -1,0 +1,285 @@
+"""Loops closed at a bad moment, and programs that end while a loop runs, leave nothing behind."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import random
+import signal
+import threading
+import time
+import uuid
+import weakref
+from asyncio import AbstractEventLoop
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt.local import LocalNodes
+from tests.asyncio.loops.helpers import keys, lock_at, no_key_is_left, run, started
+from tests.programs import expect, finish, program
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.event_loops import new_loop, soon
+from tests.support.requests import InBackground
+
+# ---- a loop that is closed in the middle ----
+
+
+def closed_in(
+    state: Callable[[], Coroutine[Any, Any, Any]],
+    loop_kind: str,
+    after: Callable[[AbstractEventLoop], None] | None = None,
+) -> None:
+    """Run ``state`` in a loop, and close the loop with everything that is under way."""
+    loop = new_loop(loop_kind)
+    loop.set_debug(True)
+    loop.slow_callback_duration = 3600.0
+    try:
+        loop.run_until_complete(state())
+        for task in asyncio.all_tasks(loop):
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
+        task = None  # type: ignore[assignment]
+        if after is not None:
+            after(loop)
+    finally:
+        loop.close()
+    del loop
+    gc.collect()
+
+
+@pytest.mark.parametrize("turns", [1, 2, 3, 5])
+def test_a_loop_that_is_closed_with_a_try_in_flight(
+    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], turns: int
+) -> None:
+    async def state() -> None:
+        async with lock_at(slow_urls, engine_kind, "before"):  # opens the connections
+            pass
+        await started(lock_at(slow_urls, engine_kind).acquire(), turns)
+
+    closed_in(state, loop_kind)
+    time.sleep(0.05)  # the attempt has arrived by now, if it was sent
+    no_key_is_left(urls)
+    with redbolt.Lock(urls[0], "name", 10, blocking=False, engine=engine_kind):
+        pass
+
+
+@pytest.mark.parametrize("turns", [1, 2, 3, 5])
+def test_a_loop_that_is_closed_with_a_release_under_way(
+    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], turns: int
+) -> None:
+    async def state() -> None:
+        lock = lock_at(slow_urls, engine_kind)
+        assert await lock.acquire()
+        await started(lock.release(), turns)
+
+    closed_in(state, loop_kind)
+    no_key_is_left(urls)
+
+
+@pytest.mark.parametrize("verb", ["acquire", "release"])
+def test_a_call_closed_in_the_last_loop_iteration_leaves_no_key(
+    engine_kind: str, loop_kind: str, urls: list[str], verb: str
+) -> None:
+    """The undo does not wait for the next turn of the loop."""
+    lock = lock_at(urls, engine_kind, thread_local=False)
+
+    async def state() -> None:
+        async with lock:
+            pass
+        if verb == "release":
+            assert await lock.acquire()
+
+    def last_turn(loop: AbstractEventLoop) -> None:
+        async def drop() -> None:
+            try:
+                call = getattr(lock, verb)()
+                call.send(None)
+                call.close()
+            finally:
+                loop.stop()
+
+        task = loop.create_task(drop())
+        loop.run_forever()
+        assert task.exception() is None
+
+    closed_in(state, loop_kind, last_turn)
+    time.sleep(0.02)
+    no_key_is_left(urls)
+
+
+@pytest.mark.parametrize("waiters", [1, 3])
+def test_a_loop_that_is_closed_while_tasks_wait(
+    engine_kind: str, loop_kind: str, urls: list[str], waiters: int
+) -> None:
+    for url in urls:
+        raw(url, "SET", "name", "somebody else's", "PX", 60_000)
+    lock = lock_at(urls, engine_kind)
+
+    async def state() -> None:
+        for _ in range(waiters):
+            await started(lock_at(urls, engine_kind).acquire(), 1)
+        await soon(lambda: len(lock._queue.waiters) == waiters)
+        await asyncio.sleep(0.02)
+
+    closed_in(state, loop_kind)
+    assert not lock._queue.waiters
+    for url in urls:
+        assert raw(url, "GET", "name") == b"somebody else's"
+        raw(url, "DEL", "name")
+    time.sleep(0.05)
+    no_key_is_left(urls)
+
+    async def take() -> None:
+        async with lock:
+            pass
+
+    run(take(), loop_kind)
+
+
+def test_a_loop_that_is_closed_between_a_holder_and_a_waiter_of_another_one(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
+    """A waiter in a running loop gets the lock, although the waiter before it has ended with its loop."""
+    holder = lock_at(urls, engine_kind, thread_local=False)
+    assert run(holder.acquire(), loop_kind)
+
+    async def state() -> None:
+        await started(lock_at(urls, engine_kind).acquire(), 1)
+        await soon(lambda: len(holder._queue.waiters) == 1)
+
+    async def take() -> None:
+        async with lock_at(urls, engine_kind):
+            pass
+
+    in_line = threading.Event()
+
+    async def after() -> None:
+        await soon(in_line.is_set)
+        await take()
+
+    waits = InBackground(lambda: run(after(), loop_kind))
+
+    def others(loop: AbstractEventLoop) -> None:
+        in_line.set()
+        eventually(lambda: len(holder._queue.waiters) == 2)
+
+    closed_in(state, loop_kind, others)
+    eventually(lambda: len(holder._queue.waiters) == 1)
+    run(holder.release(), loop_kind)
+    waits.result()
+    no_key_is_left(urls)
+
+
+@pytest.mark.parametrize("form", ["lock", "transaction"])
+def test_a_loop_that_is_closed_while_a_lock_is_held(engine_kind, loop_kind, urls, form) -> None:
+    # If another test has left a queue for the name, the block is not a fast one.
+    lock = lock_at(
+        urls if form == "lock" else urls[:1], engine_kind, uuid.uuid4().hex, timeout=0.8, renew=True
+    )
+    is_fast = []
+
+    async def state() -> None:
+        async def hold() -> None:
+            async with lock if form == "lock" else lock.transaction("stock"):
+                is_fast.append(lock._fast_block is not None)
+                await asyncio.sleep(60)
+
+        await started(hold(), 1)
+        await soon(lambda: is_fast == [True])
+
+    closed_in(state, loop_kind)
+    eventually(lambda: not keys(urls), 5, "it is given back, or ends with its lease")
+
+
+@pytest.mark.parametrize("thread_local", [True, False])
+def test_a_block_in_a_generator_outlives_the_task_that_began_it(
+    engine_kind, loop_kind, urls, thread_local
+) -> None:
+    lock = lock_at(urls, engine_kind, uuid.uuid4().hex, None, thread_local=thread_local)
+
+    async def rows():
+        async with lock:
+            yield weakref.ref(asyncio.current_task())
+
+    async def main() -> None:
+        generator = rows()
+        task = await asyncio.ensure_future(anext(generator))
+        await soon(lambda: task() is None)
+        assert lock._fast_block is not None
+        assert await lock.locked()  # this promotes the block
+        assert lock.held is not thread_local
+        await anext(generator, None)
+
+    run(main(), loop_kind)
+    no_key_is_left(urls)
+
+
+# ---- programs ----
+
+
+ENDS = {
+    # exit code, end of the error output, and whether the program had time to release the lock
+    "normally": (0, "", True),
+    "after close": (0, "", True),
+    "after close of all": (0, "", True),
+    "by a cancellation": (0, "", True),
+    "by sys.exit": (3, "", True),
+    "by sys.exit in another task": (3, "", True),
+    "by sys.exit in a callback": (3, "", True),
+    "by an exception": (1, "KeyError: 'the program itself'\n", True),
+    "by SIGINT in run": (-signal.SIGINT, "KeyboardInterrupt\n", True),
+    "by SIGINT in run_forever": (-signal.SIGINT, "KeyboardInterrupt\n", True),
+    "by os._exit": (3, "", False),
+    "with tasks that are left": (0, "", False),
+}
+
+
+@pytest.mark.parametrize("how", ENDS)
+def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
+    engine_kind: str, loop_kind: str, valkeys: LocalNodes, how: str
+) -> None:
+    if loop_kind == "uvloop" and how == "by SIGINT in run_forever":
+        pytest.skip("there uvloop itself may leave a handle open, and say so")
+    urls = [node.url for node in valkeys]
+    code, last, freed = ENDS[how]
+    environment = {"PYTHONASYNCIODEBUG": random.choice(("", "1"))}
+    flags = ("-W", "error", "-X", "dev") if random.random() < 0.5 else ("-W", "error")
+    with program(
+        "loops", "end", flags, environment, urls=urls, engine_kind=engine_kind, loop_kind=loop_kind, how=how
+    ) as process:
+        expect(process, "held")
+        started = time.monotonic()
+        if "SIGINT" in how:
+            process.send_signal(signal.SIGINT)
+        output, errors = process.communicate(timeout=20 * SLACK)
+        took = time.monotonic() - started
+    told = f"{errors}\n{environment} {flags}"
+    assert output == ""
+    assert process.returncode == code, told
+    assert errors.endswith(last), told
+    assert errors.count("Traceback") <= (0 if not last else 2 if "SIGINT" in how else 1), told
+    assert "redbolt" not in errors.replace(os.getcwd(), "").replace("tests/programs", "") or last, told
+    if not last:
+        assert errors == "", told
+    assert took < 2 * SLACK
+    if freed:
+        no_key_is_left(urls)
+
+
+def test_a_fork_in_a_running_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    with program("loops", "fork", urls=urls, engine_kind=engine_kind, loop_kind=loop_kind) as process:
+        result = json.loads(finish(process))
+    assert result["child"] == {
+        "held": False, "sync": True, "async": True, "refused": False, "release": "not owned",
+    }  # fmt: skip
+    assert result["code"] == 0
+    assert result["extended"] is True
+    assert result["waiter"] is True
+    assert result["later"] is True
+    left = keys(urls)
+    assert left <= {b"held", b"in flight"}  # the tasks that held these have ended without a release

@@ -1,0 +1,234 @@
+"""Several event loops, in turn or in several threads, log no warning and leave nothing behind."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import resource
+import time
+import weakref
+from contextvars import ContextVar
+from pathlib import Path
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt._engine import event_loop
+from redbolt.asyncio import ReentrantLock
+from tests.asyncio.loops.helpers import LIMIT, AnyLock, connections, keys, lock_at, no_key_is_left, run
+from tests.support.clients import eventually, fd_count, thread_count
+from tests.support.requests import InBackground
+from tests.support.waiting import settled
+
+
+def memory() -> int:
+    """The resident memory of this process in bytes; 0 where there is no /proc."""
+    try:
+        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+    except FileNotFoundError:
+        return 0
+
+
+# ---- one loop after another ----
+
+
+@pytest.mark.slow
+def test_the_same_locks_in_one_loop_after_another(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    lock, other = lock_at(urls, engine_kind), lock_at(urls, engine_kind, "other", None)
+    counted = ReentrantLock(urls[0], "counted", 10, engine=engine_kind)
+
+    async def use() -> None:
+        async def with_it(one: AnyLock) -> None:
+            async with one:
+                assert one.held
+                await asyncio.sleep(0)
+
+        await asyncio.gather(*[with_it(one) for one in (lock, other, counted) for _ in range(4)])
+        assert lock.lease is None
+
+    for _ in range(5):
+        run(use(), loop_kind)
+    no_key_is_left(urls)
+
+
+@pytest.mark.slow
+def test_a_lock_that_a_task_of_the_last_loop_held(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    lock = lock_at(urls, engine_kind, timeout=0.5)
+
+    async def take() -> None:
+        assert lock.lease is None  # another task held it
+        assert await lock.acquire(sleep=0.01)
+
+    for _ in range(3):
+        run(take(), loop_kind)
+    # A holder that never releases leaves its place in the queue, which expires later.
+    eventually(lambda: all(b"redbolt_queue" in key for key in keys(urls)), 2, "it ends with its lease")
+
+
+def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
+    lock = lock_at(urls, engine_kind, timeout=0.3, renew=True)
+
+    async def take() -> None:
+        assert await lock.acquire()
+        await asyncio.sleep(0.5)
+        assert lock.held
+
+    run(take(), loop_kind)
+    eventually(lambda: not keys(urls), 2, "it ends with its lease")
+
+
+def test_shared_leases_live_on_in_the_next_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    lock = lock_at(urls, engine_kind, thread_local=False)
+    assert run(lock.acquire(), loop_kind) is True
+    assert lock.held
+    assert run(lock.extend(20), loop_kind) is True
+    run(lock.release(), loop_kind)
+    no_key_is_left(urls)
+
+
+def test_connections_go_with_their_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    """Also if neither `redbolt.close` nor `redbolt.asyncio.close` is called."""
+
+    async def use(count: int) -> None:
+        async with lock_at(urls, engine_kind):
+            assert connections(urls) > before
+
+    redbolt.close()
+    before = settled(lambda: connections(urls))
+    for number in range(3):
+        run(use(number), loop_kind)
+    gc.collect()
+    eventually(lambda: connections(urls) <= before + len(urls) // 2 + 1, what="they are closed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("debug", [False, True])
+def test_many_loops_one_after_another_leave_nothing(
+    engine_kind: str, loop_kind: str, urls: list[str], debug: bool
+) -> None:
+    lock = lock_at(urls, engine_kind)
+
+    async def use() -> None:
+        async with lock:
+            waiting = asyncio.create_task(lock_at(urls, engine_kind).acquire())
+            while not lock._queue.waiters:
+                await asyncio.sleep(0)
+            waiting.cancel()
+
+    def rounds(count: int) -> tuple[int, int, int, int]:
+        for _ in range(count):
+            run(use(), loop_kind, debug)
+            assert len(event_loop._loops) <= 2
+        gc.collect()
+        eventually(lambda: fd_count() <= before[0] + 2 * len(urls) + 8, what="connections are retired")
+        return fd_count(), thread_count(), len(gc.get_objects()), memory()
+
+    before = fd_count(), thread_count()
+    first = rounds(30)
+    last = rounds(70)
+    assert last[1] <= max(first[1], before[1] + 1)
+    assert last[2] - first[2] < 150, "there are more and more objects"
+    assert last[3] - first[3] < 2 << 20, "it needs more and more memory"
+    no_key_is_left(urls)
+
+
+def test_loop_connections_do_not_keep_context_values_alive(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
+    """The connections of a loop outlive the task that has opened them, and have callbacks of their own."""
+
+    class Value:
+        pass
+
+    variable: ContextVar[Value] = ContextVar("variable")
+
+    async def first(waits: bool) -> weakref.ref[Value]:
+        value = Value()
+        variable.set(value)
+        lock = lock_at(urls, engine_kind)
+        async with lock:
+            if waits:
+                await lock_at(urls, engine_kind).acquire(blocking_timeout=0.05)
+        return weakref.ref(value)
+
+    async def use() -> None:
+        known = [await asyncio.create_task(first(waits)) for waits in (False, True)]
+        await asyncio.sleep(0.01)
+        gc.collect()
+        assert [ref() for ref in known] == [None, None]
+        async with lock_at(urls, engine_kind):  # the connections still exist
+            pass
+
+    run(use(), loop_kind, debug=False)  # in debug mode, handles keep the stack of their creation
+
+
+# ---- several loops at a time ----
+
+
+def test_loops_in_several_threads(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+    shared = [0]
+    inside: list[int] = []
+
+    async def work(number: int) -> None:
+        lock, own = lock_at(urls, engine_kind), lock_at(urls, engine_kind, f"own {number}")
+
+        async def one() -> None:
+            async with lock:
+                inside.append(number)
+                assert len(inside) == 1
+                before = shared[0]
+                await asyncio.sleep(0)
+                shared[0] = before + 1
+                inside.pop()
+
+        async def other() -> None:
+            async with own:
+                await asyncio.sleep(0)
+
+        for _ in range(5):
+            await asyncio.gather(*[one() for _ in range(3)], *[other() for _ in range(3)])
+
+    threads = [InBackground(lambda number=number: run(work(number), loop_kind)) for number in range(4)]  # type: ignore[misc]
+    for thread in threads:
+        thread.result(30)
+    assert shared == [60]
+    no_key_is_left(urls)
+
+
+def test_one_lock_object_for_loops_and_threads_at_once(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
+    lock = lock_at(urls, engine_kind)
+    sync = (redbolt.Lock if len(urls) == 1 else redbolt.RedLock)(
+        urls[0] if len(urls) == 1 else urls,
+        "name", 10, engine=engine_kind, node_timeout=LIMIT,
+    )  # fmt: skip
+    count = [0]
+
+    def add() -> None:
+        before = count[0]
+        time.sleep(0)
+        count[0] = before + 1
+
+    async def by_task() -> None:
+        async with lock:
+            add()
+
+    async def tasks() -> None:
+        for _ in range(10):
+            await asyncio.gather(by_task(), by_task())
+
+    def by_thread() -> None:
+        for _ in range(20):
+            with sync:
+                add()
+
+    several = [InBackground(lambda: run(tasks(), loop_kind)) for _ in range(2)]
+    several += [InBackground(by_thread) for _ in range(2)]
+    for one in several:
+        one.result(30)
+    assert count == [80]
+    no_key_is_left(urls)

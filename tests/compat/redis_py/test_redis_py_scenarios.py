@@ -1,0 +1,227 @@
+"""The replacement for redis-py's lock. Scenarios run with redis-py's own lock and with redbolt's, and both
+must give the same results.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import redis
+import redis.lock
+
+import redbolt
+from redbolt import compat
+from redbolt.compat import redis_py
+from redbolt.local import LocalNode
+from tests.compat.redis_py.helpers import SCENARIOS, Connect, Look, Make, lost_holds, names, one_hold, tokens
+from tests.support.clients import SLACK, raw
+
+LOGGER = "redis.lock"
+
+
+def _compare(scenario: Callable[[Look], None], ours: Make, clients: Callable[[], redis.Redis]) -> Look:
+    mine, reference = Look(ours, clients()), Look(redis.lock.Lock, clients())
+    for look in (reference, mine):
+        raw(look.node_url, "FLUSHALL")
+        scenario(look)
+    assert mine.seen == reference.seen
+    assert reference.seen
+    return mine
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+def test_it_reports_what_redis_py_reports(
+    scenario: Callable[[Look], None], ours: Make, connect: Connect, node: LocalNode
+) -> None:
+    _compare(scenario, ours, lambda: connect(node))
+
+
+@pytest.mark.parametrize(
+    ("options", "scenario"),
+    [
+        (options, scenario)
+        for options in ({"decode_responses": True}, {"encoding": "latin-1"}, {"protocol": 2}, {"protocol": 3})
+        for scenario in (one_hold, tokens, names, lost_holds)
+        # With decode_responses, redis-py does not recognise its own empty token. That is not copied.
+        if not (scenario is tokens and "decode_responses" in options)
+    ],
+    ids=lambda value: getattr(value, "__name__", str(value)),
+)
+def test_it_follows_the_clients_settings(
+    scenario: Callable[[Look], None],
+    options: dict[str, Any],
+    ours: Make,
+    connect: Connect,
+    valkey: LocalNode,
+) -> None:
+    if options.get("encoding") and scenario is names:
+        raw(valkey, "SET", "ü".encode("latin-1"), "taken")
+        assert not ours(connect(valkey, **options), "ü").acquire(blocking=False)
+    _compare(scenario, ours, lambda: connect(valkey, **options))
+
+
+class FakeTime:
+    """A clock that advances only by sleeping."""
+
+    def __init__(self) -> None:
+        self.now, self.sleeps = 0.0, list[float]()
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.sleeps.append(seconds)
+        self.now += seconds
+        if len(self.sleeps) > 50:
+            raise RuntimeError("it would wait for ever")
+
+
+@pytest.mark.parametrize("in_constructor", [True, False])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"sleep": 0.1, "blocking_timeout": 0.25},
+        {"sleep": 0.05, "blocking_timeout": 0.4},
+        {"sleep": 0.125, "blocking_timeout": 0.25},
+        {"sleep": 60, "blocking_timeout": 1},
+        {"sleep": 0.1, "blocking_timeout": 0},
+        {"sleep": 0.1, "blocking_timeout": -1},
+        {"sleep": 0, "blocking_timeout": 0.5},
+        {"blocking": False, "blocking_timeout": 5},
+        {"blocking": False},
+        {"blocking_timeout": 0.35},
+        {},
+    ],
+    ids=str,
+)
+def test_it_waits_as_redis_py_does(
+    options: dict[str, Any],
+    in_constructor: bool,
+    ours: Make,
+    client: redis.Redis,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    client.set("name", "taken")
+    told = []
+    for make, module in ((redis.lock.Lock, redis.lock), (ours, redis_py._lock)):
+        fake = FakeTime()
+        monkeypatch.setattr(module, "mod_time", fake)
+        lock = make(client, "name", **(options if in_constructor else {}))
+        result: object
+        try:
+            result = lock.acquire(**({} if in_constructor else options))
+        except RuntimeError as problem:
+            result = str(problem)
+        told.append((result, fake.sleeps, fake.now))
+    assert told[0] == told[1]
+
+
+def test_a_waiting_acquire_gets_a_lock_that_becomes_free(ours: Make, client: redis.Redis) -> None:
+    holder, waiter = ours(client, "name"), ours(client, "name", sleep=0.01)
+    assert holder.acquire()
+    waiting = threading.Event()
+    got: list[bool] = []
+
+    class Waiter(redis_py.Lock):
+        def do_acquire(self, token: bytes) -> bool:
+            done = super().do_acquire(token)
+            waiting.set()
+            return done
+
+    waiter.__class__ = Waiter
+    thread = threading.Thread(target=lambda: got.append(waiter.acquire()))
+    thread.start()
+    assert waiting.wait(5 * SLACK)
+    holder.release()
+    thread.join(5 * SLACK)
+    assert got == [True]
+
+
+def test_logging(ours: Make, client: redis.Redis, caplog: pytest.LogCaptureFixture) -> None:
+    told = []
+    for make in (redis.lock.Lock, ours):
+        caplog.clear()
+        with caplog.at_level(logging.DEBUG, LOGGER):
+            with make(client, "name", raise_on_release_error=False):
+                client.delete("name")
+        told.append([(one.name, one.levelno, one.getMessage()) for one in caplog.records])
+    assert told[0] == told[1]
+    assert told[0]
+
+
+# ---- together with redis-py's lock, and in its place ----
+
+
+def test_both_exclude_each_other(ours: Make, client: redis.Redis) -> None:
+    mine, reference = ours(client, "name", timeout=9), redis.lock.Lock(client, "name", timeout=9)
+    for holder, other in ((mine, reference), (reference, mine)):
+        assert holder.acquire(blocking=False)
+        assert not other.acquire(blocking=False)
+        assert other.locked()
+        assert not other.owned()
+        other.local.token = holder.local.token  # the other lock object has the same token
+        assert other.owned()
+        assert other.extend(9)
+        assert other.reacquire()
+        other.release()
+        assert client.get("name") is None
+        with pytest.raises(redis.exceptions.LockNotOwnedError):
+            holder.release()
+
+
+def test_a_client_makes_it(engine_kind: str, client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+    lock = client.lock("name", timeout=5, sleep=0.2, blocking=False, lock_class=compat.redis_py.Lock)
+    assert isinstance(lock, redis_py.Lock)
+    assert (lock.timeout, lock.sleep, lock.blocking) == (5, 0.2, False)
+    with lock:
+        assert client.get("name") == lock.local.token
+    assert client.get("name") is None
+
+
+def test_a_client_makes_a_lock_of_redbolt(
+    engine_kind: str, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+    lock: Any = client.lock("name", blocking_timeout=0, lock_class=redbolt.Lock)
+    assert isinstance(lock, redbolt.Lock)
+    with lock:
+        assert lock.held
+        assert client.pttl("name") > 0
+    assert client.get("name") is None
+
+
+@pytest.mark.parametrize("lock_class", [redis_py.Lock, redbolt.Lock])
+def test_the_lock_arguments_of_valkey_py_are_accepted(lock_class: Any, client: redis.Redis) -> None:
+    """The ``lock()`` of valkey-py has no ``raise_on_release_error``."""
+    lock = lock_class(
+        client,
+        "name",
+        timeout=None,
+        sleep=0.1,
+        blocking=True,
+        blocking_timeout=None,
+        thread_local=True,
+    )
+    with lock:
+        assert client.exists("name")
+    assert not client.exists("name")
+
+
+@pytest.mark.parametrize("what", ["redis://localhost", redbolt.Node(), None, 7], ids=str)
+def test_it_needs_a_client(what: Any) -> None:
+    with pytest.raises(TypeError, match=r"redis\.Redis"):
+        redis_py.Lock(what, "name")
+
+
+def test_a_client_of_a_derived_class(engine_kind: str, valkey: LocalNode) -> None:
+    class Special(redis.Redis):
+        pass
+
+    with Special(valkey.host, valkey.port) as special:
+        with redis_py.Lock(special, "name", timeout=5, engine=engine_kind):
+            assert special.exists("name")

@@ -1,0 +1,41 @@
+"""Shared by the tests of loop connections."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+from tests.support.event_loops import (
+    Asker,
+)
+from tests.support.requests import KEY, TOKEN, by_name
+from tests.support.resp import error
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import (
+    Argv,
+)
+
+OOM = error("OOM no room")
+WRONG = error("WRONGTYPE Operation against a key holding the wrong kind of value")
+
+
+def urls(nodes: Any) -> list[str]:
+    return [node.url for node in nodes]
+
+
+def is_delete(argv: Argv, key: bytes = KEY, token: bytes = TOKEN) -> bool:
+    """Whether this is a complete, token-checked delete that needs no fallback."""
+    return argv[0] == b"EVAL" and b"get" in argv[1] and argv[2:] == (b"1", key, token)
+
+
+def nodes_saying(stack: ExitStack, replies: list[bytes | None]) -> list[ScriptedNode]:
+    return [stack.enter_context(ScriptedNode(answer=by_name(SET=reply, EVAL=b":1\r\n"))) for reply in replies]
+
+
+def retire(asker: Asker) -> None:
+    """Close all connections, so that the scripts of the nodes end."""
+    asker.close()
+    asker.engine.close()
+
+
+OWNER, CHANNEL, SECONDS = b"uuid:1", b"channel", b"5000"

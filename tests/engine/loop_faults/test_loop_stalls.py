@@ -1,0 +1,312 @@
+"""Loop connections with paused servers, unresponsive nodes, a blocked loop and full send buffers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import threading
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from redbolt._engine import READABLE, WRITABLE
+from redbolt._redis.commands import EXISTS, EXTEND, RELEASE
+from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, YES
+from tests.engine.loop_faults.helpers import LONG, Beat, retire, urls
+from tests.support.clients import SLACK, raw
+from tests.support.event_loops import (
+    Asker,
+    gone,
+    on_loop,
+    soon,
+    turns,
+)
+from tests.support.faults import paused
+from tests.support.proxy import FaultProxy
+from tests.support.requests import KEY, TOKEN, by_name, causes, said
+from tests.support.resp import NIL, OK, PONG, error, push
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import (
+    expect,
+    expect_end,
+    hang_up,
+    send,
+    serve,
+    wait,
+)
+
+SHORT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
+LEFT_OUT = "left out until it answers again"
+
+
+def silent(argv: object) -> None:
+    """An ``Answer`` that never replies."""
+
+
+# ---- paused servers ----
+
+
+@on_loop
+async def test_a_stopped_node_of_five_costs_its_limit_at_most_once(
+    engine_of, valkeys, loop_kind: str
+) -> None:
+    """Requests that reach their quorum without the node do not wait; those that need all nodes wait once."""
+    engine = engine_of(*urls(valkeys))
+    asker = Asker(engine)
+    await asker.ask(EXISTS, quorum=5)
+    with paused(valkeys[1]):
+        async with Beat():
+            started = time.monotonic()
+            for _ in range(5):
+                votes = await asker.attempt(token=None, limit=LONG)
+                assert (votes.verdict, votes.yes) == (GRANTED, 3)
+                assert (await asker.ask(RELEASE, votes.token, limit=LONG)).verdict == GRANTED
+            assert time.monotonic() - started < 1.0 * SLACK
+            votes = await asker.attempt(token=None, quorum=5, limit=SHORT)
+            assert (votes.verdict, said(votes)[1]) == (UNDECIDED, FAULT)
+            assert causes(votes)[1] == f"no answer within {round(SHORT * SLACK * 1000)} ms"
+            assert engine.unavailable() == 0b00010
+            started = time.monotonic()
+            for _ in range(5):
+                votes = await asker.attempt(token=None, quorum=5, limit=LONG)
+                assert said(votes) == [YES, FAULT, YES, YES, YES]
+                assert causes(votes)[1].startswith(LEFT_OUT)
+            assert time.monotonic() - started < 1.0 * SLACK
+    await soon(lambda: engine.unavailable() == 0)
+    votes = await asker.attempt(token=None, quorum=5)
+    assert votes.verdict == GRANTED, causes(votes)
+    await asker.ask(RELEASE, votes.token, quorum=5)
+    await gone(valkeys)
+
+
+@pytest.mark.timing
+@on_loop
+async def test_a_node_that_swallows_everything_costs_its_limit_at_most_once(engine_of, valkeys) -> None:
+    """All connections look open, also those that are opened later."""
+    with FaultProxy(valkeys[0]) as proxy:
+        engine = engine_of(proxy.url, valkeys[1].url, valkeys[2].url)
+        asker = Asker(engine)
+        await asker.ask(EXISTS, quorum=3)
+        proxy.swallow()
+        async with Beat():
+            started = time.monotonic()
+            for _ in range(20):
+                votes = await asker.attempt(token=None, quorum=3, limit=SHORT)
+                assert said(votes) == [FAULT, YES, YES]
+            took = time.monotonic() - started
+            assert SHORT * SLACK <= took < (SHORT + 0.5) * SLACK
+        proxy.heal()
+        await soon(lambda: engine.unavailable() == 0)
+        assert (await asker.attempt(token=b"next", quorum=3)).yes == 3
+    await asker.ask(RELEASE, b"next", quorum=3)
+
+
+@on_loop
+async def test_limits_are_by_the_librarys_clock(engine_of, clock) -> None:
+    """Each request ends at its own timeout, in whatever order they were made."""
+    with ScriptedNode(answer=silent) as node:
+        asker = Asker(engine_of(node.url))
+        first, second = asker.attempt(limit=100.0), asker.attempt(b"other", b"other", limit=50.0)
+        read = asker.ask(EXISTS, limit=75.0)
+        await soon(lambda: len(node.received()) == 3)
+        for ends in (second, read, first):
+            await turns()
+            assert not ends.future.done()
+            clock(26.0 * SLACK if ends is not second else 51.0 * SLACK)
+            votes = await asyncio.wait_for(ends, 5 * SLACK)
+            assert (votes.verdict, said(votes)) == (UNDECIDED, [FAULT])
+
+
+@on_loop
+async def test_a_clock_that_is_set_back_ends_no_request(engine_of, clock) -> None:
+    with ScriptedNode(answer=by_name(SET=OK)) as node:
+        asker = Asker(engine_of(node.url))
+        await asker.attempt()
+        clock(-5.0)
+        assert (await asker.attempt()).verdict == GRANTED
+        assert (await asker.ask(RELEASE, TOKEN)).verdict == GRANTED
+
+
+@pytest.mark.parametrize("fresh", [False, True], ids=["asked before", "asked in between"])
+@on_loop
+async def test_a_loop_that_stands_still_blames_no_node(engine_of, fresh: bool, loop_kind: str) -> None:
+    """Replies that arrived while the loop was blocked count, even if it reads them after the timeout."""
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(3)]
+        engine = engine_of(*urls(nodes))
+        asker = Asker(engine)
+        await asker.attempt(quorum=3)
+        for number in range(3):
+            asked = asker.attempt(token=b"%d" % number, quorum=3, limit=0.2)
+            if not fresh:
+                await turns(1)
+            time.sleep(0.3 * SLACK)
+            votes = await asked
+            assert (votes.verdict, votes.yes) == (GRANTED, 3), causes(votes)
+            assert engine.unavailable() == 0
+            assert not engine.pending(b"%d" % number)
+        assert [len(node.peers) for node in nodes] == [1, 1, 1]
+
+
+@on_loop
+async def test_a_loop_that_stands_still_while_it_connects_blames_no_node(engine_of, valkeys) -> None:
+    engine = engine_of(*urls(valkeys))
+    asker = Asker(engine)
+    for _ in range(2):
+        asked = asker.attempt(token=None, quorum=5, limit=0.2)
+        time.sleep(0.3 * SLACK)
+        votes = await asked
+        assert engine.unavailable() == 0
+        if votes.verdict == GRANTED:
+            break
+    assert votes.verdict == GRANTED, causes(votes)
+    await asker.ask(RELEASE, votes.token, quorum=5)
+
+
+# ---- unresponsive nodes ----
+
+
+@on_loop
+async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine_of) -> None:
+    """This holds until the node replies to anything."""
+    go = threading.Event()
+    first = [
+        expect("SET"), expect("EVAL"), expect(), expect("EVAL"), wait(go), send(OK, b":1\r\n" * 3),
+        serve(by_name(SET=OK, EVAL=b":0\r\n", DELIFEQ=b":0\r\n")),
+    ]  # fmt: skip
+    with ScriptedNode(first, answer=silent) as node:
+        engine = engine_of(node.url)
+        asker = Asker(engine)
+        assert (await asker.attempt(limit=SHORT)).verdict == UNDECIDED
+        async with Beat():
+            for _ in range(10):
+                votes = await asker.attempt(token=None, limit=LONG)
+                assert causes(votes)[0].startswith(LEFT_OUT)
+            assert causes(await asker.ask(EXISTS, limit=LONG))[0].startswith(LEFT_OUT)
+            assert causes(await asker.ask(EXTEND, TOKEN, b"5000", limit=LONG))[0].startswith(LEFT_OUT)
+            assert said(await asker.ask(RELEASE, b"held", limit=SHORT)) == [FAULT]
+            asker.line.undo(KEY, b"discarded")
+        go.set()
+        await soon(lambda: engine.unavailable() == 0)
+        assert (await asker.attempt(token=b"next")).verdict == GRANTED
+        tokens = [b"SET", TOKEN, b"held", b"discarded", b"next"]
+        of_first = [one for one in node.received() if one.connection == 0]
+        assert [one.name for one in of_first][:2] == ["SET", "EVAL"]
+        assert [token in one.argv for token, one in zip(tokens[1:], of_first[1:], strict=True)] == [True] * 4
+        retire(asker)
+
+
+@pytest.mark.parametrize(
+    "late", [OK, NIL, error("LOADING server is loading"), push("invalidate", None) + OK], ids=repr
+)
+@on_loop
+async def test_any_late_reply_makes_an_unresponsive_node_available_to_the_loop(
+    engine_of, late: bytes
+) -> None:
+    go = threading.Event()
+    first = [expect("SET"), expect("EVAL"), wait(go), send(late, b":0\r\n"), serve(by_name(SET=OK))]
+    with ScriptedNode(first, answer=silent) as node:
+        engine = engine_of(node.url)
+        asker = Asker(engine)
+        votes = await asker.attempt(limit=SHORT)
+        assert engine.unavailable() == 1
+        go.set()
+        await soon(lambda: engine.unavailable() == 0)
+        assert votes.verdict == UNDECIDED
+        assert (await asker.attempt(token=b"next")).verdict == GRANTED
+        retire(asker)
+
+
+@on_loop
+async def test_loop_connections_replace_an_unresponsive_connection(engine_of, clock) -> None:
+    """The loop stops listening before the connection is retired. Its undos are sent on another connection at
+    once, and again after its end.
+    """
+    go = threading.Event()
+    first = [expect("SET"), expect("EVAL"), expect_end(), wait(go), hang_up()]
+    with ScriptedNode(first, answer=by_name(PING=PONG, SET=OK, EVAL=b":1\r\n")) as node:
+        engine = engine_of(node.url)
+        asker = Asker(engine)
+        asked = asker.attempt(limit=SHORT, lease=60)
+        await soon(lambda: node.received("SET"))
+        fd = asker.host.heard[0][0]
+        await asked
+        clock(1.0 * SLACK)
+        await soon(lambda: (0, fd, 0) in asker.host.listens)
+        await soon(lambda: engine.unavailable() == 0)
+        assert {one.name for one in node.received() if one.connection > 0} <= {"PING", "EXISTS", "EVAL"}
+        await soon(lambda: len(node.received("EVAL")) == 2)
+        go.set()
+        await soon(lambda: not engine.pending(TOKEN))
+        assert (await asker.attempt(token=b"next")).verdict == GRANTED
+        of_token = [(one.name, one.connection) for one in node.received() if TOKEN in one.argv]
+        assert of_token[:3] == [("SET", 0), ("EVAL", 0), ("EVAL", of_token[2][1])]
+        retire(asker)
+
+
+# ---- full send buffers ----
+
+
+@on_loop
+async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_command(
+    engine_of, valkey, loop_kind: str
+) -> None:
+    """Unanswered commands are limited: beyond the limit a request fails at once, and nothing of it is sent.
+    Cancelled attempts are undone, and all others are answered when the server continues.
+    """
+    engine = engine_of(valkey.url)
+    asker = Asker(engine)
+    await asker.ask(EXISTS)
+    narrow(asker.host.heard[0][0])
+    tokens = [b"%d" % number + b"t" * 60_000 for number in range(75)]
+    with paused(valkey):
+        async with Beat():
+            asked = []
+            for token in tokens:
+                asked.append(asker.attempt(token[:3], token, limit=LONG))
+                await turns(1)
+            refused = [one for one in asked if one.future.done()]
+            kept = [one for one in asked if one not in refused]
+            assert refused
+            assert len(kept) > 3
+            for one in refused:
+                assert (await one).verdict == UNDECIDED
+                assert (causes(one.votes), one.votes.maybe_written) == (["too many unanswered commands"], 0)
+            for one in kept[:3]:
+                asker.cancel(one)
+    for one in kept[3:]:
+        assert (await one).verdict == GRANTED
+    keys = sorted(one.votes.token[:3] for one in kept[3:])
+    await soon(lambda: sorted(raw(valkey, "KEYS", "*")) == keys)
+    await soon(lambda: not any(engine.pending(one.votes.token) for one in asked))
+
+
+@on_loop
+async def test_unsent_data_is_sent_when_the_socket_is_writable_again(
+    engine_of, valkey, loop_kind: str
+) -> None:
+    """The rest is sent when the loop reports that the socket is writable. No caller is blocked."""
+    asker = Asker(engine_of(valkey.url))
+    await asker.ask(EXISTS)
+    fd = asker.host.heard[0][0]
+    narrow(fd)
+    token = b"t" * 60_000
+    keys = [b"%d" % number for number in range(4)]
+    with paused(valkey):
+        async with Beat():
+            asked = [asker.attempt(key, token, limit=LONG) for key in keys]
+            await turns()
+            assert asker.host.listens[-1] == (0, fd, READABLE | WRITABLE)
+            asker.cancel(asked[3])
+    assert [(await one).verdict for one in asked[:3]] == [GRANTED] * 3
+    await soon(lambda: asker.host.listens[-1] == (0, fd, READABLE))
+    assert (await asker.attempt(b"next")).verdict == GRANTED
+    assert sorted(raw(valkey, "KEYS", "*")) == [b"0", b"1", b"2", b"next"]
+
+
+def narrow(fd: int) -> None:
+    """Shrink the send buffer of a socket."""
+    with socket.socket(fileno=os.dup(fd)) as same:
+        same.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)

@@ -1,0 +1,229 @@
+"""The pure engine's reply reader, compared with that of hiredis."""
+
+from __future__ import annotations
+
+import tracemalloc
+
+import pytest
+
+from redbolt._engine import MAX_KEY, MAX_REPLY
+from redbolt._pure.resp import (
+    BULK,
+    ERROR,
+    INTEGER,
+    NIL,
+    OTHER,
+    PUSH,
+    STATUS,
+    SUBSCRIBED,
+    Reader,
+    Reply,
+)
+
+try:
+    import hiredis
+except ImportError:
+    hiredis = None  # type: ignore[assignment]
+
+
+WHOLE = (
+    b"+OK\r\n",
+    b"+\r\n",
+    b"-ERR no \xe2\x82\xac\r\n",
+    b":0\r\n",
+    b":-9223372036854775808\r\n",
+    b":9223372036854775807\r\n",
+    b"$0\r\n\r\n",
+    b"$12\r\nab\r\n+OK\r\n$-1\r\n",
+    b"$-1\r\n",
+    b"*-1\r\n",
+    b"*0\r\n",
+    b"*2\r\n*2\r\n:1\r\n$2\r\n\r\n\r\n*0\r\n",
+    b"_\r\n",
+    b",1.5\r\n",
+    b"#t\r\n",
+    b"(123456789012345678901234567890\r\n",
+    b"=7\r\ntxt:a\r\n\r\n",
+    b"%1\r\n+a\r\n*1\r\n:1\r\n",
+    b"~2\r\n+a\r\n+b\r\n",
+    b">2\r\n+invalidate\r\n*1\r\n$1\r\na\r\n",
+)
+GARBAGE = (
+    b"HTTP/1.1 400 Bad Request\r\n\r\n",
+    b"\r\n",
+    b"OK\r\n",
+    b":\r\n",
+    b":+1\r\n",
+    b":01\r\n",
+    b":1x\r\n",
+    b":9223372036854775808\r\n",
+    b"$-2\r\n",
+    b"$x\r\n",
+    b"*-2\r\n",
+    b"*1\r\n?\r\n",
+    b"+a\nb\r\n",
+    b"-a\rb\r\n",
+    b"_x\r\n",
+)
+
+
+def plain(reply: Reply) -> object:
+    """Convert a reply to a form that can be compared with hiredis."""
+    kind, value = reply
+    if kind == ERROR:
+        assert isinstance(value, bytes)
+        return f"error {value.decode(errors='replace')}"
+    return {OTHER: "other", PUSH: "push"}.get(kind, value)
+
+
+def plain_hiredis(value: object) -> object:
+    if isinstance(value, hiredis.PushNotification):
+        return "push"
+    if isinstance(value, list | dict | set | float | bool):
+        return "other"
+    return f"error {value}" if isinstance(value, hiredis.ReplyError) else value
+
+
+def read_in(pieces: list[bytes]) -> list[object]:
+    reader = Reader()
+    found = [plain(reply) for piece in pieces for reply in reader.feed(piece)]
+    return [*found, "garbage"] if reader.fault else found
+
+
+def hiredis_reads_in(pieces: list[bytes]) -> list[object]:
+    reader = hiredis.Reader(notEnoughData=...)
+    found: list[object] = []
+    for piece in pieces:
+        reader.feed(piece)
+        while True:
+            try:
+                value = reader.gets()
+            except hiredis.ProtocolError:
+                return [*found, "garbage"]
+            if value is ...:
+                break
+            found.append(plain_hiredis(value))
+    return found
+
+
+def comparable(stream: bytes) -> bool:
+    """False for big numbers and verbatim strings, which hiredis returns as plain text."""
+    return stream[:1] not in (b"(", b"=")
+
+
+@pytest.mark.skipif(hiredis is None, reason="there is no hiredis to compare with")
+@pytest.mark.parametrize("stream", [*filter(comparable, WHOLE), *GARBAGE], ids=repr)
+def test_the_reader_reads_as_hiredis_does_wherever_it_is_cut(stream: bytes) -> None:
+    for data in (stream, b"+OK\r\n" + stream + b":1\r\n", stream + stream):
+        expected = hiredis_reads_in([data])
+        assert read_in([data]) == expected
+        assert read_in([data[i : i + 1] for i in range(len(data))]) == expected
+        for cut in range(1, len(data)):
+            assert read_in([data[:cut], data[cut:]]) == expected
+            for second in range(cut + 1, min(cut + 6, len(data))):
+                assert read_in([data[:cut], data[cut:second], data[second:]]) == expected
+
+
+def test_the_reader_distinguishes_a_status_from_a_string() -> None:
+    assert list(Reader().feed(b"+OK\r\n$2\r\nOK\r\n:1\r\n_\r\n-ERR\r\n")) == [
+        (STATUS, b"OK"),
+        (BULK, b"OK"),
+        (INTEGER, 1),
+        (NIL, None),
+        (ERROR, b"ERR"),
+    ]
+
+
+def push_of(*words: bytes) -> bytes:
+    return b">%d\r\n" % len(words) + b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words])
+
+
+@pytest.mark.parametrize(
+    ("data", "expected"),
+    [
+        (b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n", (PUSH, b"a")),
+        (b">2\r\n+invalidate\r\n~1\r\n+a\r\n", (PUSH, b"a")),
+        (b">2\r\n+invalidate\r\n_\r\n", (PUSH, b"")),
+        (b">2\r\n+invalidate\r\n*0\r\n", (PUSH, b"")),
+        (b">2\r\n+invalidate\r\n*2\r\n+a\r\n+b\r\n", (PUSH, b"")),
+        (b">2\r\n+invalidate\r\n*1\r\n*1\r\n+a\r\n", (PUSH, b"")),
+        (b">2\r\n+invalidate\r\n%1\r\n+a\r\n+b\r\n", (PUSH, b"")),
+        (b">2\r\n+invalidate\r\n*1\r\n$%d\r\n%b\r\n" % (MAX_KEY + 1, b"x" * (MAX_KEY + 1)), (PUSH, b"")),
+        (push_of(b"message", b"channel", b"1"), (PUSH, b"channel")),
+        (push_of(b"message", b"x" * MAX_KEY, b"1"), (PUSH, b"x" * MAX_KEY)),
+        (push_of(b"message", b"x" * (MAX_KEY + 1), b"1"), (PUSH, b"")),
+        (push_of(b"message"), (PUSH, b"")),
+        (push_of(b"subscribe", b"channel"), (SUBSCRIBED, None)),
+        (push_of(b"pmessage", b"*", b"channel", b"invalidate"), (PUSH, None)),
+        (b">0\r\n", (PUSH, None)),
+        (b"|0\r\n", (PUSH, None)),
+        (b"|1\r\n+invalidate\r\n*1\r\n+a\r\n", (PUSH, None)),
+        (b"*2\r\n+invalidate\r\n*1\r\n+a\r\n", (OTHER, None)),
+        (b"*1\r\n>2\r\n+invalidate\r\n*1\r\n+a\r\n", (OTHER, None)),
+    ],
+    ids=lambda value: repr(value)[:50],
+)
+def test_what_a_push_is_about(data: bytes, expected: Reply) -> None:
+    stream = b"+OK\r\n" + data + b":1\r\n"
+    for step in (len(stream), 1, 3, 4096) if len(stream) < 1000 else (len(stream), 4096):
+        reader = Reader()
+        pieces = [stream[at : at + step] for at in range(0, len(stream), step)]
+        found = [reply for piece in pieces for reply in reader.feed(piece)]
+        assert found == [(STATUS, b"OK"), expected, (INTEGER, 1)]
+
+
+def test_an_incomplete_push_uses_little_memory() -> None:
+    reader = Reader()
+    big = b"$%d\r\n%b\r\n" % (MAX_KEY, b"x" * MAX_KEY)
+    tracemalloc.start()
+    try:
+        assert not reader.feed(b">1000\r\n")
+        for _ in range(12):
+            assert not reader.feed(big)
+        assert tracemalloc.get_traced_memory()[0] < 4 * MAX_KEY
+    finally:
+        tracemalloc.stop()
+
+
+def test_replies_before_garbage_count() -> None:
+    reader = Reader()
+    assert list(reader.feed(b"+OK\r\n:1\r\nfoo")) == [(STATUS, b"OK"), (INTEGER, 1)]
+    assert reader.fault
+
+
+@pytest.mark.parametrize("head", [b"*60000\r\n", b"%30000\r\n", b"$1000000000\r\n", b"*1\r\n" * 20_000])
+def test_what_a_server_announces_costs_nothing(head: bytes) -> None:
+    reader = Reader()
+    tracemalloc.start()
+    try:
+        assert not reader.feed(head)
+        assert tracemalloc.get_traced_memory()[1] < 4 * len(head) + 20_000
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("start", [b"", b"+", b"$90000000\r\n", b"*60000\r\n", b">60000\r\n"], ids=repr)
+def test_a_reply_without_end_is_cut_off(start: bytes) -> None:
+    reader = Reader()
+    block = b":1\r\n" * 1024 if start[:1] in (b"*", b">") else b"x" * 4096
+    reader.feed(start or b"-")
+    if start[:1] in (b"*", b">"):
+        block = b"$200\r\n" + b"x" * 200 + b"\r\n"
+    sent = 0
+    while not reader.fault:
+        reader.feed(block)
+        sent += len(block)
+        assert sent <= MAX_REPLY + len(block)
+    assert sent > MAX_REPLY - 10_000
+
+
+@pytest.mark.parametrize("block", [b"*1\r\n", b":1\r\n"], ids=repr)
+def test_a_reply_of_many_small_values_is_cut_off(block: bytes) -> None:
+    """Parsing it would block the event loop, and all threads that wait for the interpreter."""
+    reader = Reader()
+    reader.feed(b"*60000\r\n")
+    sent = 0
+    while not reader.fault:
+        reader.feed(block * 1024)
+        sent += 1024
+    assert sent < 10_000

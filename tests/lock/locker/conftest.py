@@ -1,0 +1,34 @@
+"""Fixtures for the tests of locks by key."""
+
+from __future__ import annotations
+
+import pytest
+
+from redbolt.local import LocalNode, LocalNodes
+from tests.lock.locker.helpers import STYLES, LockerStyle, Locks, ManagerStyle, urls_of
+
+
+@pytest.fixture(params=STYLES)
+def style(request: pytest.FixtureRequest) -> type[LockerStyle] | type[ManagerStyle]:
+    """Each style in turn."""
+    name: str = request.param
+    return STYLES[name]
+
+
+@pytest.fixture(params=[1, 3, 5])
+def count(request: pytest.FixtureRequest) -> int:
+    """How many nodes."""
+    number: int = request.param
+    return number
+
+
+@pytest.fixture
+def servers(valkeys: LocalNodes, count: int) -> list[LocalNode]:
+    """The first ``count`` servers."""
+    return list(valkeys)[:count]
+
+
+@pytest.fixture
+def locks(style, engine_kind: str, servers: list[LocalNode]) -> Locks:
+    """Locks on these servers."""
+    return style(urls_of(servers), engine_kind)

@@ -1,0 +1,141 @@
+"""Shared by the tests of locks by key."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+from redbolt import Locker, RedLock
+from redbolt.local import LocalNode
+from tests.lock.test_arguments import NO_SECONDS
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.resp import NIL
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import Argv
+
+LIMIT = 1.0 * SLACK
+"""Seconds that a node may take to answer, where it does."""
+FOREIGN = b"somebody else's"
+NO_COUNTS: list[tuple[Any, type[Exception]]] = [
+    (0, ValueError),
+    (-1, ValueError),
+    (True, TypeError),
+    (False, TypeError),
+    (3.0, TypeError),
+    ("3", TypeError),
+    (None, TypeError),
+]
+NO_PAUSES: list[tuple[Any, type[Exception]]] = [
+    *(pair for pair in NO_SECONDS if pair[0] != 0 or pair[0] is False),
+    (None, TypeError),
+]
+
+
+class Locks(Protocol):
+    """Locks by key, in one of the two styles; times are in milliseconds."""
+
+    def take(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None: ...
+
+    def give_back(self, key: str | bytes, token: str | bytes) -> bool: ...
+
+    def prolong(self, key: str | bytes, token: str | bytes, ttl_ms: int) -> bool: ...
+
+
+class LockerStyle:
+    """A `Locker`, on one node or on a sequence of them."""
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        engine_kind: str | None,
+        tries: int = 3,
+        delay: float = 0.01,
+        node_timeout: float = LIMIT,
+    ) -> None:
+        client: Any = urls[0] if len(urls) == 1 else urls
+        self.locker = Locker(client, node_timeout=node_timeout, engine=engine_kind)
+        self._tries, self._delay = tries, delay
+
+    def take(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None:
+        return self.locker.acquire(key, ttl_ms / 1000, self._tries, self._delay)
+
+    def give_back(self, key: str | bytes, token: str | bytes) -> bool:
+        return self.locker.release(key, token)
+
+    def prolong(self, key: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
+        return self.locker.extend(key, token, ttl_ms / 1000)
+
+
+class ManagerStyle:
+    """A `RedLock` without a name."""
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        engine_kind: str | None,
+        tries: int = 3,
+        delay: float = 0.01,
+        node_timeout: float = LIMIT,
+    ) -> None:
+        self.manager = RedLock(
+            urls, retry_count=tries, retry_delay=delay, node_timeout=node_timeout, engine=engine_kind
+        )
+
+    def take(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None:
+        found = self.manager.lock(key, ttl_ms)
+        assert found["validity"] is (found["token"] is not None)
+        return found["token"]
+
+    def give_back(self, key: str | bytes, token: str | bytes) -> bool:
+        return self.manager.unlock(key, token)
+
+    def prolong(self, key: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
+        return self.manager.extend(key, token, ttl_ms)
+
+
+STYLES: dict[str, type[LockerStyle] | type[ManagerStyle]] = {"Locker": LockerStyle, "RedLock": ManagerStyle}
+
+
+def urls_of(servers: Sequence[LocalNode]) -> list[str]:
+    return [server.url for server in servers]
+
+
+def all_answer(servers: Sequence[LocalNode], value: object, *argv: str | bytes | int) -> None:
+    """Wait until each server gives this reply. A lock needs only a quorum, so the others may be late."""
+    eventually(
+        lambda: [raw(server, *argv) for server in servers] == [value] * len(servers),
+        1,
+        f"all answer {value!r} to {argv!r}",
+    )
+
+
+def taken(locks: Locks, servers: Sequence[LocalNode], key: str = "key", ttl_ms: int = 10_000) -> str:
+    """Acquire a lock, and wait until all servers have its token."""
+    token = locks.take(key, ttl_ms)
+    assert token is not None
+    all_answer(servers, token.encode(), "GET", key)
+    return token
+
+
+def ttl_is(servers: Sequence[LocalNode], ttl_ms: int, key: str = "key") -> None:
+    """Wait until the key has this TTL on each server. Up to 40 % of it may be over."""
+
+    def check() -> bool:
+        ttls = [raw(server, "PTTL", key) for server in servers]
+        assert all(ttl_ms * 0.6 < ttl <= ttl_ms for ttl in ttls), f"{ttls} ms"
+        return True
+
+    eventually(check, 3, f"the key lives on for {ttl_ms} ms")
+
+
+def addresses(servers: Sequence[LocalNode]) -> set[str]:
+    return {f"127.0.0.1:{server.port}" for server in servers}
+
+
+def tries_of(node: ScriptedNode) -> int:
+    return len(node.received("SET"))
+
+
+def holding(argv: Argv) -> bytes | None:
+    """A node on which another client holds the key."""
+    return {b"SET": NIL, b"TYPE": b"+string\r\n", b"EVAL": b":0\r\n"}.get(argv[0])

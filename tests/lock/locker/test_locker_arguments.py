@@ -1,0 +1,293 @@
+"""The arguments of `Locker` and of a `RedLock` without a name (manager style)."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import redis
+
+import redbolt
+from redbolt import Locker, NodesUnavailable
+from redbolt.local import LocalNode, LocalNodes
+from tests.lock.locker.helpers import (
+    LIMIT,
+    NO_COUNTS,
+    NO_PAUSES,
+    LockerStyle,
+    all_answer,
+    holding,
+    tries_of,
+    urls_of,
+)
+from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.faults import paused
+from tests.support.proxy import FaultProxy
+from tests.support.requests import InBackground, by_name
+from tests.support.resp import OK
+from tests.support.scripted import ScriptedNode
+
+NO_TOKENS: list[tuple[Any, type[Exception]]] = [
+    ("", ValueError),
+    (b"", ValueError),
+    ("\ud800", ValueError),
+    ("x" * 65_537, ValueError),
+    (None, TypeError),
+    (1, TypeError),
+    (True, TypeError),
+    (bytearray(b"x"), TypeError),
+    (["x"], TypeError),
+]
+
+
+# ---- invalid arguments ----
+
+
+@pytest.fixture
+def silent() -> Iterator[ScriptedNode]:
+    """A node that must not get any connection."""
+    with ScriptedNode() as node:
+        yield node
+        assert node.peers == []
+
+
+def test_a_key_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> None:
+    locks = style([silent.url], engine_kind)
+    for name, error_type in NO_NAMES:
+        for verb in (
+            lambda name: locks.take(name),
+            lambda name: locks.give_back(name, "token"),
+        ):
+            assert "name" in refused(error_type, verb, name)
+        if style is LockerStyle or isinstance(name, (str, bytes)):  # else it is an argument of Lock.extend
+            assert "name" in refused(error_type, locks.prolong, name, "token", 1_000)
+
+
+def test_a_token_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> None:
+    locks = style([silent.url], engine_kind)
+    for token, error_type in NO_TOKENS:
+        assert "token" in refused(error_type, locks.give_back, "key", token)
+        assert "token" in refused(error_type, locks.prolong, "key", token, 1_000)
+
+
+def test_a_length_of_time_that_is_none(engine_kind: str, silent: ScriptedNode) -> None:
+    locker = Locker(silent.url, engine=engine_kind)
+    for value, error_type in NO_SECONDS:
+        assert "timeout" in refused(error_type, locker.acquire, "key", value)
+        assert "timeout" in refused(error_type, locker.acquire, "key", timeout=value)
+        assert "seconds" in refused(error_type, locker.extend, "key", "token", value)
+        assert "node_timeout" in refused(
+            error_type, Locker, silent.url, node_timeout=value, engine=engine_kind
+        )
+    nothing: Any
+    for nothing in (None, {}):
+        refused(TypeError, locker.acquire, "key", nothing)
+        refused(TypeError, locker.extend, "key", "token", nothing)
+    for short in (0.001, 0.002, 1e-9):
+        assert "no validity" in refused(ValueError, locker.acquire, "key", short)
+        assert "no validity" in refused(ValueError, locker.extend, "key", "token", short)
+
+
+def test_numbers_of_tries_and_pauses_that_are_none(engine_kind: str, silent: ScriptedNode) -> None:
+    locker = Locker(silent.url, engine=engine_kind)
+    value: Any
+    error_type: type[Exception]
+    for value, error_type in NO_COUNTS:
+        assert "retry_times" in refused(error_type, locker.acquire, "key", 10, value)
+        assert "retry_times" in refused(error_type, locker.acquire, "key", retry_times=value)
+    for value, error_type in NO_PAUSES:
+        assert "retry_delay" in refused(error_type, locker.acquire, "key", 10, 3, value)
+        assert "retry_delay" in refused(error_type, locker.acquire, "key", retry_delay=value)
+
+
+def test_arguments_of_the_constructor_that_are_none(silent: ScriptedNode) -> None:
+    url = silent.url
+    prefix: Any
+    for prefix in (None, 1, ["x"]):
+        assert "prefix" in refused(TypeError, Locker, url, prefix=prefix)
+    assert "prefix" in refused(ValueError, Locker, url, prefix="\ud800")
+    refused(ValueError, Locker, url, prefix="x" * 65_536)
+    refused(ValueError, Locker, url, engine="fast")
+    client: Any
+    for client in (None, 6379, url.encode(), [None], [6379], [[url]], object()):
+        refused(TypeError, Locker, client)
+    assert "at least one node" in refused(ValueError, Locker, [])
+    assert "the same node twice" in refused(ValueError, Locker, [url, url])
+    refused(ValueError, Locker, "http://127.0.0.1")
+
+
+def test_a_prefix_and_a_key_that_are_too_long_together(engine_kind: str, silent: ScriptedNode) -> None:
+    locker = Locker(silent.url, prefix="x" * 40_000, engine=engine_kind)
+    for verb in (
+        lambda key: locker.acquire(key),
+        lambda key: locker.release(key, "token"),
+        lambda key: locker.extend(key, "token", 1),
+    ):
+        assert "prefix and name" in refused(ValueError, verb, "x" * 40_000)
+
+
+def test_there_are_no_further_arguments(engine_kind: str, silent: ScriptedNode) -> None:
+    locker: Any = Locker(silent.url, engine=engine_kind)
+    refused(TypeError, locker.acquire)
+    refused(TypeError, locker.acquire, "key", 30, 3, 0.1, True)
+    refused(TypeError, locker.acquire, "key", ttl=30)
+    refused(TypeError, locker.release, "key")
+    refused(TypeError, locker.extend, "key", "token")
+    refused(TypeError, Locker, silent.url, "prefix")
+
+
+# ---- the arguments of Locker ----
+
+
+def test_the_documented_defaults() -> None:
+    def defaults(verb: Callable[..., object]) -> dict[str, object]:
+        found = inspect.signature(verb).parameters.values()
+        return {one.name: one.default for one in found if one.default is not one.empty}
+
+    assert defaults(Locker.acquire) == {"timeout": 30, "retry_times": 3, "retry_delay": 0.1}
+    assert defaults(Locker.release) == defaults(Locker.extend) == {}
+    of_all = {"prefix": "", "node_timeout": None, "engine": None, "restart_grace": None}
+    assert defaults(Locker.__init__) == of_all
+
+
+def test_client_may_be_anything_that_names_a_node(engine_kind: str, valkeys: LocalNodes) -> None:
+    first, *others = valkeys
+    with redis.Redis.from_url(first.url) as client:
+        for one in (first.url, redbolt.Node.from_url(first.url), client, [first.url], (client,)):
+            locker = Locker(one, node_timeout=LIMIT, engine=engine_kind)
+            assert [node.address for node in locker.nodes] == [f"127.0.0.1:{first.port}"]
+            token = locker.acquire("key")
+            assert token is not None
+            assert raw(first, "GET", "key") == token.encode()
+            assert locker.release("key", token) is True
+    assert [raw(server, "DBSIZE") for server in others] == [0] * 4
+
+
+def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNodes) -> None:
+    servers = list(valkeys)[:3]
+    many: Any
+    for many in (
+        urls_of(servers),
+        tuple(urls_of(servers)),
+        (url for url in urls_of(servers)),
+        [servers[0].url, redbolt.Node.from_url(servers[1].url), redis.Redis.from_url(servers[2].url)],
+    ):
+        locker = Locker(many, node_timeout=LIMIT, engine=engine_kind)
+        assert [node.port for node in locker.nodes] == [server.port for server in servers]
+        token = locker.acquire("key")
+        assert token is not None
+        all_answer(servers, token.encode(), "GET", "key")
+        assert locker.release("key", token) is True
+        all_answer(servers, 0, "DBSIZE")
+
+
+def test_prefix_stands_before_every_key(engine_kind: str, valkey: LocalNode) -> None:
+    for prefix in ("locks:", b"\xff:"):
+        locker = Locker(valkey.url, prefix=prefix, engine=engine_kind)
+        token = locker.acquire("key")
+        assert token is not None
+        head = prefix if isinstance(prefix, bytes) else prefix.encode()
+        assert raw(valkey, "KEYS", "*") == [head + b"key"]
+        assert locker.acquire("key", retry_times=1) is None
+        assert locker.extend("key", token, 99) is True
+        assert raw(valkey, "TTL", head + b"key") in (98, 99)
+        assert locker.release("key", token) is True
+        assert raw(valkey, "DBSIZE") == 0
+
+
+@pytest.mark.parametrize("limit", [0.05, 0.3])
+def test_node_timeout_bounds_how_long_a_node_is_waited_for(
+    engine_kind: str, valkey: LocalNode, limit: float
+) -> None:
+    locker = Locker(valkey.url, node_timeout=limit, engine=engine_kind)
+    with paused(valkey):
+        started = time.monotonic()
+        with pytest.raises(NodesUnavailable, match=f"within {limit * 1000:.0f} ms"):
+            locker.acquire("key", retry_times=1)
+        assert limit <= time.monotonic() - started < limit + 1 * SLACK
+
+
+@pytest.mark.parametrize(
+    ("query", "several", "told"),
+    [("", False, "1000"), ("?socket_timeout=0.1", False, "100"), ("?socket_timeout=0.1", True, "1000")],
+)
+def test_node_timeout_is_by_default_that_of_lock_and_redlock(
+    engine_kind: str, valkey: LocalNode, clock, query: str, several: bool, told: str
+) -> None:
+    with FaultProxy(valkey) as proxy:
+        proxy.hold()
+        url = f"{proxy.url}{query}"
+        waiting = InBackground(
+            lambda: Locker([url] if several else url, engine=engine_kind).acquire("key", 30, 1)
+        )
+        eventually(lambda: proxy.bytes_up > 0 or not waiting.is_alive())
+        clock(5)
+        with pytest.raises(NodesUnavailable, match=f"within {told} ms"):
+            waiting.result()
+        proxy.heal()
+        redbolt.close()
+
+
+def test_the_engine_argument_selects_the_engine(engine_kind: str, valkey: LocalNode) -> None:
+    locker = Locker(valkey.url, engine=engine_kind)
+    assert locker._engine.kind == engine_kind
+
+
+def test_the_timeout_argument_is_the_ttl_in_seconds(engine_kind: str) -> None:
+    with ScriptedNode(answer=by_name(SET=OK)) as node:
+        locker = Locker(node.url, engine=engine_kind)
+        assert locker.acquire("key") is not None
+        assert locker.acquire("key", 0.7) is not None
+        assert locker.acquire("key", timeout=1.0001) is not None
+        assert locker.extend("key", "token", 0.29) is True
+        assert locker.extend("key", "token", seconds=5) is True
+        sent = [one.argv for one in node.received("SET")]
+    assert [argv[-1] for argv in sent] == [b"30000", b"700", b"1001", b"290", b"5000"]
+    assert sent[0] == (b"SET", b"key", sent[0][2], b"NX", b"PX", b"30000")
+    assert sent[4] == (b"SET", b"key", b"token", b"IFEQ", b"token", b"PX", b"5000")
+
+
+def test_acquire_uses_its_retry_times_and_retry_delay_arguments(
+    engine_kind: str, pauses: list[float]
+) -> None:
+    with ScriptedNode(answer=holding) as node:
+        locker = Locker(node.url, engine=engine_kind)
+        assert locker.acquire("key", 30, 4, 7.0) is None
+        assert tries_of(node) == 4
+        assert len(pauses) == 3
+        assert locker.acquire("key", retry_delay=11.0, retry_times=2) is None
+        assert tries_of(node) == 6
+    assert [round(pause + 0.4) for pause in pauses] == [7, 7, 7, 11]
+
+
+def test_a_repr_names_the_nodes_and_no_secret(silent: ScriptedNode) -> None:
+    text = repr(Locker(silent.url.replace("//", "//ann:s3cret@")))
+    assert text == f"<Locker on 127.0.0.1:{silent.port}>"
+
+
+def test_threads_that_wait_get_it_one_after_the_other(engine_kind: str, valkey: LocalNode) -> None:
+    """A waiting acquire gets the lock when the holder releases it."""
+    locker = Locker(valkey.url, engine=engine_kind)
+    token = locker.acquire("key")
+    assert token is not None
+    raw(valkey, "CONFIG", "RESETSTAT")
+    got = threading.Event()
+
+    def wait() -> str | None:
+        found = locker.acquire("key", 30, 1_000_000, 0.005)
+        got.set()
+        return found
+
+    waiting = InBackground(wait)
+    eventually(lambda: "cmdstat_type" in raw(valkey, "INFO", "commandstats"), what="it was refused")
+    assert not got.is_set()
+    assert locker.release("key", token) is True
+    after = waiting.result()
+    assert after is not None
+    assert raw(valkey, "GET", "key") == after.encode()
+    assert locker.release("key", after) is True

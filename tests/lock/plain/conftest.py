@@ -1,0 +1,30 @@
+"""Fixtures for the tests of Lock and RedLock."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redbolt.local import LocalNodes
+from tests.lock.plain.helpers import Deployment
+
+
+@pytest.fixture(params=["Lock", "RedLock"])
+def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Deployment:
+    """Each lock class in turn, on Valkey."""
+    return Deployment(list(valkeys)[: 1 if request.param == "Lock" else 5], engine_kind)
+
+
+@pytest.fixture(params=["Lock", "RedLock"])
+def any_place(request: pytest.FixtureRequest, engine_kind: str, nodes: LocalNodes) -> Deployment:
+    """Each lock class in turn, on each kind of server."""
+    return Deployment(list(nodes)[: 1 if request.param == "Lock" else 5], engine_kind)
+
+
+@pytest.fixture
+def background() -> Iterator[ThreadPoolExecutor]:
+    """Threads for calls that run at the same time as the test."""
+    with ThreadPoolExecutor(4) as pool:
+        yield pool

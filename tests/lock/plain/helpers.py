@@ -1,0 +1,87 @@
+"""Shared by the tests of Lock and RedLock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import redbolt
+import redbolt.retry
+from redbolt import NodesUnavailable, ReleaseUnconfirmed
+from redbolt.local import LocalNode
+from tests.support.clients import PATIENT, SLACK, eventually, raw
+
+E = 0.15 * SLACK
+"""How late a thread may be scheduled."""
+
+
+@dataclass
+class Deployment:
+    """The servers of a lock: one for a Lock, several for a RedLock."""
+
+    nodes: Sequence[LocalNode]
+    engine_kind: str
+
+    def lock(self, name: str | bytes = "name", timeout: float | None = 10, **options: Any) -> redbolt.Lock:
+        """Make a lock on these servers. Each call makes another object."""
+        if len(self.nodes) == 1:
+            return redbolt.Lock(self.nodes[0].url, name, timeout, engine=self.engine_kind, **options)
+        urls = [node.url for node in self.nodes]
+        options.setdefault("node_timeout", PATIENT)
+        return redbolt.RedLock(urls, name, timeout, engine=self.engine_kind, **options)
+
+    def ask(self, *argv: str | bytes | int) -> list[Any]:
+        """The reply of each server to a command."""
+        return [raw(node, *argv) for node in self.nodes]
+
+    def all(self, value: object, *argv: str | bytes | int) -> None:
+        """Wait until each server gives this reply to a command.
+
+        A RedLock returns when a quorum has replied, so the other servers may be late.
+        """
+        eventually(
+            lambda: self.ask(*argv) == [value] * len(self.nodes), 1, f"all answer {value!r} to {argv!r}"
+        )
+
+    def refusals(self) -> int:
+        """How many waiting acquires were refused since the last ``CONFIG RESETSTAT``. Each sends ``TYPE``
+        once; a waiter in the same local queue as the holder sends it after a short delay.
+        """
+        return int(raw(self.nodes[0], "INFO", "commandstats").get("cmdstat_type", {}).get("calls", 0))
+
+    def key_is(self, value: bytes | None, key: str = "name") -> None:
+        """Check the value of the key on all servers."""
+        self.all(value, "GET", key)
+
+    def token(self, lock: redbolt.Lock) -> bytes:
+        """The token of the lock's lease, which all servers have."""
+        assert lock.lease is not None
+        self.key_is(lock.lease.token, lock.lease.key.decode())
+        return lock.lease.token
+
+    def ttl_is(self, least: float, most: float, key: str = "name") -> None:
+        """Check the TTL of the key in seconds, on a quorum of the servers. An extension is not sent to one
+        whose connection is not ready before the others have replied.
+        """
+
+        def check() -> bool:
+            ttls = self.ask("PTTL", key)
+            fitting = [ttl for ttl in ttls if least * 1000 <= ttl <= most * 1000]
+            assert 2 * len(fitting) > len(ttls), f"{ttls} ms"
+            return True
+
+        eventually(check, 1, f"the key lives on for {least} to {most} s")
+
+
+def repeated(verb: Callable[[], object]) -> None:
+    """Repeat the call until a quorum replies again: a reconnect takes some time."""
+
+    def done() -> bool:
+        try:
+            verb()
+        except (NodesUnavailable, ReleaseUnconfirmed) as error:
+            raise AssertionError(error) from error
+        return True
+
+    eventually(done, 2, "a quorum answers again")

@@ -1,0 +1,275 @@
+"""Acquiring Lock and RedLock from threads. After a call, the tests read the keys on the servers."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import redis
+import redis.lock
+
+import redbolt
+import redbolt.retry
+from redbolt import LockError
+from redbolt.local import LocalNode
+from tests.lock.plain.helpers import Deployment, E
+from tests.programs import finish, program
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.resp import NIL, OK, reply
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import Argv, handshake
+
+
+def agreeable(argv: Argv) -> bytes | None:
+    """A node that grants and confirms everything."""
+    return {b"SET": OK, b"DELIFEQ": reply(1), b"EXISTS": reply(1)}.get(argv[0]) or handshake(argv)
+
+
+# ---- acquire and release ----
+
+
+def test_acquire_writes_one_random_token_with_the_lease_and_release_removes_it(any_place: Deployment) -> None:
+    lock = any_place.lock(timeout=5)
+    assert lock.acquire() is True
+    token = any_place.token(lock)
+    assert re.match(rb"[0-9a-f]{32}:", token)
+    any_place.ttl_is(4.5, 5)
+    assert lock.held
+    lock.release()
+    any_place.key_is(None)
+    assert not lock.held
+
+
+def test_the_first_tokens_of_two_threads_differ(engine_kind: str, valkey: LocalNode) -> None:
+    with program("tokens", "first", engine_kind=engine_kind, url=valkey.url) as process:
+        one, two = json.loads(finish(process))
+    assert one != two
+
+
+def test_every_acquire_has_another_token(deployment: Deployment) -> None:
+    lock = deployment.lock()
+    seen = set()
+    for _ in range(10):
+        with lock:
+            seen.add(deployment.token(lock))
+    assert len(seen) == 10
+
+
+def test_the_key_is_the_prefix_and_the_name(deployment: Deployment) -> None:
+    with deployment.lock("orders", prefix="locks:"):
+        deployment.all(1, "EXISTS", "locks:orders")
+        deployment.all(1, "DBSIZE")
+    deployment.all(0, "DBSIZE")
+
+
+def test_a_lock_without_timeout_has_a_lease_of_thirty_seconds(deployment: Deployment) -> None:
+    with deployment.lock(timeout=None) as lock:
+        deployment.ttl_is(29.5, 30)
+        assert 29.2 < lock.left() <= 30 * 0.99 - 0.002
+
+
+@pytest.mark.parametrize(
+    ("seconds", "ms"), [(0.7, 700), (0.1 + 0.2, 300), (1.0001, 1001), (0.2001, 201), (2, 2000), (0.29, 290)]
+)
+def test_durations_are_rounded_up_to_whole_milliseconds(engine_kind: str, seconds: float, ms: int) -> None:
+    with ScriptedNode(answer=agreeable) as node:
+        lock = redbolt.Lock(node.url, "name", seconds, engine=engine_kind)
+        lock.acquire()
+        lock.extend(seconds, replace_ttl=True)
+        sent = [one.argv for one in node.received("SET")]
+        lock.release()
+    assert [argv[-1] for argv in sent] == [b"%d" % ms] * 2
+
+
+def test_the_key_never_lacks_an_expiry(engine_kind: str, node: LocalNode) -> None:
+    stop = threading.Event()
+
+    def watch() -> set[bool]:
+        seen = set()
+        with redis.Redis.from_url(node.url) as client:
+            while not stop.is_set():
+                ttl = client.pttl("name")
+                assert ttl != -1
+                seen.add(ttl > 0)
+        return seen
+
+    lock = redbolt.Lock(node.url, "name", 1, engine=engine_kind)
+    with ThreadPoolExecutor(1) as pool:
+        watching = pool.submit(watch)
+        for _ in range(200):
+            with lock:
+                lock.extend(1)
+                lock.reacquire()
+        stop.set()
+        assert watching.result(5) == {True, False}  # it has seen the key present and absent
+
+
+@pytest.mark.timing
+def test_a_second_acquire_by_the_holder_is_an_error_at_once(deployment: Deployment) -> None:
+    with deployment.lock() as lock:
+        token = deployment.token(lock)
+        started = time.monotonic()
+        with pytest.raises(LockError, match="held by this caller already") as caught:
+            lock.acquire()
+        assert time.monotonic() - started < E
+        assert type(caught.value) is LockError
+        assert deployment.token(lock) == token
+        assert lock.held
+    deployment.key_is(None)
+
+
+def test_a_second_lock_object_cannot_acquire_a_held_lock(deployment: Deployment) -> None:
+    with deployment.lock() as lock:
+        token = deployment.token(lock)
+        other = deployment.lock()
+        assert other.acquire(blocking=False) is False
+        assert not other.held
+        assert other.lease is None
+        deployment.key_is(token)
+
+
+def test_an_acquire_by_the_last_holder_after_the_lease_ran_out(
+    deployment: Deployment, clock: Callable[[float], None]
+) -> None:
+    lock = deployment.lock(timeout=5)
+    lock.acquire()
+    deployment.token(lock)
+    clock(5)
+    assert (
+        lock.acquire(blocking=False) is False
+    )  # the servers' clocks have not moved, so the key is still there
+    deployment.ask("DEL", "name")
+    assert lock.acquire(blocking=False) is True
+    assert 4 < lock.left() < 5
+    lock.release()
+    deployment.key_is(None)
+
+
+def test_a_waiting_acquire_gets_the_lock_when_it_is_released(
+    deployment: Deployment, background: ThreadPoolExecutor
+) -> None:
+    holder, waiter = deployment.lock(), deployment.lock(sleep=0.01)
+    holder.acquire()
+    deployment.ask("CONFIG", "RESETSTAT")
+
+    def cycle() -> bool:
+        with waiter:
+            return waiter.held
+
+    waiting = background.submit(cycle)
+    eventually(lambda: deployment.refusals(), what="it was refused once")
+    assert not waiting.done()
+    holder.release()
+    assert waiting.result(2 * SLACK) is True
+
+
+@pytest.mark.timing
+def test_a_waiting_acquire_gets_the_lock_when_the_lease_of_a_dead_holder_ends(deployment: Deployment) -> None:
+    started = time.monotonic()
+    deployment.lock(timeout=0.15).acquire()
+    with deployment.lock(sleep=0.02, blocking_timeout=5):
+        assert 0.15 <= time.monotonic() - started < 0.2 + E
+
+
+# ---- the arguments of acquire, and of the constructor ----
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize(
+    ("options", "arguments"),
+    [
+        ({"blocking": False}, {}),
+        ({}, {"blocking": False}),
+        ({"blocking_timeout": 0}, {}),
+        ({}, {"blocking_timeout": 0}),
+        ({"blocking": False, "blocking_timeout": 5}, {}),
+    ],
+)
+def test_an_acquire_that_does_not_wait(
+    engine_kind: str, valkey: LocalNode, options: dict[str, Any], arguments: dict[str, Any]
+) -> None:
+    deployment = Deployment([valkey], engine_kind)
+    with deployment.lock():
+        started = time.monotonic()
+        assert deployment.lock(**options).acquire(**arguments) is False
+        assert time.monotonic() - started < E
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize(
+    ("options", "arguments"),
+    [
+        ({"blocking_timeout": 0.1}, {}),
+        ({}, {"blocking_timeout": 0.1}),
+        ({"blocking_timeout": 5}, {"blocking_timeout": 0.1}),
+        ({"blocking": False}, {"blocking": True, "blocking_timeout": 0.1}),
+        ({"blocking": False, "blocking_timeout": 0.1}, {"blocking": True}),
+    ],
+)
+def test_an_acquire_that_waits_for_a_while(
+    engine_kind: str, valkey: LocalNode, options: dict[str, Any], arguments: dict[str, Any]
+) -> None:
+    deployment = Deployment([valkey], engine_kind)
+    with deployment.lock():
+        started = time.monotonic()
+        assert deployment.lock(sleep=0.03, **options).acquire(**arguments) is False
+        assert 0.1 <= time.monotonic() - started < 0.1 + E
+
+
+def test_sleep_is_the_longest_pause_between_tries(engine_kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With polling, each pause has a random length. Here it is always the longest possible."""
+    monkeypatch.setattr(redbolt.retry, "_random", SimpleNamespace(uniform=lambda low, high: high))
+    with ScriptedNode(answer=lambda argv: NIL if argv[0] == b"SET" else b"+string\r\n") as node:
+        lock = redbolt.Lock(node.url, "name", sleep=30, engine=engine_kind, waiting="polling")
+        assert lock.acquire(sleep=0.05, blocking_timeout=0.22) is False
+        tries = [one.at for one in node.received("SET")]
+    gaps = [later - earlier for earlier, later in itertools.pairwise(tries)]
+    assert 4 <= len(tries) <= 6
+    assert min(gaps[:-1]) >= 0.049  # the last try comes just before the deadline
+
+
+def test_a_token_of_the_callers_own(any_place: Deployment) -> None:
+    lock = any_place.lock()
+    for token in (
+        "mine",
+        b"mine",
+        "ключ 🔑",
+        b"\x00\r\n\xff",
+    ):  # the second one is a token that is used again after its release
+        assert lock.acquire(token=token) is True
+        assert any_place.token(lock) == (token.encode() if isinstance(token, str) else token)
+        assert lock.owned()
+        assert lock.extend(1)
+        lock.release()
+        any_place.key_is(None)
+
+
+def test_a_key_with_the_callers_own_token_counts_as_locked(engine_kind: str, valkey: LocalNode) -> None:
+    deployment = Deployment([valkey], engine_kind)
+    raw(valkey, "SET", "name", "mine", "PX", 60_000)
+    assert deployment.lock().acquire(blocking=False, token="mine") is False
+    deployment.key_is(b"mine")
+    deployment.ttl_is(50, 60)
+
+
+def test_redis_pys_lock_and_this_one_exclude_each_other(engine_kind: str, node: LocalNode) -> None:
+    ours = redbolt.Lock(node.url, "name", 10, engine=engine_kind)
+    with redis.Redis.from_url(node.url) as client:
+        theirs = redis.lock.Lock(client, "name", timeout=10)
+        with ours:
+            assert theirs.acquire(blocking=False) is False
+            assert theirs.locked()
+        assert theirs.acquire(blocking=False) is True
+        assert ours.acquire(blocking=False) is False
+        assert ours.locked()
+        theirs.release()
+        assert ours.acquire(blocking=False) is True
+        ours.release()

@@ -1,0 +1,406 @@
+"""A held Lock or RedLock: queries, release, extend, reacquire and `with`."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import redbolt
+import redbolt.retry
+from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, ReleaseUnconfirmed
+from redbolt.local import LocalNode
+from tests.lock.plain.helpers import Deployment, E, repeated
+from tests.support.clients import BRIEF, SLACK, eventually
+from tests.support.faults import paused
+from tests.support.proxy import FaultProxy
+from tests.support.scripted import ScriptedNode
+
+# ---- local state, and queries ----
+
+
+def test_before_the_first_acquire_nothing_is_held(engine_kind: str) -> None:
+    with ScriptedNode() as node:
+        lock = redbolt.Lock(node.url, "name", engine=engine_kind)
+        assert not lock.held
+        assert lock.left() == 0.0
+        assert lock.lease is None
+        assert lock.owned() is False
+        with pytest.raises(LockNotOwned, match="not held by this caller"):
+            lock.release()
+        with pytest.raises(LockNotOwned, match="not held by this caller"):
+            lock.extend(1)
+        with pytest.raises(LockNotOwned, match="not held by this caller"):
+            lock.reacquire()
+        assert node.peers == []  # not even a connection
+
+
+def test_validity_ends_before_the_key_does(deployment: Deployment, clock: Callable[[float], None]) -> None:
+    lock = deployment.lock(timeout=10)
+    lock.acquire()
+    token = deployment.token(lock)
+    assert lock.lease is not None
+    assert 9.5 < lock.left() <= 10 - 0.1 - 0.002
+    clock(9.7 - 0.002)
+    assert lock.held
+    assert 0 < lock.left() <= 0.2
+    clock(0.2)
+    assert not lock.held
+    assert lock.left() == 0.0
+    assert not lock.lease.held
+    assert lock.lease.left() == 0.0
+    deployment.key_is(token)
+    lock.release()
+    deployment.key_is(None)
+
+
+@pytest.mark.timing
+def test_held_and_left_send_no_commands(deployment: Deployment) -> None:
+    lock = deployment.lock()
+    lock.acquire()
+    for node in deployment.nodes:
+        node.kill()
+    started = time.monotonic()
+    for _ in range(1000):
+        assert lock.held
+        assert lock.left() > 9
+    assert time.monotonic() - started < E
+
+
+def test_a_lease_exposes_its_key_token_and_length(deployment: Deployment) -> None:
+    with deployment.lock("orders", timeout=10, prefix="p:") as lock:
+        lease = lock.lease
+        assert isinstance(lease, redbolt.Lease)
+        assert lease.key == b"p:orders"
+        assert lease.length_ms == 10_000
+        assert deployment.token(lock) == lease.token
+        assert lease.held
+        assert lease.token.decode() not in repr(lease)
+    assert lock.lease is None
+    assert not lease.held
+
+
+def test_locked_reports_whether_any_client_holds_the_lock(any_place: Deployment) -> None:
+    lock, other = any_place.lock(), any_place.lock()
+    assert lock.locked() is False
+    lock.acquire()
+    assert lock.locked() is True
+    assert other.locked() is True
+    lock.release()
+    assert other.locked() is False
+
+
+def test_owned_asks_whether_the_servers_still_have_our_token(any_place: Deployment) -> None:
+    lock = any_place.lock()
+    assert lock.owned() is False
+    lock.acquire()
+    token = any_place.token(lock)
+    assert lock.owned() is True
+    assert any_place.lock().owned() is False
+    for foreign in (token + b"x", token[:-1], b"", b"x" * 100_000):  # similar, empty and very long tokens
+        any_place.ask("SET", "name", foreign)
+        assert lock.owned() is False
+    any_place.ask("DEL", "name")
+    assert lock.owned() is False
+    any_place.ask("LPUSH", "name", "x")
+    assert lock.owned() is False
+
+
+def test_owned_is_false_after_the_end_of_validity(
+    deployment: Deployment, clock: Callable[[float], None]
+) -> None:
+    lock = deployment.lock()
+    lock.acquire()
+    clock(10)
+    assert lock.owned() is False
+
+
+def test_a_repr_names_the_lock_and_its_nodes(deployment: Deployment) -> None:
+    text = repr(deployment.lock("a name"))
+    assert "a name" in text
+    for node in deployment.nodes:
+        assert f"127.0.0.1:{node.port}" in text
+
+
+# ---- release ----
+
+
+def test_releasing_a_deleted_key_raises_lock_lost(any_place: Deployment) -> None:
+    lock = any_place.lock()
+    lock.acquire()
+    any_place.token(lock)
+    any_place.ask("DEL", "name")
+    with pytest.raises(LockLost):
+        lock.release()
+    assert not lock.held
+    with pytest.raises(LockNotOwned) as caught:
+        lock.release()
+    assert type(caught.value) is LockNotOwned  # not LockLost: the loss was already reported
+
+
+def test_a_release_does_not_delete_the_token_of_another_client(any_place: Deployment) -> None:
+    lock = any_place.lock()
+    lock.acquire()
+    any_place.token(lock)
+    any_place.ask("SET", "name", "somebody else's", "PX", 60_000)
+    with pytest.raises(LockLost):
+        lock.release()
+    any_place.key_is(b"somebody else's")
+    any_place.ttl_is(50, 60)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("how", ["kill", "pause"])
+def test_an_unconfirmed_release_claims_nothing_and_can_be_repeated(deployment: Deployment, how: str) -> None:
+    lock = deployment.lock(node_timeout=0.1)
+    lock.acquire()
+    for node in deployment.nodes:
+        getattr(node, how)()
+    started = time.monotonic()
+    with pytest.raises(ReleaseUnconfirmed, match="can be tried again") as caught:
+        lock.release()
+    assert time.monotonic() - started < 0.1 + E
+    assert set(caught.value.causes) == {f"127.0.0.1:{node.port}" for node in deployment.nodes}
+    assert not lock.held
+    assert lock.left() == 0.0
+    for node in deployment.nodes:
+        if how == "kill":
+            node.start()
+        else:
+            node.resume()
+    repeated(lock.release)
+    deployment.key_is(None)
+
+
+def test_an_acquire_after_an_unconfirmed_release(deployment: Deployment) -> None:
+    lock = deployment.lock(node_timeout=BRIEF)
+    lock.acquire()
+    with paused(*deployment.nodes):
+        with pytest.raises(ReleaseUnconfirmed):
+            lock.release()
+    assert lock.acquire(sleep=0.01, blocking_timeout=2 * SLACK) is True
+    assert lock.owned()
+    lock.release()
+    deployment.key_is(None)
+
+
+# ---- extend and reacquire ----
+
+
+def test_extend_adds_to_what_is_left(any_place: Deployment, clock: Callable[[float], None]) -> None:
+    lock = any_place.lock(timeout=10)
+    lock.acquire()
+    token = any_place.token(lock)
+    clock(4)
+    assert lock.extend(5) is True
+    any_place.ttl_is(10.5, 11.001)
+    assert 10.5 < lock.left() <= 11 * 0.99 - 0.001
+    assert any_place.token(lock) == token
+    assert lock.lease is not None
+    assert 10_900 < lock.lease.length_ms <= 11_001
+
+
+def test_extend_can_set_the_remaining_time(any_place: Deployment) -> None:
+    with any_place.lock(timeout=10) as lock:
+        for seconds in (20, 3):  # longer, and shorter
+            assert lock.extend(seconds, replace_ttl=True) is True
+            any_place.ttl_is(seconds * 0.9, seconds)
+            assert seconds * 0.9 < lock.left() <= seconds * 0.99 - 0.002
+
+
+def test_reacquire_gives_the_full_lease_again(any_place: Deployment, clock: Callable[[float], None]) -> None:
+    with any_place.lock(timeout=10) as lock:
+        token = any_place.token(lock)
+        any_place.ask("PEXPIRE", "name", 4_000)
+        clock(6)
+        assert lock.left() < 4
+        assert lock.reacquire() is True
+        any_place.ttl_is(9.5, 10)
+        assert 9.5 < lock.left() <= 9.9
+        assert any_place.token(lock) == token
+
+
+def test_nothing_revives_a_lease_that_ran_out(deployment: Deployment, clock: Callable[[float], None]) -> None:
+    lock = deployment.lock(timeout=2)
+    lock.acquire()
+    deployment.token(lock)
+    clock(2)  # only the local clock moves: the key is still there
+    for verb in (lock.reacquire, lambda: lock.extend(60), lambda: lock.extend(60, replace_ttl=True)):
+        with pytest.raises(LockLost):
+            verb()
+        assert not lock.held
+        assert lock.left() == 0.0
+    deployment.ttl_is(-0.002, 2)
+
+
+@pytest.mark.parametrize("verb", ["extend", "reacquire"])
+def test_a_lease_that_the_servers_have_lost_cannot_be_lengthened(any_place: Deployment, verb: str) -> None:
+    for value in (None, b"somebody else's"):
+        lock = any_place.lock()
+        lock.acquire()
+        any_place.token(lock)
+        any_place.ask("DEL", "name")
+        if value:
+            any_place.ask("SET", "name", value, "PX", 1000)
+        with pytest.raises(LockLost):
+            lock.extend(60) if verb == "extend" else lock.reacquire()
+        assert not lock.held
+        assert lock.left() == 0.0
+        any_place.key_is(value)
+        any_place.ttl_is(-0.002, 1)
+
+
+def test_an_extend_without_a_quorum_never_lengthens_the_lease(deployment: Deployment) -> None:
+    lock = deployment.lock(timeout=10, node_timeout=0.1)
+    lock.acquire()
+    for node in deployment.nodes:
+        node.kill()
+    before = lock.left()
+    with pytest.raises(NodesUnavailable, match="cannot extend"):
+        lock.extend(20)
+    assert lock.held
+    assert before - 0.1 - E < lock.left() <= before
+    with pytest.raises(NodesUnavailable):
+        lock.extend(3, replace_ttl=True)  # some node may have executed it
+    assert 2 < lock.left() <= 3
+    with pytest.raises(NodesUnavailable):
+        lock.extend(3)
+    assert 2 < lock.left() <= 3
+
+
+@pytest.mark.parametrize(("seconds", "least", "most"), [(2, 1.5, 2), (60, 9, 10)])
+def test_while_an_extend_runs_the_shorter_validity_counts(
+    engine_kind: str,
+    valkey: LocalNode,
+    background: ThreadPoolExecutor,
+    seconds: float,
+    least: float,
+    most: float,
+) -> None:
+    with FaultProxy(valkey) as proxy:
+        lock = redbolt.Lock(proxy.url, "name", 10, thread_local=False, engine=engine_kind)
+        lock.acquire()
+        up = proxy.bytes_up
+        proxy.hold("down")
+        extending = background.submit(lock.extend, seconds, True)
+        eventually(lambda: proxy.bytes_up > up, what="the command is under way")
+        assert least < lock.left() <= most
+        proxy.heal()
+        assert extending.result(2 * SLACK) is True
+        assert seconds * 0.9 < lock.left() <= seconds
+        lock.release()
+        redbolt.close()
+
+
+def test_extends_add_up(deployment: Deployment) -> None:
+    with deployment.lock(timeout=2) as lock:
+        for _ in range(5):
+            lock.extend(2)
+        deployment.ttl_is(11.5, 12.005)
+
+
+# ---- with ----
+
+
+def test_with_holds_the_lock_for_its_block(deployment: Deployment) -> None:
+    lock = deployment.lock()
+    with lock as entered:
+        assert entered is lock
+        assert lock.held
+        deployment.token(lock)
+    assert not lock.held
+    deployment.key_is(None)
+
+
+def test_the_block_does_not_run_unless_held(deployment: Deployment) -> None:
+    with deployment.lock() as lock:
+        token = deployment.token(lock)
+        with pytest.raises(LockTimeout, match="somebody else holds it") as caught:
+            with deployment.lock(blocking_timeout=0.05):
+                pytest.fail("this block must not run")
+        deployment.key_is(token)
+    assert caught.value.lock_name == "name"
+
+
+def test_the_block_does_not_run_without_a_quorum(deployment: Deployment) -> None:
+    for node in deployment.nodes:
+        node.kill()
+    with pytest.raises(NodesUnavailable):
+        with deployment.lock(blocking=False):
+            pytest.fail("this block must not run")
+
+
+def test_an_exception_in_the_block_comes_out_and_the_lock_is_released(deployment: Deployment) -> None:
+    lock = deployment.lock()
+    error = KeyError("the body's own")
+    with pytest.raises(KeyError) as caught:
+        with lock:
+            raise error
+    assert caught.value is error
+    assert not hasattr(error, "__notes__")
+    deployment.key_is(None)
+
+
+@pytest.mark.parametrize("raise_on_release_error", [True, False])
+def test_the_exception_of_the_block_wins_over_that_of_the_release(
+    deployment: Deployment, raise_on_release_error: bool
+) -> None:
+    with pytest.raises(KeyError, match="own") as caught:
+        with deployment.lock(raise_on_release_error=raise_on_release_error) as lock:
+            deployment.token(lock)
+            deployment.ask("DEL", "name")
+            raise KeyError("the body's own")
+    (note,) = caught.value.__notes__
+    assert "not released cleanly" in note
+    assert "lost" in note
+
+
+def test_a_block_raises_lock_lost_if_its_lease_expired_or_its_key_is_gone(
+    deployment: Deployment, clock: Callable[[float], None]
+) -> None:
+    lock = deployment.lock(timeout=5)
+    with pytest.raises(LockLost, match="was lost while its block ran: it ran out"):
+        with lock:
+            deployment.token(lock)
+            clock(5)  # only the local clock moves: the key is still there, but the lease is over
+    deployment.key_is(None)
+    with pytest.raises(LockLost, match="gone from the servers"):
+        with lock:
+            deployment.token(lock)
+            deployment.ask("DEL", "name")
+
+
+def test_a_release_error_can_be_logged_instead(
+    deployment: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
+    with caplog.at_level(logging.WARNING, "redbolt"):
+        with deployment.lock(raise_on_release_error=False):
+            pass
+        assert caplog.records == []
+        with deployment.lock(raise_on_release_error=False) as lock:
+            deployment.token(lock)
+            deployment.ask("DEL", "name")
+    (record,) = caplog.records
+    assert record.name == "redbolt"
+    assert "'name'" in record.getMessage()
+    assert "lost" in record.getMessage()
+
+
+def test_a_second_with_by_the_holder_does_not_release_the_first(deployment: Deployment) -> None:
+    with deployment.lock() as lock:
+        token = deployment.token(lock)
+        with pytest.raises(LockError, match="held by this caller already"):
+            with lock:
+                pytest.fail("this block must not run")
+        assert lock.held
+        assert deployment.token(lock) == token
+
+
+def test_a_block_that_releases_the_lock_itself(deployment: Deployment) -> None:
+    with pytest.raises(LockNotOwned):
+        with deployment.lock() as lock:
+            lock.release()
+    deployment.key_is(None)

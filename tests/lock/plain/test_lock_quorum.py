@@ -1,0 +1,169 @@
+"""RedLock on many nodes."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import redbolt
+import redbolt.retry
+from redbolt import LockLost, NodesUnavailable
+from redbolt.local import LocalNode, LocalNodes
+from tests.lock.plain.helpers import Deployment, E
+from tests.support.clients import SLACK, raw
+from tests.support.faults import paused
+
+
+@pytest.fixture
+def five(engine_kind: str, valkeys: LocalNodes) -> Deployment:
+    """Five servers, for tests of RedLock only."""
+    return Deployment(list(valkeys), engine_kind)
+
+
+def test_a_quorum_of_the_configured_nodes_is_enough(five: Deployment) -> None:
+    for node in five.nodes[:2]:
+        node.kill()
+    lock = five.lock()
+    assert lock.acquire() is True
+    assert lock.extend(5)
+    assert lock.reacquire()
+    assert lock.owned()
+    assert lock.locked()
+    lock.release()
+    Deployment(five.nodes[2:], five.engine_kind).key_is(None)
+
+
+def test_less_than_a_quorum_is_not_enough(five: Deployment) -> None:
+    for node in five.nodes[:3]:
+        node.kill()
+    lock = five.lock()
+    with pytest.raises(NodesUnavailable) as caught:
+        lock.acquire(blocking=False)
+    assert not lock.held
+    assert set(caught.value.causes) == {f"127.0.0.1:{node.port}" for node in five.nodes[:3]}
+    Deployment(five.nodes[3:], five.engine_kind).key_is(None)
+
+
+@pytest.mark.parametrize(("dead", "granted"), [(1, True), (2, False)])
+def test_a_quorum_above_the_majority(five: Deployment, dead: int, granted: bool) -> None:
+    lock = five.lock(quorum=4)
+    for node in five.nodes[:dead]:
+        node.kill()
+    if granted:
+        assert lock.acquire() is True
+        return
+    with pytest.raises(NodesUnavailable, match="needs 4"):
+        lock.acquire(blocking=False)
+
+
+@pytest.mark.parametrize(("taken", "granted"), [(2, True), (3, False)])
+def test_a_lock_is_acquired_only_with_a_majority_of_nodes(
+    five: Deployment, taken: int, granted: bool
+) -> None:
+    for node in five.nodes[:taken]:
+        raw(node, "SET", "name", "somebody else's", "PX", 60_000)
+    lock = five.lock()
+    assert lock.locked() is not granted
+    assert lock.acquire(blocking=False) is granted
+    if granted:
+        lock.release()
+    Deployment(five.nodes[:taken], five.engine_kind).key_is(b"somebody else's")
+    Deployment(five.nodes[taken:], five.engine_kind).key_is(None)
+
+
+@pytest.mark.parametrize(("gone", "lost"), [(2, False), (3, True)])
+def test_the_majority_decides_whether_it_is_lost(five: Deployment, gone: int, lost: bool) -> None:
+    lock = five.lock()
+    lock.acquire()
+    five.token(lock)
+    for node in five.nodes[:gone]:
+        raw(node, "DEL", "name")
+    assert lock.owned() is not lost
+    if lost:
+        with pytest.raises(LockLost):
+            lock.extend(60)
+        assert not lock.held
+        five.key_is(None)  # the remaining tokens are deleted, too
+    else:
+        assert lock.extend(60)
+        Deployment(five.nodes[:gone], five.engine_kind).key_is(None)  # an extend does not restore a key
+        Deployment(five.nodes[gone:], five.engine_kind).ttl_is(65, 70.1)
+        lock.release()
+        five.key_is(None)
+
+
+def test_the_clock_drift_is_subtracted_from_the_validity(five: Deployment) -> None:
+    lock = five.lock(timeout=10, clock_drift_factor=0.5)
+    lock.acquire()
+    assert 4.5 < lock.left() <= 5 - 0.002
+    lock.extend(20, replace_ttl=True)
+    assert 9.5 < lock.left() <= 10 - 0.002
+    five.ttl_is(19, 20)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("limit", [0.03, 0.2])
+def test_the_node_timeout_limits_the_wait_for_unresponsive_nodes(five: Deployment, limit: float) -> None:
+    lock = five.lock(node_timeout=limit)
+    with paused(*five.nodes[:3]):
+        started = time.monotonic()
+        with pytest.raises(NodesUnavailable, match=f"within {limit * 1000:.0f} ms"):
+            lock.acquire(blocking=False)
+        assert limit <= time.monotonic() - started < limit + E
+
+
+@pytest.mark.timing
+def test_a_locks_node_timeout_is_by_default_its_clients_socket_timeout(
+    engine_kind: str, valkey: LocalNode
+) -> None:
+    lock = redbolt.Lock(f"{valkey.url}?socket_timeout=0.1", "name", engine=engine_kind)
+    with paused(valkey):
+        started = time.monotonic()
+        with pytest.raises(NodesUnavailable, match="within 100 ms"):
+            lock.acquire(blocking=False)
+        assert 0.1 <= time.monotonic() - started < 0.1 + E
+
+
+@pytest.mark.timing
+def test_a_waiting_acquire_without_a_quorum_goes_on_until_its_deadline(deployment: Deployment) -> None:
+    for node in deployment.nodes:
+        node.kill()
+    started = time.monotonic()
+    with pytest.raises(NodesUnavailable):
+        deployment.lock(sleep=0.02).acquire(blocking_timeout=0.15)
+    assert 0.15 <= time.monotonic() - started < 0.15 + E
+
+
+@pytest.mark.timing
+def test_an_endless_acquire_without_a_quorum_gives_up_after_one_lease_length(deployment: Deployment) -> None:
+    for node in deployment.nodes:
+        node.kill()
+    started = time.monotonic()
+    with pytest.raises(NodesUnavailable):
+        deployment.lock(timeout=0.1, sleep=0.02).acquire()
+    assert 0.1 <= time.monotonic() - started < 0.15 + E
+
+
+def test_a_waiting_acquire_gets_the_lock_when_the_nodes_come_back(
+    deployment: Deployment, background: ThreadPoolExecutor
+) -> None:
+    for node in deployment.nodes:
+        node.kill()
+    lock = deployment.lock(thread_local=False, sleep=0.02)
+    waiting = background.submit(lock.acquire)
+    for node in deployment.nodes:
+        node.start()
+    assert waiting.result(3 * SLACK) is True
+    assert lock.owned()
+    lock.release()
+
+
+def test_locks_of_many_names_do_not_meet(deployment: Deployment) -> None:
+    locks = [deployment.lock(f"name {i}") for i in range(20)]
+    assert all(lock.acquire(blocking=False) for lock in locks)
+    deployment.all(20, "DBSIZE")
+    for lock in locks:
+        lock.release()
+    deployment.all(0, "DBSIZE")

@@ -1,0 +1,158 @@
+"""Lock and RedLock, shared by threads."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+import pytest
+
+import redbolt
+import redbolt.retry
+from redbolt import LockNotOwned, LockTimeout, NodesUnavailable
+from redbolt.local import LocalNode
+from tests.lock.plain.helpers import Deployment, repeated
+from tests.support.clients import BRIEF, SLACK, eventually, raw
+from tests.support.faults import paused
+
+T = TypeVar("T")
+
+
+def elsewhere(call: Callable[[], T]) -> T:
+    """Run the call in another thread."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(call).result(10 * SLACK)
+
+
+def test_a_lease_belongs_to_its_thread(deployment: Deployment) -> None:
+    lock = deployment.lock()
+    lock.acquire()
+    assert elsewhere(lambda: lock.held) is False
+    assert elsewhere(lambda: lock.left()) == 0.0
+    assert elsewhere(lambda: lock.lease) is None
+    assert elsewhere(lock.owned) is False
+    assert elsewhere(lock.locked) is True
+    for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
+        with pytest.raises(LockNotOwned) as caught:
+            elsewhere(verb)
+        assert type(caught.value) is LockNotOwned
+    assert elsewhere(lambda: lock.acquire(blocking=False)) is False
+    assert lock.owned()
+    lock.release()
+
+    def whole_cycle() -> bool:
+        with lock:
+            return lock.held
+
+    assert elsewhere(whole_cycle) is True
+
+
+@pytest.mark.parametrize("thread_local", [True, False])
+def test_a_new_thread_with_the_id_of_a_dead_one_holds_nothing(
+    engine_kind: str, valkey: LocalNode, thread_local: bool
+) -> None:
+    lock = Deployment([valkey], engine_kind).lock(thread_local=thread_local)
+    seen: list[tuple[int, bool]] = []
+
+    def body() -> None:
+        seen.append((threading.get_ident(), lock.acquire(blocking=False)))  # it raises no LockError
+
+    while len(seen) < 2 or (seen[-1][0] != seen[0][0] and len(seen) < 100):
+        thread = threading.Thread(target=body)
+        thread.start()
+        thread.join()
+    assert [got for _, got in seen] == [True] + [False] * (len(seen) - 1)
+
+
+def test_without_thread_local_any_thread_may_go_on(deployment: Deployment) -> None:
+    lock = deployment.lock(thread_local=False)
+    lock.acquire()
+    assert elsewhere(lambda: lock.held) is True
+    assert elsewhere(lock.owned) is True
+    assert elsewhere(lambda: lock.extend(20)) is True
+    assert lock.left() > 25
+    assert (
+        elsewhere(lambda: lock.acquire(blocking=False)) is False
+    )  # the other thread did not acquire the lock
+    assert lock.owned()
+    elsewhere(lock.release)
+    assert not lock.held
+    deployment.key_is(None)
+
+
+def test_without_thread_local_a_thread_may_wait_for_another(
+    deployment: Deployment, background: ThreadPoolExecutor
+) -> None:
+    lock = deployment.lock(thread_local=False, sleep=0.01)
+    lock.acquire()
+    first = lock.lease
+    deployment.ask("CONFIG", "RESETSTAT")
+    waiting = background.submit(lock.acquire)
+    eventually(lambda: deployment.refusals(), what="it was refused once")
+    lock.release()
+    assert waiting.result(2 * SLACK) is True
+    assert lock.lease is not first
+    lock.release()
+    deployment.key_is(None)
+
+
+@pytest.mark.parametrize("verb", ["acquire", "with"])
+def test_without_thread_local_a_failed_acquire_keeps_the_lease_of_another_thread(
+    engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, verb: str
+) -> None:
+    deployment = Deployment([valkey], engine_kind)
+    retry = redbolt.Retry(delay=60)  # the waiter tries too late, and no thread hands it the lock
+    lock = deployment.lock(thread_local=False, retry=retry, local_queue=False, waiting="polling")
+    lock.acquire()
+    raw(valkey, "CONFIG", "RESETSTAT")
+
+    def wait() -> None:
+        if verb == "acquire":
+            assert lock.acquire(blocking_timeout=0.2) is False
+        else:
+            lock.blocking_timeout = 0.2
+            with lock:
+                pytest.fail("this block must not run")
+
+    waiting = background.submit(wait)
+    eventually(lambda: deployment.refusals(), what="it was refused once")
+    lock.release()
+    lock.acquire(blocking=False)  # not the lease for which the other thread began to wait
+    token = deployment.token(lock)
+    if verb == "acquire":
+        waiting.result(2 * SLACK)
+    else:
+        with pytest.raises(LockTimeout):
+            waiting.result(2 * SLACK)
+    assert lock.owned()
+    deployment.key_is(token)
+    lock.release()
+
+
+@pytest.mark.parametrize("again", [True, False])
+def test_a_failed_acquire_keeps_the_lease_of_another_thread_without_thread_local(
+    engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, again: bool
+) -> None:
+    deployment = Deployment([valkey], engine_kind)
+    retry = redbolt.Retry(delay=0.4 * SLACK)
+    lock = deployment.lock(
+        thread_local=False, retry=retry, node_timeout=BRIEF, local_queue=False, waiting="polling"
+    )
+    lock.acquire()
+    raw(valkey, "CONFIG", "RESETSTAT")
+    waiting = background.submit(lock.acquire, blocking_timeout=0.6 * SLACK)
+    eventually(lambda: deployment.refusals(), what="it was refused once")
+    lock.release()
+    if again:
+        lock.acquire(blocking=False)
+    with paused(valkey):  # so the next tries fail
+        with pytest.raises(NodesUnavailable):
+            waiting.result(2 * SLACK)
+    assert lock.held is again
+    if again:
+        repeated(lock.locked)
+        assert lock.owned()
+        lock.release()
+    deployment.key_is(None)

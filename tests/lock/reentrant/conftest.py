@@ -1,0 +1,53 @@
+"""Fixtures for the tests of ReentrantLock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redbolt.local import LocalNode
+from tests.lock.reentrant.helpers import Ear, Spot
+from tests.support.clients import HasAddress
+from tests.support.monitor import Monitor
+
+
+@pytest.fixture
+def spot(engine_kind: str, valkey: LocalNode) -> Spot:
+    """A Valkey server, for tests that do not depend on the kind of server."""
+    return Spot(valkey, engine_kind)
+
+
+@pytest.fixture
+def any_spot(engine_kind: str, node: LocalNode) -> Spot:
+    """Each kind of server in turn."""
+    return Spot(node, engine_kind)
+
+
+@pytest.fixture
+def listen() -> Iterator[Callable[[HasAddress, str], Ear]]:
+    """Subscribe to a channel of a server: ``listen(node, channel)``."""
+    made: list[Ear] = []
+
+    def make(node: HasAddress, channel: str) -> Ear:
+        made.append(Ear(node, channel))
+        return made[-1]
+
+    yield make
+    for one in made:
+        one.close()
+
+
+@pytest.fixture
+def monitor(valkey: LocalNode) -> Iterator[Monitor]:
+    watching = Monitor(valkey)
+    yield watching
+    watching.close()
+
+
+@pytest.fixture
+def background() -> Iterator[ThreadPoolExecutor]:
+    """Threads for calls that run at the same time as the test."""
+    with ThreadPoolExecutor(4) as pool:
+        yield pool

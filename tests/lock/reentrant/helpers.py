@@ -1,0 +1,108 @@
+"""Shared by the tests of ReentrantLock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+from redbolt import ReentrantLock
+from redbolt.local import LocalNode
+from tests.support.clients import SLACK, Client, HasAddress, raw
+from tests.support.resp import parse_command, reply_length
+
+T = TypeVar("T")
+
+
+class Ear:
+    """A subscriber to a pub/sub channel."""
+
+    def __init__(self, node: HasAddress, channel: str) -> None:
+        self._node, self._channel = node, channel
+        self._client = Client(node)
+        said = self._client.ask("SUBSCRIBE", channel)
+        self._buffer = said[reply_length(said) :]  # a message may follow the reply
+
+    def heard(self) -> list[bytes]:
+        """The messages since the last call, with all that were published before this call."""
+        raw(self._node, "PUBLISH", self._channel, "end of this look")
+        messages: list[bytes] = []
+        while True:
+            found = parse_command(self._buffer)
+            if found is None:
+                more = self._client.read()
+                assert more, "the server has hung up"
+                self._buffer += more
+                continue
+            (_, channel, message), length = found
+            self._buffer = self._buffer[length:]
+            assert channel == self._channel.encode()
+            if message == b"end of this look":
+                return messages
+            messages.append(message)
+
+    def close(self) -> None:
+        self._client.__exit__()
+
+
+@dataclass
+class Spot:
+    """One server and one kind of engine."""
+
+    node: LocalNode
+    engine_kind: str
+
+    def lock(self, name: str | bytes = "name", timeout: float | None = 10, **options: Any) -> ReentrantLock:
+        """Make a lock. Each call makes another object."""
+        return ReentrantLock(self.node.url, name, timeout, engine=self.engine_kind, **options)
+
+    def stranger(
+        self, name: str | bytes = "name", timeout: float | None = 10, **options: Any
+    ) -> ReentrantLock:
+        """A lock of another client on the same server."""
+        url = self.node.url.replace("//", "//default@")  # the same user, but named in the URL
+        return ReentrantLock(url, name, timeout, engine=self.engine_kind, **options)
+
+    def ask(self, *argv: str | bytes | int) -> Any:
+        """The server's reply to a command."""
+        return raw(self.node, *argv)
+
+    def holders(self, name: str | bytes = "name") -> dict[bytes, bytes]:
+        """The hash of the lock: the hold count of each owner."""
+        return cast(dict[bytes, bytes], raw(self.node, "HGETALL", name))
+
+    def counts(self, name: str | bytes = "name") -> list[int]:
+        """The hold counts of all owners."""
+        return [int(count) for count in self.holders(name).values()]
+
+    def lives(self, least: float, most: float, name: str | bytes = "name") -> None:
+        """Check the TTL of the key, in seconds."""
+        assert least * 1000 <= raw(self.node, "PTTL", name) <= most * 1000
+
+    def locks(self) -> list[bytes]:
+        """The names of all keys except latches, which are deleted a little later."""
+        return [key for key in raw(self.node, "KEYS", "*") if not key.startswith(b"redisson_unlock_latch:")]
+
+    def refusals(self) -> int:
+        """Waiting acquires refused since the last ``CONFIG RESETSTAT``: each sends ``TYPE`` once."""
+        return int(raw(self.node, "INFO", "commandstats").get("cmdstat_type", {}).get("calls", 0))
+
+
+def elsewhere(call: Callable[[], T]) -> T:
+    """Run the call in another thread."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(call).result(10 * SLACK)
+
+
+def owner_of(lock: ReentrantLock) -> bytes:
+    """The owner under which this thread holds the lock."""
+    assert lock.lease is not None
+    return lock.lease.token
+
+
+VERBS: dict[str, Callable[[ReentrantLock], object]] = {
+    "release": lambda lock: lock.release(),
+    "extend": lambda lock: lock.extend(1),
+    "reacquire": lambda lock: lock.reacquire(),
+}

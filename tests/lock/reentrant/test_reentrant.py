@@ -1,0 +1,349 @@
+"""ReentrantLock: acquiring it again, releasing it, and queries."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+
+import pytest
+
+from redbolt import LockLost, LockNotOwned, ReentrantLock
+from redbolt.local import LocalNode
+from tests.lock.reentrant.helpers import VERBS, Ear, Spot, elsewhere, owner_of
+from tests.support.clients import HasAddress, eventually
+from tests.support.monitor import Monitor
+from tests.support.scripted import ScriptedNode
+
+
+@pytest.fixture
+def ear(valkey: LocalNode, listen: Callable[[HasAddress, str], Ear]) -> Ear:
+    """A subscriber to the channel of the lock "name"."""
+    return listen(valkey, "redisson_lock__channel:{name}")
+
+
+# ---- acquiring it again ----
+
+
+def test_the_holder_can_acquire_again_with_the_same_lock_object(spot: Spot) -> None:
+    lock = spot.lock()
+    for count in (1, 2, 3):
+        assert lock.acquire(blocking=False) is True
+        assert lock.hold_count == count
+        assert spot.counts() == [count]
+        assert lock.held
+    for count in (2, 1, 0):
+        lock.release()
+        assert lock.hold_count == count
+        assert spot.counts() == ([count] if count else [])
+        assert lock.held is (count > 0)
+    with pytest.raises(LockNotOwned):
+        lock.release()
+
+
+def test_the_holder_can_acquire_again_with_another_lock_object(spot: Spot) -> None:
+    first, second = spot.lock(), spot.lock()
+    first.acquire()
+    assert second.held  # the thread holds the lock, not the object
+    second.acquire()
+    assert (first.hold_count, second.hold_count) == (2, 2)
+    assert spot.counts() == [2]
+    assert owner_of(first) == owner_of(second)
+    first.release()
+    first.release()  # any object can release any hold of the thread
+    assert (first.hold_count, second.hold_count) == (0, 0)
+    assert spot.locks() == []
+    with pytest.raises(LockNotOwned):
+        second.release()
+
+
+def test_blocks_may_be_nested(spot: Spot, ear: Ear) -> None:
+    outer, inner = spot.lock(), spot.lock()
+    with outer as entered:
+        assert entered is outer
+        with inner:
+            with outer:
+                assert spot.counts() == [3]
+            assert spot.counts() == [2]
+        assert ear.heard() == []
+        assert spot.counts() == [1]
+        assert outer.hold_count == 1
+    assert ear.heard() == [b"0"]
+    assert spot.locks() == []
+
+
+def test_an_exception_in_a_nested_with_block_releases_one_hold(spot: Spot) -> None:
+    lock = spot.lock()
+    with lock:
+        with pytest.raises(KeyError, match="own"):
+            with lock:
+                raise KeyError("the body's own")
+        assert lock.hold_count == 1
+        assert spot.counts() == [1]
+    assert spot.locks() == []
+
+
+@pytest.mark.parametrize(("first", "second"), [(10, 60), (60, 10)])
+def test_each_change_of_the_count_begins_the_lease_anew(
+    spot: Spot, first: float, second: float, clock: Callable[[float], None]
+) -> None:
+    """The lease is as long as the longest one that the open holds asked for."""
+    longest = max(first, second)
+    one, other = spot.lock(timeout=first), spot.lock(timeout=second)
+
+    def lives(length: float) -> None:
+        spot.lives(length - 4, length)
+        assert length * 0.99 - 4 < one.left() <= length * 0.99 - 0.002
+        assert one.left() == pytest.approx(other.left(), abs=0.5)
+
+    one.acquire()
+    lives(first)
+    other.acquire()
+    lives(longest)
+    spot.ask("PEXPIRE", "name", 3000)
+    clock(5)
+    one.acquire()
+    lives(longest)
+    other.release()
+    lives(first)
+    spot.ask("PEXPIRE", "name", 3000)
+    one.release()
+    lives(first)
+    one.release()
+    assert spot.locks() == []
+
+
+def test_other_threads_are_excluded(spot: Spot) -> None:
+    lock = spot.lock()
+    with lock:
+        for other in (lock, spot.lock()):
+            assert elsewhere(lambda other=other: other.hold_count) == 0  # type: ignore[misc]
+            assert elsewhere(lambda other=other: other.held) is False  # type: ignore[misc]
+            assert elsewhere(lambda other=other: other.lease) is None  # type: ignore[misc]
+            assert elsewhere(lambda other=other: other.left()) == 0.0  # type: ignore[misc]
+            assert elsewhere(other.owned) is False
+            assert elsewhere(other.locked) is True
+            assert elsewhere(lambda other=other: other.acquire(blocking=False)) is False  # type: ignore[misc]
+        assert spot.holders() == {owner_of(lock): b"1"}
+
+    def whole_cycle() -> int:
+        with lock, lock:
+            return lock.hold_count
+
+    assert elsewhere(whole_cycle) == 2
+    assert spot.locks() == []
+
+
+def test_another_client_in_the_same_thread_is_excluded(spot: Spot) -> None:
+    lock, stranger = spot.lock(), spot.stranger()
+    for holder, other in ((lock, stranger), (stranger, lock)):
+        with holder:
+            assert not other.held
+            assert other.hold_count == 0
+            assert other.acquire(blocking=False) is False
+            with pytest.raises(LockNotOwned):
+                other.release()
+            assert spot.holders() == {owner_of(holder): b"1"}
+
+
+def test_the_two_engines_exclude_one_another(valkey: LocalNode) -> None:
+    native, pure = (
+        ReentrantLock(valkey.url, "name", 10, engine=engine_kind) for engine_kind in ("native", "pure")
+    )
+    for holder, other in ((native, pure), (pure, native)):
+        with holder:
+            assert other.acquire(blocking=False) is False
+            assert other.hold_count == 0
+
+
+@pytest.mark.slow
+def test_another_process_is_excluded(spot: Spot) -> None:
+    command = f"""
+import redbolt
+lock = redbolt.ReentrantLock({spot.node.url!r}, "name", 10, engine={spot.engine_kind!r})
+print(lock.acquire(blocking=False), lock.locked(), lock.hold_count)
+try:
+    lock.release()
+except redbolt.LockNotOwned:
+    print("not owned")
+"""
+    with spot.lock() as lock:
+        ran = subprocess.run([sys.executable, "-c", command], check=True, capture_output=True, text=True)
+        assert ran.stdout.split("\n") == ["False True 0", "not owned", ""]
+        assert spot.holders() == {owner_of(lock): b"1"}
+
+
+def test_a_thread_that_ended_while_it_held_it(spot: Spot) -> None:
+    """No other thread is mistaken for the holder, not even one with the same thread id."""
+    lock = spot.lock()
+    seen: list[tuple[int, bool]] = []
+
+    def body() -> None:
+        seen.append((threading.get_ident(), lock.acquire(blocking=False)))
+
+    while len(seen) < 2 or (seen[-1][0] != seen[0][0] and len(seen) < 100):
+        thread = threading.Thread(target=body)
+        thread.start()
+        thread.join()
+    assert [got for _, got in seen] == [True] + [False] * (len(seen) - 1)
+    assert spot.counts() == [1]
+    spot.ask("PEXPIRE", "name", 1)
+    eventually(lambda: lock.acquire(blocking=False), 1, "its lease has ended")
+    assert spot.holders() == {owner_of(lock): b"1"}
+    lock.release()
+
+
+# ---- release ----
+
+
+@pytest.mark.parametrize("verb", VERBS)
+def test_a_call_that_needs_a_held_lock_sends_nothing_without_it(engine_kind: str, verb: str) -> None:
+    with ScriptedNode() as node:
+        lock = ReentrantLock(node.url, "name", engine=engine_kind)
+        with pytest.raises(LockNotOwned, match="not held by this caller") as caught:
+            VERBS[verb](lock)
+        assert type(caught.value) is LockNotOwned
+        assert (lock.held, lock.left(), lock.hold_count, lock.lease) == (False, 0.0, 0, None)
+        assert lock.owned() is False
+        assert node.peers == []  # not even a connection
+
+
+@pytest.mark.parametrize("verb", VERBS)
+def test_the_hold_of_another_thread_is_left_alone(spot: Spot, monitor: Monitor, verb: str) -> None:
+    with spot.lock() as lock:
+        with spot.lock():
+            monitor.seen()
+            for other in (lock, spot.lock()):
+                with pytest.raises(LockNotOwned) as caught:
+                    elsewhere(lambda other=other: VERBS[verb](other))  # type: ignore[misc]
+                assert type(caught.value) is LockNotOwned
+            assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
+            assert spot.counts() == [2]
+            assert lock.hold_count == 2
+
+
+def test_one_release_too_many_sends_nothing(spot: Spot, monitor: Monitor) -> None:
+    lock = spot.lock()
+    with lock:
+        pass
+    with spot.stranger() as stranger:
+        monitor.seen()
+        with pytest.raises(LockNotOwned) as caught:
+            lock.release()
+        assert type(caught.value) is LockNotOwned
+        assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
+        assert spot.holders() == {owner_of(stranger): b"1"}
+
+
+def test_a_block_that_releases_the_lock_itself(spot: Spot) -> None:
+    with pytest.raises(LockNotOwned):
+        with spot.lock() as lock:
+            lock.release()
+    with pytest.raises(LockNotOwned):
+        with lock:
+            with lock:
+                lock.release()
+    assert spot.locks() == []
+
+
+def test_a_partial_release_is_not_the_end_of_what_is_left(spot: Spot, clock: Callable[[float], None]) -> None:
+    lock = spot.lock(timeout=5)
+    lock.acquire()
+    lock.acquire()
+    clock(4)
+    lock.release()
+    clock(4)  # beyond the first lease, but not beyond the one that began with the release
+    assert lock.held
+    assert lock.hold_count == 1
+    assert 0.5 < lock.left() <= 1
+    clock(1)
+    assert not lock.held
+    assert lock.hold_count == 0
+    assert lock.left() == 0.0
+
+
+# ---- local state, and queries ----
+
+
+def test_extend_and_reacquire_keep_the_count(spot: Spot) -> None:
+    lock, other = spot.lock(timeout=10), spot.lock(timeout=20)
+    lock.acquire()
+    lock.acquire()
+    assert lock.extend(30, replace_ttl=True) is True
+    spot.lives(27, 30)
+    assert spot.counts() == [2]
+    assert 26 < lock.left() <= 30 * 0.99 - 0.002
+    assert lock.extend(30) is True
+    spot.lives(55, 60.01)
+    assert spot.counts() == [2]
+    assert lock.reacquire() is True
+    spot.lives(8, 10)
+    assert other.reacquire() is True  # with the lease length of this object
+    spot.lives(18, 20)
+    assert spot.counts() == [2]
+    assert lock.hold_count == 2
+    lock.release()
+    assert spot.counts() == [1]
+    lock.extend(5)
+    assert spot.counts() == [1]
+    lock.release()
+    assert spot.locks() == []
+
+
+def test_clock_drift_counts_for_the_whole_of_an_extension(spot: Spot) -> None:
+    """Also after the count has changed, which begins the lease anew with what is left of the extension."""
+    lock = spot.lock(timeout=10)
+    lock.acquire()
+    lock.extend(10_000, replace_ttl=True)
+    lock.acquire()
+    assert 9_800 < lock.left() < 9_900
+    lock.release()
+    assert 9_800 < lock.left() < 9_900
+    lock.release()
+
+
+def test_locked_and_owned_ask_the_server(any_spot: Spot) -> None:
+    lock, stranger = any_spot.lock(), any_spot.stranger()
+    assert not lock.locked()
+    assert not lock.owned()
+    with lock, lock:
+        assert lock.locked()
+        assert lock.owned()
+        assert stranger.locked()
+        assert not stranger.owned()
+        any_spot.ask("DEL", "name")
+        assert lock.held  # this does not ask the server
+        assert not lock.locked()
+        assert not lock.owned()
+        any_spot.ask("HSET", "name", "somebody else", 1)
+        assert lock.locked()
+        assert not lock.owned()
+        any_spot.ask("DEL", "name")
+        any_spot.ask("HSET", "name", owner_of(lock), 2)
+        assert lock.owned()
+
+
+def test_validity_ends_before_the_key_does(spot: Spot, clock: Callable[[float], None]) -> None:
+    lock = spot.lock(timeout=10)
+    lock.acquire()
+    lock.acquire()
+    assert 9 < lock.left() <= 10 - 0.1 - 0.002
+    clock(9.9)
+    assert not lock.held
+    assert lock.hold_count == 0
+    assert not lock.owned()
+    assert spot.counts() == [2]
+    with pytest.raises(LockLost):
+        lock.release()  # a partial release of a lease that has ended
+    assert lock.lease is None
+    eventually(lambda: spot.locks() == [], 1, "what was left of it is taken back")
+
+
+def test_the_last_release_after_the_lease_ran_out_by_our_clock(
+    spot: Spot, clock: Callable[[float], None]
+) -> None:
+    with pytest.raises(LockLost, match="was lost while its block ran: it ran out"):
+        with spot.lock(timeout=5):
+            clock(5)  # only the local clock moves: the key is still there, but the lease is over
+    assert spot.locks() == []

@@ -1,0 +1,122 @@
+"""The arguments of ReentrantLock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from redbolt import LockNotOwned, ReentrantLock
+from tests.lock.reentrant.helpers import Spot, owner_of
+from tests.support.monitor import Monitor
+from tests.support.scripted import ScriptedNode
+
+
+def test_an_owner_of_the_callers_own(any_spot: Spot) -> None:
+    lock = any_spot.lock()
+    for token in ("mine", b"mine", "ключ 🔑", b"\x00\r\n\xff"):
+        owner = token.encode() if isinstance(token, str) else token
+        assert lock.acquire(token=token) is True
+        assert any_spot.holders() == {owner: b"1"}
+        assert lock.acquire(token=token) is True
+        assert lock.acquire() is True
+        assert any_spot.holders() == {owner: b"3"}
+        assert lock.owned()
+        assert lock.extend(1)
+        for _ in range(3):
+            lock.release()
+        assert any_spot.locks() == []
+
+
+@pytest.mark.parametrize("token", ["another", b"another"])
+def test_a_nested_acquire_with_another_token_raises_value_error(
+    spot: Spot, monitor: Monitor, token: str | bytes
+) -> None:
+    for own in (None, "mine"):
+        lock = spot.lock()
+        assert lock.acquire(token=own)
+        monitor.seen()
+        with pytest.raises(ValueError, match="holds the lock already"):
+            lock.acquire(token=token)
+        assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
+        assert lock.hold_count == 1
+        assert spot.holders() == {owner_of(lock): b"1"}
+        lock.release()
+
+
+def test_acquire_fails_if_its_token_already_owns_the_key(spot: Spot) -> None:
+    spot.ask("HSET", "name", "mine", 1)
+    spot.ask("PEXPIRE", "name", 60_000)
+    assert spot.lock().acquire(blocking=False, token="mine") is False
+    assert spot.holders() == {b"mine": b"1"}
+    spot.lives(50, 60)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "said"),
+    [
+        ({"thread_local": False}, ValueError, "belongs to the thread"),
+        ({"thread_local": None}, TypeError, "thread_local"),
+        ({"name": ""}, ValueError, "name must not be empty"),
+        ({"name": 5}, TypeError, "name"),
+        ({"name": "n" * 65_537}, ValueError, "at most 65536"),
+        ({"prefix": "p" * 65_536}, ValueError, "at most 65536"),
+        ({"name": "n" * 65_536}, ValueError, "too long"),
+        ({"timeout": 0}, ValueError, "timeout"),
+        ({"timeout": -1}, ValueError, "timeout"),
+        ({"timeout": 0.001}, ValueError, "no validity"),
+        ({"timeout": float("nan")}, ValueError, "timeout"),
+        ({"timeout": "5"}, TypeError, "timeout"),
+        ({"timeout": True}, TypeError, "timeout"),
+        ({"sleep": -1}, ValueError, "sleep"),
+        ({"blocking": 1}, TypeError, "blocking"),
+        ({"blocking_timeout": -1}, ValueError, "blocking_timeout"),
+        ({"raise_on_release_error": 1}, TypeError, "raise_on_release_error"),
+        ({"retry": 5}, TypeError, "retry"),
+        ({"node_timeout": 0}, ValueError, "node_timeout"),
+        ({"engine": "other"}, ValueError, "no engine"),
+    ],
+)
+def test_arguments_that_cannot_work(
+    engine_kind: str, arguments: dict[str, Any], error: Any, said: str
+) -> None:
+    with ScriptedNode() as node:
+        with pytest.raises(error, match=said):
+            ReentrantLock(node.url, **({"name": "name", "engine": engine_kind} | arguments))
+        assert node.peers == []
+
+
+@pytest.mark.parametrize(
+    ("verb", "error"),
+    [
+        (lambda lock: lock.acquire(sleep=-1), ValueError),
+        (lambda lock: lock.acquire(sleep="1"), TypeError),
+        (lambda lock: lock.acquire(blocking=1), TypeError),
+        (lambda lock: lock.acquire(blocking_timeout=-1), ValueError),
+        (lambda lock: lock.acquire(token=""), ValueError),
+        (lambda lock: lock.acquire(token=5), TypeError),
+        (lambda lock: lock.acquire(token="t" * 65_537), ValueError),
+        (lambda lock: lock.extend(0), ValueError),
+        (lambda lock: lock.extend("1"), TypeError),
+        (lambda lock: lock.extend(1, 1), TypeError),
+        (lambda lock: lock.extend(0.001, replace_ttl=True), ValueError),
+    ],
+)
+@pytest.mark.parametrize("held", [False, True])
+def test_arguments_of_the_verbs_that_cannot_work(
+    spot: Spot, monitor: Monitor, verb: Callable[[ReentrantLock], object], error: Any, held: bool
+) -> None:
+    lock = spot.lock()
+    if held:
+        lock.acquire()
+        monitor.seen()
+    left = lock.left()
+    with pytest.raises((error, LockNotOwned) if not held else error):
+        verb(lock)
+    assert monitor.seen() == []
+    assert lock.hold_count == held
+    assert lock.left() <= left
+    assert lock.left() > 7 or not held
+    if held:
+        lock.release()

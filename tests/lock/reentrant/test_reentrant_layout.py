@@ -1,0 +1,280 @@
+"""ReentrantLock's data on the server is that of Redisson's RLock. The key may also hold other data."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import redbolt
+from redbolt import LockTimeout, ReentrantLock
+from redbolt._engine import MAX_KEY
+from tests.lock.reentrant.helpers import Ear, Spot, owner_of
+from tests.support.clients import SLACK, HasAddress, eventually
+from tests.support.monitor import Monitor
+from tests.support.scripted import ScriptedNode
+
+OWNER = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}@[\w.-]+/\d+:[1-9][0-9]*")
+
+
+class Unsent:
+    """The engine of a lock, which does not send the commands posted to it. The lock has no fast path: that
+    would post them itself.
+    """
+
+    def __init__(self, lock: ReentrantLock) -> None:
+        self._engine = lock._engine
+        self.posted: list[tuple[Any, ...]] = []
+        lock._engine = self
+        lock._fast_path = self
+
+    def acquire(self, *words: Any) -> None:
+        """Send nothing, as a fast path that cannot be used."""
+
+    release = acquire
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._engine, name)
+
+    def post(self, *words: Any) -> None:
+        self.posted.append(words)
+
+
+# ---- the layout ----
+
+
+def test_the_lock_is_a_hash_of_the_owner_and_its_count(any_spot: Spot) -> None:
+    lock = any_spot.lock(timeout=5)
+    assert lock.acquire() is True
+    assert any_spot.ask("KEYS", "*") == [b"name"]
+    assert any_spot.ask("TYPE", "name") == b"hash"
+    ((owner, count),) = any_spot.holders().items()
+    assert OWNER.fullmatch(owner)
+    assert owner == owner_of(lock)
+    assert count == b"1"
+    any_spot.lives(3, 5)
+    assert lock.acquire() is True
+    assert any_spot.holders() == {owner: b"2"}
+    lock.release()
+    assert any_spot.holders() == {owner: b"1"}
+    lock.release()
+    assert any_spot.locks() == []
+
+
+def test_the_owner_is_the_client_and_a_number_used_once(spot: Spot) -> None:
+    seen = []
+    for lock in (spot.lock(), spot.lock(), spot.lock("other")):
+        with lock:
+            seen.append(owner_of(lock))
+    assert len({owner.partition(b":")[0] for owner in seen}) == 1
+    assert len(set(seen)) == 3
+    with spot.stranger() as lock:
+        assert owner_of(lock).partition(b":")[0] != seen[0].partition(b":")[0]
+
+
+def test_a_lock_without_timeout_has_a_lease_of_thirty_seconds(spot: Spot) -> None:
+    with spot.lock(timeout=None) as lock:
+        spot.lives(28, 30)
+        assert 28 < lock.left() <= 30 * 0.99 - 0.002
+
+
+@pytest.mark.parametrize(("seconds", "ms"), [(0.7, b"700"), (1.0001, b"1001"), (2, b"2000")])
+def test_durations_are_rounded_up_to_whole_milliseconds(engine_kind: str, seconds: float, ms: bytes) -> None:
+    with ScriptedNode(answer=lambda argv: b":1\r\n") as node:
+        lock = ReentrantLock(node.url, "name", seconds, engine=engine_kind)
+        lock.acquire()
+        lock.acquire()
+        lock.extend(seconds, replace_ttl=True)
+        lock.release()
+        sent = [one.argv for one in node.received("EVALSHA")]
+        lock.release()
+        redbolt.close()
+    assert [argv[2:5] for argv in sent] == [(b"1", b"name", sent[0][4])] * 4
+    assert [argv[5:] for argv in sent] == [(ms,), (ms, b"2"), (ms, b"2"), (ms, b"1")]
+
+
+NAMES = {
+    "name": ("redisson_lock__channel:{name}", "redisson_unlock_latch:{name}:"),
+    "{t}a": ("redisson_lock__channel:{t}a", "redisson_unlock_latch:{t}a:"),
+    "x{y}z": ("redisson_lock__channel:x{y}z", "redisson_unlock_latch:x{y}z:"),
+    "x{": ("redisson_lock__channel:x{", "redisson_unlock_latch:x{:"),
+    "x}": ("redisson_lock__channel:{x}}", "redisson_unlock_latch:{x}}:"),
+    "замо́к 🔒": ("redisson_lock__channel:{замо́к 🔒}", "redisson_unlock_latch:{замо́к 🔒}:"),
+}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_names_of_its_key_channel_and_latch(
+    spot: Spot, listen: Callable[[HasAddress, str], Ear], name: str
+) -> None:
+    channel, latch = NAMES[name]
+    ear = listen(spot.node, channel)
+    lock = spot.lock(name)
+    unsent = Unsent(lock)  # so the latch is not deleted
+    lock.acquire()
+    assert spot.ask("KEYS", "*") == [name.encode()]
+    lock.acquire()
+    lock.release()
+    assert ear.heard() == []
+    assert spot.ask("KEYS", "*") == [name.encode()]
+    lock.release()
+    assert ear.heard() == [b"0"]
+    (found,) = spot.ask("KEYS", "*")
+    assert found.startswith(latch.encode())
+    assert re.fullmatch(rb"[0-9a-f]{32}", found.removeprefix(latch.encode()))
+    assert spot.ask("GET", found) == b"1"
+    spot.lives(15, 20, found)
+    assert [words[1:] for words in unsent.posted] == [(found, ())]
+
+
+def test_the_latch_goes_with_the_next_command_or_soon_after(spot: Spot, monitor: Monitor) -> None:
+    lock = spot.lock()
+    for _ in range(5):
+        with lock:
+            pass
+    assert spot.locks() == []
+    eventually(lambda: spot.ask("DBSIZE") == 0, 2, "no latch is left")
+    seen = monitor.seen()
+    made = [words[1] for words in seen if words[0] == ".SET"]
+    assert len(set(made)) == 5
+    assert [words[1] for words in seen if words[0] == "DEL"] == made
+
+
+def test_latches_are_not_used_twice(spot: Spot) -> None:
+    lock = spot.lock()
+    Unsent(lock)
+    for _ in range(5):
+        with lock:
+            pass
+    with spot.stranger() as stranger:
+        Unsent(stranger)
+    assert spot.ask("DBSIZE") == 6
+
+
+def test_what_it_runs_on_the_server(spot: Spot, monitor: Monitor) -> None:
+    lock = spot.lock(timeout=5)
+    Unsent(lock)
+    lock.acquire()
+    owner = owner_of(lock).decode()
+    lock.acquire()
+    lock.extend(7, replace_ttl=True)
+    lock.owned()
+    lock.locked()
+    lock.release()
+    lock.release()
+    lock.force_unlock()
+    channel, latch = NAMES["name"]
+    seen = [words for words in monitor.seen() if words[0] not in ("EVAL", "EVALSHA", "KEYS")]
+    (found,) = spot.ask("KEYS", "*")
+    assert found.startswith(latch.encode())
+    assert seen == [
+        (".EXISTS", "name"),
+        (".HSET", "name", owner, "1"),
+        (".PEXPIRE", "name", "5000"),
+        (".HEXISTS", "name", owner),
+        (".HSET", "name", owner, "2"),
+        (".PEXPIRE", "name", "5000"),
+        (".HEXISTS", "name", owner),
+        (".HSET", "name", owner, "2"),
+        (".PEXPIRE", "name", "7000"),
+        ("HEXISTS", "name", owner),
+        ("EXISTS", "name"),
+        (".HEXISTS", "name", owner),
+        (".HSET", "name", owner, "1"),
+        (".PEXPIRE", "name", "5000"),
+        (".HDEL", "name", owner),
+        (".PUBLISH", channel, "0"),
+        (".SET", found.decode(), "1", "PX", "20000"),
+        (".HLEN", "name"),
+    ]
+
+
+def test_the_key_is_the_prefix_and_the_name(spot: Spot, listen: Callable[[HasAddress, str], Ear]) -> None:
+    ear = listen(spot.node, "redisson_lock__channel:{locks:orders}")
+    with spot.lock("orders", prefix="locks:") as lock:
+        assert spot.ask("KEYS", "*") == [b"locks:orders"]
+        with spot.lock("locks:orders"):  # the same key
+            assert lock.hold_count == 2
+    assert ear.heard() == [b"0"]
+    assert spot.locks() == []
+
+
+@pytest.mark.parametrize("name", ["n" * 10, "{n" * 5])
+def test_the_name_length_limit_leaves_room_for_the_unlock_latch_key(spot: Spot, name: str) -> None:
+    room = MAX_KEY - len("redisson_unlock_latch::") - 32 - (0 if "{" in name else 2)
+    prefix = "p" * (room - len(name))
+    with spot.lock(name, prefix=prefix):
+        assert spot.counts(prefix + name) == [1]
+    assert spot.locks() == []
+    with pytest.raises(ValueError, match="too long"):
+        spot.lock(name, prefix=prefix + "p")
+
+
+# ---- other data under the name ----
+
+
+DATA: dict[str, tuple[str, ...]] = {
+    "string": ("SET", "name", "data"),
+    "list": ("RPUSH", "name", "data"),
+    "zset": ("ZADD", "name", "1", "data"),
+    "hash": ("HSET", "name", "field", "data"),
+}
+
+
+@pytest.mark.parametrize("found", DATA)
+def test_data_under_the_name_is_left_alone(any_spot: Spot, found: str) -> None:
+    any_spot.ask(*DATA[found])
+    before = any_spot.ask("DUMP", "name")
+    lock = any_spot.lock(blocking_timeout=0.03, sleep=0.01)
+    assert lock.acquire(blocking=False) is False
+    assert lock.locked()
+    said = "somebody else holds it" if found == "hash" else f"its key holds a {found}"
+    with pytest.raises(LockTimeout, match=said):
+        with lock:
+            pytest.fail("this block must not run")
+    if found != "hash":
+        assert lock.force_unlock() is False
+    assert any_spot.ask("DUMP", "name") == before
+    assert any_spot.ask("PTTL", "name") == -1
+
+
+def test_waiting_for_a_key_that_holds_a_string_logs_a_warning(
+    spot: Spot, background: ThreadPoolExecutor, caplog: pytest.LogCaptureFixture
+) -> None:
+    spot.ask("SET", "name", "data")
+    lock = spot.lock(sleep=0.01)
+
+    def cycle() -> int:
+        with lock:
+            return lock.hold_count
+
+    with caplog.at_level(logging.WARNING, "redbolt"):
+        waiting = background.submit(cycle)
+        eventually(lambda: caplog.records)
+        spot.ask("DEL", "name")
+        assert waiting.result(5 * SLACK) == 1
+    (record,) = caplog.records
+    assert "waiting for lock 'name', but its key holds a string" in record.getMessage()
+
+
+def test_a_plain_lock_of_the_same_name_and_this_one_exclude_each_other(any_spot: Spot) -> None:
+    ours = any_spot.lock()
+    plain = redbolt.Lock(any_spot.node.url, "name", 10, engine=any_spot.engine_kind)
+    with plain:
+        assert plain.lease is not None
+        assert ours.acquire(blocking=False) is False
+        assert ours.locked()
+        assert ours.force_unlock() is False
+        assert any_spot.ask("GET", "name") == plain.lease.token
+    with ours, ours:
+        assert plain.acquire(blocking=False) is False
+        assert plain.locked()
+        assert any_spot.holders() == {owner_of(ours): b"2"}
+        with pytest.raises(LockTimeout, match="its key holds a hash"):
+            with redbolt.Lock(any_spot.node.url, "name", 10, 0.01, True, 0.02, engine=any_spot.engine_kind):
+                pytest.fail("this block must not run")
+    assert any_spot.locks() == []

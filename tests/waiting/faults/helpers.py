@@ -1,0 +1,84 @@
+"""Shared by the tests of waiting under faults."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.clients import SLACK, HasAddress
+from tests.support.link import Flow, Link, Mark
+from tests.support.proxy import FaultProxy
+from tests.support.waiting import (
+    LOCK_TYPES,
+    Deployment,
+    take_and_release,
+)
+
+E = 0.15 * SLACK
+SOON = 1.0 * SLACK
+"""Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
+
+only = pytest.mark.parametrize
+
+
+class Turnstile(FaultProxy):
+    """A proxy that holds back what clients send, from the next command of a certain kind on.
+
+    Attributes:
+        mute: whether it drops push messages of the server.
+    """
+
+    _from = b""
+    mute = False
+
+    def hold_from(self, word: bytes) -> None:
+        """Start to hold at the next command that contains ``word``; ``heal`` ends it."""
+        self._call(lambda: setattr(self, "_from", word))
+
+    @property
+    def holds(self) -> bool:
+        """Whether that command has arrived."""
+        return "up" in self._held
+
+    def _add(self, link: Link, flow: Flow, item: bytes | Mark, pause: float = 0.0) -> None:
+        if self.mute and flow.direction == "down" and isinstance(item, bytes) and item.startswith(b">"):
+            return
+        if self._from and flow.direction == "up" and isinstance(item, bytes) and self._from in item:
+            start = item.rindex(b"*", 0, item.index(self._from))
+            self._from = b""
+            if start:
+                super()._add(link, flow, item[:start])
+                self._pass_on(link, flow)
+            self._held.add("up")
+            item = item[start:]
+        super()._add(link, flow, item, pause)
+
+
+class Front:
+    """A `Turnstile` in front of each server of a place."""
+
+    def __init__(self, lock_type: str, engine_kind: str, servers: Sequence[HasAddress]) -> None:
+        self._stack = ExitStack()
+        self.doors = [
+            self._stack.enter_context(Turnstile(server)) for server in list(servers)[: LOCK_TYPES[lock_type]]
+        ]
+        self.deployment = self._stack.enter_context(
+            Deployment(lock_type, engine_kind, servers, [door.url for door in self.doors])
+        )
+
+    def __enter__(self) -> Front:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stack.close()
+
+    def warm_up(self) -> None:
+        """Open the connections for attempts."""
+        assert take_and_release(self.deployment.lock()).granted
+
+    def mute(self) -> None:
+        """Drop all notifications from here on."""
+        for door in self.doors:
+            door.mute = True

@@ -1,0 +1,278 @@
+"""Waiting when notifications come too early or not at all, and when keys disappear.
+
+A waiter acquires the lock when it is free, or a moment later, and never only at its deadline.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+
+import redbolt
+from redbolt.local import LocalNodes
+from tests.programs import expect, program
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.faults import T
+from tests.support.requests import InBackground, by_name
+from tests.support.resp import NIL, OK, push
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import handshake
+from tests.support.waiting import (
+    NAME,
+    Deployment,
+    take_and_release,
+)
+from tests.waiting.faults.helpers import SOON, E, Front, only
+
+
+@pytest.fixture
+def front(lock_type: str, engine_kind: str, nodes: LocalNodes) -> Iterator[Front]:
+    with Front(lock_type, engine_kind, list(nodes)) as made:
+        yield made
+
+
+# ---- a release between the refused attempt and the start of tracking ----
+
+
+@only("word", [b"HELLO", b"TRACKING", b"PTTL"])
+def test_a_release_before_it_listens(front: Front, word: bytes) -> None:  # ionelmc/python-redis-lock 71
+    deployment = front.deployment
+    front.warm_up()
+    deployment.take()
+    for door in front.doors:
+        door.hold_from(word)
+    waiting = InBackground(lambda: take_and_release(deployment.lock()))
+    eventually(lambda: any(door.holds for door in front.doors), what="it is about to listen")
+    deployment.free()
+    for door in front.doors:
+        door.heal()
+        door.hold_from(b"")
+    freed = time.monotonic()
+    outcome = waiting.result()
+    assert outcome.granted
+    assert outcome.at - freed < SOON
+
+
+@only("lock_type", ["ReentrantLock"], indirect=True)
+@only("word", [b"HELLO", b"SUBSCRIBE", b"PTTL"])
+def test_a_release_before_it_listens_to_a_channel(front: Front, word: bytes) -> None:
+    deployment, (door,) = front.deployment, front.doors
+    front.warm_up()
+    deployment.take()
+    door.hold_from(word)
+    waiting = InBackground(lambda: take_and_release(deployment.lock(waiting="channel")))
+    eventually(lambda: door.holds, what="it is about to listen")
+    deployment.free()
+    door.heal()
+    freed = time.monotonic()
+    assert waiting.result().at - freed < SOON
+
+
+def test_a_release_between_an_attempt_and_its_ttl_query_is_noticed(front: Front) -> None:
+    """Both commands are sent together, but a server may run others in between."""
+    deployment = front.deployment
+    deployment.take()
+    waiting = deployment.waiter()
+    time.sleep(0.1)  # until it has checked all nodes
+    for door in front.doors:
+        door.hold_from(b"PTTL")
+    deployment.take(token="somebody faster")
+    eventually(lambda: any(door.holds for door in front.doors))
+    deployment.free()
+    for door in front.doors:
+        door.heal()
+        door.hold_from(b"")
+    freed = time.monotonic()
+    assert waiting.result().at - freed < SOON
+
+
+def test_a_release_while_the_answer_is_on_its_way(front: Front) -> None:
+    deployment = front.deployment
+    front.warm_up()
+    deployment.take()
+    looks = deployment.looks()
+    for door in front.doors:
+        door.delay(down=0.02)
+    waiting = InBackground(lambda: take_and_release(deployment.lock(node_timeout=2)))
+    eventually(lambda: deployment.looks() > looks)
+    freed = deployment.free()
+    assert waiting.result().at - freed < SOON
+
+
+def test_a_refused_attempt_is_repeated_if_its_ttl_query_finds_no_key(engine_kind: str) -> None:
+    """The attempt is too early, but the TTL query sent with it finds no key."""
+    tries = iter([NIL, None])
+    looks = iter([b":20000\r\n", NIL + b":-2\r\n"])
+    answer = by_name(
+        SET=lambda argv: next(tries, OK),
+        PTTL=lambda argv: next(looks, b":9000\r\n"),
+        TYPE=b"+none\r\n",
+        DELIFEQ=b":1\r\n",
+    )
+    with ScriptedNode(answer=answer, background=handshake) as node:
+        lock = redbolt.Lock(node.url, NAME, 10, sleep=60, engine=engine_kind)
+        waiting = InBackground(lambda: take_and_release(lock))
+        eventually(lambda: node.received("PTTL"))
+        number = node.received("PTTL")[0].connection
+        node.peers[number].send(push("invalidate", [NAME]))
+        changed = time.monotonic()
+        outcome = waiting.result()
+        assert outcome.granted
+        assert outcome.at - changed < SOON
+
+
+# ---- lost notifications ----
+
+
+@pytest.mark.timing
+def test_a_message_that_gets_lost(front: Front) -> None:
+    """The waiter knows the TTL, and so when the key expires at the latest."""
+    deployment = front.deployment
+    deployment.take(ttl_ms=800)
+    waiting = deployment.waiter()
+    front.mute()
+    deployment.free()
+    outcome = waiting.result()
+    assert outcome.granted
+    assert outcome.took < 0.8 + 4 * T + E
+
+
+def test_a_message_that_gets_lost_about_a_key_without_an_end(
+    front: Front, clock: Callable[[float], None]
+) -> None:
+    """The key is checked every five seconds."""
+    deployment = front.deployment
+    deployment.take(ttl_ms=None)
+    waiting = deployment.waiter()
+    time.sleep(0.15)
+    front.mute()
+    for _ in range(3):
+        looks = deployment.looks()
+        clock(5.1)
+        eventually(lambda looks=looks: deployment.looks() > looks, what="it has looked")  # type: ignore[misc]
+        time.sleep(0.05)
+        assert waiting.is_alive()
+    deployment.free()
+    clock(5.1)
+    assert waiting.result(1).granted
+
+
+# ---- the end of a lease ----
+
+
+@pytest.fixture(scope="module")
+def lazy(server: str | None) -> Iterator[LocalNodes]:
+    """Servers that delete an expired key only when it is accessed, and so do not report its end."""
+    with LocalNodes(5, server=server, config=["--enable-debug-command", "yes"]) as made:
+        for node in made:
+            raw(node, "DEBUG", "SET-ACTIVE-EXPIRE", "0")
+        yield made
+
+
+@pytest.mark.timing
+def test_the_end_of_a_lease_needs_no_message(lock_type: str, engine_kind: str, lazy: LocalNodes) -> None:
+    for node in lazy:
+        raw(node, "FLUSHALL")
+    with Deployment(lock_type, engine_kind, list(lazy)) as deployment:
+        late = []
+        for _ in range(3):
+            deployment.take(ttl_ms=300)
+            ends = time.monotonic() + 0.3
+            outcome = deployment.waiter(deployment.lock()).result()
+            assert outcome.granted
+            late.append(outcome.at - ends)
+        assert -0.02 < min(late) < 0.06 * SLACK
+        assert max(late) < 0.3 * SLACK
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+@only("count", [1, 5], ids=["Lock", "RedLock"])
+def test_a_holder_that_is_killed(engine_kind: str, nodes: LocalNodes, count: int) -> None:
+    urls = [node.url for node in nodes][:count]
+    with Deployment("Lock" if count == 1 else "RedLock", engine_kind, list(nodes)) as deployment:
+        with program("waits", "hold", urls=urls, engine_kind=engine_kind, timeout=1.0 * SLACK) as process:
+            expect(process, "held")
+            waiting = deployment.waiter()
+            os.kill(process.pid, signal.SIGKILL)
+            left = max(raw(node, "PTTL", NAME) for node in deployment.servers) / 1000
+            ends = time.monotonic() + left
+        outcome = waiting.result()
+        assert outcome.granted
+        assert outcome.at - ends < E + T
+
+
+# ---- changes by an administrator ----
+
+
+ENDS: dict[str, list[str]] = {
+    "FLUSHALL": ["FLUSHALL"],
+    "FLUSHDB": ["FLUSHDB", "ASYNC"],
+    "DEL": ["DEL", NAME],
+    "UNLINK": ["UNLINK", NAME],
+    "PEXPIRE": ["PEXPIRE", NAME, "0"],
+    "RENAME": ["RENAME", NAME, "other"],
+}
+
+
+@only("how", ENDS)
+def test_the_key_is_removed_by_hand(deployment: Deployment, how: str) -> None:
+    deployment.take()
+    waiting = deployment.waiter()
+    started = time.monotonic()
+    deployment.stranger.ask(ENDS[how])
+    assert waiting.result().at - started < SOON
+
+
+def test_a_key_without_an_end_is_removed_by_hand(deployment: Deployment) -> None:
+    deployment.take(ttl_ms=None)
+    waiting = deployment.waiter()
+    time.sleep(0.1)
+    assert waiting.is_alive()
+    freed = deployment.free()
+    assert waiting.result().at - freed < SOON
+
+
+@pytest.mark.timing
+def test_a_waiter_follows_changes_of_the_ttl(deployment: Deployment) -> None:
+    """A key without a TTL gets one, loses it, and gets a shorter one."""
+    deployment.take(ttl_ms=None)
+    waiting = deployment.waiter()
+    deployment.renew(20_000)
+    time.sleep(0.05)
+    deployment.stranger.ask(["PERSIST", NAME])
+    time.sleep(0.05)
+    assert waiting.is_alive()
+    deployment.renew(300)
+    ends = time.monotonic() + 0.3
+    outcome = waiting.result()
+    assert outcome.granted
+    assert outcome.at - ends < 0.1 + E
+
+
+@only("lock_type", ["Lock", "RedLock"], indirect=True)
+def test_a_key_of_another_type(deployment: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    deployment.stranger.ask(["LPUSH", NAME, "item"])
+    waiting = deployment.waiter()
+    eventually(lambda: caplog.messages, 2)
+    assert "its key holds a list" in caplog.messages[0]
+    assert waiting.is_alive()
+    started = time.monotonic()
+    deployment.stranger.ask(["DEL", NAME])
+    assert waiting.result().at - started < SOON
+    assert len(caplog.messages) == 1
+
+
+@only("lock_type", ["ReentrantLock"], indirect=True)
+def test_a_plain_key_where_a_hash_should_be(deployment: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    deployment.stranger.ask(["SET", NAME, "x"])
+    waiting = deployment.waiter()
+    eventually(lambda: caplog.messages, 2)
+    assert "its key holds a string" in caplog.messages[0]
+    started = time.monotonic()
+    deployment.stranger.ask(["DEL", NAME])
+    assert waiting.result().at - started < SOON

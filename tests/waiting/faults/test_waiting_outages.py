@@ -1,0 +1,467 @@
+"""Waiting while connections and nodes fail."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+import redbolt
+from redbolt._base.clock import now_ns
+from redbolt._waiting.notifications import Notifications
+from redbolt._waiting.schedule import NEVER, Schedule
+from redbolt.local import LocalNode, LocalNodes
+from redbolt.retry import Retry
+from tests.support.clients import SLACK, HasAddress, eventually, raw
+from tests.support.faults import T
+from tests.support.requests import InBackground
+from tests.support.waiting import (
+    LIMITS,
+    NAME,
+    Deployment,
+    Limited,
+    Stranger,
+    calls,
+    take_and_release,
+)
+from tests.waiting.faults.helpers import SOON, E, Front, Turnstile, only
+
+# ---- connections and servers ----
+
+
+def watches(server: HasAddress) -> list[str]:
+    """The client IDs of the connections that track keys."""
+    lines = raw(server, "CLIENT", "LIST").decode().splitlines()
+    clients = [dict(part.partition("=")[::2] for part in line.split()) for line in lines]
+    return [client["id"] for client in clients if "t" in client["flags"]]
+
+
+def kill_watches(server: HasAddress) -> int:
+    """Kill these connections; returns how many there were."""
+    return sum(raw(server, "CLIENT", "KILL", "ID", number) for number in watches(server))
+
+
+def test_a_connection_that_is_killed(deployment: Deployment) -> None:
+    deployment.take()
+    waiting = deployment.waiter()
+    for _ in range(4):
+        looks = deployment.looks()
+        time.sleep(0.02)
+        assert sum(kill_watches(server) for server in deployment.servers) >= 1
+        eventually(lambda looks=looks: deployment.looks() > looks, what="it listens again")  # type: ignore[misc]
+    freed = deployment.free()
+    assert waiting.result().at - freed < SOON
+
+
+def test_a_connection_that_is_killed_just_after_the_release(deployment: Deployment) -> None:
+    for number in range(10):
+        deployment.take(token=f"token {number}")
+        waiting = deployment.waiter()
+        freed = time.monotonic()
+        for server in deployment.servers:
+            kills = [["CLIENT", "KILL", "ID", number] for number in watches(server)]
+            with Stranger([server]) as stranger:
+                stranger.ask(["MULTI"], ["DEL", NAME], *kills, ["EXEC"])
+        assert waiting.result().at - freed < SOON
+
+
+@pytest.mark.timing
+def test_connections_that_are_killed_all_the_time(deployment: Deployment) -> None:
+    """The waiter does not flood the servers with connects, and keeps its deadline."""
+    deployment.take()
+    started = time.monotonic()
+    waiting = deployment.waiter(blocking_timeout=0.7)
+    before = [
+        int(raw(server, "INFO", "stats")["total_connections_received"]) for server in deployment.servers
+    ]
+    count = 0
+    while waiting.is_alive():
+        for server in deployment.servers:
+            kill_watches(server)
+            count += 2  # the connections of this loop
+    try:
+        outcome = waiting.result()
+        assert not outcome.granted
+    except redbolt.NodesUnavailable:  # the last attempt failed
+        pass
+    assert time.monotonic() - started < 0.7 + T + 2 * E
+    after = [int(raw(server, "INFO", "stats")["total_connections_received"]) for server in deployment.servers]
+    for old, new in zip(before, after, strict=True):
+        killed = count / len(deployment.servers)
+        assert new - old < 2.5 * killed + 400 * SLACK
+
+
+def test_a_server_that_is_restarted(deployment: Deployment, nodes: LocalNodes) -> None:
+    """It is empty after that, and the waiter finds that out by itself."""
+    deployment.take()
+    waiting = deployment.waiter(
+        deployment.lock(sleep=0.1)
+    )  # the longest pause between attempts while it cannot listen
+    for node in list(nodes)[: len(deployment.servers)]:
+        node.kill()
+        node.start(empty=True)
+    started = time.monotonic()
+    outcome = waiting.result()
+    assert outcome.granted
+    assert outcome.at - started < 2 * SOON
+
+
+@only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
+def test_a_server_that_is_stopped_for_a_while(deployment: Deployment, nodes: LocalNodes) -> None:
+    deployment.take(ttl_ms=60_000)
+    waiting = deployment.waiter()
+    nodes[0].pause()
+    time.sleep(0.3)
+    assert waiting.is_alive()
+    nodes[0].resume()
+    time.sleep(0.1)
+    assert waiting.is_alive()
+    freed = deployment.free()
+    assert waiting.result().at - freed < 2 * SOON
+
+
+@pytest.mark.timing
+@only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
+def test_an_unreachable_server_does_not_extend_the_blocking_timeout(
+    deployment: Deployment, nodes: LocalNodes
+) -> None:
+    for how in ("pause", "kill"):
+        deployment.take(ttl_ms=60_000)
+        waiting = deployment.waiter(deployment.lock(node_timeout=T), blocking_timeout=0.4)
+        getattr(nodes[0], how)()
+        try:
+            outcome = waiting.result()
+            took = outcome.took
+            assert not outcome.granted
+        except redbolt.NodesUnavailable:
+            took = 0.4
+        assert took < 0.4 + T + E
+        if how == "pause":
+            nodes[0].resume()
+
+
+# ---- many nodes ----
+
+
+@pytest.fixture
+def five(engine_kind: str, nodes: LocalNodes) -> Iterator[Deployment]:
+    with Deployment("RedLock", engine_kind, list(nodes)) as made:
+        yield made
+
+
+def others(deployment: Deployment) -> Stranger:
+    """Another client, on all nodes but the one that is asked first."""
+    return Stranger(deployment.in_order()[1:])
+
+
+def first_of(deployment: Deployment) -> LocalNode:
+    first = deployment.in_order()[0]
+    assert isinstance(first, LocalNode)
+    return first
+
+
+@pytest.mark.timing
+@only("how", ["pause", "kill"])
+def test_a_release_is_noticed_after_the_first_node_fails(five: Deployment, how: str) -> None:
+    five.take()
+    waiting = five.waiter()
+    getattr(first_of(five), how)()
+    with others(five) as stranger:
+        stranger.ask(["DEL", NAME])
+        freed = time.monotonic()
+        outcome = waiting.result()
+    assert outcome.granted
+    assert outcome.at - freed < 5 * T + E
+    if how == "pause":
+        first_of(five).resume()
+
+
+@pytest.mark.timing
+@only("how", ["pause", "kill"])
+def test_a_release_is_noticed_if_the_first_node_is_down_from_the_start(five: Deployment, how: str) -> None:
+    with others(five) as stranger:
+        stranger.ask(["SET", NAME, "x", "PX", 20_000])
+        getattr(first_of(five), how)()
+        waiting = InBackground(lambda: take_and_release(five.lock()))
+        eventually(lambda: sum(calls(node, "PTTL") for node in five.in_order()[1:]) >= 2)
+        time.sleep(0.2)
+        assert waiting.is_alive()
+        stranger.ask(["DEL", NAME])
+        freed = time.monotonic()
+        assert waiting.result().at - freed < 5 * T + E
+    if how == "pause":
+        first_of(five).resume()
+
+
+def test_the_two_first_nodes_are_killed(five: Deployment) -> None:
+    five.take()
+    waiting = five.waiter()
+    first, second, *rest = five.in_order()
+    for node in (first, second):
+        node.kill()  # type: ignore[attr-defined]
+    with Stranger(rest) as stranger:
+        stranger.ask(["DEL", NAME])
+        freed = time.monotonic()
+        assert waiting.result().at - freed < SOON
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+def test_the_two_first_nodes_are_stopped(five: Deployment) -> None:
+    """No node reports the release, so the lock is acquired when the lease ends at the latest."""
+    five.take(ttl_ms=1200)
+    ends = time.monotonic() + 1.2
+    waiting = five.waiter(five.lock(node_timeout=T))
+    first, second, *rest = five.in_order()
+    for node in (first, second):
+        node.pause()  # type: ignore[attr-defined]
+    with Stranger(rest) as stranger:
+        stranger.ask(["DEL", NAME])
+        assert waiting.result().at - ends < 5 * T + E
+    for node in (first, second):
+        node.resume()  # type: ignore[attr-defined]
+
+
+class Behind:
+    """Two nodes behind a first one that does not support tracking."""
+
+    def __init__(self, engine_kind: str, valkeys: LocalNodes) -> None:
+        self._stack = ExitStack()
+        self.deaf = self._stack.enter_context(Limited(LIMITS["no CLIENT"][0]))
+        servers = list(valkeys)[:2]
+        self.doors = [self._stack.enter_context(Turnstile(server)) for server in servers]
+        urls = [self.deaf.node.url] + [door.url.replace("127.0.0.1", "localhost") for door in self.doors]
+        self.deployment = self._stack.enter_context(Deployment("RedLock", engine_kind, servers, urls))
+
+    def __enter__(self) -> Behind:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stack.close()
+
+    def free(self) -> None:
+        self.deaf.taken = False
+        self.deployment.free()
+
+
+@only("word", [b"HELLO", b"TRACKING", b"PTTL"])
+def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
+    engine_kind: str, valkeys: LocalNodes, word: bytes
+) -> None:
+    with Behind(engine_kind, valkeys) as behind:
+        deployment = behind.deployment
+        deployment.take()
+        assert not deployment.lock(node_timeout=2 * SLACK).acquire(blocking=False)  # opens the connections
+        for door in behind.doors:
+            door.hold_from(word)
+        waiting = InBackground(lambda: take_and_release(deployment.lock()))
+        eventually(lambda: all(door.holds for door in behind.doors), what="it is about to listen")
+        behind.free()
+        for door in behind.doors:
+            door.heal()
+        freed = time.monotonic()
+        assert waiting.result().at - freed < SOON
+
+
+@pytest.mark.timing
+def test_a_lost_notification_costs_at_most_the_ttl_if_one_node_lacks_tracking(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
+    with Behind(engine_kind, valkeys) as behind:
+        behind.deployment.take(ttl_ms=800)
+        waiting = behind.deployment.waiter()
+        for door in behind.doors:
+            door.mute = True
+        behind.free()
+        outcome = waiting.result()
+        assert outcome.granted
+        assert outcome.took < 0.8 + 4 * T + E
+
+
+@pytest.mark.timing
+def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
+    engine_kind: str, nodes: LocalNodes
+) -> None:
+    """The next node has already reported that the key is free there."""
+    with Front("RedLock", engine_kind, list(nodes)) as front:
+        deployment = front.deployment
+        front.warm_up()
+        deployment.take()
+        first = min(front.doors, key=lambda door: redbolt.Node.from_url(door.url).address)
+        for door in front.doors:
+            door.hold_from(b"HELLO")
+        waiting = InBackground(lambda: take_and_release(deployment.lock()))
+        eventually(lambda: sum(door.holds for door in front.doors) == 2, what="it is about to listen")
+        deployment.free()
+        for door in front.doors:
+            if door is not first:
+                door.heal()
+        freed = time.monotonic()
+        assert waiting.result().at - freed < 8 * T + E
+        first.heal()
+
+
+def test_a_node_with_a_stale_token_is_skipped_until_the_token_expires(five: Deployment) -> None:
+    """All nodes are checked after a while. Then the first one is skipped until that token has expired."""
+    first, keeper = first_of(five), five.lock()
+    queue = keeper._queue
+    with others(five) as stranger:
+        stranger.ask(["SET", NAME, "x", "PX", 20_000])
+        with Stranger([first]) as other:
+            other.ask(["SET", NAME, "of nobody", "PX", 30_000])
+        waiting = five.waiter()
+        stranger.ask(["DEL", NAME])
+        freed = time.monotonic()
+        assert waiting.result().at - freed < SOON
+        for number in range(3):
+            eventually(lambda: stranger.ask(["EXISTS", NAME]) == [b":0\r\n"] * 4)
+            stranger.ask(["SET", NAME, f"token {number}", "PX", 20_000])
+            queue.raced_ns = now_ns()  # as if other processes competed: otherwise all nodes are asked at once
+            waiting = five.waiter()
+            time.sleep(0.15)
+            stranger.ask(["DEL", NAME])
+            freed = time.monotonic()
+            assert waiting.result().at - freed < SOON
+            assert set(queue.stuck_until_ns) == {queue.order[0]}
+        assert raw(first, "GET", NAME) == b"of nobody"
+
+
+def test_all_nodes_are_checked_again_if_the_release_was_incomplete(five: Deployment) -> None:
+    """If a check of all nodes comes too early, another one follows."""
+    first, second, *rest = five.in_order()
+    with others(five) as stranger, Stranger([first]) as other, Stranger([second]) as early:
+        stranger.ask(["SET", NAME, "x", "PX", 20_000])
+        other.ask(["SET", NAME, "of nobody", "PX", 30_000])
+        waiting = five.waiter()
+        before = calls(rest[-1], "PTTL")
+        early.ask(["DEL", NAME])
+        eventually(lambda: calls(rest[-1], "PTTL") > before, what="it looks at all nodes")
+        stranger.ask(["DEL", NAME])
+        freed = time.monotonic()
+        assert waiting.result().at - freed < SOON
+
+
+def test_all_nodes_are_checked_again_if_a_holder_in_the_process_loses_the_key(five: Deployment) -> None:
+    """The two nodes that report changes lose the key before the others."""
+    first, second, *rest = five.in_order()
+    holder = five.lock()
+    assert holder.acquire()
+    waiting = five.waiter()
+    for node in first, second:
+        before = calls(rest[-1], "PTTL")
+        raw(node, "DEL", NAME)
+        eventually(lambda before=before: calls(rest[-1], "PTTL") > before, what="it looks at all nodes")  # type: ignore[misc]
+    for node in rest:
+        raw(node, "DEL", NAME)
+    freed = time.monotonic()
+    assert waiting.result().at - freed < SOON
+    with pytest.raises(redbolt.LockLost):
+        holder.release()
+
+
+def test_all_nodes_are_checked_again_if_a_check_gets_no_reply(five: Deployment) -> None:
+    """If a check of all nodes gets no reply, another one follows."""
+    first, second, *rest = five.in_order()
+    with others(five) as stranger, Stranger([first]) as other, Stranger([second]) as early:
+        stranger.ask(["SET", NAME, "x", "PX", 20_000])
+        other.ask(["SET", NAME, "of nobody", "PX", 30_000])
+        waiting = five.waiter()
+        for node in rest:
+            node.pause()  # type: ignore[attr-defined]
+        early.ask(["DEL", NAME])
+        time.sleep(0.1 + 2 * T)  # it has checked the nodes, and got no reply
+        for node in rest:
+            node.resume()  # type: ignore[attr-defined]
+        stranger.ask(["DEL", NAME])
+        freed = time.monotonic()
+        assert waiting.result().at - freed < SOON
+
+
+def test_a_stale_token_on_one_node_does_not_delay_the_first_attempt(five: Deployment) -> None:
+    """All other nodes are free, so they grant the first attempt."""
+    with Stranger([first_of(five)]) as other:
+        other.ask(["SET", NAME, "of nobody", "PX", 30_000])
+        outcome = InBackground(lambda: take_and_release(five.lock())).result()
+        assert outcome.granted
+        assert outcome.took < SOON
+
+
+@pytest.mark.slow
+def test_two_nodes_are_empty(five: Deployment) -> None:
+    """The holder has three of five nodes. The waiter is refused, and does not flood the nodes."""
+    for free in (five.in_order()[:2], five.in_order()[3:]):
+        held = [node for node in five.servers if node not in free]
+        with Stranger(held) as holder:
+            holder.ask(["SET", NAME, "x", "PX", 20_000])
+            waiting = InBackground(lambda: take_and_release(five.lock()))
+            time.sleep(1)
+            assert waiting.is_alive()
+            before = [calls(node, "SET", "PTTL", "EVALSHA", "EVAL") for node in five.servers]
+            time.sleep(0.5)
+            after = [calls(node, "SET", "PTTL", "EVALSHA", "EVAL") for node in five.servers]
+            assert max(new - old for old, new in zip(before, after, strict=True)) <= 20
+            assert waiting.is_alive()
+            for node in free:  # attempts are undone at once
+                eventually(lambda node=node: raw(node, "EXISTS", NAME) == 0)  # type: ignore[misc]
+            holder.ask(["DEL", NAME])
+            freed = time.monotonic()
+            outcome = waiting.result()
+            assert outcome.granted
+            assert outcome.at - freed < 2 * SOON
+            eventually(lambda: sum(raw(node, "EXISTS", NAME) for node in five.servers) == 0)
+
+
+def test_too_few_nodes_are_left_to_listen_to(five: Deployment) -> None:
+    """Three of five nodes are paused and resumed, and then the waiter acquires the lock."""
+    five.take()
+    waiting = five.waiter()
+    gone = five.in_order()[:3]
+    for node in gone:
+        node.pause()  # type: ignore[attr-defined]
+    time.sleep(0.3)
+    assert waiting.is_alive()
+    for node in gone:
+        node.resume()  # type: ignore[attr-defined]
+    freed = five.free()
+    assert waiting.result().at - freed < 2 * SOON
+
+
+def test_a_waiter_survives_a_short_loss_of_all_connections(
+    five: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a refusal all connections may end, and for a few milliseconds there is none to any node."""
+    away_until = [0.0]
+
+    class Away:
+        def __init__(self, engine: Any) -> None:
+            self._engine = engine
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self._engine, name)
+
+        def unavailable(self) -> int:
+            if not away_until[0]:
+                away_until[0] = time.monotonic() + 0.05
+            return 0b11111 if time.monotonic() < away_until[0] else self._engine.unavailable()
+
+    begin = Notifications.__init__
+    monkeypatch.setattr(
+        Notifications, "__init__", lambda self, engine, *rest: begin(self, Away(engine), *rest)
+    )
+    five.take(300)
+    started = time.monotonic()
+    assert take_and_release(five.lock(), blocking_timeout=20 * SLACK).granted
+    assert time.monotonic() - started < 0.3 + SOON
+
+
+def test_who_has_no_time_to_try_again_listens() -> None:
+    """After a fault, changes are ignored, since the next attempt has a set time. Without one, they count."""
+    schedule = Schedule(Retry())
+    schedule.after_fault(0)
+    assert not schedule.reacts
+    schedule.wait_for_change(0, listens=True)
+    assert schedule.retry_at_ns == NEVER
+    assert schedule.reacts

@@ -1,0 +1,19 @@
+"""Shared by the tests of hand-offs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.support.clients import SLACK
+from tests.support.waiters import AnyLock, token_on
+from tests.support.waiting import Deployment
+
+LONG = 5.0 * SLACK
+
+
+def tokens(deployment: Deployment) -> list[bytes | None]:
+    return [token_on(server) for server in deployment.servers]
+
+
+def renewed(deployment: Deployment, timeout: float = 10, **options: Any) -> AnyLock:
+    return deployment.lock(timeout=timeout, renew=True, **options)

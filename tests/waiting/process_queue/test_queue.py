@@ -1,0 +1,446 @@
+"""The waiters of one process form a queue: first come, first served. Only the first asks the servers."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from statistics import median
+from typing import Any
+
+import pytest
+
+import redbolt
+from redbolt import LockNotOwned, Retry
+from redbolt._base.clock import now_ns
+from redbolt._waiting import turn as acquire
+from redbolt.lease import Lease
+from redbolt.local import LocalNode, LocalNodes
+from tests.programs import expect, finish, program, tell
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.monitor import Monitor
+from tests.support.requests import InBackground
+from tests.support.waiters import AnyLock, Holder, Stay, Waiters, count_writes, nothing_left, token_on
+from tests.support.waiting import NAME, Deployment, calls, settled
+
+E = 0.15 * SLACK
+
+
+@pytest.fixture
+def line(deployment: Deployment) -> Iterator[Waiters]:
+    """Waiters for that lock. At the end the queue must be empty, and no key may be left."""
+    made = Waiters(deployment.lock)
+    yield made
+    made.end()
+    nothing_left(deployment.servers)
+
+
+# ---- the order ----
+
+
+def test_first_come_first_served(deployment: Deployment, line: Waiters) -> None:
+    """At most ``max_handoffs`` waiters in a row are handed the lock; the next one asks the servers."""
+    deployment.take()
+    line.join_all(range(30))
+    assert line.size == 30
+    deployment.free()
+    assert line.end() == [True] * 30
+    assert line.served == list(range(30))
+
+
+@pytest.mark.parametrize("options", [{"max_handoffs": 0}, {"max_handoffs": 3}])
+def test_first_come_first_served_by_way_of_the_servers(deployment: Deployment, options: Any) -> None:
+    line = Waiters(lambda: deployment.lock(**options))
+    with deployment.lock(**options):
+        line.join_all(range(12))
+    assert line.end() == [True] * 12
+    assert line.served == list(range(12))
+    nothing_left(deployment.servers)
+
+
+def test_who_has_just_released_does_not_overtake(deployment: Deployment) -> None:
+    """The key is free at that moment, and the waiter has not woken up yet."""
+    lock = deployment.lock(max_handoffs=0)
+    for number in range(10):
+        line = Waiters(lambda: deployment.lock(max_handoffs=0))
+        lock.acquire()
+        line.join(number)
+        lock.release()
+        lock.acquire()
+        assert line.served == [number]
+        lock.release()
+        line.end()
+    nothing_left(deployment.servers)
+
+
+def test_who_comes_while_others_wait_stands_behind_them(deployment: Deployment, line: Waiters) -> None:
+    """This includes a holder that has just released the lock and acquires it again."""
+    holder = deployment.lock()
+    holder.acquire()
+    line.join_all(range(3))
+    holder.release()
+    holder.acquire()
+    line.served.append(99)
+    holder.release()
+    line.end()
+    assert sorted(line.served) == [0, 1, 2, 99]
+    assert line.served.index(99) > 0
+    assert [number for number in line.served if number != 99] == [0, 1, 2]
+
+
+def test_only_the_first_talks_to_the_servers(
+    deployment: Deployment, line: Waiters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(acquire, "PATIENCE_NS", 10**10)  # so that a slow machine causes no requests
+    deployment.take()
+    first = deployment.in_order()[0]
+    looks = calls(first, "PTTL") + 1  # one is part of joining the queue on the server
+    line.join(0)
+    eventually(lambda: calls(first, "PTTL") > looks, what="it has asked for the life of the key")
+    with Monitor(first) as monitor:
+        line.join_all(range(1, 20))
+        assert threading.Event().wait(0.05) is False  # enough time for them to send something
+        assert [argv for argv in monitor.seen() if NAME in argv] == []
+        deployment.free()
+        line.end()
+        # One waiter acquires the lock from the servers. They are freed one after the other, so it may need
+        # several attempts. The others are handed the lock, at most 16 in a row.
+        told = count_writes(monitor.seen())
+        takes = told.count("acquire")
+        assert takes <= (7 if deployment.lock_type == "RedLock" else 3)
+
+
+def test_different_names_have_different_lines(deployment: Deployment, line: Waiters) -> None:
+    deployment.take()
+    line.join(0)
+    other = deployment.lock("other")
+    assert other.acquire(blocking=False)
+    assert other._queue is not line.queue
+    other.release()
+    deployment.free()
+
+
+def test_plain_and_reentrant_locks_have_separate_queues(engine_kind: str, valkey: LocalNode) -> None:
+    """The key has the same name but another type, so neither lock can be handed off to the other."""
+    plain, reentrant = (
+        lock_type(valkey.url, NAME, engine=engine_kind) for lock_type in (redbolt.Lock, redbolt.ReentrantLock)
+    )
+    assert plain._queue is not reentrant._queue
+    assert plain._queue is redbolt.Lock(valkey.url, NAME, 1, engine=engine_kind)._queue
+    assert reentrant._queue is redbolt.ReentrantLock(valkey.url, NAME, 1, engine=engine_kind)._queue
+
+
+# ---- waiters that leave ----
+
+
+@pytest.mark.parametrize("position", [0, 1, 2, 4])
+def test_a_waiter_that_times_out_leaves_the_queue(
+    deployment: Deployment, line: Waiters, position: int
+) -> None:
+    """As the first; as the second, which is the stall checker; in the middle; at the end."""
+    deployment.take()
+    patience = 0.1 * SLACK
+    for number in range(5):
+        if number == position:
+            impatient = line.join(number, blocking_timeout=patience)
+        else:
+            line.join(number)
+    started = now_ns()
+    assert impatient.result() is False
+    assert now_ns() - started < (patience + 1 + E) * 1e9
+    assert line.size == 4
+    line.listens()
+    deployment.free()
+    line.end()
+    assert line.served == [number for number in range(5) if number != position]
+
+
+def test_all_leave(deployment: Deployment, line: Waiters) -> None:
+    deployment.take()
+    line.join_all(range(5), blocking_timeout=0.1 * SLACK)
+    assert line.end() == [False] * 5
+    deployment.free()
+
+
+def test_timeouts_during_hand_offs_do_not_affect_other_waiters(deployment: Deployment, line: Waiters) -> None:
+    """Every third waiter has a short timeout. All others acquire the lock, and none does so twice."""
+    deployment.take()
+    for number in range(24):
+        line.join(number, blocking_timeout=0.003 * (1 + number) if number % 3 == 0 else None)
+    deployment.free()
+    results = line.end()
+    assert line.served == [number for number in range(24) if results[number]]
+    assert all(results[number] for number in range(24) if number % 3)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("sentinel_leaves", [False, True])
+def test_an_unaware_first_one_is_woken_when_nothing_moves(
+    deployment: Deployment, line: Waiters, sentinel_leaves: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The lock was handed to a waiter that never releases it, and the next one does not know it is first."""
+    patience = 0.3 * SLACK
+    for module in ("turn", "queue"):
+        monkeypatch.setattr(f"redbolt._waiting.{module}.PATIENCE_NS", int(patience * 1e9))
+    holder, stay = Holder(deployment.lock()), Stay()
+    line.join(0, inside=stay)
+    line.join(1, deployment.lock(timeout=0.5 * SLACK), keep=True)
+    line.join(2)
+    holder.let_go().result()
+    stay.inside()
+    line.join(3, blocking_timeout=0.15 * SLACK if sentinel_leaves else None)
+    eventually(lambda: line.queue.stall_checker is not None, what="somebody watches")
+    line.join(4)
+    stay.leave()
+    eventually(lambda: line.served == [0, 1])
+    assert line.queue.known_first is not line.queue.waiters[0]
+    results = line.end()
+    assert results == [True, True, True, not sentinel_leaves, True]
+    assert line.served == [number for number in range(5) if results[number]]
+
+
+def test_the_lease_of_a_holder_ends_while_others_wait(deployment: Deployment, line: Waiters) -> None:
+    """Several holders in a row never release the lock."""
+    deployment.take(round(100 * SLACK))
+    for number in range(3):
+        line.join(number, deployment.lock(timeout=0.1 * SLACK), keep=True)
+    line.join(3)
+    assert line.end() == [True] * 4
+    assert line.served == [0, 1, 2, 3]
+
+
+def test_a_moved_clock_wakes_those_whose_time_is_over(deployment: Deployment, line: Waiters, clock) -> None:
+    """Nothing else wakes them."""
+    deployment.take(200_000)
+    for number, patience in enumerate([500.0, 100.0, 100.0, 500.0]):
+        line.join(number, blocking_timeout=patience)
+    line.listens()
+    clock(101)
+    assert [thread.result(5) for thread in line.threads[1:3]] == [False] * 2
+    assert line.size == 2
+    deployment.free()
+    assert line.end() == [True, False, False, True]
+    nothing_left(deployment.servers)  # before the clock is reset
+
+
+def test_a_moved_clock_ends_the_time_of_all(deployment: Deployment, line: Waiters, clock) -> None:
+    """This includes waiters that become first only then, and have not asked the servers themselves."""
+    deployment.take(20_000_000)
+    for _ in range(5):
+        line.join_all(range(6), blocking_timeout=100.0)
+        line.listens()
+        clock(101)
+        assert line.end() == [False] * 6
+    deployment.free()
+
+
+# ---- waiters with special arguments ----
+
+
+def tries(deployment: Deployment) -> int:
+    """How many attempts have reached the servers, once none is in progress."""
+    # Servers that reply after the request is decided also get an undo, which is a script.
+    names = ("evalsha", "eval") if deployment.lock_type == "ReentrantLock" else ("set",)
+    return settled(lambda: sum(calls(server, *names) for server in deployment.servers))
+
+
+def test_a_queued_waiter_counts_each_pause_as_an_attempt(deployment: Deployment, line: Waiters) -> None:
+    deployment.take()
+    line.join(0)
+    counting = line.join(1, deployment.lock(retry=Retry(3, 0.05)))
+    last = line.join(2)
+    line.listens()
+    before = tries(deployment)
+    assert counting.result() is False
+    assert tries(deployment) == before
+    deployment.free()
+    assert last.result()
+    assert line.served == [0, 2]
+
+
+def test_one_with_a_number_of_tries_is_handed_the_lock(deployment: Deployment, line: Waiters) -> None:
+    with deployment.lock():
+        line.join(0, deployment.lock(retry=Retry(1000, 0.05)))
+        line.join(1, deployment.lock(retry=Retry(1000, 0.05)))
+    assert line.end() == [True, True]
+    assert line.served == [0, 1]
+
+
+def test_one_with_a_number_of_tries_at_the_head(deployment: Deployment, line: Waiters) -> None:
+    """It uses up its attempts, and then the next waiter is the first."""
+    deployment.take()
+    counting = line.join(0, deployment.lock(retry=Retry(3, 0.02)))
+    line.join(1)
+    assert counting.result() is False
+    line.listens()
+    deployment.free()
+    line.end()
+    assert line.served == [1]
+
+
+def test_a_token_of_the_callers_own_is_not_handed_on(deployment: Deployment, line: Waiters) -> None:
+    """The lock is released to the servers instead, and the waiter acquires it there with its own token."""
+    holder = deployment.lock()
+    holder.acquire()
+    seen: list[bytes | None] = []
+    line.join(0, inside=lambda lock: seen.append(token_on(deployment.servers[0])), token="my own: 1")
+    line.join(1)
+    line.join(2, token="my own: 2")
+    with Monitor(deployment.servers[0]) as monitor:
+        holder.release()
+        line.end()
+        told = count_writes(monitor.seen())
+    assert line.served == [0, 1, 2]
+    assert seen == [b"my own: 1"]
+    assert told.count("hand off") == 1  # from waiter 0 to waiter 1
+    assert told.count("release") >= 3
+
+
+@pytest.mark.parametrize("arguments", [{"blocking": False}, {"blocking_timeout": 0}])
+def test_a_nonblocking_acquire_does_not_join_the_queue(
+    deployment: Deployment, line: Waiters, arguments: Any
+) -> None:
+    deployment.take()
+    line.join_all(range(3))
+    line.listens()
+    before = tries(deployment)
+    assert deployment.lock().acquire(**arguments) is False
+    assert tries(deployment) == before + len(deployment.servers)
+    assert line.size == 3
+    deployment.free()
+    line.end()
+    assert line.served == [0, 1, 2]
+
+
+def test_leases_of_different_lengths(deployment: Deployment, line: Waiters) -> None:
+    """Each waiter is handed a lease of the length that it asked for."""
+    told: list[tuple[float, int]] = []
+
+    def look(lock: AnyLock) -> None:
+        told.append((lock.left(), min(raw(server, "PTTL", NAME) for server in deployment.servers)))
+
+    lengths = [3, 20, 7, 60]
+    with deployment.lock(timeout=30):
+        for number, length in enumerate(lengths):
+            line.join(number, deployment.lock(timeout=length), inside=look)
+    line.end()
+    for length, (left, pttl) in zip(lengths, told, strict=True):
+        assert length - 1 - E < left < length * 0.99
+        assert (length - 1 - E) * 1000 < pttl <= length * 1000
+
+
+@pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
+def test_one_object_for_all_threads(engine_kind: str, valkeys: LocalNodes, lock_type: str) -> None:
+    """With ``thread_local=False`` the object has one lease: that of the current holder."""
+    with Deployment(lock_type, engine_kind, list(valkeys)) as deployment:
+        lock = deployment.lock(thread_local=False)
+        line = Waiters(lambda: lock)
+        lock.acquire()
+        first = lock.lease
+        seen: list[Lease | None] = []
+        line.join_all(range(5), inside=lambda lock: seen.append(lock.lease))
+        lock.release()
+        assert line.end() == [True] * 5
+        assert line.served == [0, 1, 2, 3, 4]
+        assert len({lease.token for lease in [first, *seen] if lease is not None}) == 6
+        assert lock.lease is None
+        with pytest.raises(LockNotOwned):
+            lock.release()
+        nothing_left(deployment.servers)
+
+
+def test_one_object_of_which_each_thread_has_a_lease_of_its_own(deployment: Deployment) -> None:
+    lock = deployment.lock()
+    line = Waiters(lambda: lock)
+    lock.acquire()
+    line.join_all(range(5))
+    lock.release()
+    assert line.end() == [True] * 5
+    assert line.served == [0, 1, 2, 3, 4]
+    nothing_left(deployment.servers)
+
+
+def test_without_a_local_queue_nothing_is_handed_off(deployment: Deployment) -> None:
+    """With ``local_queue=False`` nothing is handed off, and each waiter asks the servers itself."""
+    deployment.take()
+    locks = [deployment.lock(local_queue=False) for _ in range(4)]
+    assert len({id(lock._queue) for lock in locks}) == 4
+    granted: list[int] = []
+
+    def use(number: int) -> None:
+        with locks[number]:
+            granted.append(number)
+
+    with Monitor(deployment.in_order()[0]) as monitor:
+        threads = [InBackground(lambda number=number: use(number)) for number in range(4)]  # type: ignore[misc]
+        eventually(lambda: deployment.looks() >= 4, what="they listen")
+        deployment.free()
+        for thread in threads:
+            thread.result()
+        told = count_writes(monitor.seen())
+    assert sorted(granted) == [0, 1, 2, 3]
+    assert "hand off" not in told
+    nothing_left(deployment.servers)
+
+
+# ---- updates ----
+
+
+@pytest.mark.parametrize("renewed", [False, True])
+def test_no_update_is_lost_and_everybody_is_served(deployment: Deployment, renewed: bool) -> None:
+    """Fifty threads acquire the lock six times each, with fewer than 150 others between two turns of one."""
+    threads, rounds = 50, 6
+    counter = 0
+    inside: list[int] = []
+    order: list[int] = []
+    broken: list[str] = []
+
+    def work(number: int) -> None:
+        nonlocal counter
+        lock = deployment.lock(timeout=30, renew=renewed, node_timeout=5 * SLACK)
+        for _ in range(rounds):
+            with lock:
+                inside.append(number)
+                value = counter
+                if inside != [number] or not lock.held:
+                    broken.append(f"{inside}, held: {lock.held}")
+                counter = value + 1
+                order.append(number)
+                inside.remove(number)
+
+    workers = [InBackground(lambda number=number: work(number)) for number in range(threads)]  # type: ignore[misc]
+    for worker in workers:
+        worker.result(60)
+    assert not broken
+    assert counter == threads * rounds
+    assert Counter(order) == dict.fromkeys(range(threads), rounds)
+    last: dict[int, int] = {}
+    gaps = []
+    for at, number in enumerate(order):
+        if number in last:
+            gaps.append(at - last[number])
+        last[number] = at
+    assert max(gaps) <= 3 * threads
+    assert max(gaps) <= 4 * median(gaps)
+    assert deployment.lock()._queue.lease is None
+    nothing_left(deployment.servers)
+
+
+# ---- forks ----
+
+
+def test_a_forked_child_starts_with_an_empty_queue(deployment: Deployment) -> None:
+    with program(
+        "lines",
+        "in_a_child",
+        lock_type=deployment.lock_type,
+        urls=deployment.urls,
+        engine_kind=deployment.engine_kind,
+    ) as process:
+        deployment.take()
+        expect(process, "in line")
+        tell(process)
+        expect(process, "forked")
+        deployment.free()
+        finish(process)
+    nothing_left(deployment.servers)

@@ -1,0 +1,402 @@
+"""A process's queue of waiters on its own, step by step."""
+
+from __future__ import annotations
+
+import random
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import redbolt
+from redbolt._base.clock import now_ns
+from redbolt._engine.drivers import LockSpec
+from redbolt._redis.commands import RELEASE
+from redbolt._waiting.queue import Queue, Waiter
+from redbolt.lease import Lease
+from redbolt.local import LocalNode
+from tests.support.requests import InBackground
+from tests.support.waiting import NAME
+
+
+class Stub(SimpleNamespace):
+    """A namespace that supports weak references."""
+
+
+class Steps:
+    """A queue without servers. It records the tokens that are undone."""
+
+    def __init__(self, valkey: LocalNode, engine_kind: str) -> None:
+        self.taken_back: list[bytes] = []
+        node = redbolt.Node.from_url(valkey.url)
+        gate = redbolt.Lock(valkey.url, NAME, engine=engine_kind)._engine.wake_event
+        self.engine: Any = Stub(nodes=(node,), wake_event=gate, undo=self._undo)
+        self.queue = Queue(self.engine)
+        self.target = LockSpec(b"name", 10_000, 1, 0, 1_000_000_000)
+
+    def _undo(self, key: bytes, token: bytes, maybe_written: int, command: object, extra: object) -> None:
+        assert command is RELEASE
+        self.taken_back.append(token)
+
+    def waiter(self, **options: Any) -> Waiter:
+        waiter = Waiter(self.target, self.engine, 1, **options)
+        self.queue.join(waiter)
+        return waiter
+
+    def reserve(self) -> Waiter | None:
+        return self.queue.reserve([])
+
+    def lease(self, token: bytes = b"token") -> Lease:
+        now = now_ns()
+        votes: Any = SimpleNamespace(
+            token=token, started_ns=now, valid_until_ns=now + 10**10, maybe_written=1
+        )
+        return Lease(b"name", 10_000, votes, 1)
+
+    def woken(self, waiter: Waiter) -> bool:
+        """Whether it was woken since the last call."""
+        return waiter.wake_event.wait(now_ns())
+
+    def in_line(self) -> list[Waiter]:
+        return list(self.queue.waiters)
+
+
+@pytest.fixture
+def quick_switches() -> Iterator[None]:
+    """Threads are switched a thousand times as often as usual."""
+    before = sys.getswitchinterval()
+    sys.setswitchinterval(5e-6)
+    yield
+    sys.setswitchinterval(before)
+
+
+@pytest.fixture
+def steps(valkey: LocalNode, engine_kind: str) -> Steps:
+    return Steps(valkey, engine_kind)
+
+
+class Meddling(list[Any]):
+    """A list that calls a function right after an element was appended or removed."""
+
+    def __init__(
+        self,
+        *items: Any,
+        after_append: Callable[[], object] | None = None,
+        after_pop: Callable[[], object] | None = None,
+    ) -> None:
+        super().__init__(items)
+        self._after_append = after_append
+        self._after_pop = after_pop
+
+    def append(self, item: Any) -> None:
+        super().append(item)
+        meddle, self._after_append = self._after_append, None
+        if meddle is not None:
+            meddle()
+
+    def pop(self, *at: Any) -> Any:
+        item = super().pop(*at)
+        meddle, self._after_pop = self._after_pop, None
+        if meddle is not None:
+            meddle()
+        return item
+
+
+def accept(waiter: Waiter) -> None:
+    """What `acquire` does with a lease that was handed off."""
+    assert waiter.handed
+    waiter.accepted = True
+
+
+def test_the_first_waiter_is_reserved_and_receives_the_lease(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+    assert steps.queue.is_first(first)
+    assert not steps.queue.is_first(second)
+    assert steps.reserve() is first
+    assert first.reserved
+    assert steps.in_line() == [second]
+    lease = steps.lease()
+    steps.queue.give(first, lease)
+    assert first.handed == [lease]
+    assert steps.woken(first)
+    assert steps.queue.lease is lease
+    assert steps.queue.handoffs == 1
+    accept(first)
+    steps.queue.leave(first)
+    steps.queue.leave(first)
+    assert steps.taken_back == []
+    assert lease.held
+    assert steps.in_line() == [second]
+
+
+def test_an_empty_queue_reserves_no_waiter(steps: Steps) -> None:
+    assert steps.reserve() is None
+    waiter = steps.waiter()
+    steps.queue.leave(waiter)
+    assert steps.reserve() is None
+
+
+def test_a_first_waiter_that_accepts_no_hand_off_is_not_skipped(steps: Steps) -> None:
+    unwilling, other = steps.waiter(accepts_handoff=False), steps.waiter()
+    assert steps.reserve() is None
+    assert steps.in_line() == [unwilling, other]
+    assert not unwilling.reserved
+
+
+def test_the_second_waiter_is_woken_when_the_first_leaves(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+    steps.queue.leave(first)
+    assert steps.in_line() == [second]
+    assert steps.woken(second)
+
+
+def test_the_first_waiter_is_woken_when_the_stall_checker_leaves(steps: Steps) -> None:
+    """The first waiter is woken at once, since the stall checker can no longer do it."""
+    first, second = steps.waiter(), steps.waiter()
+    steps.queue.stall_checker = second
+    steps.queue.leave(second)
+    assert steps.queue.stall_checker is None
+    assert steps.woken(first)
+
+
+def test_a_hand_off_to_the_stall_checker_wakes_the_next_waiter(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+    steps.queue.stall_checker = first
+    assert steps.reserve() is first
+    steps.queue.give(first, steps.lease())
+    assert steps.queue.stall_checker is None
+    assert steps.woken(second)
+
+
+def test_a_lease_for_a_reserved_waiter_that_has_left_is_undone(steps: Steps) -> None:
+    """The lease that is given to it is undone, and the next waiter is woken."""
+    first, second = steps.waiter(), steps.waiter()
+    assert steps.reserve() is first
+    steps.queue.leave(first)
+    steps.woken(second)
+    lease = steps.lease()
+    steps.queue.give(first, lease)
+    assert steps.taken_back == [b"token"]
+    assert not lease.held
+    assert steps.queue.lease is None
+    assert steps.woken(second)
+    assert steps.in_line() == [second]
+
+
+def test_a_reserved_waiter_that_has_left_does_not_return_to_the_queue(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+    assert steps.reserve() is first
+    steps.queue.leave(first)
+    steps.woken(second)
+    steps.queue.return_to_front(first)
+    assert steps.in_line() == [second]
+    assert steps.woken(second)
+
+
+def test_a_waiter_returned_to_the_front_can_be_reserved_again(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+    assert steps.reserve() is first
+    steps.queue.return_to_front(first)
+    assert steps.in_line() == [first, second]
+    assert steps.woken(first)
+    assert not first.reserved
+    assert steps.reserve() is first
+    steps.queue.give(first, steps.lease())
+    assert first.handed
+
+
+def test_a_waiter_returned_to_the_front_can_leave(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+    assert steps.reserve() is first
+    steps.queue.return_to_front(first)
+    steps.queue.leave(first)
+    assert steps.in_line() == [second]
+    assert steps.woken(second)
+
+
+def test_a_lease_is_undone_if_the_waiter_leaves_without_accepting_it(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+    assert steps.reserve() is first
+    lease = steps.lease()
+    steps.queue.give(first, lease)
+    steps.queue.leave(first)
+    steps.queue.leave(first)
+    assert set(steps.taken_back) == {b"token"}
+    assert not lease.held
+    assert steps.queue.lease is None
+    assert steps.woken(second)
+
+
+def test_a_waiter_that_accepts_during_the_hand_off_keeps_the_lease(steps: Steps) -> None:
+    """The waiter has accepted the lease already, so it keeps it."""
+    first = steps.waiter()
+    assert steps.reserve() is first
+    lease = steps.lease()
+
+    def meddle() -> None:
+        accept(first)
+        steps.queue.leave(first)
+
+    first.handed = Meddling(after_append=meddle)
+    steps.queue.give(first, lease)
+    assert steps.taken_back == []
+    assert lease.held
+    assert steps.queue.lease is lease
+
+
+def test_a_lease_is_undone_if_the_waiter_leaves_during_the_hand_off(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+    assert steps.reserve() is first
+    lease = steps.lease()
+    first.handed = Meddling(after_append=lambda: steps.queue.leave(first))
+    steps.queue.give(first, lease)
+    assert set(steps.taken_back) == {b"token"}
+    assert not lease.held
+    assert steps.queue.lease is None
+    assert steps.woken(second)
+
+
+@pytest.mark.parametrize("how_often", [1, 2])
+def test_a_waiter_that_leaves_while_it_is_returned_to_the_front_is_removed(
+    steps: Steps, how_often: int
+) -> None:
+    """It must not stay in the queue, where all others would wait behind it forever."""
+    first, second = steps.waiter(), steps.waiter()
+    assert steps.reserve() is first
+
+    def meddle() -> None:
+        for _ in range(how_often):
+            steps.queue.leave(first)
+
+    first._open = Meddling(after_append=meddle)
+    steps.queue.return_to_front(first)
+    assert steps.in_line() == [second]
+    assert steps.woken(second)
+
+
+def test_a_lease_is_undone_if_the_waiter_leaves_while_it_is_being_reserved(steps: Steps) -> None:
+    """The waiter leaves after `reserve` has claimed it, and before it is removed from the queue."""
+    first, second = steps.waiter(), steps.waiter()
+    first._open = Meddling(True, after_pop=lambda: steps.queue.leave(first))
+    assert steps.reserve() is first
+    assert steps.in_line() == [second]
+    steps.queue.give(first, steps.lease())
+    assert steps.taken_back == [b"token"]
+    assert steps.woken(second)
+
+
+def test_a_leaving_waiter_is_not_reserved(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+    reserved: list[Waiter | None] = []
+    first._open = Meddling(True, after_pop=lambda: reserved.append(steps.reserve()))
+    steps.queue.leave(first)
+    assert reserved == [second]
+    assert steps.in_line() == []
+
+
+def test_an_interrupted_leave_can_be_repeated(steps: Steps) -> None:
+    first, second = steps.waiter(), steps.waiter()
+
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    first._open = Meddling(True, after_pop=interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        steps.queue.leave(first)
+    steps.queue.leave(first)
+    assert steps.in_line() == [second]
+    assert steps.woken(second)
+    assert steps.reserve() is second
+
+
+def test_reserving_is_interrupted(steps: Steps) -> None:
+    """The waiter can still be handed the lock, and can still leave."""
+    first, second = steps.waiter(), steps.waiter()
+
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    first._open = Meddling(True, after_pop=interrupt)
+    meant: list[Waiter] = []
+    with pytest.raises(KeyboardInterrupt):
+        steps.queue.reserve(meant)
+    assert meant == [first]
+    steps.queue.return_to_front(first)
+    assert steps.in_line() == [first, second]
+    assert steps.reserve() is first
+    steps.queue.return_to_front(first)
+    steps.queue.leave(first)
+    assert steps.in_line() == [second]
+
+
+def test_a_release_wakes_the_first(steps: Steps) -> None:
+    first = steps.waiter()
+    lease = steps.lease()
+    steps.queue.lease = lease
+    steps.queue.handoffs = 5
+    steps.queue.note_release(lease)
+    assert steps.queue.lease is None
+    assert steps.queue.handoffs == 0
+    assert steps.queue.releases == 1
+    assert steps.woken(first)
+
+
+def test_a_late_release_does_not_forget_the_next_lease(steps: Steps) -> None:
+    old, new = steps.lease(b"old"), steps.lease(b"new")
+    steps.queue.lease = new
+    steps.queue.note_release(old)
+    assert steps.queue.lease is new
+    assert steps.queue.is_held_here()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_many_who_come_and_go_while_others_hand_on(steps: Steps, seed: int, quick_switches: None) -> None:
+    """Threads join and leave at random, while another one reserves waiters, and returns them or gives them a
+    lease. All waiters get out of the queue, and each lease is either accepted or undone, never both.
+    """
+    queue = steps.queue
+    stop = threading.Event()
+    accepted: list[bytes] = []
+    given: list[bytes] = []
+
+    def wait(number: int) -> None:
+        chance = random.Random(seed * 100 + number)
+        for _ in range(150):
+            waiter = steps.waiter()
+            until = now_ns() + int(chance.uniform(0, 3e5))
+            while now_ns() < until and not waiter.handed:
+                waiter.wake_event.wait(until)
+            if waiter.handed:
+                accepted.append(waiter.handed[0].token)
+                waiter.accepted = True
+            queue.leave(waiter)
+
+    def hand_on() -> None:
+        chance = random.Random(seed)
+        count = 0
+        while not stop.is_set():
+            waiter = steps.reserve()
+            if waiter is None:
+                stop.wait(1e-5)
+                continue
+            if chance.random() < 0.3:
+                queue.return_to_front(waiter)
+                continue
+            count += 1
+            token = b"%d" % count
+            given.append(token)
+            queue.give(waiter, steps.lease(token))
+
+    handing = InBackground(hand_on)
+    for thread in [InBackground(lambda number=number: wait(number)) for number in range(4)]:  # type: ignore[misc]
+        thread.result(30)
+    stop.set()
+    handing.result()
+    assert steps.in_line() == []
+    assert len(given) > 20
+    back = set(steps.taken_back)
+    assert back.isdisjoint(accepted)
+    assert sorted([*back, *accepted]) == sorted(given)
