@@ -5,7 +5,7 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import httpx
 import pytest
@@ -59,6 +59,20 @@ def runs(valkey):
     return int(done)
 
 
+@contextmanager
+def gunicorn(folder, config):
+    """Serve the folder's shop.py, and yield its URL."""
+    (folder / "gunicorn.conf.py").write_text(f"{config}\ncontrol_socket_disable = True\n")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = [sys.executable, "-m", "gunicorn", f"--workers={WORKERS}"]
+        command += [f"--bind=fd://{listener.fileno()}", "--graceful-timeout=2", "shop:app"]
+        with subprocess.Popen(command, cwd=folder, pass_fds=[listener.fileno()]) as server:
+            try:
+                yield f"http://127.0.0.1:{listener.getsockname()[1]}"
+            finally:
+                server.terminate()
+
+
 async def pay_all(url, transport=None):
     client = httpx.AsyncClient(base_url=url, transport=transport, timeout=LIMIT, trust_env=False)
     async with client, asyncio.timeout(LIMIT):
@@ -82,17 +96,49 @@ def test_gunicorn_with_a_scheduler(recipe, valkey, tmp_path, statement, setup):
     scheduler = recipe(
         "time.sleep(1)", f"import os; redis.from_url({valkey.url!r}).sadd('leaders', os.getpid())"
     )
-    (tmp_path / "gunicorn.conf.py").write_text(scheduler + "control_socket_disable = True\n")
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        command = [sys.executable, "-m", "gunicorn", "--preload", f"--workers={WORKERS}"]
-        command += [f"--bind=fd://{listener.fileno()}", "--graceful-timeout=2", "shop:app"]
-        with subprocess.Popen(command, cwd=tmp_path, pass_fds=[listener.fileno()]) as server:
-            try:
-                asyncio.run(pay_all(f"http://127.0.0.1:{listener.getsockname()[1]}"))
-                eventually(lambda: raw(valkey, "SCARD", "leaders") == 1)
-            finally:
-                server.terminate()
+    with gunicorn(tmp_path, scheduler + "preload_app = True") as url:
+        asyncio.run(pay_all(url))
+        eventually(lambda: raw(valkey, "SCARD", "leaders") == 1)
     assert runs(valkey) == REQUESTS
+
+
+@pytest.mark.parametrize("preload", [False, True])
+def test_prometheus_counts_the_locks_of_all_workers(recipe, tmp_path, monkeypatch, preload):
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    shop = recipe('return JsonResponse({"paid"') + DJANGO
+    metrics = recipe("return HttpResponse", "pass").replace("urlpatterns =", "urlpatterns +=")
+    (tmp_path / "shop.py").write_text(shop + metrics)
+    # No worker lives to serve all requests, and at least one exits.
+    with gunicorn(tmp_path, f"preload_app = {preload}; max_requests = {REQUESTS // WORKERS}") as url:
+        asyncio.run(pay_all(url))
+        scraped = httpx.get(f"{url}/metrics", timeout=LIMIT, trust_env=False).text
+    assert f'redbolt_hold_seconds_count{{lock="order:*",type="Lock"}} {REQUESTS}.0' in scraped
+
+
+def test_django_redis_and_redbolt_exclude_each_other(recipe, valkey):
+    crowd = f"""
+from concurrent.futures import ThreadPoolExecutor
+from django.conf import settings
+default = dict(BACKEND="django_redis.cache.RedisCache", LOCATION={valkey.url!r})
+settings.configure(CACHES=dict(default=default))
+
+def old_refund(order):
+    with cache.lock("order:17", sleep=0.005):
+        assert order_lock(order).locked()
+        assert not redbolt.Lock(get_redis_connection(), "order:17").locked()
+        work()
+
+list(ThreadPoolExecutor({WORKERS}).map(lambda call: call(17), [refund, old_refund] * {REQUESTS // 2}))
+"""
+    subprocess.run([sys.executable, "-c", recipe('print("refunding"') + crowd], check=True, timeout=LIMIT)
+    assert runs(valkey) == REQUESTS
+
+
+def test_a_cron_job_runs_once(recipe, valkey):
+    script = recipe('print("fetching').replace("*/5 * * * *", "@yearly")  # no second run becomes due
+    with ThreadPoolExecutor(WORKERS) as hosts:
+        list(hosts.map(load, [script] * REQUESTS, timeout=LIMIT))
+    assert runs(valkey) == 1
 
 
 @pytest.mark.parametrize("kind", ["django", "celery", "cron"])
