@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -461,6 +461,17 @@ class Loss:
         """Return whether the lease is lost. No request is sent to a server."""
         return bool(self.reason)
 
+    def _expiry_ns(self) -> int | None:
+        """When the lock is lost unless it is renewed; None if it was released."""
+        lease = self._lease
+        return lease.valid_until_ns if lease is not None and lease.is_claimed() else None
+
+    def _wake_times(self, timeout: Seconds | None) -> Iterator[int]:
+        """Yield the latest time for the next check, until the loss, the release or the timeout."""
+        until_ns = NEVER if timeout is None else now_ns() + int(as_seconds(timeout, "timeout") * 1e9)
+        while not self.is_set() and (expiry_ns := self._expiry_ns()) is not None and now_ns() < until_ns:
+            yield min(until_ns, expiry_ns)
+
 
 class Lost(Loss):
     """Reports whether a lease was lost, and lets a thread wait for the loss."""
@@ -477,15 +488,11 @@ class Lost(Loss):
             True if the lease is lost, False if it was released or the timeout expired.
         """
         lease = self._lease
-        until_ns = NEVER if timeout is None else now_ns() + int(as_seconds(timeout, "timeout") * 1e9)
-        while lease is not None and not self.is_set() and lease.is_claimed():
-            now = now_ns()
-            if now >= until_ns:
-                break
-            end_ns = min(until_ns, lease.valid_until_ns)
+        for end_ns in self._wake_times(timeout):
+            assert lease is not None
             renewal = lease.renewal
             if renewal is not None:
-                check_ns = min(end_ns, now + _CHECK_NS)  # a handoff does not wake this thread
+                check_ns = min(end_ns, now_ns() + _CHECK_NS)  # a handoff does not wake this thread
                 if renewal.wait(check_ns) or now_ns() >= check_ns:
                     continue
                 end_ns = check_ns  # the renewal was stopped without a release

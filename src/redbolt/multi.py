@@ -3,33 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._holders.blocks import Block, anchor_of_block, enter_context, leave_context
+from redbolt._holders.blocks import Block, Blocks, anchor_of_block, enter_context
 from redbolt._holders.calls import make_calls
-from redbolt._holders.multi import Group, Operations, acquire_all, release_all
-from redbolt._holders.released_at_end import report_release_error
-from redbolt._lock.multi import (
-    Member,
-    MultiBase,
-    begin_blocks,
-    end_blocks,
-    holds_blocks,
-    refresh,
-    release_at_once,
-    take_at_once,
-    undo_of,
-)
+from redbolt._holders.multi_blocks import begin_blocks, end_blocks
+from redbolt._lock.multi import Member, MultiBase, undo_of
 from redbolt._lock.sync import SyncLock
 from redbolt._transaction.keys import Key
 from redbolt._transaction.sync import SyncTransaction, update
 from redbolt._transaction.transaction import Transaction
-from redbolt.errors import LockError
 
 __all__ = ["MultiLock"]
 
@@ -61,11 +48,12 @@ class MultiLock(MultiBase[SyncLock]):
     __slots__ = ()
 
     _of = SyncLock
+    _run = staticmethod(run)
 
-    def _members(self, group: Iterable[int]) -> list[Member]:
+    def _members(self) -> list[Member]:
         process.check_process()
         found = []
-        for lock in [self.locks[index] for index in group]:
+        for lock in self.locks:
             state = lock._current()
             found.append(Member(lock._lock_state, state, state.owner or process.owner()))
         return found
@@ -82,28 +70,18 @@ class MultiLock(MultiBase[SyncLock]):
         Raises:
             LockError, NodesUnavailable, SetupError: as by `Lock.acquire`. Nothing is held then.
         """
-        locks = self.locks
-
-        def at_once(group: Group) -> bool:
-            engine = locks[group[0]]._engine
-            return run(take_at_once(engine, self._members(group)), engine, self._client_error)
-
-        def refreshed(index: int, age_ns: int) -> bool:
-            engine = locks[index]._engine
-            return run(refresh(engine, every[index], age_ns), engine, self._client_error)
-
-        every = self._members(range(len(locks)))
-        undos = [undo_of(lock._engine, member) for lock, member in zip(locks, every, strict=True)]
-        operations = Operations(
-            lambda index, blocking, left: locks[index].acquire(None, blocking, left),
-            lambda index: locks[index].release(),
-            lambda index: every[index].is_kept(),
-            refreshed,
-            at_once,
+        locks, members = self.locks, self._members()
+        engines = [lock._engine for lock in locks]
+        undos = list(map(undo_of, engines, members))
+        calls = self._acquiring(
+            engines,
+            members,
+            self._limits(blocking, blocking_timeout),
+            acquire=lambda index, blocking, left: locks[index].acquire(None, blocking, left),
+            release=lambda index: locks[index].release(),
         )
-        limits = self._limits(blocking, blocking_timeout)
         try:
-            acquired: bool = make_calls(acquire_all(self.groups, operations, limits))
+            acquired: bool = make_calls(calls)
             return acquired
         except BaseException:  # an interrupt may come between the calls
             for undo in undos:
@@ -117,13 +95,8 @@ class MultiLock(MultiBase[SyncLock]):
             LockNotOwned, LockLost, ReleaseUnconfirmed: as by `Lock.release`, for the first lock with a
                 problem. The others are released.
         """
-        locks = self.locks
-
-        def at_once(group: Group) -> bool:
-            engine = locks[group[0]]._engine
-            return run(release_at_once(engine, self._members(group)), engine, self._client_error)
-
-        make_calls(release_all(self.groups, at_once, lambda index: locks[index].release()))
+        members, engines = self._members(), [lock._engine for lock in self.locks]
+        make_calls(self._releasing(engines, members, lambda index: self.locks[index].release()))
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease of each lock; see `Lock.extend`.
@@ -155,8 +128,7 @@ class MultiLock(MultiBase[SyncLock]):
         Raises:
             ValueError, TypeError: the locks are not on one server or in one slot, or one has no transactions.
         """
-        acquire = partial(self._acquire_or_raise, *self._limits(blocking, blocking_timeout))
-        return SyncTransaction(self._call(keys, decode, acquire))
+        return SyncTransaction(self._call(keys, decode, self._limits(blocking, blocking_timeout)))
 
     def update(
         self,
@@ -171,17 +143,16 @@ class MultiLock(MultiBase[SyncLock]):
         Raises:
             ValueError, TypeError: as by `transaction`.
         """
-        acquire = partial(self._acquire_or_raise, *self._limits(blocking, blocking_timeout))
-        return update(function, self._call(keys, decode, acquire))
+        return update(function, self._call(keys, decode, self._limits(blocking, blocking_timeout)))
 
     def _acquire_or_raise(self, *limits: Any) -> None:
         if not self.acquire(*limits):
             raise self._timeout()
 
     def __enter__(self) -> Self:
-        members = self._members(range(len(self.locks)))
+        members = self._members()
         undos = [undo_of(member.lock_state.engine, member) for member in members]
-        begun: list[Block] = []
+        begun: dict[Block, Blocks] = {}
         try:
             self._acquire_or_raise()
             begin_blocks(anchor_of_block(), members, begun)
@@ -189,8 +160,8 @@ class MultiLock(MultiBase[SyncLock]):
                 enter_context(block)
             return self
         except BaseException:  # an interrupt may come after the acquire
-            for member, block in zip(members, begun, strict=False):
-                member.lock_state.blocks.forget(block)
+            for block, blocks in begun.items():
+                blocks.forget(block)
             for undo in undos:
                 undo()
             raise
@@ -198,19 +169,8 @@ class MultiLock(MultiBase[SyncLock]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        members = self._members(range(len(self.locks)))
-        blocks = end_blocks(anchor_of_block(), members)
-        for block in filter(None, reversed(blocks)):
-            leave_context(block)
+        make_calls(end_blocks(anchor_of_block(), self._members(), error, self.release, self._end))
 
-        def end(index: int) -> None:
-            lock, block = self.locks[index], blocks[index]
-            return lock.release() if block is None else lock._end(block)
-
-        try:
-            if holds_blocks(members, blocks):
-                self.release()
-            else:
-                make_calls(release_all(self.groups, None, end))
-        except LockError as problem:
-            report_release_error(problem, error)
+    def _end(self, index: int, block: Block | None) -> None:
+        lock = self.locks[index]
+        return lock.release() if block is None else lock._end(block)

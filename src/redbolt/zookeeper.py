@@ -58,20 +58,19 @@ class Lost(Loss):
 
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the lock is lost (True), or released or the time over (False)."""
-        for contender, pause in self._pauses(timeout):
-            if contender.over.wait(pause):
-                break
+        for pause in self._pauses(timeout):
+            assert self._contender is not None
+            self._contender.over.wait(pause)
         return self.is_set()
 
-    def _pauses(self, timeout: Seconds | None) -> Iterator[tuple[Contender, float]]:
-        """The contender, and the seconds until the next look at it; while it is held and there is time."""
-        until_ns = None if timeout is None else now_ns() + int(seconds(timeout, "timeout", zero=True) * 1e9)
+    def _expiry_ns(self) -> int | None:
         contender = self._contender
-        while contender is not None and contender.held and (until_ns is None or now_ns() < until_ns):
-            left_ns = contender.valid_until_ns() - now_ns()
-            if until_ns is not None:
-                left_ns = min(left_ns, until_ns - now_ns())
-            yield contender, min(0.2, max(0.001, left_ns / 1e9))
+        return None if contender is None or contender.ended else contender.valid_until_ns()
+
+    def _pauses(self, timeout: Seconds | None) -> Iterator[float]:
+        """`_wake_times` as seconds to sleep. They are short, because the end of a session wakes nobody."""
+        for end_ns in self._wake_times(None if timeout is None else seconds(timeout, "timeout", zero=True)):
+            yield min(0.2, max(0.001, (end_ns - now_ns()) / 1e9))
 
 
 class _WithBlocks:

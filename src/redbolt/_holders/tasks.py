@@ -14,14 +14,14 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from redbolt._base import process
-from redbolt._base.arguments import Seconds, as_seconds
-from redbolt._base.clock import now_ns, wake_sleepers
+from redbolt._base.arguments import Seconds
+from redbolt._base.clock import wake_sleepers
 from redbolt._engine import Engine
 from redbolt._engine.event_loop import Loop, LoopEngine, current, loop_engine
 from redbolt._holders.loss_notifier import OnLost, losses_of
 from redbolt._holders.states import HolderState, StatesByName, name_of
 from redbolt.errors import quoted
-from redbolt.lease import NEVER, Lease, Loss
+from redbolt.lease import Lease, Loss
 
 __all__ = [
     "NOBODY",
@@ -242,11 +242,9 @@ class Lost(Loss):
         Returns:
             True if the lease was lost; False if it was released or the time is over.
         """
-        lease = self._lease
-        until_ns = NEVER if timeout is None else now_ns() + int(as_seconds(timeout, "timeout") * 1e9)
-        loop = current()
-        while lease is not None and not self.is_set() and lease.is_claimed() and now_ns() < until_ns:
-            end_ns = min(until_ns, lease.valid_until_ns)
+        lease, loop = self._lease, current()
+        for end_ns in self._wake_times(timeout):
+            assert lease is not None
             lease.expect()
             if lease.renewal is not None:
                 losses_of(self._engine).listen(lease, _wake_sleepers)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Generator, Iterable, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple, TypeVar
 
@@ -16,7 +17,9 @@ from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._engine import Engine, is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step
-from redbolt._holders.blocks import Block
+from redbolt._holders.blocks import Blocks
+from redbolt._holders.calls import Calls
+from redbolt._holders.multi import Group, Operations, acquire_all, release_all
 from redbolt._holders.reports import AcquireReport, ReleaseReport
 from redbolt._holders.states import HolderState
 from redbolt._holders.together import MultiLockBase
@@ -29,19 +32,9 @@ from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
 from redbolt._transaction.call import Call, for_clients_of
 from redbolt.errors import LockLost, quoted
-from redbolt.lease import Lease
+from redbolt.lease import Lease, Terms
 
-__all__ = [
-    "Member",
-    "MultiBase",
-    "begin_blocks",
-    "end_blocks",
-    "holds_blocks",
-    "refresh",
-    "release_at_once",
-    "take_at_once",
-    "undo_of",
-]
+__all__ = ["Member", "MultiBase", "undo_of"]
 
 L = TypeVar("L", bound=LockBase)
 
@@ -64,6 +57,14 @@ class Member(NamedTuple):
         assert lock is not None  # the MultiLock refers to it
         return lock
 
+    @property
+    def blocks(self) -> Blocks:
+        return self.lock_state.blocks
+
+    @property
+    def terms(self) -> Terms:
+        return self.lock_state.options.terms
+
     def valid_lease(self) -> Lease | None:
         """The caller's lease, if it is held according to the local clock."""
         lease = self.state.lease
@@ -85,6 +86,9 @@ class MultiBase(MultiLockBase[L]):
 
     __slots__ = ("groups",)
 
+    _run: Callable[..., Any]  # `run` or `run_async`
+    _acquire_or_raise: Callable[..., Any]
+
     def __init__(
         self,
         *locks: L | Iterable[L],
@@ -102,7 +106,40 @@ class MultiBase(MultiLockBase[L]):
         slot = lock._engine.slot if is_of_slot(lock._engine) else 0
         return "".join(servers), slot, lock._lock_state.key, lock._lock_state.layout.acquire.index
 
-    def _call(self, keys: Sequence[object], decode: bool | None, acquire_all: Callable[[], Any]) -> Call[L]:
+    def _acquiring(
+        self,
+        engines: Sequence[Sender],
+        members: Sequence[Member],
+        limits: tuple[bool, float | None],
+        *,
+        acquire: Callable[[int, bool, float | None], Any],
+        release: Callable[[int], Any],
+    ) -> Calls:
+        """Acquire all locks, given the caller's engine and member for each; see `Operations`."""
+
+        def refreshed(index: int, age_ns: int) -> Any:
+            engine = engines[index]
+            return self._run(refresh(engine, members[index], age_ns), engine, self._client_error)
+
+        at_once = partial(self._run_for_group, take_at_once, engines, members)
+        operations = Operations(acquire, release, lambda index: members[index].is_kept(), refreshed, at_once)
+        return acquire_all(self.groups, operations, limits)
+
+    def _releasing(
+        self, engines: Sequence[Sender], members: Sequence[Member], release: Callable[[int], Any]
+    ) -> Calls:
+        at_once = partial(self._run_for_group, release_at_once, engines, members)
+        return release_all(self.groups, at_once, release)
+
+    def _run_for_group(
+        self, steps: Callable[..., Any], engines: Sequence[Sender], members: Sequence[Member], group: Group
+    ) -> Any:
+        engine = engines[group[0]]
+        return self._run(steps(engine, members[group[0] : group[-1] + 1]), engine, self._client_error)
+
+    def _call(
+        self, keys: Sequence[object], decode: bool | None, limits: tuple[bool, float | None]
+    ) -> Call[L]:
         """The checked arguments of a transaction.
 
         Raises:
@@ -119,7 +156,7 @@ class MultiBase(MultiLockBase[L]):
                 )
             if lock._lock_state.spec.confirmation != first._lock_state.spec.confirmation:
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
-        return Call(self.locks, keys, None, decode, acquire_all)
+        return Call(self.locks, keys, None, decode, partial(self._acquire_or_raise, *limits))
 
     def _client_error(self, error: BaseException) -> BaseException:
         return for_clients_of(self.locks, error)
@@ -142,28 +179,6 @@ def undo_of(engine: Sender, member: Member) -> Callable[[], None]:
             lock_state.undo(engine, state, None, [lease])
 
     return undo
-
-
-def begin_blocks(anchor: object, members: Sequence[Member], begun: list[Block]) -> None:
-    """Begin a block for each lock that the caller has just acquired. Each is first added to ``begun``, so
-    that an interrupt can undo it.
-    """
-    for lock_state, state, owner in members:
-        if state.lease is None:  # a test has replaced `acquire`
-            return
-        begun.append(Block(anchor, owner, state, state.lease, lock_state.options.terms))
-        lock_state.blocks.begin(begun[-1])
-
-
-def end_blocks(anchor: object, members: Sequence[Member]) -> list[Block | None]:
-    """Remove the block of each lock; see `Blocks.end`."""
-    return [lock_state.blocks.end(anchor, owner, state) for lock_state, state, owner in members]
-
-
-def holds_blocks(members: Sequence[Member], blocks: Sequence[Block | None]) -> bool:
-    """Whether the caller holds the leases of these blocks, so that an ordinary release ends them."""
-    pairs = zip(members, blocks, strict=True)
-    return all(block is None or block.lease is member.valid_lease() for member, block in pairs)
 
 
 def refresh(engine: Sender, member: Member, age_ns: int) -> Generator[Step, Any, bool]:

@@ -11,18 +11,19 @@ from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._holders.blocks import Block, enter_context, leave_context, release_block
+from redbolt._holders.blocks import Block, Blocks, enter_context, leave_context, release_block
 from redbolt._holders.calls import Calls
 from redbolt._holders.labels import place_label
+from redbolt._holders.multi_blocks import begin_blocks
 from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.reports import outcome_of_release
 from redbolt._zookeeper import recipe
 from redbolt._zookeeper.base import ZooKeeperBase
-from redbolt._zookeeper.claims import Claim
+from redbolt._zookeeper.claims import Claim, Member
 from redbolt._zookeeper.recipe import Contender, Waiter
 from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError, quoted
 
-__all__ = ["SessionLock"]
+__all__ = ["SessionLock", "enter_blocks"]
 
 # By servers, folder, owner and kind: what callers hold through any lock object.
 _claims: weakref.WeakValueDictionary[tuple[str, str, int, str], Claim] = weakref.WeakValueDictionary()
@@ -161,43 +162,42 @@ class SessionLock(ZooKeeperBase):
     def _entering(self, anchor: object) -> Calls:
         if not (yield self.acquire):
             raise self._timeout((yield self.holder))
-        self._begin_block(anchor)
+        enter_blocks(anchor, [self._member()])
         return self
 
-    def _begin_block(self, anchor: object) -> None:
+    def _member(self) -> Member:
         owner, state, _ = self._caller()
-        if state.lease is not None:  # `acquire` may be replaced
-            no_terms: Any = None
-            block = Block(anchor, owner, state, state.lease, no_terms)
-            self._blocks.begin(block)
-            enter_context(block)
-
-    def _holds_block(self, anchor: object) -> bool:
-        """Whether an ordinary release by the caller would end the block with this anchor."""
-        block, lease = self._blocks.find(anchor), self._caller()[1].lease
-        return not self._blocks if block is None else block.lease is lease and not lease.lost_reason
-
-    def _forget_block(self, anchor: object) -> None:
-        if (block := self._blocks.end_of(anchor)) is not None:
-            leave_context(block)
+        return Member(self._blocks, owner, state)
 
     def _exiting(self, anchor: object, error: BaseException | None) -> Calls:
         owner, state, _ = self._caller()
-        block = self._blocks.end(anchor, owner, state)
+        if (block := self._blocks.end(anchor, owner, state)) is not None:
+            leave_context(block)
+        try:
+            yield from self._releasing_block(state, block)
+        except LockError as problem:
+            report_release_error(problem, error)
+
+    def _releasing_block(self, state: Any, block: Block | None) -> Calls:
+        """Release what a block owns, or without one what the caller holds. ``state`` is the caller's."""
 
         def release(its_state: Any, claim: Any, terms: object) -> Any:
             if its_state is state and claim is state.lease:
-                return self.release()  # a derived class may extend it
+                return self.release()  # a subclass may extend it
             return self._run(self._releasing(its_state, claim))
 
-        try:
-            if block is None:
-                yield self.release
-            else:
-                leave_context(block)
-                yield from release_block(block, release, self._lost_error)
-        except LockError as problem:
-            report_release_error(problem, error)
+        if block is None:
+            yield self.release
+        else:
+            yield from release_block(block, release, self._lost_error)
+
+
+def enter_blocks(anchor: object, members: list[Member]) -> None:
+    """Begin a block on each of these locks, in the caller's context."""
+    begun: dict[Block, Blocks] = {}
+    begin_blocks(anchor, members, begun)
+    for block in begun:
+        enter_context(block)
 
 
 def _drop(state: Any, claim: Claim) -> None:

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from redbolt._base.arguments import Seconds
+from redbolt._holders.blocks import Block
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Operations, acquire_all, release_all
-from redbolt._holders.released_at_end import report_release_error
+from redbolt._holders.multi_blocks import end_blocks
 from redbolt._holders.together import MultiLockBase
-from redbolt._zookeeper.holding import SessionLock
-from redbolt.errors import LockError
+from redbolt._zookeeper.holding import SessionLock, enter_blocks
 
 __all__ = ["MultiBase"]
 
@@ -46,21 +46,14 @@ class MultiBase(MultiLockBase[L]):
     def _entering(self, anchor: object) -> Calls:
         if not (yield self.acquire):
             raise self._not_acquired([lock._key for lock in self.locks])
-        for lock in self.locks:
-            lock._begin_block(anchor)
+        enter_blocks(anchor, [lock._member() for lock in self.locks])
         return self
 
     def _exiting(self, anchor: object, error: BaseException | None) -> Calls:
-        def end_block(index: int) -> Any:
-            lock = self.locks[index]
-            return lock._run(lock._exiting(anchor, None))
+        members = [lock._member() for lock in self.locks]
 
-        try:
-            if all(lock._holds_block(anchor) for lock in self.locks):
-                for lock in self.locks:
-                    lock._forget_block(anchor)
-                yield self.release  # a derived class may extend it
-            else:
-                yield from release_all([tuple(range(len(self.locks)))], None, end_block)
-        except LockError as problem:
-            report_release_error(problem, error)
+        def end(index: int, block: Block | None) -> Any:
+            lock = self.locks[index]
+            return lock._run(lock._releasing_block(members[index].state, block))
+
+        yield from end_blocks(anchor, members, error, self.release, end)

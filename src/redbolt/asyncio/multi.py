@@ -2,34 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
-from redbolt._engine.event_loop import LoopEngine
-from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.blocks import Block, anchor_of_block
 from redbolt._holders.calls import await_calls
-from redbolt._holders.multi import Group, Operations, acquire_all, release_all
-from redbolt._holders.released_at_end import report_release_error
+from redbolt._holders.multi_blocks import begin_blocks, end_blocks
 from redbolt._holders.tasks import running_task
 from redbolt._lock.asyncio import AsyncLock, Caller
-from redbolt._lock.multi import (
-    Member,
-    MultiBase,
-    begin_blocks,
-    end_blocks,
-    holds_blocks,
-    refresh,
-    release_at_once,
-    take_at_once,
-)
+from redbolt._lock.multi import Member, MultiBase
 from redbolt._transaction.asyncio import AsyncTransaction, update
 from redbolt._transaction.keys import Key
 from redbolt._transaction.transaction import Transaction
-from redbolt.errors import LockError
 
 __all__ = ["MultiLock"]
 
@@ -53,14 +40,15 @@ class MultiLock(MultiBase[AsyncLock]):
     __slots__ = ()
 
     _of = AsyncLock
+    _run = staticmethod(run_async)
 
     def _callers(self) -> list[Caller]:
         """The calling task, for each lock. On Python 3.11, `asyncio.wait_for` awaits in another task."""
         return [lock._awaiting() for lock in self.locks]
 
-    def _members(self, callers: list[Caller], group: Sequence[int]) -> tuple[LoopEngine, list[Member]]:
-        found = [Member(self.locks[index]._lock_state, *callers[index][:2]) for index in group]
-        return callers[group[0]][2], found
+    def _members(self, callers: list[Caller]) -> list[Member]:
+        pairs = zip(self.locks, callers, strict=True)
+        return [Member(lock._lock_state, state, owner) for lock, (state, owner, _) in pairs]
 
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -76,25 +64,15 @@ class MultiLock(MultiBase[AsyncLock]):
         Raises:
             LockError, NodesUnavailable, SetupError: as by `Lock.acquire`. Nothing is held then.
         """
-        locks, callers, limits = self.locks, self._callers(), self._limits(blocking, blocking_timeout)
-
-        def at_once(group: Group) -> Coroutine[Any, Any, bool]:
-            engine, members = self._members(callers, group)
-            return run_async(take_at_once(engine, members), engine, self._client_error)
-
-        def refreshed(index: int, age_ns: int) -> Coroutine[Any, Any, bool]:
-            engine = callers[index][2]
-            return run_async(refresh(engine, every[index], age_ns), engine, self._client_error)
-
-        _, every = self._members(callers, range(len(locks)))
-        operations = Operations(
-            lambda index, blocking, left: locks[index]._acquire(callers[index], None, blocking, left),
-            lambda index: locks[index]._released(callers[index]),
-            lambda index: every[index].is_kept(),
-            refreshed,
-            at_once,
+        locks, callers = self.locks, self._callers()
+        calls = self._acquiring(
+            [engine for _, _, engine in callers],
+            self._members(callers),
+            self._limits(blocking, blocking_timeout),
+            acquire=lambda index, blocking, left: locks[index]._acquire(callers[index], None, blocking, left),
+            release=lambda index: locks[index]._released(callers[index]),
         )
-        return await_calls(acquire_all(self.groups, operations, limits))
+        return await_calls(calls)
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Release all locks; to be awaited.
@@ -103,15 +81,13 @@ class MultiLock(MultiBase[AsyncLock]):
             LockNotOwned, LockLost, ReleaseUnconfirmed: as by `Lock.release`, for the first lock with a
                 problem. The others are released.
         """
-        locks, callers = self.locks, self._callers()
-
-        def at_once(group: Group) -> Coroutine[Any, Any, bool]:
-            engine, members = self._members(callers, group)
-            return run_async(release_at_once(engine, members), engine, self._client_error)
-
-        return await_calls(
-            release_all(self.groups, at_once, lambda index: locks[index]._released(callers[index]))
+        callers = self._callers()
+        calls = self._releasing(
+            [engine for _, _, engine in callers],
+            self._members(callers),
+            lambda index: self.locks[index]._released(callers[index]),
         )
+        return await_calls(calls)
 
     async def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease of each lock; see `Lock.extend`.
@@ -143,8 +119,7 @@ class MultiLock(MultiBase[AsyncLock]):
         Raises:
             ValueError, TypeError: the locks are not on one server or in one slot, or one has no transactions.
         """
-        acquire = partial(self._acquire_or_raise, *self._limits(blocking, blocking_timeout))
-        return AsyncTransaction(self._call(keys, decode, acquire))
+        return AsyncTransaction(self._call(keys, decode, self._limits(blocking, blocking_timeout)))
 
     def update(
         self,
@@ -159,8 +134,7 @@ class MultiLock(MultiBase[AsyncLock]):
         Raises:
             ValueError, TypeError: as by `transaction`.
         """
-        acquire = partial(self._acquire_or_raise, *self._limits(blocking, blocking_timeout))
-        return update(function, self._call(keys, decode, acquire))
+        return update(function, self._call(keys, decode, self._limits(blocking, blocking_timeout)))
 
     async def _acquire_or_raise(self, *limits: Any) -> None:
         if not await self.acquire(*limits):
@@ -169,8 +143,7 @@ class MultiLock(MultiBase[AsyncLock]):
     async def __aenter__(self) -> Self:
         anchor = anchor_of_block()
         await self._acquire_or_raise()
-        _, members = self._members(self._callers(), range(len(self.locks)))
-        begin_blocks(anchor, members, [])
+        begin_blocks(anchor, self._members(self._callers()), {})
         return self
 
     async def __aexit__(
@@ -182,17 +155,9 @@ class MultiLock(MultiBase[AsyncLock]):
                 await lock._exit(anchor, None, error)
             return
         callers = self._callers()
-        _, members = self._members(callers, range(len(self.locks)))
-        blocks = end_blocks(anchor, members)
 
-        def end(index: int) -> Coroutine[Any, Any, None]:
-            lock, block, caller = self.locks[index], blocks[index], callers[index]
+        def end(index: int, block: Block | None) -> Coroutine[Any, Any, None]:
+            lock, caller = self.locks[index], callers[index]
             return lock._released(caller) if block is None else lock._end(caller[2], block)
 
-        try:
-            if holds_blocks(members, blocks):
-                await self.release()
-            else:
-                await await_calls(release_all(self.groups, None, end))
-        except LockError as problem:
-            report_release_error(problem, error)
+        await await_calls(end_blocks(anchor, self._members(callers), error, self.release, end))

@@ -108,9 +108,7 @@ class Lost(ThreadLost):
 
     async def wait(self, timeout: Seconds | None = None) -> bool:  # type: ignore[override]
         """Wait until the lock is lost (True), or released or the time over (False)."""
-        for contender, pause in self._pauses(timeout):
-            if contender.over.is_set():
-                break
+        for pause in self._pauses(timeout):
             await asyncio.sleep(min(pause, _CHECK))
         return self.is_set()
 
