@@ -5,8 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
-from importlib import import_module
-from types import ModuleType
+from functools import cache
 from typing import Any
 
 from redbolt._clients.urls import several_servers
@@ -14,23 +13,21 @@ from redbolt._lock.once import OnceLayout, OnceState, Schedule
 from redbolt._profile.layout import Layout
 from redbolt.node import Node
 
-__all__ = ["Backend", "backend_of", "is_zookeeper", "module_for", "servers_of"]
+__all__ = ["Backend", "backend_of", "is_zookeeper", "lock_types_for", "servers_of"]
 
 
 class Backend:
     """Redis and Valkey. Other backends override each member.
 
     Attributes:
-        modules: those with its locks for threads and for tasks.
         has_leases: whether locks take ``renew``, ``retry`` and ``fence``, and ``timeout`` limits a hold.
     """
 
-    modules = "redbolt", "redbolt.asyncio"
     has_leases = True
 
-    def module(self, for_tasks: bool = False) -> ModuleType:
-        """The module with its locks."""
-        return import_module(self.modules[for_tasks])
+    def lock_types(self, for_tasks: bool = False) -> dict[str, Any]:
+        """Its lock classes that take servers and a name and support ``with``, by class name."""
+        return _redis_task_locks() if for_tasks else _redis_thread_locks()
 
     def once_type(self, base: Any, schedule: Schedule) -> Any:
         """A class of locks for one run each. After ``_note_success()``, the release remembers the run."""
@@ -60,6 +57,63 @@ class Backend:
         return ttl
 
 
+class ZooKeeper(Backend):
+    """Locks that last as long as a session. They are imported at first use, since kazoo is optional."""
+
+    has_leases = False
+
+    def lock_types(self, for_tasks: bool = False) -> dict[str, Any]:
+        if for_tasks:
+            from redbolt.asyncio import zookeeper as tasks
+
+            return _by_name([tasks.Lock, tasks.ReentrantLock, tasks.Semaphore])
+        from redbolt import zookeeper
+
+        return _by_name([zookeeper.Lock, zookeeper.ReentrantLock, zookeeper.Semaphore])
+
+    def once_type(self, base: Any, schedule: Schedule) -> Any:
+        from redbolt._zookeeper.jobs import OnceLock
+
+        return type("JobLock", (OnceLock, base), {"_schedule": schedule})
+
+    def holder_state(self, lock: Any) -> Any:
+        return lock._holders.current()
+
+    def fence(self, lock: Any) -> Any:
+        return lock.fence
+
+    def validity(self, lock: Any, ttl: float) -> float:
+        return 0.6 * int(lock._session.timeout_ns) / 1e9
+
+
+@cache
+def _redis_thread_locks() -> dict[str, Any]:
+    from redbolt.lock import Lock, RedLock
+    from redbolt.plain_semaphore import PlainSemaphore
+    from redbolt.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedLock
+    from redbolt.semaphore import Semaphore
+
+    return _by_name(
+        [Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLock, Semaphore, PlainSemaphore]
+    )
+
+
+@cache
+def _redis_task_locks() -> dict[str, Any]:
+    from redbolt.asyncio.lock import Lock, RedLock
+    from redbolt.asyncio.plain_semaphore import PlainSemaphore
+    from redbolt.asyncio.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedLock
+    from redbolt.asyncio.semaphore import Semaphore
+
+    return _by_name(
+        [Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLock, Semaphore, PlainSemaphore]
+    )
+
+
+def _by_name(classes: list[type]) -> dict[str, Any]:
+    return {one.__name__: one for one in classes}
+
+
 def is_zookeeper(servers: object) -> bool:
     """Whether it is a URL or a client of ZooKeeper. This does not import kazoo."""
     if isinstance(servers, str):
@@ -69,11 +123,7 @@ def is_zookeeper(servers: object) -> bool:
 
 def backend_of(servers: object) -> Backend:
     """The backend for a URL, a client, or several."""
-    if not is_zookeeper(servers):
-        return Backend()
-    from redbolt._zookeeper.jobs import ZooKeeper
-
-    return ZooKeeper()
+    return ZooKeeper() if is_zookeeper(servers) else Backend()
 
 
 def servers_of(client: object) -> tuple[Any, str]:
@@ -82,6 +132,6 @@ def servers_of(client: object) -> tuple[Any, str]:
     return (client, "Lock") if several is None else (several, "RedLock")
 
 
-def module_for(function: Callable[..., Any], servers: object) -> ModuleType:
-    """The module whose locks the function needs on these servers."""
-    return backend_of(servers).module(inspect.iscoroutinefunction(function))
+def lock_types_for(function: Callable[..., Any], servers: object) -> dict[str, Any]:
+    """The lock classes that the function needs on these servers."""
+    return backend_of(servers).lock_types(inspect.iscoroutinefunction(function))

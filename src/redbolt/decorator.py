@@ -7,7 +7,7 @@ from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Literal, ParamSpec, TypeVar
 
-from redbolt._backends import backend_of, module_for
+from redbolt._backends import Backend, backend_of, lock_types_for
 from redbolt._base.arguments import Seconds
 from redbolt._jobs.decorated import Servers, ServerSource, check_function, guarded
 from redbolt._jobs.naming import LockName
@@ -64,7 +64,7 @@ def locked(
 
     def prepare(function: Callable[..., Any], servers: Any, plain: str) -> Callable[[str | bytes], Any]:
         make = (
-            getattr(module_for(function, servers), plain)
+            lock_types_for(function, servers)[plain]
             if lock_class is None
             else _type_for(function, lock_class, servers)
         )
@@ -81,18 +81,14 @@ def locked(
 
 def _type_for(function: Callable[..., Any], lock_class: type[Any], servers: object) -> Any:
     """The type of lock for a function. A class of `redbolt` stands for that of `redbolt.asyncio` as well."""
-    import redbolt.asyncio
-
-    name = getattr(lock_class, "__name__", "")
-    module = module_for(function, servers)
-    if any(
-        lock_class is getattr(one, name, None)
-        for one in (redbolt, redbolt.asyncio, backend_of(servers).module())
-    ):
-        if not hasattr(module, name):
-            raise TypeError(f"lock_class must be a lock of {module.__name__}, which has no {name}")
-        lock_class = getattr(module, name)
-    is_async = iscoroutinefunction(function)
+    name, is_async = getattr(lock_class, "__name__", ""), iscoroutinefunction(function)
+    ours = Backend().lock_types(), Backend().lock_types(for_tasks=True), backend_of(servers).lock_types()
+    if any(lock_class is types.get(name) for types in ours):
+        available = lock_types_for(function, servers)
+        if name not in available:
+            module = available["Lock"].__module__
+            raise TypeError(f"lock_class must be a lock of {module}, which has no {name}")
+        lock_class = available[name]
     if not hasattr(lock_class, "__aenter__" if is_async else "__enter__"):
         need = "`async with`, such as redbolt.asyncio.Lock" if is_async else "`with`, such as redbolt.Lock"
         raise TypeError(

@@ -8,7 +8,7 @@ from datetime import tzinfo
 from functools import partial
 from typing import Any, Final, TypeVar, overload
 
-from redbolt._backends import backend_of, module_for
+from redbolt._backends import backend_of, lock_types_for
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
 from redbolt._jobs.decorated import Servers, ServerSource, check_function, guarded
@@ -103,7 +103,7 @@ def once(
         backend, settings = backend_of(servers), options | {"blocking": False}
         if longest is not None:
             settings["timeout" if backend.has_leases and longest < _SHORT_HOLD else "max_hold"] = longest
-        make = backend.once_type(getattr(module_for(function, servers), plain), schedule)
+        make = backend.once_type(lock_types_for(function, servers)[plain], schedule)
         make(servers, "name", **settings)  # wrong arguments are an error now, not with the first call
         return partial(make, servers, **settings)  # each run has its own lock
 

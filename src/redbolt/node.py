@@ -9,17 +9,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeAlias, Union
 
+from redbolt._clients.client_types import gives_settings, is_cluster, refusal
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
-from redbolt._clients.key_names import PLAIN, KeyForm, is_stock
-from redbolt._clients.settings import (
-    gives_settings,
-    is_cluster,
-    is_for_asyncio,
-    refusal,
-    settings_of_client,
-    settings_of_url,
-)
+from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, is_stock
+from redbolt._clients.settings import settings_of_client, settings_of_url
 from redbolt._clients.urls import several_servers
 
 if TYPE_CHECKING:
@@ -212,7 +206,7 @@ class Node:
             ValueError: a setting is invalid; or an asyncio client has a setting that threads cannot use (a
                 custom connection class, a connect function, credentials that only a coroutine returns).
         """
-        return cls(**settings_of_client(client))
+        return cls(**settings_of_client(client, Node))
 
 
 def as_node(client: NodeLike, blocking: bool = False) -> Node:

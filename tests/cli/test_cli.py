@@ -16,7 +16,8 @@ from redis import Redis, ResponseError
 from redis.crc import key_slot
 
 import redbolt
-from redbolt._cli.commands import _Url, cli
+from redbolt._cli.commands import cli
+from redbolt._cli.parameters import Url
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.rivals import Rivals
@@ -192,7 +193,7 @@ def test_addresses_with_typing_mistakes(
 ) -> None:
     """They led to the default server, or to a host that is called redis."""
     # Nothing is sent even if an address is accepted: it would not be a server of this test.
-    monkeypatch.setattr("redbolt._cli.commands.find", lambda url, name: pytest.fail(f"asked {url}"))
+    monkeypatch.setattr("redbolt._cli.redis_locks.find", lambda url, name: pytest.fail(f"asked {url}"))
     done = call("who", "job", "--node", url)
     assert done.exit_code == 2
     assert problem in done.output
@@ -200,7 +201,7 @@ def test_addresses_with_typing_mistakes(
 
 def test_addresses_of_several_sentinels() -> None:
     url = "redis+sentinel://one,two/main"
-    assert _Url().convert(url, None, None) == url
+    assert Url().convert(url, None, None) == url
 
 
 def test_names_that_are_not_utf_8(call, valkey: LocalNode) -> None:

@@ -233,7 +233,8 @@ class Lock(redbolt.Lock):
         super().acquire()
         os.kill(os.getpid(), signal.SIGTERM)
 
-sys.exit(run(backend_of(sys.argv[1]), Lock(sys.argv[1], "job", 30), ["true"], 30, 75, bool))
+lock = Lock(sys.argv[1], "job", 30)
+sys.exit(run(backend_of(sys.argv[1]), lock, ["true"], ttl=30, max_hold=60, skipped=75, succeeded=bool))
 """
     assert subprocess.run([sys.executable, "-c", program, node.url]).returncode == 128 + signal.SIGTERM
     assert raw(node, "EXISTS", "job") == 0

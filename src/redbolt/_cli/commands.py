@@ -4,89 +4,30 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, TypeVar
-from urllib.parse import urlsplit
+from typing import Any
 
 import click
 import redis
 
 import redbolt
 from redbolt._backends import backend_of, is_zookeeper
-from redbolt._base.durations import duration
-from redbolt._cli.held import Held, find, matching, whole_token
-from redbolt._cli.job_records import reset_job
+from redbolt._cli.admin import admin_for
+from redbolt._cli.held import Held
+from redbolt._cli.parameters import Duration, Name, json_option, node_option
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt._cli.run import run as run_command
-from redbolt._cli.servers import address, reason
 from redbolt.errors import RedboltError, quoted
 
 __all__ = ["cli"]
 
-F = TypeVar("F", bound=Callable[..., Any])
 FREE = 1
 """The exit code of ``who`` and ``unlock`` for a free lock, and of ``doctor`` if something is wrong."""
-_DEFAULT = "redis://localhost:6379"
 _OPTIONS = {"timeout": "--ttl", "max_hold": "--max-hold", "cron": "--cron", "tz": "--tz"}
 """The options of ``run`` for arguments of a lock."""
-
-
-class _Duration(click.ParamType):  # type: ignore[type-arg]  # click 8.1 has no type argument
-    name = "duration"
-
-    def __init__(self, zero: bool = False) -> None:
-        self._zero = zero
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        try:
-            return duration(value, "it", zero=self._zero)
-        except (ValueError, TypeError) as error:
-            self.fail(str(error), param, ctx)
-
-
-class _Url(click.ParamType):  # type: ignore[type-arg]
-    name = "url"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        host = str(value).partition("/")[0]
-        text = f"redis://{value}" if host and not host.endswith(":") else str(value)
-        try:
-            if text.startswith(("redis://", "rediss://")) and "," in urlsplit(text).netloc.rpartition("@")[2]:
-                raise ValueError(
-                    "several servers need a --node each, or spaces between them in $REDBOLT_NODE"
-                )
-            address(text)
-        except (ValueError, RedboltError, ModuleNotFoundError) as error:
-            self.fail(str(error), param, ctx)
-        return text
-
-
-class _Name(click.ParamType):  # type: ignore[type-arg]
-    """A key, which is not always UTF-8."""
-
-    name = "name"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str | bytes:
-        if not value:
-            self.fail("it must not be empty", param, ctx)
-        key = os.fsencode(value)
-        return str(value) if key.decode(errors="replace") == value else key
-
-
-def _nodes(function: F) -> F:
-    option = click.option(
-        "--node", "-n", "nodes", multiple=True, type=_Url(), envvar="REDBOLT_NODE", default=[_DEFAULT],
-        metavar="URL", help=f"A server; several for a quorum. Or $REDBOLT_NODE. Default: {_DEFAULT}",
-    )  # fmt: skip
-    return option(function)
-
-
-def _json(function: F) -> F:
-    return click.option("--json", "as_json", is_flag=True, help="Write JSON.")(function)
 
 
 def _show(as_json: bool, rows: Iterable[dict[str, Any]], line: Callable[[dict[str, Any]], str]) -> None:
@@ -129,18 +70,18 @@ class _Run(click.Command):
 
 
 @cli.command(cls=_Run)
-@click.argument("name", type=_Name())
+@click.argument("name", type=Name())
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@_nodes
+@node_option
 @click.option(
-    "--ttl", type=_Duration(), default="30s", show_default=True, help="Length of the lease, which is renewed."
+    "--ttl", type=Duration(), default="30s", show_default=True, help="Length of the lease, which is renewed."
 )
 @click.option(
-    "--wait", type=_Duration(zero=True), help="Wait for the lock for this long. Default: without a limit."
+    "--wait", type=Duration(zero=True), help="Wait for the lock for this long. Default: without a limit."
 )
 @click.option("--no-wait", is_flag=True, help="Do not wait.")
-@click.option("--max-hold", type=_Duration(), help="End the command after this time.")
-@click.option("--every", type=_Duration(), help="Run once in this period, on however many hosts.")
+@click.option("--max-hold", type=Duration(), help="End the command after this time.")
+@click.option("--every", type=Duration(), help="Run once in this period, on however many hosts.")
 @click.option("--cron", metavar="EXPRESSION", help="Run once for each scheduled time, on however many hosts.")
 @click.option("--tz", metavar="ZONE", help="Time zone of --cron, such as Asia/Shanghai. Default: UTC.")
 def run(
@@ -179,7 +120,7 @@ def run(
     backend = backend_of(servers)
     if backend.has_leases:
         options |= {"renew": True, "fence": not is_job}
-    lock_type: Any = redbolt.RedLock if len(nodes) > 1 else backend.module().Lock
+    lock_type: Any = redbolt.RedLock if len(nodes) > 1 else backend.lock_types()["Lock"]
     succeeded: Callable[[], object] = bool  # there is nothing to do
     try:
         if not is_job:
@@ -190,7 +131,15 @@ def run(
         argument, _, problem = str(error).partition(" ")
         raise click.UsageError(f"{_OPTIONS.get(argument, argument)} {problem}") from None
     sys.exit(
-        run_command(backend, lock, command, ttl, max_hold or math.inf, 0 if is_job else TAKEN, succeeded)
+        run_command(
+            backend,
+            lock,
+            command,
+            ttl=ttl,
+            max_hold=max_hold or math.inf,
+            skipped=0 if is_job else TAKEN,
+            succeeded=succeeded,
+        )
     )
 
 
@@ -207,16 +156,16 @@ def _check_schedule(every: float | None, cron: str | None, tz: str | None, wait:
 
 
 @cli.command()
-@click.argument("name", type=_Name())
-@_nodes
-@_json
+@click.argument("name", type=Name())
+@node_option
+@json_option
 def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     """Show who holds the lock NAME, and how many wait for it.
 
     For an idle job, show its last and next run. The exit code is 1 if nobody holds the lock, and 69 if too
     few servers answer.
     """
-    found = [find(url, name) for url in nodes]
+    found = [admin_for(url).find(url, name) for url in nodes]
     _show_held(found, as_json)
     sys.exit(_code(found))
 
@@ -234,9 +183,9 @@ def _code(found: list[Held]) -> int:
 
 
 @cli.command()
-@click.argument("pattern", type=_Name(), default="*")
-@_nodes
-@_json
+@click.argument("pattern", type=Name(), default="*")
+@node_option
+@json_option
 def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     """List the locks whose names match PATTERN, such as 'order:*'."""
 
@@ -247,20 +196,20 @@ def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     failed = 0
     for url in nodes:
         try:
-            rows = (held.as_dict() for held in matching(url, pattern))
+            rows = (held.as_dict() for held in admin_for(url).matching(url, pattern))
             _show(as_json, rows, line)
         except (RedboltError, redis.RedisError) as error:
-            _say(f"redbolt: {address(url)}: {reason(url, error)}", err=True)
+            _say(f"redbolt: {admin_for(url).address(url)}: {admin_for(url).reason(url, error)}", err=True)
             failed += 1
     sys.exit(UNAVAILABLE if failed == len(nodes) else 0)
 
 
 @cli.command()
-@click.argument("name", type=_Name())
-@_nodes
-@_json
+@click.argument("name", type=Name())
+@node_option
+@json_option
 @click.option(
-    "--interval", type=_Duration(), default="0.5s", show_default=True, help="Time between two checks."
+    "--interval", type=Duration(), default="0.5s", show_default=True, help="Time between two checks."
 )
 def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: float) -> None:
     """Show each change of the lock NAME until you press Ctrl-C."""
@@ -268,7 +217,7 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
     with suppress(KeyboardInterrupt):
         while True:
             for url in nodes:
-                held = find(url, name)
+                held = admin_for(url).find(url, name)
                 now = held.token, held.kind, held.error, held.holds, held.next_run
                 if before.get(url) != now:
                     before[url] = now
@@ -281,9 +230,9 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
 
 
 @cli.command()
-@click.argument("name", type=_Name())
-@_nodes
-@_json
+@click.argument("name", type=Name())
+@node_option
+@json_option
 @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
 @click.option("--force", is_flag=True, help="Also delete a key that is only guessed to be a lock.")
 def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, force: bool) -> None:
@@ -291,7 +240,7 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
 
     Those who wait for it are woken. The holder is not notified, and may go on with its work.
     """
-    found = [find(url, name) for url in nodes]
+    found = [admin_for(url).find(url, name) for url in nodes]
     if not any(one.kind for one in found):
         _show_held(found, as_json)
         sys.exit(_code(found))
@@ -309,9 +258,9 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
         if held.kind is None:
             continue
         try:
-            done.append({"node": held.node, "released": _release(url, name, held)})
+            done.append({"node": held.node, "released": admin_for(url).evict(url, name, held)})
         except (RedboltError, redis.RedisError, ValueError) as error:
-            done.append({"node": held.node, "released": False, "error": reason(url, error)})
+            done.append({"node": held.node, "released": False, "error": admin_for(url).reason(url, error)})
     _show(as_json, done, _released)
     sys.exit(0 if any(one["released"] for one in done) else FREE)
 
@@ -321,28 +270,10 @@ def _released(row: dict[str, Any]) -> str:
     return f"{row['node']}: {outcome}"
 
 
-def _release(url: str, name: str | bytes, held: Held) -> bool:
-    """Release a lock, if it still has this holder."""
-    if is_zookeeper(url):
-        from redbolt._cli import zookeeper
-
-        return zookeeper.evict(url, name, held)
-    if held.kind == "lock":
-        token = whole_token(url, name, held) if held.guess else held.token
-        return token is not None and bool(redbolt.RedLock([url], node_timeout=2).unlock(name, token))
-    if find(url, name).token != held.token:  # while the question was open
-        return False
-    if held.kind == "reentrant":
-        lock_type = redbolt.FairLock if held.waiting else redbolt.ReentrantLock
-        return lock_type(url, name).force_unlock()
-    sides = redbolt.ReadWriteLock(url, name)
-    return (sides.read if held.kind == "read" else sides.write).force_unlock()
-
-
 @cli.command()
-@click.argument("name", type=_Name())
-@_nodes
-@_json
+@click.argument("name", type=Name())
+@node_option
+@json_option
 def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     """Forget the last run of the job NAME, so that its next call runs.
 
@@ -352,12 +283,12 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     def line(row: dict[str, Any]) -> str:
         return f"{row['node']}: {'reset' if row['reset'] else row.get('error', 'no run is recorded')}"
 
-    rows = [{"node": address(url), "reset": False} for url in nodes]
+    rows = [{"node": admin_for(url).address(url), "reset": False} for url in nodes]
     for url, row in zip(nodes, rows, strict=True):
         try:
-            row["reset"] = reset_job(url, name)
+            row["reset"] = admin_for(url).reset_job(url, name)
         except (RedboltError, redis.RedisError) as error:
-            row["error"] = reason(url, error)
+            row["error"] = admin_for(url).reason(url, error)
     _show(as_json, rows, line)
     if sum("error" not in row for row in rows) <= len(rows) // 2:
         sys.exit(UNAVAILABLE)
@@ -365,8 +296,8 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 
 
 @cli.command()
-@_nodes
-@_json
+@node_option
+@json_option
 def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
     """Examine the engine and the servers."""
     from redbolt._cli.doctor import examine
@@ -388,7 +319,7 @@ def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
 
 
 @cli.command()
-@_json
+@json_option
 def demo(as_json: bool) -> None:
     """Show what a lock is for.
 

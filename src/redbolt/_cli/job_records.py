@@ -8,7 +8,6 @@ from typing import Any
 
 import redis
 
-from redbolt._backends import is_zookeeper
 from redbolt._cli.servers import server_for
 from redbolt._lock.once import record_key
 
@@ -46,10 +45,6 @@ def times_of(record: bytes) -> list[str | None]:
 
 def reset_job(url: str, name: str | bytes) -> bool:
     """Delete the record of a job. Returns whether there was one."""
-    if is_zookeeper(url):
-        from redbolt._cli import zookeeper
-
-        return zookeeper.reset_job(url, name)
     key = name.encode() if isinstance(name, str) else name
     with server_for(url, key) as server:
         return bool(server.client.delete(record_key(key)))

@@ -7,8 +7,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from errno import ENOEXEC
 from queue import Empty, SimpleQueue
 from types import FrameType
@@ -40,10 +40,23 @@ def report(text: str) -> None:
             os.write(sys.stderr.fileno(), f"redbolt: {text}\n".encode(errors="backslashreplace"))
 
 
+@contextmanager
+def _dying_by_sigint() -> Iterator[None]:
+    """Turn Ctrl-C back into the signal: a shell aborts its script only if its child was killed by SIGINT."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        os.kill(os.getpid(), signal.SIGINT)
+        sys.exit(128 + signal.SIGINT)  # process 1 survives it
+
+
+@_dying_by_sigint()
 def run(
     backend: Backend,
     lock: Any,
     command: Sequence[str],
+    *,
     ttl: float,
     max_hold: float,
     skipped: int,
@@ -63,24 +76,6 @@ def run(
     Returns:
         The exit code: that of the command, or one of this module.
     """
-    try:
-        return _run_locked(backend, lock, command, ttl, max_hold, skipped, succeeded)
-    except KeyboardInterrupt:
-        # Only a shell whose child ends by this signal ends its script, too.
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-        os.kill(os.getpid(), signal.SIGINT)
-        return 128 + signal.SIGINT  # process 1 survives it
-
-
-def _run_locked(
-    backend: Backend,
-    lock: Any,
-    command: Sequence[str],
-    ttl: float,
-    max_hold: float,
-    skipped: int,
-    succeeded: Callable[[], object],
-) -> int:
     for number in _caught(signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupted)
     code, acquired = 0, False

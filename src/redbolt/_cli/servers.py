@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import redis
 from redis.crc import key_slot
 
-from redbolt._backends import is_zookeeper
 from redbolt._clients.cluster import ClusterSeeds, read_slots
 from redbolt._clients.host_lists import Address
 from redbolt.node import Node
@@ -39,17 +38,11 @@ class Server(NamedTuple):
 
 def address(url: str) -> str:
     """What a URL leads to, without its password."""
-    if is_zookeeper(url):
-        from redbolt._cli import zookeeper
-
-        return zookeeper.address(url)
     return Node.from_url(url).address
 
 
 def reason(url: str, error: Exception) -> str:
     """What an error tells, without the passwords that some servers repeat."""
-    if is_zookeeper(url):
-        return str(error)
     return Node.from_url(url).scrubbed(str(error)) or type(error).__name__
 
 

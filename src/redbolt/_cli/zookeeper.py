@@ -18,7 +18,7 @@ from redbolt._zookeeper.jobs import clear_record, read_record
 from redbolt.errors import LockError
 from redbolt.zookeeper import Lock
 
-__all__ = ["address", "evict", "examine", "find", "matching", "reset_job"]
+__all__ = ["address", "evict", "examine", "find", "matching", "reason", "reset_job"]
 
 _LIMIT = 4.0  # seconds that the servers may take to answer
 logging.getLogger("kazoo").addHandler(logging.NullHandler())  # the command reports faults itself
@@ -27,6 +27,11 @@ logging.getLogger("kazoo").addHandler(logging.NullHandler())  # the command repo
 def address(url: str) -> str:
     """The servers of a URL."""
     return read_address(url).hosts
+
+
+def reason(url: str, error: Exception) -> str:
+    """The message of an error. ZooKeeper does not echo passwords."""
+    return str(error)
 
 
 def find(url: str, name: str | bytes) -> Held:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import redis
 from redis.exceptions import RedisError
 
+from redbolt._clients.discovery import Login
 from redbolt._clients.host_lists import Address, listed, read_host_list
 from redbolt._redis.server_errors import is_setup_fault, text_of
-
-if TYPE_CHECKING:
-    from redbolt.node import Node
 
 __all__ = [
     "SLOTS",
@@ -101,7 +99,7 @@ class Group(NamedTuple):
     slots: tuple[tuple[int, int], ...]
 
 
-def read_slots(node: Node, addresses: Iterable[Address]) -> list[Group]:
+def read_slots(node: Login, addresses: Iterable[Address]) -> list[Group]:
     """Ask the servers of a cluster, one after the other, which of them has which slots.
 
     Args:
@@ -129,7 +127,7 @@ def read_slots(node: Node, addresses: Iterable[Address]) -> list[Group]:
     raise LookupError(problem)
 
 
-def open_connection(node: Node, address: Address) -> Any:
+def open_connection(node: Login, address: Address) -> Any:
     """A connection of redis-py, not connected yet."""
     if node.dialer is not None:
         connection = node.dialer.make(address)
@@ -143,7 +141,7 @@ def open_connection(node: Node, address: Address) -> Any:
     return redis.Connection(host=host, port=port, **settings)  # type: ignore[no-untyped-call]
 
 
-def _groups(reply: Any, asked: Address, node: Node) -> list[Group]:
+def _groups(reply: Any, asked: Address, node: Login) -> list[Group]:
     """Read the reply to ``CLUSTER SLOTS``."""
     remap = getattr(node.discovery, "remap", None)
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
-__all__ = ["Discovery"]
+from redbolt._clients.dialer import Dialer
+
+__all__ = ["Discovery", "Login"]
 
 
 class Discovery(Protocol):
@@ -28,3 +30,17 @@ class Discovery(Protocol):
         Raises:
             LookupError: it cannot be found at the moment; the text says why.
         """
+
+
+class Login(Protocol):
+    """The part of a `redbolt.Node` that is needed to connect to any server of its group."""
+
+    @property
+    def username(self) -> str | None: ...
+    @property
+    def password(self) -> str | None: ...
+    @property
+    def dialer(self) -> Dialer | None: ...
+    @property
+    def discovery(self) -> Discovery | None: ...
+    def scrubbed(self, text: str) -> str: ...

@@ -5,17 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
 from redis.exceptions import RedisError
 
 from redbolt._clients.cluster import ClusterSeeds, open_connection
+from redbolt._clients.discovery import Login
 from redbolt._clients.host_lists import Address, listed
 from redbolt._redis.server_errors import is_setup_fault, text_of
-
-if TYPE_CHECKING:
-    from redbolt.node import Node
 
 __all__ = ["FirstPrimary", "Source", "source_of_glide"]
 
@@ -30,7 +28,7 @@ class FirstPrimary:
     """
 
     addresses: tuple[Address, ...]
-    node: Node = field(repr=False)
+    node: Login = field(repr=False)
     is_cluster = False
 
     @property

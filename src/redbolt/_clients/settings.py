@@ -7,37 +7,33 @@ so clients for asyncio work too.
 from __future__ import annotations
 
 import os
-import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from inspect import iscoroutinefunction
 from typing import Any
 
-import redis.asyncio.client
-import redis.asyncio.connection
-import redis.connection
-from redis.client import Pipeline, Redis
+from redis.client import Redis
 from redis.connection import Connection, SSLConnection
 from redis.credentials import CredentialProvider
 from redis.exceptions import RedisError
 
+from redbolt._clients.client_types import (
+    connection_modules,
+    is_client,
+    is_cluster,
+    is_glide,
+    is_pipeline,
+    library_of,
+    refusal,
+)
 from redbolt._clients.dialer import Dialer
+from redbolt._clients.discovery import Login
 from redbolt._clients.fakes import fake_settings, is_fake
-from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, key_form
+from redbolt._clients.key_names import PLAIN, KeyForm, key_form
 from redbolt._clients.tls_settings import TlsSettings, with_name_check
 from redbolt._clients.urls import check_single, normalized, option_names, read_url
 
-__all__ = [
-    "gives_settings",
-    "is_client",
-    "is_cluster",
-    "is_for_asyncio",
-    "is_pipeline",
-    "library_of",
-    "refusal",
-    "settings_of_client",
-    "settings_of_url",
-]
+__all__ = ["settings_of_client", "settings_of_url"]
 
 _ADDRESS = frozenset({"host", "port", "path", "db"})
 _KNOWN = _ADDRESS | {
@@ -60,6 +56,7 @@ _NOT_DIALLED = _NEUTRAL - {
     "command_packer", "decode_responses", "driver_info", "encoding", "encoding_errors", "lib_name",
     "lib_version", "parser_class", "socket_keepalive", "socket_keepalive_options", "socket_read_size",
 }  # fmt: skip
+_NAMES = ("Connection", "SSLConnection", "UnixDomainSocketConnection")
 _LONG = 5.0  # seconds; from here on, a connect timeout is never shorter than the lock's own limit
 
 
@@ -99,73 +96,10 @@ def settings_of_url(url: str) -> dict[str, Any]:
 # ---- clients ----
 
 
-_LIBRARIES = ((redis.connection, redis.asyncio.connection),)
-_CLIENTS = (Redis, redis.asyncio.client.Redis)
-_PIPELINES = (Pipeline, redis.asyncio.client.Pipeline)
-_NAMES = ("Connection", "SSLConnection", "UnixDomainSocketConnection")
-
-
-def _libraries() -> tuple[tuple[Any, Any], ...]:
-    """Return the connection modules of redis-py, and of valkey-py if the program has loaded it. Each pair is
-    the module for threads and the module for asyncio.
-    """
-    valkey, for_asyncio = sys.modules.get("valkey.connection"), sys.modules.get("valkey.asyncio.connection")
-    return _LIBRARIES if valkey is None else (*_LIBRARIES, (valkey, for_asyncio))
-
-
-def is_client(thing: object) -> bool:
-    """Return whether an object is a ``redis.Redis`` or ``valkey.Valkey`` client, for threads or for asyncio.
-    Instances of derived classes count.
-    """
-    return issubclass(type(thing), _client_classes())  # isinstance() can be deceived by a mock
-
-
-def is_pipeline(client: object) -> bool:
-    """Return whether a client is a pipeline, which only collects commands."""
-    return issubclass(type(client), _pipeline_classes())
-
-
-def library_of(client: Any) -> str:
-    """Return the library that a client belongs to: "redis" or "valkey"."""
-    return "valkey" if issubclass(type(client), tuple(_of_valkey("Valkey"))) else "redis"
-
-
-def _client_classes() -> tuple[type, ...]:
-    return _CLIENTS if "valkey" not in sys.modules else (*_CLIENTS, *_of_valkey("Valkey"))
-
-
-def _pipeline_classes() -> tuple[type, ...]:
-    return (*_PIPELINES, *_of_valkey("Pipeline"))
-
-
-def _of_valkey(name: str) -> list[type]:
-    """Return the valkey-py classes of this name, for threads and for asyncio, if their modules are loaded."""
-    modules = [sys.modules.get(path) for path in ("valkey.client", "valkey.asyncio.client")]
-    return [vars(module)[name] for module in modules if module is not None and name in vars(module)]
-
-
-def refusal(thing: object) -> str:
-    """Return an error text that says why an object is not a node, and what to pass instead."""
-    kind = type(thing)
-    names = [f"{base.__module__}.{base.__qualname__}" for base in kind.__mro__]
-    names = [name for name in names if ".commands." not in name]
-    if kind.__module__.startswith("glide"):
-        return f"a {kind.__name__} of valkey-glide is no node: pass its configuration"
-    for word, instead in (
-        ("Cluster", "this client was not initialized; pass the URL of the cluster, cluster://host:port"),
-        ("entinel", "pass the URL, or a plain client, of the server itself, not of its sentinels"),
-        ("Pipeline", "pass the client itself, not its pipeline"),
-        ("ConnectionPool", "pass the client itself, not its pool"),
-    ):  # fmt: skip
-        if any(word in name and name.startswith(("redis.", "valkey.")) for name in names):
-            if hasattr(kind, "register_script") or "SentinelConnectionPool" in kind.__name__:
-                instead += ", or take redbolt.compat.redis_py.Lock, which has the client itself do the work"
-            return f"a {kind.__name__} is no node: {instead}"
-    return f"a node is a URL, a redis.Redis or valkey.Valkey client, or a redbolt.Node, not {kind.__name__}"
-
-
-def settings_of_client(client: Any) -> dict[str, Any]:
+def settings_of_client(client: Any, login: Callable[..., Login]) -> dict[str, Any]:
     """Read the settings that a client's pool would give to a new connection, and how the client writes keys.
+
+    ``login`` converts such settings to a `Login`, if the primary must be found among several servers.
 
     Raises:
         TypeError: the client is not for a single server (cluster, Sentinel), or is a pipeline or a mock.
@@ -174,27 +108,13 @@ def settings_of_client(client: Any) -> dict[str, Any]:
     if is_cluster(client):
         return _settings_of_cluster(client)
     if is_glide(client):
-        return _settings_of_glide(client)
+        return _settings_of_glide(client, login)
     settings = _connection_of_client(client)
     return {**settings, "library": library_of(client), "key_form": key_form(client)}
 
 
-def gives_settings(thing: object) -> bool:
-    """Return whether an object is a client, or a configuration of valkey-glide, for `settings_of_client`."""
-    return is_client(thing) or is_cluster(thing) or is_glide(thing)
-
-
-def is_glide(thing: object) -> bool:
-    """Return whether an object is the configuration of a client of valkey-glide."""
-    kind = type(thing)
-    return kind.__module__.startswith("glide") and kind.__name__ in (
-        "GlideClientConfiguration", "GlideClusterClientConfiguration",
-    )  # fmt: skip
-
-
-def _settings_of_glide(given: Any) -> dict[str, Any]:
+def _settings_of_glide(given: Any, login: Callable[..., Login]) -> dict[str, Any]:
     from redbolt._clients.glide import FirstPrimary, source_of_glide  # here: few programs need it
-    from redbolt.node import Node
 
     source = source_of_glide(given)
     settings = _connection(given, source.connection_class, source.connection_kwargs)
@@ -202,16 +122,8 @@ def _settings_of_glide(given: Any) -> dict[str, Any]:
         settings |= {"discovery": source.seeds, "host": "cluster"}
         settings.pop("port")
     elif source.addresses:
-        settings["discovery"] = FirstPrimary(source.addresses, Node(**settings))
+        settings["discovery"] = FirstPrimary(source.addresses, login(**settings))
     return settings
-
-
-def is_cluster(client: object) -> bool:
-    """Return whether an object is a cluster client of redis-py or valkey-py, for threads or for asyncio."""
-    return any(
-        base.__name__ in ("RedisCluster", "ValkeyCluster") and base.__module__.endswith(".cluster")
-        for base in type(client).__mro__
-    )
 
 
 def _settings_of_cluster(client: Any) -> dict[str, Any]:
@@ -241,7 +153,7 @@ def _connection_of_client(client: Any) -> dict[str, Any]:
     if is_fake(client):
         return fake_settings(client)
     pool = client.connection_pool
-    modules = [module for pair in _libraries() for module in pair if module is not None]
+    modules = [module for pair in connection_modules() for module in pair if module is not None]
     pools = tuple(module.ConnectionPool for module in modules)
     if not issubclass(type(pool), pools):
         raise TypeError(refusal(pool).replace("is no node", "leads to no single server"))
@@ -265,7 +177,7 @@ def _connection(client: Any, kind: Any, settings: Any) -> dict[str, Any]:
     """Read what connections of a class are made with."""
     if not isinstance(kind, type) or not isinstance(settings, Mapping):
         raise TypeError(f"a {type(client).__name__} whose pool has no connection class is no node")
-    if not any(issubclass(kind, module.AbstractConnection) for _, module in _libraries() if module):
+    if not any(issubclass(kind, module.AbstractConnection) for _, module in connection_modules() if module):
         what = _obstacle(kind, settings)
         return _settings(
             settings, None if what is None else _honoured(_dialer(kind, settings, what), settings)
@@ -285,7 +197,7 @@ def _outside_of_loops(kind: type, settings: Mapping[str, Any]) -> tuple[type, Ma
     Raises:
         ValueError: the class or a setting has no equivalent for threads.
     """
-    pairs = [(pair, name) for pair in _libraries() if pair[1] is not None for name in _NAMES]
+    pairs = [(pair, name) for pair in connection_modules() if pair[1] is not None for name in _NAMES]
     twin = next((getattr(pair[0], name) for pair, name in pairs if getattr(pair[1], name) is kind), None)
     if twin is None:
         raise ValueError(
@@ -334,7 +246,7 @@ def _tried(dialer: Dialer, owner: str) -> Dialer:
 
 def _obstacle(kind: type, settings: Mapping[str, Any]) -> str | None:
     """Return the setting that only the client's own connection class can honour, or None."""
-    modules = [module for module, _ in _libraries()]
+    modules = [module for module, _ in connection_modules()]
     if kind in [module.SSLConnection for module in modules]:
         return "TLS"
     if kind not in [x for module in modules for x in (module.Connection, module.UnixDomainSocketConnection)]:

@@ -60,18 +60,18 @@ class TlsSettings(NamedTuple):
         least = getattr(connection, "ssl_min_version", None)
         least = ssl.TLSVersion.TLSv1_2 if least is None else ssl.TLSVersion(least)
         return cls(
-            _path(connection.ca_certs),
-            _path(getattr(connection, "ca_path", None)),
-            _pem(getattr(connection, "ca_data", None)),
-            _path(system.cafile),
-            _path(system.capath),
-            _path(connection.certfile),
-            _path(connection.keyfile),
-            _text(password),
-            _text(getattr(connection, "ssl_ciphers", None)),
-            connection.cert_reqs != ssl.CERT_NONE,
-            bool(connection.check_hostname),
-            0 if least == ssl.TLSVersion.MINIMUM_SUPPORTED else int(least),
+            ca_file=_path(connection.ca_certs),
+            ca_path=_path(getattr(connection, "ca_path", None)),
+            ca_data=_pem(getattr(connection, "ca_data", None)),
+            system_file=_path(system.cafile),
+            system_path=_path(system.capath),
+            certificate=_path(connection.certfile),
+            key=_path(connection.keyfile),
+            password=_text(password),
+            ciphers=_text(getattr(connection, "ssl_ciphers", None)),
+            verifies=connection.cert_reqs != ssl.CERT_NONE,
+            checks_name=bool(connection.check_hostname),
+            least_version=0 if least == ssl.TLSVersion.MINIMUM_SUPPORTED else int(least),
         )
 
 

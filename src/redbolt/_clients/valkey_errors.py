@@ -34,6 +34,9 @@ def also_of_valkey(error: Any) -> Any:
     """Make an error of redbolt also one of valkey-py, and return it. Other errors are returned unchanged."""
     exceptions = sys.modules.get("valkey.exceptions")  # not loaded in a process that only unpickles the error
     if exceptions is not None and isinstance(error, LockError) and not hasattr(type(error), "_ours"):
+        # The code that raises an error is shared by locks on any client, and valkey-py is optional, so its
+        # classes cannot be fixed bases. `except` ignores virtual subclasses, and raising a copy would chain
+        # it to the original. So the error's class is narrowed to a subclass.
         error.__class__ = _combined(type(error), exceptions)
     return error
 

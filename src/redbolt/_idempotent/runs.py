@@ -42,7 +42,7 @@ def lock_maker(client: Server, options: dict[str, Any], *, for_tasks: bool) -> C
                 "results are stored on one Redis or Valkey server: pass one URL or client, which may be that"
                 " of a cluster or of sentinels"
             )
-        make = partial(Backend().module(for_tasks).Lock, server, **options)
+        make = partial(Backend().lock_types(for_tasks)["Lock"], server, **options)
         make("name")  # checks the options
         return make
 

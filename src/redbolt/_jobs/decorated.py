@@ -10,7 +10,7 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 from redbolt._backends import servers_of
-from redbolt._clients.settings import gives_settings
+from redbolt._clients.client_types import gives_settings
 from redbolt._jobs.naming import LockName, call_signature, name_maker
 from redbolt.errors import LockTimeout
 from redbolt.node import NodeLike

@@ -50,7 +50,7 @@ class LeaderBase:
         if self._lock_state.has_leases and "sleep" not in options and options.get("retry") is None:
             options["retry"] = _STANDBY
         servers, plain = servers_of(client)
-        self.lock: Any = getattr(self._lock_state.module(self._for_tasks), plain)(servers, name, **options)
+        self.lock: Any = self._lock_state.lock_types(self._for_tasks)[plain](servers, name, **options)
         self._state = self._lock_state.holder_state(self.lock)
         # `holder` shows this call, and not a line of redbolt's thread or task.
         self._state.label = place_label("leader")

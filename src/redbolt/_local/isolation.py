@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from redbolt._base.redirects import redirects
-from redbolt._clients.settings import gives_settings
+from redbolt._clients.client_types import gives_settings
 from redbolt._engine import Engine
 from redbolt._engine.choice import close_engines, engine_for
 from redbolt._local.nodes import LocalNode, LocalNodes

@@ -235,7 +235,15 @@ class ZooKeeperBase:
                 data or places[0].name.encode(), since=datetime.fromtimestamp(created_ms / 1000, UTC)
             )
         since = datetime.fromtimestamp(label.since, UTC)
-        return Holder(data, label.host, label.pid, label.caller, label.place, since, self.timeout)
+        return Holder(
+            data,
+            host=label.host,
+            pid=label.pid,
+            caller=label.caller,
+            place=label.place,
+            since=since,
+            left=self.timeout,
+        )
 
     def _has_node(self, mine: Contender | None) -> bool:
         if mine is None or not mine.held:

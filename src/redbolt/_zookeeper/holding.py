@@ -50,7 +50,15 @@ class SessionLock(ZooKeeperBase):
 
     def _take(self, data: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
         """Set ``waiter.granted``, unless the lock stays taken."""
-        recipe.acquire(self._session, self._folder, self._rule, data, deadline_ns, waiter, self._keeps_folder)
+        recipe.acquire(
+            self._session,
+            self._folder,
+            self._rule,
+            data,
+            deadline_ns=deadline_ns,
+            waiter=waiter,
+            keep_folder=self._keeps_folder,
+        )
 
     def _release_lease(self, contender: Contender) -> None:
         recipe.release(contender)

@@ -1,23 +1,22 @@
-"""What decorators, jobs and the command need of ZooKeeper; see `redbolt._backends`."""
+"""The lock of a job's run on ZooKeeper, and the record of its last run."""
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
 from functools import partial
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from kazoo.exceptions import NodeExistsError, NoNodeError
 from kazoo.protocol.serialization import CheckVersion, Create, GetData, SetData, Transaction
 
-from redbolt._backends import Backend
 from redbolt._lock.once import Period, Schedule
 from redbolt._zookeeper.connection import Unavailable
 from redbolt._zookeeper.holding import SessionLock
 from redbolt._zookeeper.recipe import Contender, Waiter
 from redbolt.errors import ReleaseUnconfirmed, quoted
 
-__all__ = ["ZooKeeper", "clear_record", "read_record"]
+__all__ = ["OnceLock", "clear_record", "read_record"]
 
 
 def _record_path(lock: SessionLock) -> str:
@@ -41,7 +40,7 @@ def clear_record(lock: SessionLock) -> None:
     lock._answer(partial(lock._session.ask, SetData(_record_path(lock), b"", -1)))
 
 
-class _OnceLock(SessionLock):
+class OnceLock(SessionLock):
     """The lock of one run. A node beside its folder says from when on the job may run, when it is due and
     when its last successful run began, by the rules of ``once_release.lua``. The clock is the leader's, which
     dates each node.
@@ -101,22 +100,3 @@ class _OnceLock(SessionLock):
         super()._release_lease(contender)
         if isinstance(outcome, Exception):
             raise ReleaseUnconfirmed(f"the run of {quoted(self.name)} may not be recorded: {outcome!r}")
-
-
-class ZooKeeper(Backend):
-    """Locks that last as long as a session."""
-
-    modules = "redbolt.zookeeper", "redbolt.asyncio.zookeeper"
-    has_leases = False
-
-    def once_type(self, base: Any, schedule: Schedule) -> Any:
-        return type("JobLock", (_OnceLock, base), {"_schedule": schedule})
-
-    def holder_state(self, lock: Any) -> Any:
-        return lock._holders.current()
-
-    def fence(self, lock: Any) -> Any:
-        return lock.fence
-
-    def validity(self, lock: Any, ttl: float) -> float:
-        return 0.6 * int(lock._session.timeout_ns) / 1e9

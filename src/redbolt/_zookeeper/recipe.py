@@ -211,6 +211,7 @@ def acquire(
     folder: str,
     rule: Rule,
     data: bytes,
+    *,
     deadline_ns: int | None,
     waiter: Waiter,
     keep_folder: bool,

@@ -94,11 +94,22 @@ class Common(ABC, Generic[C]):
         if route is None:
             route = _route.route_for(redis, self._for_asyncio, engine)
         if route is None:
-            settings = {k: v for k, v in locals().items() if k not in ("self", "engine", "route")}
             library = library_for(redis, self._for_asyncio)
             if library is None:
                 raise TypeError(f"this lock needs a {self._client_name}, not {type(redis).__name__}")
-            hand_to_own_lock(self, library, self._ours(), settings)
+            hand_to_own_lock(
+                self,
+                library,
+                self._ours(),
+                redis,
+                name=name,
+                timeout=timeout,
+                sleep=sleep,
+                blocking=blocking,
+                blocking_timeout=blocking_timeout,
+                thread_local=thread_local,
+                raise_on_release_error=raise_on_release_error,
+            )
             redirect(self)
             return
         library, self._engine, self.engine_choice, self._limit_ns, self._shortcuts, _ = route

@@ -63,27 +63,27 @@ def library_for(client: object, for_asyncio: bool) -> Library | None:
     return None
 
 
-def hand_to_own_lock(lock: Any, library: Library, ours: type, settings: dict[str, Any]) -> None:
+def hand_to_own_lock(lock: Any, library: Library, ours: type, client: object, **settings: Any) -> None:
     """Replace the methods of a redbolt lock with those of the library's own lock, and initialize it.
 
     Args:
         lock: an instance of ``ours`` or of a subclass. Methods that the subclass overrides are kept.
         library: the library of the client.
         ours: `Lock` or `AsyncLock`.
-        settings: the arguments of the constructor, by name.
+        client, settings: the arguments of the constructor.
     """
     path = f"{library.name}.asyncio.lock" if ours.__name__ == "AsyncLock" else f"{library.name}.lock"
     theirs = _own_locks.get(path) or _own_locks.setdefault(path, import_module(path).Lock)
+    # `__new__` cannot choose the class: a subclass may create its client in its own `__init__`. Nor can we
+    # delegate to a second lock: the library's methods must call the subclass's overrides, and see attributes
+    # such as `timeout` and `local` that programs assign later.
     lock.__class__ = _with_methods_of(theirs, type(lock), ours)
-    lock.engine_choice = EngineChoice(library.name, f"its own lock does what the {_kind(settings)} needs")
+    lock.engine_choice = EngineChoice(
+        library.name, f"its own lock does what the {type(client).__name__} needs"
+    )
     known = signature(theirs.__init__).parameters
-    client = settings.pop("redis")
     lock.raise_on_release_error = settings["raise_on_release_error"]
     theirs.__init__(lock, client, **{name: value for name, value in settings.items() if name in known})
-
-
-def _kind(settings: dict[str, Any]) -> str:
-    return type(settings["redis"]).__name__
 
 
 _classes: dict[tuple[type, type], type] = {}

@@ -9,7 +9,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final, TypeAlias
 
-from redbolt._clients.settings import gives_settings, is_pipeline
+from redbolt._clients.client_types import gives_settings, is_pipeline
 from redbolt._engine import Engine, EngineChoice, chosen, on_close
 from redbolt.compat.redis_py._library import Library, library_for
 from redbolt.compat.redis_py._shortcuts import PURE, Shortcuts

@@ -1,0 +1,73 @@
+"""The parameter types and options that the subcommands share."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+import click
+
+from redbolt._base.durations import duration
+from redbolt._cli.admin import admin_for
+from redbolt.errors import RedboltError
+
+__all__ = ["Duration", "Name", "Url", "json_option", "node_option"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+_DEFAULT = "redis://localhost:6379"
+
+
+class Duration(click.ParamType):  # type: ignore[type-arg]  # click 8.1 has no type argument
+    name = "duration"
+
+    def __init__(self, zero: bool = False) -> None:
+        self._zero = zero
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        try:
+            return duration(value, "it", zero=self._zero)
+        except (ValueError, TypeError) as error:
+            self.fail(str(error), param, ctx)
+
+
+class Url(click.ParamType):  # type: ignore[type-arg]
+    name = "url"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        host = str(value).partition("/")[0]
+        text = f"redis://{value}" if host and not host.endswith(":") else str(value)
+        try:
+            if text.startswith(("redis://", "rediss://")) and "," in urlsplit(text).netloc.rpartition("@")[2]:
+                raise ValueError(
+                    "several servers need a --node each, or spaces between them in $REDBOLT_NODE"
+                )
+            admin_for(text).address(text)
+        except (ValueError, RedboltError, ModuleNotFoundError) as error:
+            self.fail(str(error), param, ctx)
+        return text
+
+
+class Name(click.ParamType):  # type: ignore[type-arg]
+    """A key, which is not always UTF-8."""
+
+    name = "name"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str | bytes:
+        if not value:
+            self.fail("it must not be empty", param, ctx)
+        key = os.fsencode(value)
+        return str(value) if key.decode(errors="replace") == value else key
+
+
+def node_option(function: F) -> F:
+    option = click.option(
+        "--node", "-n", "nodes", multiple=True, type=Url(), envvar="REDBOLT_NODE", default=[_DEFAULT],
+        metavar="URL", help=f"A server; several for a quorum. Or $REDBOLT_NODE. Default: {_DEFAULT}",
+    )  # fmt: skip
+    return option(function)
+
+
+def json_option(function: F) -> F:
+    return click.option("--json", "as_json", is_flag=True, help="Write JSON.")(function)

@@ -1,0 +1,153 @@
+"""Inspects and force-releases locks on Redis and Valkey, on each server separately."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import redis
+
+import redbolt
+from redbolt._base.tokens import read_label
+from redbolt._cli.held import Held, set_holder, shown
+from redbolt._cli.job_records import read_record, reset_job, times_of
+from redbolt._cli.servers import address, reason, server_for, servers
+from redbolt._profile.layout import related_key
+from redbolt._waiting.server_queue import keys_of_queue
+
+__all__ = ["address", "evict", "find", "matching", "reason", "reset_job"]
+
+_RANDOM = re.compile(
+    rb"[0-9a-f]{32}|[0-9a-f]{40}|[0-9A-Za-z]{22}|[0-9A-Za-z+/]{22}==|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+)
+_OWNER = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}[^:]*:\d+(:write)?")
+_SHOWN = 1000  # bytes of a token
+_BEGINNING: dict[bytes, tuple[Any, ...]] = {
+    b"string": ("GETRANGE", 0, _SHOWN - 1),
+    b"hash": ("HSCAN", 0, "COUNT", 10),
+}
+"""The commands that read the beginning of a key, without its name."""
+_ABSENT = -2  # what PTTL returns if there is no such key
+
+
+def find(url: str, name: str | bytes) -> Held:
+    """Ask the server behind a URL who holds a lock."""
+    key, node = name.encode() if isinstance(name, str) else name, address(url)
+    try:
+        with server_for(url, key) as server:
+            node = server.address
+            [held] = read(server.client, node, [key])
+            held.waiting = held.waiting or _count_waiting(server.client, key, held) or None
+            held.rests_until, held.next_run, held.last_run = times_of(read_record(server.client, key))
+            return held
+    except redis.RedisError as error:
+        return Held(shown(key), node, error=reason(url, error))
+
+
+def _count_waiting(client: Any, name: bytes, held: Held) -> int:
+    """How many tickets the queue of a lock has, without that of its holder."""
+    tickets = keys_of_queue(name)[0]
+    try:
+        count, first = _ask(client, [("ZCARD", tickets), ("ZRANGE", tickets, 0, 0)])
+    except redis.ResponseError:  # the user may not read the queue
+        return 0
+    label = read_label(first[0]) if first else None
+    return (count or 0) - (label is not None and (label.host, label.pid) == (held.host, held.pid))
+
+
+def read(client: Any, node: str, names: list[bytes]) -> list[Held]:
+    """Read some keys in two round trips, and one more for each reentrant lock. Other keys may be large: only
+    their beginning is read.
+    """
+    found = [Held(shown(name), node) for name in names]
+    kinds = _ask(client, [("TYPE", name) for name in names])
+    readable = [at for at, kind in enumerate(kinds) if kind in _BEGINNING]
+    begins = []
+    for at in readable:
+        command, *rest = _BEGINNING[kinds[at]]
+        begins += [(command, names[at], *rest), ("PTTL", names[at])]
+    answers = iter(_ask(client, begins))
+    for held, kind in zip(found, kinds, strict=True):
+        held.other = None if kind == b"none" else kind.decode()
+    for at, value, left_ms in zip(readable, answers, answers, strict=True):
+        held = found[at]
+        if left_ms == _ABSENT:  # since the first round trip
+            held.other = None
+        elif isinstance(value, bytes):
+            held.kind, held.guess = "lock", read_label(value) is None
+            set_holder(held, value)
+        elif isinstance(value, tuple):
+            _read_owner(client, held, names[at], value[1])
+        if held.kind is not None:
+            held.other, held.left = None, None if left_ms < 0 else left_ms / 1000
+    return found
+
+
+def _ask(client: Any, commands: list[tuple[Any, ...]]) -> list[Any]:
+    """Send commands together. The answer is None where a key has another type by now."""
+    with client.pipeline(transaction=False) as pipeline:
+        for command in commands:
+            pipeline.execute_command(*command)
+        answers: list[Any] = pipeline.execute(raise_on_error=False)
+    for at, answer in enumerate(answers):
+        if isinstance(answer, redis.RedisError):
+            if not str(answer).startswith("WRONGTYPE"):
+                raise answer
+            answers[at] = None
+    return answers
+
+
+def _read_owner(client: Any, held: Held, name: bytes, fields: dict[bytes, bytes]) -> None:
+    owner = next(filter(_OWNER.fullmatch, fields), None)
+    if owner is None or not re.fullmatch(rb"\d{1,19}", fields[owner]):
+        return
+    queue = related_key("redisson_lock_queue", name)
+    mode, size, waiting = _ask(client, [("HGET", name, "mode"), ("HLEN", name), ("LLEN", queue)])
+    if not size or mode not in (None, b"read", b"write"):
+        return
+    held.kind = "reentrant" if mode is None else mode.decode()
+    set_holder(held, owner)
+    has_other_fields = any(field != b"mode" and not _OWNER.fullmatch(field) for field in fields)
+    held.guess = held.host is None or has_other_fields
+    held.holds, held.waiting = int(fields[owner]), waiting or None
+    held.others = size - 2 if held.kind == "read" and size > 2 else None  # without the mode and this one
+
+
+def matching(url: str, pattern: str | bytes) -> Iterator[Held]:
+    """The locks on the servers behind a URL whose keys match a pattern."""
+    with servers(url) as found:
+        for node, client, _ in found:
+            cursor = None
+            while cursor != 0:
+                cursor, names = client.scan(cursor or 0, pattern, 1000)
+                yield from filter(_looks_like_lock, read(client, node, names))
+
+
+def _looks_like_lock(held: Held) -> bool:
+    """Any string may be a token, but a list of all strings would hide the locks."""
+    if held.kind == "lock" and held.guess:
+        return _RANDOM.fullmatch((held.token or "").encode()) is not None
+    return held.kind is not None
+
+
+def _whole_token(url: str, name: str | bytes, held: Held) -> bytes | None:
+    """The exact token, of which `Held` has the beginning as text; None if the key has changed."""
+    key = name.encode() if isinstance(name, str) else name
+    with servers(url) as found:
+        value: bytes | None = next((one.client.get(key) for one in found if one.has(key)), None)
+    return value if value is not None and shown(value[:_SHOWN]) == held.token else None
+
+
+def evict(url: str, name: str | bytes, held: Held) -> bool:
+    """Release a lock, if it still has this holder."""
+    if held.kind == "lock":
+        token = _whole_token(url, name, held) if held.guess else held.token
+        return token is not None and bool(redbolt.RedLock([url], node_timeout=2).unlock(name, token))
+    if find(url, name).token != held.token:  # while the question was open
+        return False
+    if held.kind == "reentrant":
+        lock_type = redbolt.FairLock if held.waiting else redbolt.ReentrantLock
+        return lock_type(url, name).force_unlock()
+    sides = redbolt.ReadWriteLock(url, name)
+    return (sides.read if held.kind == "read" else sides.write).force_unlock()

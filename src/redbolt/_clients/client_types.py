@@ -1,0 +1,106 @@
+"""Recognizes the clients of redis-py, valkey-py and valkey-glide without importing the last two."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import redis.asyncio.client
+import redis.asyncio.connection
+import redis.connection
+from redis.client import Pipeline, Redis
+
+__all__ = [
+    "connection_modules",
+    "gives_settings",
+    "is_client",
+    "is_cluster",
+    "is_glide",
+    "is_pipeline",
+    "library_of",
+    "refusal",
+]
+
+_LIBRARIES = ((redis.connection, redis.asyncio.connection),)
+_CLIENTS = (Redis, redis.asyncio.client.Redis)
+_PIPELINES = (Pipeline, redis.asyncio.client.Pipeline)
+
+
+def connection_modules() -> tuple[tuple[Any, Any], ...]:
+    """Return the connection modules of redis-py, and of valkey-py if the program has loaded it. Each pair is
+    the module for threads and the module for asyncio.
+    """
+    valkey, for_asyncio = sys.modules.get("valkey.connection"), sys.modules.get("valkey.asyncio.connection")
+    return _LIBRARIES if valkey is None else (*_LIBRARIES, (valkey, for_asyncio))
+
+
+def is_client(thing: object) -> bool:
+    """Return whether an object is a ``redis.Redis`` or ``valkey.Valkey`` client, for threads or for asyncio.
+    Instances of derived classes count.
+    """
+    return issubclass(type(thing), _client_classes())  # isinstance() can be deceived by a mock
+
+
+def is_pipeline(client: object) -> bool:
+    """Return whether a client is a pipeline, which only collects commands."""
+    return issubclass(type(client), _pipeline_classes())
+
+
+def library_of(client: Any) -> str:
+    """Return the library that a client belongs to: "redis" or "valkey"."""
+    return "valkey" if issubclass(type(client), tuple(_of_valkey("Valkey"))) else "redis"
+
+
+def _client_classes() -> tuple[type, ...]:
+    return _CLIENTS if "valkey" not in sys.modules else (*_CLIENTS, *_of_valkey("Valkey"))
+
+
+def _pipeline_classes() -> tuple[type, ...]:
+    return (*_PIPELINES, *_of_valkey("Pipeline"))
+
+
+def _of_valkey(name: str) -> list[type]:
+    """Return the valkey-py classes of this name, for threads and for asyncio, if their modules are loaded."""
+    modules = [sys.modules.get(path) for path in ("valkey.client", "valkey.asyncio.client")]
+    return [vars(module)[name] for module in modules if module is not None and name in vars(module)]
+
+
+def refusal(thing: object) -> str:
+    """Return an error text that says why an object is not a node, and what to pass instead."""
+    kind = type(thing)
+    names = [f"{base.__module__}.{base.__qualname__}" for base in kind.__mro__]
+    names = [name for name in names if ".commands." not in name]
+    if kind.__module__.startswith("glide"):
+        return f"a {kind.__name__} of valkey-glide is no node: pass its configuration"
+    for word, instead in (
+        ("Cluster", "this client was not initialized; pass the URL of the cluster, cluster://host:port"),
+        ("entinel", "pass the URL, or a plain client, of the server itself, not of its sentinels"),
+        ("Pipeline", "pass the client itself, not its pipeline"),
+        ("ConnectionPool", "pass the client itself, not its pool"),
+    ):  # fmt: skip
+        if any(word in name and name.startswith(("redis.", "valkey.")) for name in names):
+            if hasattr(kind, "register_script") or "SentinelConnectionPool" in kind.__name__:
+                instead += ", or take redbolt.compat.redis_py.Lock, which has the client itself do the work"
+            return f"a {kind.__name__} is no node: {instead}"
+    return f"a node is a URL, a redis.Redis or valkey.Valkey client, or a redbolt.Node, not {kind.__name__}"
+
+
+def is_cluster(client: object) -> bool:
+    """Return whether an object is a cluster client of redis-py or valkey-py, for threads or for asyncio."""
+    return any(
+        base.__name__ in ("RedisCluster", "ValkeyCluster") and base.__module__.endswith(".cluster")
+        for base in type(client).__mro__
+    )
+
+
+def is_glide(thing: object) -> bool:
+    """Return whether an object is the configuration of a client of valkey-glide."""
+    kind = type(thing)
+    return kind.__module__.startswith("glide") and kind.__name__ in (
+        "GlideClientConfiguration", "GlideClusterClientConfiguration",
+    )  # fmt: skip
+
+
+def gives_settings(thing: object) -> bool:
+    """Return whether an object is a client, or a configuration of valkey-glide, for `settings_of_client`."""
+    return is_client(thing) or is_cluster(thing) or is_glide(thing)
