@@ -25,7 +25,8 @@ small supervisor process owns the servers, and removes them also when this proce
 
 from redbolt._local.cluster import LocalCluster
 from redbolt._local.isolation import isolated_locks
-from redbolt._local.nodes import LocalNode, LocalNodes
+from redbolt._local.node import LocalNode
+from redbolt._local.nodes import LocalNodes
 from redbolt._local.sentinels import LocalSentinels
 from redbolt._local.server_program import find_server, server_version
 

@@ -32,7 +32,7 @@ class MultiLock(MultiBase[SyncLock]):
 
     Up to six locks of the class `Lock` on one server, in a cluster in one slot, with equal settings, cost one
     round trip if they are free. All others are acquired one after the other, in an order that is the same in
-    all processes that name the servers alike. So two multi-locks never wait for each other, whatever the
+    all processes that use the same addresses. So two multi-locks never wait for each other, whatever the
     order of their arguments.
 
     Args:

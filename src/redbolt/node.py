@@ -99,7 +99,7 @@ class Node:
         if protocol is not None and (isinstance(protocol, bool) or protocol not in (2, 3)):
             raise ValueError(f"protocol must be 2, 3 or None, not {protocol!r}")
         if self.dialer is not None and not isinstance(self.dialer, Dialer):
-            raise TypeError(f"a dialer is made by Node.from_client, it is no {type(self.dialer).__name__}")
+            raise TypeError(f"dialer must come from Node.from_client; got {type(self.dialer).__name__}")
         for name in ("socket_timeout", "connect_timeout", "restart_grace"):
             timeout = getattr(self, name)
             if timeout is None:
@@ -226,7 +226,7 @@ def as_node(client: NodeLike, blocking: bool = False) -> Node:
         node = _node_of_client(client)
         if blocking and is_for_asyncio(client):
             raise TypeError(
-                f"this lock blocks, and {type(client).__name__} is a client for asyncio: take the class of"
+                f"this lock blocks, and {type(client).__name__} is a client for asyncio: use the class of"
                 " the same name in redbolt.asyncio, or give a URL"
             )
         return node
@@ -279,7 +279,7 @@ def as_nodes(clients: Iterable[NodeLike], blocking: bool = False) -> tuple[Node,
 
     Raises:
         TypeError: ``clients`` is not a sequence of nodes, but for example a single URL.
-        ValueError: there is no node, or the same server is given twice.
+        ValueError: there is not a node, or the same server is given twice.
     """
     if isinstance(clients, str):
         clients = several_servers(clients) or clients

@@ -7,7 +7,7 @@
         ...
 
 A lock belongs to the session of its process: it is free when the process ends, and lost when the servers have
-not heard of the process for the length of the session. Waiters get it in the order in which they came.
+not heard from the process for the session timeout. Waiters get it in order of arrival.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Lost(Loss):
         return "" if self._contender is None else self._contender.reason
 
     def wait(self, timeout: Seconds | None = None) -> bool:
-        """Wait until the lock is lost (True), or released or the time over (False)."""
+        """Wait until the lock is lost (True), or until it is released or the timeout expires (False)."""
         for pause in self._pauses(timeout):
             assert self._contender is not None
             self._contender.over.wait(pause)
@@ -95,11 +95,11 @@ class Lock(SessionLock, _WithBlocks):
     """A mutual exclusion lock on ZooKeeper.
 
     Args:
-        servers: ``zk://host:2181,other:2181``, with ``/folder`` behind it for a folder of their own, and
-            ``user:password@`` before it where the servers want a login (the scheme ``digest``).
+        servers: ``zk://host:2181,other:2181``, with ``/folder`` after it for a chroot, and
+            ``user:password@`` before it if the servers require a login (the scheme ``digest``).
             ``zks://`` uses TLS. Or a ``KazooClient``, whose settings are used for a session of redbolt's own.
         name: the name of the lock.
-        timeout: the length of the session in seconds: for so long the lock stays held if the process dies.
+        timeout: the length of the session in seconds: the lock stays held this long if the process dies.
             None (the default): 10. All locks with the same servers and timeout share a session.
         blocking, blocking_timeout, thread_local, max_hold, on_lost: as for `redbolt.Lock`.
         prefix: put before the name.
@@ -186,9 +186,9 @@ class ReentrantLock(Lock):
 
 
 class Semaphore(PermitsBase, Lock):
-    """A lock that as many may hold at once as there are permits. All callers have to name the same number.
+    """A lock with one concurrent holder for each permit. All callers must pass the same number.
 
-    The arguments are those of `Lock`, with the permits behind the name.
+    The arguments are those of `Lock`, with the permits after the name.
     """
 
     def available(self) -> int:
@@ -233,7 +233,7 @@ class MultiLock(MultiBase[Lock], _WithBlocks):
 
 
 class Servers:
-    """Makes locks on the same servers; see `redbolt.connect`. Methods take the arguments of their class."""
+    """Creates locks on the same servers; see `redbolt.connect`. Methods take the arguments of their class."""
 
     _types: ClassVar[dict[str, Any]] = {}
 
@@ -304,6 +304,6 @@ Servers._types = {
 
 
 def connect(url: ServersLike, **options: Any) -> Servers:
-    """Return an object that makes all types of locks on these servers. `redbolt.connect` calls this for ``zk://``."""
-    Lock(url, "name", **options)  # wrong arguments are an error now
+    """Return an object that creates all types of locks on these servers. `redbolt.connect` calls this for ``zk://``."""
+    Lock(url, "name", **options)  # reject invalid arguments early
     return Servers(url, options)

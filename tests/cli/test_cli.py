@@ -76,7 +76,7 @@ def test_who_holds_other_types(call, valkey: LocalNode) -> None:
     with redbolt.ReadWriteLock(valkey.url, "sides", 10).write:
         assert json.loads(call("who", "sides", "--json").output)["kind"] == "write"
     raw(valkey, "RPUSH", "data", "text")
-    assert "no lock: the key holds a list" in call("who", "data").output
+    assert "not a lock: the key holds a list" in call("who", "data").output
 
 
 def test_who_counts_readers(call, valkey: LocalNode) -> None:

@@ -150,7 +150,7 @@ def test_servers_that_go_away_end_the_command_before_its_lease_does(monkeypatch:
 def test_the_end_of_max_hold(node: LocalNode) -> None:
     done = redbolt_run("job", "--ttl", "1s", "--max-hold", "1500ms", "--", "sleep", "60")
     assert done.returncode == 70
-    assert "the time of --max-hold is over" in done.stderr
+    assert "--max-hold has elapsed" in done.stderr
 
 
 @pytest.mark.slow

@@ -111,7 +111,7 @@ def test_a_key_in_which_the_name_is_not_to_be_found(base: Any) -> None:
 
     form = key_form(Turning())
     assert form.hidden
-    with pytest.raises(ValueError, match=r"changes the names.*URL.*prefix="):
+    with pytest.raises(ValueError, match=r"rewrites key names.*URL.*prefix="):
         form.check("name", b"name")
 
 

@@ -17,7 +17,7 @@ import pytest
 import redis
 
 from redbolt import local
-from redbolt._local import nodes as local_nodes
+from redbolt._local import node as node_module
 from redbolt._local import server_program as _server_program
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, find_server, server_version
 from tests.support.clients import SLACK, eventually, fd_count, raw, thread_count
@@ -198,8 +198,8 @@ def test_restart_on_a_port_in_use_fails_with_the_log() -> None:
 def test_first_start_moves_on_from_a_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         free = [other.getsockname()[1], other.getsockname()[1]]
-        choose = local_nodes.free_port
-        monkeypatch.setattr(local_nodes, "free_port", lambda taken: free.pop() if free else choose(taken))
+        choose = node_module.free_port
+        monkeypatch.setattr(node_module, "free_port", lambda taken: free.pop() if free else choose(taken))
         with LocalNodes(2) as nodes:
             assert all(map(answers, nodes))
             assert nodes[0].port != nodes[1].port
@@ -211,20 +211,20 @@ def test_first_start_moves_on_from_a_second_port_in_use(which: str, monkeypatch:
     if which == "TLS" and not installed("redis"):
         pytest.skip("no server with TLS is installed")
     with socket.create_server(("127.0.0.1", 0)) as other:
-        choose, asked = local_nodes.free_port, count()
+        choose, asked = node_module.free_port, count()
         used = other.getsockname()[1]
         monkeypatch.setattr(
-            local_nodes, "free_port", lambda taken: used if next(asked) == 1 else choose(taken)
+            node_module, "free_port", lambda taken: used if next(asked) == 1 else choose(taken)
         )
         with LocalNodes(tls=True, server="redis") if which == "TLS" else LocalCluster(1, 0) as nodes:
             assert answers(nodes[0])
 
 
 def test_first_start_moves_on_from_the_usual_cluster_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
-    choose = local_nodes.free_port
+    choose = node_module.free_port
     port = next(port for port in iter(free_port, None) if port > 12_000) - 10_000
     ports = [port]
-    monkeypatch.setattr(local_nodes, "free_port", lambda taken: ports.pop() if ports else choose(taken))
+    monkeypatch.setattr(node_module, "free_port", lambda taken: ports.pop() if ports else choose(taken))
     with socket.create_server(("127.0.0.1", port + 10_000)):
         with LocalNodes(config=("--cluster-enabled", "yes")) as nodes:
             assert answers(nodes[0])

@@ -287,7 +287,7 @@ def test_a_server_of_a_cluster_that_does_not_answer(scheme: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         node = Node.from_url(f"{scheme}://127.0.0.1:{silent.getsockname()[1]}")
         begun = time.monotonic()
-        with pytest.raises(LookupError, match="no server of the cluster tells its slots"):
+        with pytest.raises(LookupError, match="no server of the cluster reports its slots"):
             Cluster(node).refresh()
         assert time.monotonic() - begun < 3 * SLACK
 

@@ -71,7 +71,7 @@ def test_options_for_sentinels_are_no_texts() -> None:
         ("sentinel://a/main?sentinel_socket_timeout=word", "the value of socket_timeout cannot be used"),
         ("sentinel://a:99999/main", "addresses cannot be read"),
         ("cluster://a:0", "addresses cannot be read"),
-        ("cluster://a/name", "a database only"),
+        ("cluster://a/name", "only a database"),
     ],
 )
 def test_a_url_that_cannot_work(url: str, advice: str) -> None:
@@ -157,7 +157,7 @@ def test_locks_with_an_address_resolver_share_their_connections() -> None:
 
 
 def test_what_valkey_glide_cannot_give() -> None:
-    with pytest.raises(TypeError, match="GlideClient of valkey-glide is no node: pass its configuration"):
+    with pytest.raises(TypeError, match="GlideClient of valkey-glide is not a node: pass its configuration"):
         Lock(object.__new__(glide.GlideClient), "name")
     iam = glide.IamAuthConfig("cluster", glide.ServiceType.ELASTICACHE, "eu-west-1")
     login = glide.ServerCredentials(username="ann", iam_config=iam)

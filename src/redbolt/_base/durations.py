@@ -32,7 +32,7 @@ def duration(value: Seconds | str, what: str, *, zero: bool = False) -> float:
         zero: whether it may be 0.
 
     Raises:
-        ValueError, TypeError: it is no duration, or out of range.
+        ValueError, TypeError: it is not a duration, or out of range.
     """
     if not isinstance(value, str):
         return seconds(value, what, zero=zero)

@@ -32,7 +32,7 @@ class Event(NamedTuple):
             "released"; "lost": found out at the release; "failed": the servers were not available.
         name: the key of the lock.
         type: the name of its class.
-        seconds: for how long the caller has waited, or held the lock.
+        seconds: how long the caller waited for, or held, the lock.
         renewals: how often the lease was renewed; for "released" and "lost".
         faults: the servers that could not answer, and why.
         lock: the lock object.

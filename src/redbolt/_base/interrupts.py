@@ -1,4 +1,4 @@
-"""Tells an exception of the user's callback from one that has interrupted the thread."""
+"""Distinguishes an exception of the user's callback from one that interrupted the thread."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Unique lock tokens, and what they tell of their holder.
+"""Unique lock tokens, and the labels that identify their holders.
 
-A token of 128 random bits may have a label behind it: when and where it was made. Servers and other libraries
+A token of 128 random bits may end with a label: when and where it was created. Servers and other libraries
 compare tokens only as a whole. `read_label` reads the label, so that anybody who sees the key knows who holds
 the lock.
 """
@@ -88,10 +88,10 @@ def new_token(label: bytes) -> bytes:
 
 
 class Label(NamedTuple):
-    """What a token tells.
+    """The contents of a token's label.
 
     Attributes:
-        since: when it was made, in seconds since 1970, by the clock of the holder's host.
+        since: when it was created, in seconds since 1970, by the clock of the holder's host.
         host, pid: the process.
         caller: the name of the thread or task.
         place: the file and line of the code.

@@ -76,13 +76,11 @@ class _Run(click.Command):
 @click.option(
     "--ttl", type=Duration(), default="30s", show_default=True, help="Length of the lease, which is renewed."
 )
-@click.option(
-    "--wait", type=Duration(zero=True), help="Wait for the lock for this long. Default: without a limit."
-)
+@click.option("--wait", type=Duration(zero=True), help="Wait for the lock for this long. Default: no limit.")
 @click.option("--no-wait", is_flag=True, help="Do not wait.")
 @click.option("--max-hold", type=Duration(), help="End the command after this time.")
-@click.option("--every", type=Duration(), help="Run once in this period, on however many hosts.")
-@click.option("--cron", metavar="EXPRESSION", help="Run once for each scheduled time, on however many hosts.")
+@click.option("--every", type=Duration(), help="Run once in this period, across all hosts.")
+@click.option("--cron", metavar="EXPRESSION", help="Run once for each scheduled time, across all hosts.")
 @click.option("--tz", metavar="ZONE", help="Time zone of --cron, such as Asia/Shanghai. Default: UTC.")
 def run(
     name: str | bytes,
@@ -238,7 +236,7 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
 def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, force: bool) -> None:
     """Release the lock NAME, whoever holds it.
 
-    Those who wait for it are woken. The holder is not notified, and may go on with its work.
+    Waiters are woken. The holder is not notified, and may keep working.
     """
     found = [admin_for(url).find(url, name) for url in nodes]
     if not any(one.kind for one in found):
@@ -247,12 +245,12 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
     if not force and any(one.guess for one in found):
         _show_held(found, as_json)
         raise click.UsageError(
-            f"{quoted(name)} has no label of redbolt and may be data. If it is a lock, add --force"
+            f"{quoted(name)} has no redbolt label and may be data. If it is a lock, add --force"
         )
     if not yes:
         for one in found:
             _say(f"{one.node}: {one}", err=True)
-        click.confirm("Release it? Its holder may go on with its work", abort=True, err=True)
+        click.confirm("Release it? Its holder may keep working", abort=True, err=True)
     done = []
     for url, held in zip(nodes, found, strict=True):
         if held.kind is None:

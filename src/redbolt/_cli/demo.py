@@ -18,7 +18,7 @@ _BUYERS, _CHAIRS = 40, 20
 
 
 def scenes() -> Iterator[dict[str, Any]]:
-    """Play each scene, and yield what has come of it."""
+    """Play each scene, and yield its outcome."""
     with LocalNodes(5) as nodes:
         url = nodes[0].url
         lock = redbolt.Lock(url, "lock:chairs", 10)

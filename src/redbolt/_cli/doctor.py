@@ -19,7 +19,7 @@ from redbolt.errors import RedboltError
 __all__ = ["examine", "examine_nodes", "examine_server"]
 
 _PINGS = 20
-_FAR = 1.0  # seconds between two clocks that are worth a word
+_FAR = 1.0  # seconds of clock skew that are worth reporting
 
 
 def examine(urls: tuple[str, ...]) -> dict[str, Any]:
@@ -73,7 +73,7 @@ def examine_server(url: str, server: Server) -> dict[str, Any]:
         seconds, micros = client.time()
         found["clock_ahead_s"] = round(seconds + micros / 1e6 - time.time(), 3)
         if abs(found["clock_ahead_s"]) > _FAR:
-            hints.append("its clock differs from this machine's; locks do not mind, logs do")
+            hints.append("its clock differs from this machine's; this affects logs, not locks")
     except redis.RedisError:
         pass  # no permission for that; locks need none of it
     if (policy := _eviction_policy(client)) != "noeviction":

@@ -1,7 +1,7 @@
 """The parent process of the command of ``redbolt run``, which keeps track of all its descendants.
 
 On Linux the guard adopts orphans, so neither a new session nor a double fork leaves its tree. Elsewhere it
-knows only its process group. It kills them all when its input ends, so also if ``redbolt run`` is killed.
+knows only its process group. It kills them all when its input ends, and so even if ``redbolt run`` is killed.
 
 The guard runs the source of this module in a bare interpreter: import only from the standard library.
 """
@@ -23,7 +23,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 class Process(NamedTuple):
-    """A process. Its start time tells it from a later one with the same pid."""
+    """A process. Its start time distinguishes it from a later one with the same pid."""
 
     pid: int
     parent: int

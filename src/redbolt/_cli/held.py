@@ -19,17 +19,17 @@ class Held:
     Attributes:
         name: its key.
         node: the address of the server.
-        kind: "lock", "reentrant", "read" or "write"; None if the key is free or no lock.
+        kind: "lock", "reentrant", "read" or "write"; None if the key is free or not a lock.
         token: the value that marks the holder.
         host, pid, caller, place, since: the holder; see `redbolt.Lock.holder`.
         holds: how often it holds the lock.
         others: how many hold it as well; only a read lock has several holders.
-        left: seconds until the lock ends if it is not renewed; None if it has no end.
+        left: seconds until the lock ends if it is not renewed; None if it never expires.
         waiting: how many processes are in its queue on the server; of a fair lock, how many callers.
-        other: the type of the key, if it is no lock.
+        other: the type of the key, if it is not a lock.
         error: why the server could not say.
-        guess: the key blocks a lock of this name, but has no label of redbolt, so it may be data.
-        rests_until, next_run, last_run: of a job: from when on it may run, when it is due, and when its last
+        guess: the key blocks a lock of this name, but has no redbolt label, so it may be data.
+        rests_until, next_run, last_run: of a job: when it may run again, when it is due, and when its last
             successful run began.
     """
 
@@ -68,14 +68,14 @@ class Held:
             )
         if self.kind is None:
             free = f"free, {self.waiting} waiting" if self.waiting else "free"
-            return free if self.other is None else f"no lock: the key holds a {self.other}"
+            return free if self.other is None else f"not a lock: the key holds a {self.other}"
         who = f"process {self.pid} on {self.host}" if self.host else f"{quoted(self.token or '')}"
         details = ", ".join(filter(None, (self.caller, self.place)))
         parts = [f"{who} ({details})" if details else who]
         parts += [f"{self.others} more"] if self.others else []
         parts += [f"since {self.since}"] if self.since else []
         parts += [f"{self.holds} times"] if self.holds and self.holds > 1 else []
-        parts += ["without an end" if self.left is None else f"{self.left:.3g} s left"]
+        parts += ["never expires" if self.left is None else f"{self.left:.3g} s left"]
         parts += [f"{self.waiting} waiting"] if self.waiting else []
         parts += ["a guess: it may be data"] if self.guess else []
         return ", ".join(parts)

@@ -34,7 +34,7 @@ def _get(client: Any, key: bytes) -> bytes:
 
 
 def times_of(record: bytes) -> list[str | None]:
-    """From when on the job may run, when it is due, and when its last successful run began."""
+    """The earliest time the job may run, when it is due, and when its last successful run began."""
     found = _RECORD.fullmatch(record)
     free, due, began = map(int, found.groups(b"0")) if found else (0, 0, 0)
     return [

@@ -65,7 +65,7 @@ def run(
     """Acquire a lock, and run a command while it is held.
 
     Args:
-        backend: that of the lock.
+        backend: the lock's backend.
         lock: the lock; its lease is renewed.
         command: the command and its arguments.
         ttl: the length of a lease in seconds.
@@ -105,7 +105,7 @@ def _run(backend: Backend, lock: Any, command: Sequence[str], ttl: float, max_ho
         with _Command(command, _environment(lock, backend.fence(lock))) as process:
             return process.watch(lock, backend.validity(lock, ttl), max_hold)
     except FileNotFoundError:
-        report(f"there is no command {quoted(command[0])}, or not the interpreter that it names")
+        report(f"there is no command {quoted(command[0])}, or its interpreter is missing")
         return _NOT_FOUND
     except OSError as error:
         hint = "; a script has to begin with a line such as #!/bin/sh" if error.errno == ENOEXEC else ""
@@ -125,7 +125,7 @@ def _was_held(lock: Any, is_known_lost: bool) -> bool:
 
 
 def _caught(*numbers: signal.Signals) -> list[signal.Signals]:
-    """Those signals that are not ignored. What is ignored stays so, also for the command: nohup wants it."""
+    """The signals that are not ignored. Ignored ones stay ignored in the command, as nohup requires."""
     return [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
 
 
@@ -141,7 +141,7 @@ def _holder(lock: Any) -> str:
 
 
 def _environment(lock: Any, fence: int | None) -> dict[str, str]:
-    """That of this process, with the name of the lock and its fence."""
+    """The environment of this process, with the name of the lock and its fence."""
     environment = dict(os.environ)
     environment.pop("REDBOLT_FENCE", None)  # of another lock, around this one
     name = lock.name if isinstance(lock.name, str) else os.fsdecode(lock.name)
@@ -279,11 +279,9 @@ class _Command:
             over = time.monotonic() >= deadline
             if not over and not lost.is_set() and lock.left() > ttl / 3:
                 continue
-            reason = lost.reason or (
-                "the time of --max-hold is over" if over else "no server confirms it any more"
-            )
+            reason = lost.reason or ("--max-hold has elapsed" if over else "no server confirms it any more")
             text = f"the lock {quoted(lock.name)} is lost, and the command is ended: {reason}"
-            # In a thread, because it takes for ever if nobody reads it.
+            # In a thread, because it blocks forever if nobody reads it.
             reporting = threading.Thread(target=report, args=(text,), daemon=True)
             reporting.start()
             grace = min(lock.left(), ttl / 3) - ttl / 10 if lock.held else min(_KILL_AFTER, ttl / 10)

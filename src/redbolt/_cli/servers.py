@@ -37,12 +37,12 @@ class Server(NamedTuple):
 
 
 def address(url: str) -> str:
-    """What a URL leads to, without its password."""
+    """The address in a URL, without its password."""
     return Node.from_url(url).address
 
 
 def reason(url: str, error: Exception) -> str:
-    """What an error tells, without the passwords that some servers repeat."""
+    """The message of an error, without the passwords that some servers repeat."""
     return Node.from_url(url).scrubbed(str(error)) or type(error).__name__
 
 

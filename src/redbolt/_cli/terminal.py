@@ -12,7 +12,7 @@ __all__ = ["Terminal"]
 class Terminal:
     """The terminal that controls this process, if there is one.
 
-    Who gives it away must ignore SIGTTOU, or is stopped when it takes it back.
+    A process that hands it over must ignore SIGTTOU, or is stopped when it takes it back.
     """
 
     def __init__(self) -> None:

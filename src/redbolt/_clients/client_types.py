@@ -71,7 +71,7 @@ def refusal(thing: object) -> str:
     names = [f"{base.__module__}.{base.__qualname__}" for base in kind.__mro__]
     names = [name for name in names if ".commands." not in name]
     if kind.__module__.startswith("glide"):
-        return f"a {kind.__name__} of valkey-glide is no node: pass its configuration"
+        return f"a {kind.__name__} of valkey-glide is not a node: pass its configuration"
     for word, instead in (
         ("Cluster", "this client was not initialized; pass the URL of the cluster, cluster://host:port"),
         ("entinel", "pass the URL, or a plain client, of the server itself, not of its sentinels"),
@@ -80,8 +80,8 @@ def refusal(thing: object) -> str:
     ):  # fmt: skip
         if any(word in name and name.startswith(("redis.", "valkey.")) for name in names):
             if hasattr(kind, "register_script") or "SentinelConnectionPool" in kind.__name__:
-                instead += ", or take redbolt.compat.redis_py.Lock, which has the client itself do the work"
-            return f"a {kind.__name__} is no node: {instead}"
+                instead += ", or use redbolt.compat.redis_py.Lock, which has the client itself do the work"
+            return f"a {kind.__name__} is not a node: {instead}"
     return f"a node is a URL, a redis.Redis or valkey.Valkey client, or a redbolt.Node, not {kind.__name__}"
 
 

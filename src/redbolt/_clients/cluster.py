@@ -47,7 +47,7 @@ class ClusterSeeds:
 
     @property
     def label(self) -> str:
-        """What is looked for."""
+        """The target of the lookup."""
         return f"cluster {listed(self.addresses)}"
 
     @property
@@ -71,7 +71,7 @@ def read_cluster_url(url: str) -> tuple[str, ClusterSeeds] | None:
     if given is None:
         return None
     if len(given.path) > 1 or not all(part.isdigit() for part in given.path):
-        raise ValueError(f"not the URL of a node: behind its addresses there can be a database only: {_FORM}")
+        raise ValueError(f"not the URL of a node: only a database may follow its addresses: {_FORM}")
     return given.server_url("cluster", "".join(given.path)), ClusterSeeds(given.addresses)
 
 
@@ -121,7 +121,7 @@ def read_slots(node: Login, addresses: Iterable[Address]) -> list[Group]:
                 problem = "no server of the cluster has slots"
         except (RedisError, OSError) as error:
             if not is_setup_fault(problem):  # else another server that is down would hide it
-                problem = f"no server of the cluster tells its slots: {node.scrubbed(text_of(error))}"
+                problem = f"no server of the cluster reports its slots: {node.scrubbed(text_of(error))}"
         finally:
             connection.disconnect()
     raise LookupError(problem)

@@ -43,7 +43,7 @@ class Dialer:
         connection_class: a class whose objects have the methods and the socket of a redis-py connection.
         arguments: its arguments, as names and values. A value that cannot be hashed equals only itself.
         what: the setting that requires this class, as text, for example "TLS".
-        tls: how the native engine makes the same connections itself. Default None: it cannot. Not compared.
+        tls: how the native engine opens the same connections itself. Default None: it cannot. Not compared.
     """
 
     connection_class: type

@@ -1,4 +1,4 @@
-"""Servers whose address has to be asked for, because it changes."""
+"""Servers whose address must be looked up, because it changes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Discovery(Protocol):
 
     @property
     def label(self) -> str:
-        """What is looked for, for messages, without credentials."""
+        """The target of the lookup, for messages, without credentials."""
 
     @property
     def identity(self) -> tuple[str, int]:

@@ -33,7 +33,7 @@ class FirstPrimary:
 
     @property
     def label(self) -> str:
-        """What is looked for."""
+        """The target of the lookup."""
         return f"the primary of {listed(self.addresses)}"
 
     @property
@@ -74,7 +74,7 @@ class _Remap:
 
 @dataclass
 class Source:
-    """What connections are made of: a class of redis-py and its arguments. With several servers also their
+    """How to connect: a class of redis-py and its arguments. With several servers also their
     addresses, or those of a cluster.
     """
 

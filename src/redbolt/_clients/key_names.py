@@ -63,8 +63,8 @@ class KeyForm(NamedTuple):
         apart = f"so its own lock {quoted(name)} and this one would not exclude one another"
         if self.hidden or self.after:
             raise ValueError(
-                f"this client changes the names of keys on their way, {apart}: give the URL of the server,"
-                " and a prefix= and name that make the key as the server has it"
+                f"this client rewrites key names, {apart}: give the URL of the server,"
+                " and a prefix= and name that add up to the key on the server"
             )
         if not key[: len(key) - len(encoded)].startswith(self.before):
             prefix = quoted(self.before)

@@ -70,7 +70,7 @@ class SentinelPrimary:
 
     @property
     def label(self) -> str:
-        """What is looked for."""
+        """The target of the lookup."""
         return f"{self.name} of {listed(self.sentinels)}"
 
     @property
@@ -165,7 +165,7 @@ class SentinelPrimary:
     def _failure(self, errors: list[Exception]) -> Exception:
         """The most useful of the reasons why no sentinel has named a primary."""
         for error in errors:
-            if not isinstance(error, (RedisError, UnicodeError)):  # a UnicodeError: it is no name of a host
+            if not isinstance(error, (RedisError, UnicodeError)):  # a UnicodeError: it is not a host name
                 return error
         return LookupError(f"no sentinel answers: {max(map(self._cause, errors), key=is_setup_fault)}")
 

@@ -156,7 +156,7 @@ def _connection_of_client(client: Any) -> dict[str, Any]:
     modules = [module for pair in connection_modules() for module in pair if module is not None]
     pools = tuple(module.ConnectionPool for module in modules)
     if not issubclass(type(pool), pools):
-        raise TypeError(refusal(pool).replace("is no node", "leads to no single server"))
+        raise TypeError(refusal(pool).replace("is not a node", "does not connect to a single server"))
     if any("Sentinel" in base.__name__ for base in type(pool).__mro__):
         return _connection_by_sentinel(pool, modules)
     return _connection(client, pool.connection_class, pool.connection_kwargs)
@@ -167,16 +167,16 @@ def _connection_by_sentinel(pool: Any, modules: list[Any]) -> dict[str, Any]:
 
     found = primary_of_pool(pool, _NOT_DIALLED)
     if found is None:
-        raise TypeError(refusal(pool).replace("is no node", "finds its server in a way of its own"))
+        raise TypeError(refusal(pool).replace("is not a node", "uses custom server discovery"))
     name, settings, primary = found
     module = next(module for module in modules if issubclass(type(pool), module.ConnectionPool))
     return {**_connection(pool, getattr(module, name), settings), "discovery": primary}
 
 
 def _connection(client: Any, kind: Any, settings: Any) -> dict[str, Any]:
-    """Read what connections of a class are made with."""
+    """Read the settings of connections of this class."""
     if not isinstance(kind, type) or not isinstance(settings, Mapping):
-        raise TypeError(f"a {type(client).__name__} whose pool has no connection class is no node")
+        raise TypeError(f"a {type(client).__name__} whose pool has no connection class is not a node")
     if not any(issubclass(kind, module.AbstractConnection) for _, module in connection_modules() if module):
         what = _obstacle(kind, settings)
         return _settings(

@@ -1,4 +1,4 @@
-"""Tells when Sentinel servers make another server the primary. The old one may go on as if nothing had
+"""Reports when Sentinel promotes another server to primary. The old one may continue as if nothing had
 happened: after a failover that was asked for, it learns only seconds later that it is a replica.
 """
 

@@ -18,7 +18,7 @@ _HONOURED = frozenset({
 
 
 class TlsSettings(NamedTuple):
-    """What an encrypted connection needs besides the address. Texts are None if they are not given.
+    """What an encrypted connection needs besides the address. Strings are None if they are not given.
 
     Attributes:
         ca_file, ca_path, ca_data: certificates to trust, the data as PEM.
@@ -50,7 +50,7 @@ class TlsSettings(NamedTuple):
 
     @classmethod
     def of(cls, connection: Any, names: set[str]) -> TlsSettings | None:
-        """The settings of a TLS connection of redis-py, made with arguments of these names; None if the
+        """The settings of a TLS connection of redis-py, created with arguments of these names; None if the
         native engine cannot honour one of them.
         """
         password = getattr(connection, "certificate_password", None)

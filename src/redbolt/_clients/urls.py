@@ -17,7 +17,7 @@ __all__ = ["check_single", "normalized", "option_names", "read_url", "several_se
 
 _ENCODE = (
     "if its user name or password has any of / ? # @ : [ ] % in it, give it percent-encoded, as"
-    " urllib.parse.quote(password, safe='') makes it"
+    " urllib.parse.quote(password, safe='') does"
 )
 _SEPARATORS = ",;| \t\r\n"
 _NEXT_URL = re.compile(rf"[{_SEPARATORS}](?=[A-Za-z][A-Za-z+-]*://)")
@@ -86,7 +86,7 @@ def _problem(url: str) -> str:
     scheme, _, rest = url.partition("://")
     if scheme not in ("redis", "rediss", "unix") or not url.startswith(f"{scheme}://"):
         if "sentinel" in scheme:
-            return "it leads to sentinels; give that of the server itself"
+            return "it points to sentinels; pass the URL of the server itself"
         return "it has to begin with redis://, rediss:// (for TLS) or unix://"
     try:
         parts = urlsplit(url)
@@ -109,7 +109,7 @@ def _problem(url: str) -> str:
         odd = odd or (bool(parts.netloc) and "@" not in parts.netloc)
     else:
         odd = odd or "@" in parts.path or not parts.hostname
-    return f"there is an @ behind its address; {_ENCODE}" if odd else ""
+    return f"there is an @ after its address; {_ENCODE}" if odd else ""
 
 
 def _database_problem(url: str) -> str:

@@ -11,7 +11,7 @@ _NAMES = "subjectAltName=DNS:localhost,IP:127.0.0.1"
 
 
 def make_certificate(folder: str) -> tuple[str, str]:
-    """Make a key and a certificate that signs itself, for ``localhost``. Return the paths of the certificate
+    """Create a key and a self-signed certificate for ``localhost``. Return the paths of the certificate
     and the key.
 
     Raises:
@@ -19,7 +19,7 @@ def make_certificate(folder: str) -> tuple[str, str]:
     """
     openssl = shutil.which("openssl")
     if openssl is None:
-        raise FileNotFoundError("certificates are made by the openssl command, which is not installed")
+        raise FileNotFoundError("certificates are created by the openssl command, which is not installed")
     certificate, key = f"{folder}/tls.crt", f"{folder}/tls.key"
     argv = [openssl, "req", "-x509", "-nodes", "-days", "30", "-subj", "/CN=localhost", "-addext", _NAMES]
     argv += ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-keyout", key, "-out", certificate]

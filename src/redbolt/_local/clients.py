@@ -8,11 +8,11 @@ from typing import Any
 
 import redis
 
-from redbolt._local.nodes import LocalNode
+from redbolt._local.node import LocalNode
 
 __all__ = ["ask", "wait_until"]
 
-_POLL = 0.02  # seconds between two looks at servers that are getting ready
+_POLL = 0.02  # seconds between two checks of servers that are getting ready
 
 
 def ask(node: LocalNode, *words: object) -> Any:

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from redbolt._local.clients import ask, wait_until
-from redbolt._local.nodes import LocalNode, LocalNodes
+from redbolt._local.node import LocalNode
+from redbolt._local.nodes import LocalNodes
 
 __all__ = ["LocalCluster"]
 
@@ -114,6 +115,6 @@ class LocalCluster(LocalNodes):
 
 
 def info(node: LocalNode) -> dict[str, str]:
-    """What a server says of the state of its cluster."""
+    """The state of the cluster according to one server."""
     found = ask(node, "CLUSTER", "INFO")
     return found if isinstance(found, dict) else dict(line.split(":", 1) for line in found.split())

@@ -19,7 +19,8 @@ from redbolt._base.redirects import redirects
 from redbolt._clients.client_types import gives_settings
 from redbolt._engine import Engine
 from redbolt._engine.choice import close_engines, engine_for
-from redbolt._local.nodes import LocalNode, LocalNodes
+from redbolt._local.node import LocalNode
+from redbolt._local.nodes import LocalNodes
 from redbolt._lock.attributes import LAZY
 from redbolt._lock.base import LockBase
 from redbolt._lock.promotion import state_of

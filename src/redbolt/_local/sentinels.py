@@ -9,7 +9,8 @@ from types import TracebackType
 from redis.exceptions import ResponseError
 
 from redbolt._local.clients import ask, wait_until
-from redbolt._local.nodes import LocalNode, LocalNodes
+from redbolt._local.node import LocalNode
+from redbolt._local.nodes import LocalNodes
 
 __all__ = ["LocalSentinels"]
 

@@ -156,7 +156,7 @@ class ZooKeeperBase:
         return mine is not None and mine.held
 
     def left(self) -> float:
-        """Seconds for which the lock is still valid if the servers do not answer any more; 0.0 if it is not
+        """Seconds for which the lock is still valid if the servers stop answering; 0.0 if it is not
         held.
         """
         mine = self._mine()
@@ -164,14 +164,14 @@ class ZooKeeperBase:
 
     @property
     def fence(self) -> int | None:
-        """A number that is higher than those of all holders before: that of the transaction that has created
+        """A number that is higher than those of all earlier holders: the ID of the transaction that created
         the node. None if the caller does not hold the lock.
         """
         mine = self._mine()
         return None if mine is None else mine.fence
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
-        """Not on ZooKeeper.
+        """Not supported on ZooKeeper.
 
         Raises:
             TypeError: always.
@@ -179,7 +179,7 @@ class ZooKeeperBase:
         raise TypeError(_LACKS.format(what="extend()"))
 
     def reacquire(self) -> bool:
-        """Not on ZooKeeper.
+        """Not supported on ZooKeeper.
 
         Raises:
             TypeError: always.
@@ -187,7 +187,7 @@ class ZooKeeperBase:
         raise TypeError(_LACKS.format(what="reacquire()"))
 
     def transaction(self, *keys: Any, **options: Any) -> Any:
-        """Not on ZooKeeper.
+        """Not supported on ZooKeeper.
 
         Raises:
             TypeError: always.
@@ -197,7 +197,7 @@ class ZooKeeperBase:
     # ---- for the calls that wait ----
 
     def _deadline_ns(self, blocking: bool | None, blocking_timeout: Seconds | None) -> int | None:
-        """When the waiting ends; None for never."""
+        """The deadline of an acquire; None for no limit."""
         blocking, limit = waiting_limits(self, blocking, blocking_timeout)
         if not blocking:
             limit = 0.0
@@ -221,7 +221,7 @@ class ZooKeeperBase:
             raise NodesUnavailable(f"cannot tell who holds {quoted(self.name)}: {error}") from error
 
     def _free(self) -> int:
-        """How many may still have the lock; at least 0."""
+        """How many more callers can acquire the lock; at least 0."""
         places = self._answer(partial(contenders, self._session, self._folder))
         return self._rule.free(places)
 
@@ -254,7 +254,7 @@ class ZooKeeperBase:
 
 
 class PermitsBase(ZooKeeperBase):
-    """A lock that as many may hold at once as there are permits.
+    """A lock with one concurrent holder for each permit.
 
     Attributes:
         permits: how many there are.

@@ -1,4 +1,4 @@
-"""A kazoo client whose requests are pipelined, end in time, and leave a server that is silent.
+"""A kazoo client whose requests are pipelined, time out, and fail over from a silent server.
 
 kazoo's public methods offer none of this, so this module uses its internals.
 """
@@ -38,7 +38,7 @@ _MOST_QUEUED: Final = 100  # kazoo blocks its caller when a few hundred requests
 
 
 class Unavailable(Exception):
-    """The servers have not answered. The request may be executed all the same, also later."""
+    """The servers have not answered. The request may still be executed, even later."""
 
 
 class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
@@ -129,7 +129,7 @@ class Connection:
         """Send requests in one round trip, and return their replies. The servers keep their order.
 
         Raises:
-            Unavailable: there was no reply until then.
+            Unavailable: there was no reply by the deadline.
             SetupError: the servers refuse a request or the login.
             KazooException: what the first failed reply says, such as `NoNodeError`.
         """

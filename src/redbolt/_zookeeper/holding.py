@@ -45,7 +45,7 @@ class SessionLock(ZooKeeperBase):
         raise NotImplementedError
 
     def _would_block(self) -> bool:
-        """Whether the caller cannot go on, and so cannot release, while this call waits."""
+        """Whether the caller cannot continue, and so cannot release, while this call waits."""
         return True
 
     def _take(self, data: bytes, deadline_ns: int | None, waiter: Waiter) -> None:

@@ -41,7 +41,7 @@ def clear_record(lock: SessionLock) -> None:
 
 
 class OnceLock(SessionLock):
-    """The lock of one run. A node beside its folder says from when on the job may run, when it is due and
+    """The lock of one run. A node beside its folder says when the job may run again, when it is due and
     when its last successful run began, by the rules of ``once_release.lua``. The clock is the leader's, which
     dates each node.
     """

@@ -39,8 +39,8 @@ _GONE: Final = "its node is gone from the servers"
 _NODE: Final = re.compile(r"(?:-(lock|read|write|permit)-|__(lock|rlock|READ|WRIT)__)(-?\d+)$")
 _FOREIGN: Final = {"lock": "lock", "rlock": "read", "READ": "read", "WRIT": "write"}  # kazoo's and Curator's
 _EPHEMERAL_SEQUENTIAL, _CONTAINER = 3, 4
-_LEAST_NS: Final = 1_000_000_000  # for which the servers may answer, also if nobody waits for the lock
-_CHECK_NS: Final = 5_000_000_000  # how often a waiter looks although nothing was reported
+_LEAST_NS: Final = 1_000_000_000  # minimum time for a reply, even for a non-blocking acquire
+_CHECK_NS: Final = 5_000_000_000  # how often a waiter polls without a notification
 
 
 class _CreateContainer(Create2):  # type: ignore[misc]
@@ -111,20 +111,20 @@ class Contender:
     folder_changed: bool = False
 
     def valid_until_ns(self) -> int:
-        """Until when the lock is surely held; 0 after it has ended."""
+        """The time until which the lock is guaranteed; 0 after it has ended."""
         until_ns = 0 if self.ended or self.lost else self.session.valid_until_ns(self.session_id)
         return until_ns if self.hold_until_ns is None else min(until_ns, self.hold_until_ns)
 
     @property
     def held(self) -> bool:
-        """Whether the lock is held, by the local clock. Once it was not, it stays lost, also if the servers
+        """Whether the lock is held, by the local clock. Once lost, it stays lost, even if the servers
         answer again before they have ended the session.
         """
         if now_ns() < self.valid_until_ns():
             return True
         if not self.ended and not self.lost:
             if self.hold_until_ns is not None and now_ns() >= self.hold_until_ns:
-                self.lost = "the time of max_hold is over"
+                self.lost = "max_hold has elapsed"
             else:
                 self.lost = "the servers have not answered for so long that its session may have ended"
         return False
@@ -146,7 +146,7 @@ class Contender:
         self.session.watch_again(self.path)
 
     def end(self) -> None:
-        """Note that it is not held any more."""
+        """Note that it is no longer held."""
         self.ended = True
         self.over.set()
         self.session.forget(self.path)
@@ -187,7 +187,7 @@ def folder_of(root: str, name: str | bytes) -> str:
 
 
 def contenders(session: Session, folder: str, until_ns: int) -> list[Position]:
-    """All nodes of a lock, in the order in which they came."""
+    """All nodes of a lock, in order of arrival."""
     return _places(session.children(folder, until_ns))
 
 
@@ -222,8 +222,8 @@ def acquire(
         session: the session.
         folder: where the contenders are.
         rule: who goes first.
-        data: what the node tells of its holder.
-        deadline_ns: when the waiting ends; None for never. In the past: there is one attempt.
+        data: the holder's token, which the node stores.
+        deadline_ns: the deadline; None for no limit. In the past: there is one attempt.
         waiter: gets the contender, unless the time is over and somebody else has the lock.
         keep_folder: never delete the folder, since other libraries count on it.
 

@@ -1,6 +1,6 @@
 """The session with ZooKeeper that all locks of a process on the same servers share.
 
-ZooKeeper removes the nodes of a session that it has not heard of for the length of its timeout. A thread
+ZooKeeper removes the nodes of a session that it has not heard from within its timeout. A thread
 sends heartbeats: while a lock is held they are writes, since only those extend the `Validity`.
 """
 
@@ -43,7 +43,9 @@ class Session(Connection):
     def __init__(self, hosts: str, timeout: float, login: str, settings: Settings) -> None:
         super().__init__(hosts, timeout, login, settings)
         self._generation = process.generation
-        self._watched: dict[str, Callable[[], object]] = {}  # holders' nodes, and whom to tell of their end
+        self._watched: dict[
+            str, Callable[[], object]
+        ] = {}  # holders' nodes, and the callbacks for their deletion
         self._lapsed: deque[str] = deque()  # those whose watch has to be set again
         self._waiting: dict[str, set[threading.Event]] = {}  # by the node that they wait for
         self._strays: deque[tuple[str, str]] = deque()  # folders, and marks of nodes that must not stay there
@@ -59,7 +61,7 @@ class Session(Connection):
         return self._generation != process.generation
 
     def valid_until_ns(self, session_id: int) -> int:
-        """Until when the nodes of a session surely exist; 0 if it is over."""
+        """The earliest time at which the nodes of a session can expire; 0 if it has ended."""
         if self._closed or self._generation != process.generation or session_id != self.id:
             return 0
         return self._until_ns
@@ -96,7 +98,7 @@ class Session(Connection):
         """Make sure that the session has enough validity for a new holder.
 
         Raises:
-            Unavailable: it has not, so far.
+            Unavailable: it does not have enough yet.
         """
         needed_ns = now_ns() + int(_FRESH * self.timeout_ns)
         if self._until_ns < needed_ns:
@@ -126,7 +128,7 @@ class Session(Connection):
             self._work.set()
 
     def forget(self, path: str) -> None:
-        """Note that a node is not held any more."""
+        """Note that a node is no longer held."""
         self._watched.pop(path, None)
 
     def _set_watch(self, path: str, until_ns: int) -> Any:
@@ -151,7 +153,7 @@ class Session(Connection):
 
     @contextmanager
     def waking(self, path: str, wake: threading.Event) -> Iterator[Callable[[WatchedEvent], None]]:
-        """Give a watcher that sets an event. It is always the same, since kazoo cannot remove one."""
+        """Provide a watcher that sets an event. It is always the same, since kazoo cannot remove one."""
         with self._noting:
             self._waiting.setdefault(path, set()).add(wake)
         try:

@@ -1,6 +1,6 @@
-"""How long a session surely lasts, judged by the replies on one connection.
+"""How long a session is guaranteed to last, judged by the replies on one connection.
 
-The leader ends a session that it has not heard of for the length of its timeout. A reply alone does not show
+The leader ends a session that it has not heard from within its timeout. A reply alone does not show
 that it has heard: a server that is cut off answers reads from its memory, and a follower reports its active
 sessions only when the leader pings it, twice per tick. So a request counts once a quorum has committed a
 write that was sent at least one such interval after its reply.
@@ -13,7 +13,7 @@ from typing import Final
 
 __all__ = ["Validity"]
 
-_DRIFT: Final = 0.01  # of the timeout: how far clocks may run apart
+_DRIFT: Final = 0.01  # of the timeout: how far clocks may drift apart
 _MARGIN_NS: Final = 2_000_000
 _PINGS: Final = 4  # at least, per timeout: servers grant no less than two ticks by default
 _SAMPLES: Final = 50  # requests that are remembered per timeout
@@ -38,7 +38,7 @@ class Validity:
             self._requests.append((sent_ns, replied_ns))
 
     def committed(self, sent_ns: int) -> int:
-        """Note a write that a quorum has committed. Return until when the session surely lasts."""
+        """Note a write that a quorum has committed. Return the session's earliest possible expiry."""
         while self._requests and self._requests[0][1] + self._granted_ns // _PINGS <= sent_ns:
             self._heard_ns = self._requests.popleft()[0]
         return min(self._heard_ns + _less_drift(self._granted_ns), sent_ns + _less_drift(self._asked_ns))

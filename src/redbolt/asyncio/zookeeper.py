@@ -35,7 +35,7 @@ __all__ = ["Lock", "Lost", "MultiLock", "ReadWriteLock", "ReentrantLock", "Semap
 
 T = TypeVar("T")
 
-_CHECK: Final = 0.05  # seconds between two looks at whether a lock was released
+_CHECK: Final = 0.05  # seconds between two checks of whether a lock was released
 
 
 # The task that runs a call, and the one that made it. They differ under `asyncio.wait_for` or `gather`.
@@ -107,7 +107,7 @@ class Lost(ThreadLost):
     """Whether a lock was lost, and why."""
 
     async def wait(self, timeout: Seconds | None = None) -> bool:  # type: ignore[override]
-        """Wait until the lock is lost (True), or released or the time over (False)."""
+        """Wait until the lock is lost (True), or until it is released or the timeout expires (False)."""
         for pause in self._pauses(timeout):
             await asyncio.sleep(min(pause, _CHECK))
         return self.is_set()
@@ -239,7 +239,7 @@ class ReentrantLock(Lock):
 
 
 class Semaphore(PermitsBase, Lock):
-    """A lock that as many tasks may hold at once as there are permits; see `redbolt.zookeeper.Semaphore`."""
+    """A lock with one concurrent holder for each permit; see `redbolt.zookeeper.Semaphore`."""
 
     async def available(self) -> int:
         """Ask the servers how many permits are free."""
@@ -277,7 +277,7 @@ class MultiLock(MultiBase[Lock], _WithBlocks):
 
 
 class Servers(ThreadServers):
-    """Makes locks on the same servers; see `redbolt.asyncio.connect`."""
+    """Creates locks on the same servers; see `redbolt.asyncio.connect`."""
 
     _types: ClassVar[dict[str, Any]] = {
         "Lock": Lock,
@@ -289,6 +289,6 @@ class Servers(ThreadServers):
 
 
 def connect(url: ServersLike, **options: Any) -> Servers:
-    """Return an object that makes all types of locks on these servers."""
-    Lock(url, "name", **options)  # wrong arguments are an error now
+    """Return an object that creates all types of locks on these servers."""
+    Lock(url, "name", **options)  # reject invalid arguments early
     return Servers(url, options)

@@ -1,0 +1,282 @@
+"""One throwaway server on loopback: its ports, and how it is started, paused and killed."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import socket
+import time
+from pathlib import Path
+from typing import Any
+
+from redbolt._local.server_program import server_version
+from redbolt._local.supervisor import Supervisor
+
+__all__ = ["LocalNode", "claim_port", "free_port"]
+
+_HOST = "127.0.0.1"
+# Below the ephemeral ports of Linux and macOS: no outgoing connection can take the port of a killed node.
+_PORTS = range(20000, 32768)
+_NO_TLS = re.compile("Failed finding TLS support|Bad directive.*tls|'tls-port")
+_POLL = 0.004  # seconds between two checks of a server that is starting
+
+
+class LocalNode:
+    """One throwaway server, created by ``LocalNodes``.
+
+    Attributes:
+        host: always "127.0.0.1".
+        port: TCP port; it stays the same through ``kill`` and ``start``.
+        unix_path: path of its unix socket; it also stays the same.
+        password: password of the default user, or None.
+        tls_port: TCP port with TLS; 0 without ``LocalNodes(tls=True)``.
+        version: for example "valkey 9.1.2" or "redis 7.0.15".
+    """
+
+    def __init__(
+        self,
+        supervisor: Supervisor,
+        index: int,
+        program: str,
+        *,
+        port: int,
+        aof: bool,
+        password: str | None,
+        config: tuple[str, ...],
+        start_timeout: float,
+        settings: str = "",
+        certificate: tuple[str, str] | None = None,
+        tls_port: int = 0,
+        bus_port: int = 0,
+    ) -> None:
+        self.host = _HOST
+        self.port = port
+        self.unix_path = f"{supervisor.folder}/{index}.sock"
+        self.password = password
+        self._supervisor = supervisor
+        self._index = index
+        self._program = program
+        self._aof = aof
+        self._config = config
+        self._start_timeout = start_timeout
+        self._settings = settings
+        self._certificate = certificate
+        self.tls_port = tls_port
+        self._bus_port = bus_port
+        self._log = f"{supervisor.folder}/{index}.log"
+        self._last_pid = 0
+
+    @property
+    def url(self) -> str:
+        """Its TCP address: "redis://127.0.0.1:port", with the password if it has one."""
+        return f"redis://{self._credentials()}{self.host}:{self.port}"
+
+    @property
+    def unix_url(self) -> str:
+        """The address of its unix socket: "unix:///path", with the password if it has one."""
+        from urllib.parse import quote
+
+        return f"unix://{self._credentials()}{quote(self.unix_path)}"
+
+    @property
+    def tls_url(self) -> str:
+        """The address of its port with TLS, with the certificate to trust in it.
+
+        Raises:
+            RuntimeError: it has no such port.
+        """
+        if self._certificate is None:
+            raise RuntimeError("this server has no port with TLS: use LocalNodes(tls=True)")
+        trust = f"ssl_ca_certs={self._certificate[0]}"
+        return f"rediss://{self._credentials()}localhost:{self.tls_port}?{trust}"
+
+    def _credentials(self) -> str:
+        from urllib.parse import quote
+
+        return "" if self.password is None else f":{quote(self.password, safe='')}@"
+
+    @property
+    def version(self) -> str:
+        """Kind and version of the server, for example "valkey 9.1.2"."""
+        return server_version(self._program)
+
+    @property
+    def alive(self) -> bool:
+        """True while the server process exists, also while it is paused."""
+        return bool(self._request("status")["alive"])
+
+    @property
+    def pid(self) -> int:
+        """Process id of the server.
+
+        Raises:
+            RuntimeError: the server is not alive, so no process id is safe to signal.
+        """
+        state = self._request("status")
+        if not state["alive"]:
+            raise RuntimeError(f"{self.url} is not running")
+        return int(state["pid"])
+
+    def pause(self) -> None:
+        """Stop the process (SIGSTOP) and wait until it has stopped.
+
+        Connections stay open and the kernel accepts new ones, but the server does not reply. Does nothing if
+        the server is already paused.
+
+        Raises:
+            RuntimeError: the node is not alive.
+        """
+        self._signal("pause")
+
+    def resume(self) -> None:
+        """Continue a paused process (SIGCONT). It then executes the commands that it received while paused.
+
+        Does nothing if the server is not paused.
+
+        Raises:
+            RuntimeError: the node is not alive.
+        """
+        self._signal("resume")
+
+    def kill(self) -> None:
+        """Kill the process (SIGKILL), paused or not, and wait until it has ended.
+
+        Does nothing if it has already ended.
+        """
+        self._request("kill")
+
+    def start(self, *, empty: bool = True) -> None:
+        """Start a killed node again, on the same port and unix socket, and wait until it answers.
+
+        Args:
+            empty: True (default) starts without data. False keeps the data the node had when it was killed,
+                which needs ``LocalNodes(aof=True)``.
+
+        Raises:
+            ValueError: ``empty=False`` without ``aof=True``.
+            RuntimeError: the node is still alive, or it ended while starting (the message has the end of its
+                log).
+            TimeoutError: it did not answer within the ``start_timeout`` of the nodes.
+        """
+        if not empty and not self._aof:
+            raise ValueError("start(empty=False) needs LocalNodes(aof=True): without it no data is kept")
+        if self.alive:
+            raise RuntimeError(f"{self.url} is running: kill() it first")
+        if empty:
+            shutil.rmtree(self._data, ignore_errors=True)
+        self._spawn()
+        self._await_ready(time.monotonic() + self._start_timeout)
+
+    def _signal(self, action: str) -> None:
+        if not self._request(action)["alive"]:
+            raise RuntimeError(f"cannot {action} {self.url}: it is not running")
+
+    def _request(self, action: str, **details: object) -> dict[str, Any]:
+        return self._supervisor.request(action, self._index, **details)
+
+    @property
+    def _data(self) -> str:
+        return f"{self._supervisor.folder}/{self._index}.data"
+
+    def _spawn(self) -> None:
+        os.makedirs(self._data, mode=0o700, exist_ok=True)
+        argv = [self._program]
+        if self._settings:
+            argv.append(f"{self._data}/settings.conf")
+            Path(argv[-1]).write_text(self._settings)
+        argv += ["--port", str(self.port), "--bind", self.host]
+        argv += ["--unixsocket", self.unix_path, "--unixsocketperm", "700"]
+        argv += ["--dir", self._data, "--daemonize", "no", "--save", ""]
+        # write() before each answer, no fsync: the data must outlive the process, not the machine.
+        argv += ["--appendonly", "yes" if self._aof else "no", "--appendfsync", "no"]
+        if self.password is not None:
+            argv += ["--requirepass", self.password]
+        if self._certificate is not None:
+            certificate, key = self._certificate
+            argv += ["--tls-port", str(self.tls_port), "--tls-cert-file", certificate, "--tls-key-file", key]
+            argv += ["--tls-ca-cert-file", certificate, "--tls-auth-clients", "optional"]
+        if self._bus_port:
+            argv += ["--cluster-port", str(self._bus_port)]
+        self._last_pid = self._request("start", argv=[*argv, *self._config], log=self._log)["pid"]
+
+    def _await_ready(self, deadline: float, taken: set[int] | None = None) -> None:
+        """Wait for PONG. If a port is in use and ``taken`` is given, choose others, not in it."""
+        while not self._answers():
+            alive = self.alive  # checked before the log is read, so that the log is complete
+            log = self._log_tail()
+            if not alive:
+                if self._certificate is not None and _NO_TLS.search(log):
+                    raise RuntimeError(
+                        f"{self._program} was built without TLS: give another, as in server='redis-server'"
+                    )
+                if taken is None or not self._lacks_port(log):
+                    raise RuntimeError(f"{self.url} ({self._program}) ended while starting\n{log}")
+                self.port = claim_port(taken)
+                self.tls_port = claim_port(taken) if self.tls_port else 0
+                self._bus_port = claim_port(taken) if self._bus_port else 0
+                self._spawn()
+            elif time.monotonic() > deadline:
+                raise TimeoutError(f"{self.url} ({self._program}) did not answer in time\n{log}")
+            time.sleep(_POLL)
+
+    def _lacks_port(self, log: str) -> bool:
+        """Whether somebody else uses a port that was chosen here, not one of ``config``."""
+        bus_port = self._bus_port or self.port + 10_000  # where a member of a cluster listens unless told
+        chosen = (self.port, self.tls_port, bus_port)
+        return any(f":{port}: bind: Address already in use" in log for port in chosen)
+
+    def _answers(self) -> bool:
+        """Whether the server replies. It opens the unix socket last, so it then also has the TCP port."""
+        try:
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(1)
+                connection.connect(self.unix_path)
+                connection.sendall(self._ping())
+                reply = b""
+                while reply.count(b"\n") < self._ping().count(b"*"):
+                    data = connection.recv(1024)
+                    if not data:
+                        return False
+                    reply += data
+        except OSError:
+            return False
+        return b"-LOADING" not in reply
+
+    def _ping(self) -> bytes:
+        if self.password is None:
+            return b"*1\r\n$4\r\nPING\r\n"
+        password = self.password.encode()
+        return b"*2\r\n$4\r\nAUTH\r\n$%d\r\n%b\r\n*1\r\n$4\r\nPING\r\n" % (len(password), password)
+
+    def _log_tail(self, lines: int = 15) -> str:
+        try:
+            text = Path(self._log).read_text(errors="replace")
+        except OSError as error:
+            return f"(no log: {error})"
+        return "\n".join(text.splitlines()[-lines:])
+
+    def __repr__(self) -> str:
+        return f"<LocalNode {self._index} {self.url}>"
+
+
+def claim_port(taken: set[int]) -> int:
+    """A free port that is not in ``taken``. It is added there."""
+    port = free_port(taken)
+    taken.add(port)
+    return port
+
+
+def free_port(taken: set[int]) -> int:
+    """A port of loopback that nobody uses, and that is not in ``taken``."""
+    for _ in range(1000):
+        port = _PORTS[int.from_bytes(os.urandom(4)) % len(_PORTS)]
+        with socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                probe.bind((_HOST, port))
+            except OSError:
+                continue
+        if port not in taken:
+            return port
+    raise RuntimeError(f"no free port between {_PORTS.start} and {_PORTS.stop}")
