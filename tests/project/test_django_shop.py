@@ -1,0 +1,25 @@
+"""The Django project beside this file passes its own tests, and they leave its real server alone."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.clients import raw
+
+
+@pytest.mark.slow
+def test_the_shop_passes_its_own_tests(engine_kind, valkey):
+    done = subprocess.run(
+        [sys.executable, "-m", "django", "test", "--settings=shop.settings", "shop"],
+        cwd=Path(__file__).with_name("django_shop"),
+        env={**os.environ, "SHOP_REDIS_URL": valkey.url, "REDBOLT_ENGINE": engine_kind},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert "Ran 4 tests" in done.stderr
+    assert raw(valkey, "KEYS", "*") == []
