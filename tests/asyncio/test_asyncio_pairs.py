@@ -16,7 +16,7 @@ PAIRS = (
     "Lock", "RedLock", "ReentrantLock", "Locker", "Lost", "FairLock", "FencedLock", "ReentrantRedLock",
     "Semaphore", "PlainSemaphore", "CountDownLatch", "MultiLock", "ReadWriteLock",
 )  # fmt: skip
-SAME = sorted(set(redbolt.__all__) - set(PAIRS) - {"close", "connect", "leader"})
+SAME = sorted(set(redbolt.__all__) - set(PAIRS) - {"close", "connect", "forget_result", "leader"})
 ASKED = {"acquire", "release", "extend", "reacquire", "locked", "owned", "holder"}
 ASKING = {
     "Lock": ASKED,
