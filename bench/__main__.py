@@ -143,8 +143,10 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     others = args.peers, args.types, args.zookeeper, args.ways, args.asyncio is not None
     if args.tables and any(others):
         parser.error(f"{args.tables} takes none of --peers, --types, --zookeeper, --ways, --asyncio")
-    if args.plot and args.tables in ("usage", "sales"):
+    if args.plot and args.tables == "sales":
         parser.error(f"{args.tables} has no --plot")
+    if args.plot and args.tables == "usage" and args.rows:
+        parser.error("the plot of usage has fixed rows: leave out --rows")
     if args.cycles and args.tables == "workers":
         parser.error("workers sell for a time: give --seconds instead of --cycles")
     if args.unix and args.nodes:
@@ -294,7 +296,9 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         publish(top, results, args.json, *notes, targets=args.targets)
         if stopped:
             return 130
-        if plotter and args.tables:
+        if plotter and args.tables == "usage":
+            draw(plotter, picture(top, [(results[0], blocks.plotted(scenarios[0].slices))]), args.plot)
+        elif plotter and args.tables:
             draw(plotter, {**top, "curves": workers.curves(scenarios)}, args.plot)
         elif plotter:
             each = zip(results, scenarios, strict=True)

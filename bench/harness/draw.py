@@ -32,7 +32,7 @@ BASELINE_ROW = "C baseline"
 def colour(row: str) -> str:
     if row.startswith(BASELINE_ROW):
         return BASELINE
-    return OURS if row.startswith("redbolt") else PEER
+    return OURS if row.startswith(("redbolt", "with ", "async with ")) else PEER
 
 
 def shape(log_us: Any, edges: Any) -> Any:

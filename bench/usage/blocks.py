@@ -23,7 +23,7 @@ from bench.usage.callers import NUMBERS, Call, Caller, TaskCallers, ThreadCaller
 from bench.usage.table import Form, Table
 from redbolt.compat import redis_py as compat
 
-__all__ = ["Blocks", "Making", "OnNodes", "OnOwnKeys", "tables"]
+__all__ = ["Blocks", "Making", "OnNodes", "OnOwnKeys", "plotted", "tables"]
 
 LEASE = 30
 """For redis-py's lock and its replacements, which otherwise never expire."""
@@ -195,7 +195,7 @@ class Blocks(Table):
         checked = decorator(client, fingerprint=True)(pay)
         yield ours("@idempotent with fingerprint, repeated call", partial(calling, checked, 2), 1, peer)
         pure = partial(calling, decorator(client, engine="pure")(pay), 3)
-        yield Form("@idempotent, repeated call, pure engine", pure, peer, engine="pure")
+        yield Form("@idempotent, repeated call, pure engine", pure, peer, 1, "pure")
         peer, awaiting = "redis-py: await client.get(key)", partial(calling, awaited=True)
         yield Form(peer, partial(awaiting, async_client.get, key))
         repeated = partial(awaiting, decorator(async_client)(pay_async), 4)
@@ -317,3 +317,9 @@ def tables(setup: Setup) -> Iterator[Table]:
         yield OnNodes(setup)
     for threads in THREADS:
         yield OnOwnKeys(setup, threads)
+
+
+def plotted(slices: dict[str, list[Slice]]) -> dict[str, list[Slice]]:
+    """Return the rows of `Blocks` that the plot shows: the usual line in its main forms."""
+    parts = Baseline.name, "with client.lock(name)", "with Lock(client, name)"
+    return {name: row for name, row in slices.items() if any(part in name for part in parts)}

@@ -677,6 +677,20 @@ def test_a_run_draws_one_node_and_several(monkeypatch: pytest.MonkeyPatch, tmp_p
         assert all(len(row["took_ns"]) == 6 for row in panel["rows"])
 
 
+@needs_cc
+def test_usage_draws_a_new_lock_beside_its_peers(monkeypatch, tmp_path):
+    drawn = []
+    monkeypatch.setattr(environments, "python", Path)
+    monkeypatch.setattr(command, "draw", lambda interpreter, data, file: drawn.extend(data["panels"]))
+    monkeypatch.setattr("bench.usage.blocks.THREADS", ())
+    tiny = ["--passes", "1", "--cycles", "1", "--pin", "free", "--plot", str(tmp_path / "plot.svg")]
+    assert command.main(["usage", *tiny]) == 0
+    [panel] = drawn
+    rows = [row["row"] for row in panel["rows"]]
+    assert rows[:3] == ["C baseline", "redis-py: with client.lock(name)", "with Lock(client, name)"]
+    assert not any("sale" in row for row in rows)
+
+
 def test_a_plot_that_cannot_be_written_is_refused_before_anything_is_measured(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
