@@ -57,16 +57,23 @@ cdef object compat_key(lock, stock):
 
 def compat_attempt(lock, token, stock):
     """As the lock's `do_acquire`, but the caller undoes an interrupted attempt."""
+    cdef Request r
+    cdef Settings settings
     if not has_method(lock, "do_acquire", stock.do_acquire):
         return lock.do_acquire(token)
-    timeout = lock.timeout
-    if timeout:
-        command, extra = stock.acquire, (b"%d" % int(timeout * 1000),)
-    else:
-        command, extra = stock.acquire_forever, ()
-    engine = lock._engine  # called by name: its methods are replaced when threads become greenlets
+    engine = lock._engine
     votes = engine.votes()
-    engine.attempt(votes, compat_key(lock, stock), token, 0, 1, 0, lock._limit_ns, command, extra)
+    if type(engine) is Engine and delegate is None:
+        key, timeout = compat_key(lock, stock), lock.timeout
+        if timeout:
+            command, extra = stock.acquire, (b"%d" % int(timeout * 1000),)
+        else:
+            command, extra = stock.acquire_forever, ()
+        settings = Settings(lease_ms=0, drift_ns=0, node_timeout_ns=lock._limit_ns, quorum=1, command=command.index)
+        (<Engine>engine).new_attempt(&r, -1)
+        run_try(&r, votes, key, token, settings, extra)
+    else:
+        engine.attempt(votes, *lock._arguments(token))
     if <int>votes.verdict == GRANTED:
         return True
     return lock._finish_attempt(token, votes)

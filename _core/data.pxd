@@ -82,7 +82,7 @@ cdef struct RenewedLease:       # a lease that the agent renews
     int64_t drift_ns
     int64_t node_timeout_ns
     int64_t until_ns
-    int64_t surely_ns           # no renewal is valid for longer than this
+    int64_t max_validity_ns     # no renewal is valid for longer than this
     int64_t started_ns
     int64_t length_ms
     int64_t valid_until_ns      # atomic, as are all fields that a Renewal reads

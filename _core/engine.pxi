@@ -21,6 +21,27 @@ cdef int entropy_used = 256
 cdef int entropy_generation = 0
 cdef bytes process_address = None       # the host and process in labels
 cdef int address_generation = 0
+cdef object delegate = None             # see `delegate_to`
+
+
+cdef struct Settings:  # see `redbolt._engine.AttemptSettings`
+    int64_t lease_ms, drift_ns, node_timeout_ns
+    int quorum, command
+
+
+cdef Settings read_settings(settings) except *:
+    return Settings(
+        lease_ms=settings.lease_ms, drift_ns=settings.drift_ns, node_timeout_ns=settings.node_timeout_ns,
+        quorum=settings.quorum, command=settings.command.index,
+    )
+
+
+def delegate_to(engine_for):
+    """From now on, every engine passes its calls to ``engine_for(nodes)``. This is for locks that were created before
+    threads became greenlets: a greenlet that waits in C blocks all others.
+    """
+    global delegate
+    delegate = engine_for
 
 
 cdef bytes fresh_token(bytes label=None):
@@ -180,13 +201,13 @@ cdef class Engine:
     cdef Engine_* e
     cdef int generation
     cdef readonly tuple nodes
-    cdef readonly str kind
+
+    slot = None
 
     def __cinit__(self, tuple nodes not None):
         if not 0 < len(nodes) <= MOST_NODES:
             raise ValueError(f"an engine has from 1 to {MOST_NODES} nodes, not {len(nodes)}")
         self.nodes = nodes
-        self.kind = "native"
         self.set_up()
 
     cdef int set_up(self) except -1:
@@ -223,12 +244,19 @@ cdef class Engine:
             free(self.e)
 
     @property
+    def kind(self):
+        """Which implementation serves the calls."""
+        return "native" if delegate is None else "pure"
+
+    @property
     def in_use(self):
         """Whether it was not closed, or was used since."""
         return self.generation != rb_generation or self.e.used_at == self.e.closings
 
     def votes(self, bytes commands=None, int count=0, int least=0):
         """An empty result."""
+        if delegate is not None:
+            return delegate(self.nodes).votes(commands or b"", count, least)
         cdef Votes votes = Votes.__new__(Votes)
         if count:
             if len(commands) > MOST_PACKED:
@@ -239,23 +267,15 @@ cdef class Engine:
         return votes
 
     def attempt(
-        self,
-        Votes votes not None,
-        bytes key not None,
-        bytes token,
-        int64_t lease_ms,
-        int quorum,
-        int64_t drift_ns,
-        int64_t node_timeout_ns,
-        command=None,
-        tuple extra not None=(),
-        int64_t nodes=-1,
+        self, votes, bytes key not None, bytes token, settings, tuple extra not None=(), int64_t nodes=-1
     ):
         """Try once to acquire a lock, and undo the attempt if it was not granted."""
         cdef Request r
+        if delegate is not None:
+            return delegate(self.nodes).attempt(votes, key, token, settings, extra, nodes)
         self.new_attempt(&r, nodes)
-        run_try(&r, votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns, try_index(command), extra)
-        return votes.verdict == GRANTED
+        run_try(&r, <Votes?>votes, key, token, read_settings(settings), extra)
+        return (<Votes>votes).verdict == GRANTED
 
     cdef inline int new_attempt(self, Request* r, int64_t nodes) except -1:
         if self.generation != rb_generation:
@@ -267,7 +287,7 @@ cdef class Engine:
 
     def round(
         self,
-        Votes votes not None,
+        votes,
         command,
         bytes key not None,
         tuple args not None,
@@ -276,7 +296,9 @@ cdef class Engine:
         int64_t maybe_written=-1,
     ):
         """Send ``command`` to the nodes and count their votes."""
-        self.ask(votes, command.index, key, args, quorum, node_timeout_ns, maybe_written)
+        if delegate is not None:
+            return delegate(self.nodes).round(votes, command, key, args, quorum, node_timeout_ns, maybe_written)
+        self.ask(<Votes?>votes, command.index, key, args, quorum, node_timeout_ns, maybe_written)
 
     cdef int ask(
         self, Votes votes, int command, bytes key, tuple args, int quorum, int64_t node_timeout_ns, int64_t maybe_written
@@ -307,10 +329,14 @@ cdef class Engine:
         tuple extra not None=(),
     ):
         """Queue a token-checked delete, without waiting for replies."""
+        if delegate is not None:
+            return delegate(self.nodes).undo(key, token, maybe_written, command or commands.RELEASE, extra)
         self.queue(RELEASE if command is None else command.index, key, (token, *extra), maybe_written, False)
 
     def post(self, command, bytes key not None, tuple args not None, int64_t maybe_written=-1):
         """Send a command with the next command to each ready node, or alone a little later."""
+        if delegate is not None:
+            return delegate(self.nodes).post(command, key, args, maybe_written)
         self.queue(command.index, key, args, maybe_written, True)
 
     cdef int queue(self, int command, bytes key, tuple args, int64_t maybe_written, bint held) except -1:
@@ -325,42 +351,34 @@ cdef class Engine:
         free(r.causes)
         return 0
 
-    def renew(
-        self,
-        bytes key not None,
-        bytes token not None,
-        int64_t maybe_written,
-        int64_t lease_ms,
-        int quorum,
-        int64_t drift_ns,
-        int64_t node_timeout_ns,
-        int64_t started_ns,
-        int64_t valid_until_ns,
-        int64_t until_ns,
-        command=commands.EXTEND,
-        restore=commands.ACQUIRE,
-        WakeEvent wake_event=None,
-    ):
+    def fast_path(self, spec, delete, delete_receipt=None):
+        """The fast path of a lock."""
+        if delegate is not None:
+            return delegate(self.nodes).fast_path(spec, delete, delete_receipt)
+        return FastPath(self, spec, delete, delete_receipt)
+
+    def renew(self, bytes key not None, bytes token not None, settings, grant, int64_t until_ns, wake_event=None):
         """Have the agent renew a lease that was just granted."""
+        if delegate is not None:
+            return delegate(self.nodes).renew(key, token, settings, grant, until_ns, wake_event)
         return self.start_renewal(
-            key, token, maybe_written, lease_ms, quorum, drift_ns, node_timeout_ns, started_ns, valid_until_ns,
-            until_ns, renew_index(command), restore_index(restore), wake_event,
+            key, token, read_settings(settings), grant.maybe_written, grant.started_ns, grant.valid_until_ns,
+            until_ns, renew_index(settings.renew), restore_index(settings.restore), wake_event,
         )  # fmt: skip
 
     cdef Renewal start_renewal(
-        self, bytes key, bytes token, int64_t maybe_written, int64_t lease_ms, int quorum, int64_t drift_ns,
-        int64_t node_timeout_ns, int64_t started_ns, int64_t valid_until_ns, int64_t until_ns, int command,
-        int restore, WakeEvent wake_event,
+        self, bytes key, bytes token, Settings settings, int64_t maybe_written, int64_t started_ns,
+        int64_t valid_until_ns, int64_t until_ns, int command, int restore, WakeEvent wake_event,
     ):  # fmt: skip
         cdef RenewedLease* k
         if self.generation != rb_generation:
             self.set_up()
         k = new_lease(self.e, key, token, command, restore)
         k.maybe_written = <uint64_t>maybe_written
-        k.lease_ms = k.length_ms = lease_ms
-        k.quorum = quorum
-        k.drift_ns = drift_ns
-        k.node_timeout_ns = longest_ns(node_timeout_ns)
+        k.lease_ms = k.length_ms = settings.lease_ms
+        k.quorum = settings.quorum
+        k.drift_ns = settings.drift_ns
+        k.node_timeout_ns = longest_ns(settings.node_timeout_ns)
         k.started_ns = started_ns
         k.valid_until_ns = valid_until_ns
         k.until_ns = until_ns
@@ -370,6 +388,8 @@ cdef class Engine:
         """Whether some write of this token is unanswered and may still be executed."""
         cdef uint64_t tag = rb_hash(token, len(token))
         cdef bint found
+        if delegate is not None:
+            return delegate(self.nodes).pending(token)
         if self.generation != rb_generation:
             return False
         with nogil:
@@ -381,6 +401,8 @@ cdef class Engine:
         cdef uint64_t unreachable = 0
         cdef int64_t now = rb_now_ns()
         cdef int i
+        if delegate is not None:
+            return delegate(self.nodes).unavailable()
         if self.generation != rb_generation:
             return 0
         for i in range(self.e.nodes):
@@ -391,6 +413,8 @@ cdef class Engine:
     def look_up(self):
         """Find the servers again whose address is asked for."""
         cdef int i
+        if delegate is not None:
+            return delegate(self.nodes).look_up()
         if self.generation == rb_generation:
             for i in range(self.e.nodes):
                 if self.e.node[i].discovery != NULL:
@@ -398,20 +422,28 @@ cdef class Engine:
 
     def key_id(self, bytes key not None):
         """The id of a key in the events of a key tracker; never 0."""
+        if delegate is not None:
+            return delegate(self.nodes).key_id(key)
         return rb_hash(key, len(key))
 
     def wake_event(self):
         """A new wake event."""
+        if delegate is not None:
+            return delegate(self.nodes).wake_event()
         return WakeEvent.__new__(WakeEvent)
 
     def key_tracker(self, bint tracking=True):
         """A new key tracker."""
+        if delegate is not None:
+            return delegate(self.nodes).key_tracker(tracking)
         if self.generation != rb_generation:
             self.set_up()
         return new_key_tracker(self, TRACKING_WATCH if tracking else PLAIN_WATCH)
 
     def loop_connections(self, host, tracking=None):
         """New connections for an event loop."""
+        if delegate is not None:
+            return delegate(self.nodes).loop_connections(host, tracking)
         if self.generation != rb_generation:
             self.set_up()
         return new_loop_connections(self, host, ORDINARY if tracking is None else TRACKING_WATCH if tracking else PLAIN_WATCH)
@@ -443,51 +475,39 @@ _process.on_fork(know_generation)
 
 
 cdef enum:
-    LATCH = 2  # which argument of a release is its latch
+    RECEIPT_KEY = 2  # its index among the arguments of a release
 
 
 cdef class FastPath:
     """Acquire and release for an uncontended lock; see `redbolt._engine.FastPath`."""
 
-    cdef readonly Engine engine
-    cdef readonly tuple arguments
+    cdef Engine engine
     cdef bytes key
     cdef tuple extra
-    cdef int64_t lease_ms, drift_ns, node_timeout_ns
-    cdef int quorum, command, delete, latch
+    cdef Settings settings
+    cdef int delete, delete_receipt
 
-    def __cinit__(
-        self, Engine engine not None, bytes key not None, int64_t lease_ms, int quorum, int64_t drift_ns,
-        int64_t node_timeout_ns, command, tuple extra not None, delete, latch=None,
-    ):  # fmt: skip
+    def __cinit__(self, Engine engine not None, spec, delete, delete_receipt):
         self.engine = engine
-        self.arguments = (key, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra, delete, latch)
-        self.key = key
-        self.lease_ms = lease_ms
-        self.quorum = quorum
-        self.drift_ns = drift_ns
-        self.node_timeout_ns = node_timeout_ns
-        self.command = command.index
-        self.extra = extra
+        self.key = <bytes?>spec.key
+        self.extra = <tuple?>spec.extra
+        self.settings = read_settings(spec)
         self.delete = delete.index
-        self.latch = -1 if latch is None else latch.index
+        self.delete_receipt = -1 if delete_receipt is None else delete_receipt.index
 
-    def acquire(self, Votes votes not None, bytes token=None, bytes label=None):
+    def acquire(self, votes, bytes token=None, bytes label=None):
         """Try once to acquire the lock, with the given token or a new one that has this label. None: nothing was sent,
         and the caller has to use the general path.
         """
         cdef Request r
-        if known_generation != rb_generation or not self.key:
+        if known_generation != rb_generation or delegate is not None or not self.key:
             return None
         self.engine.new_attempt(&r, -1)
         if token is None and label is not None:
             token = fresh_token(label)
             r.fresh = True
-        run_try(
-            &r, votes, self.key, token, self.lease_ms, self.quorum, self.drift_ns, self.node_timeout_ns, self.command,
-            self.extra,
-        )  # fmt: skip
-        return votes.verdict == GRANTED
+        run_try(&r, <Votes?>votes, self.key, token, self.settings, self.extra)
+        return (<Votes>votes).verdict == GRANTED
 
     def release(self, tuple args not None, int64_t maybe_written):
         """Delete the token. True: it was there, and a quorum has confirmed the delete; else the votes. None: nothing
@@ -495,17 +515,17 @@ cdef class FastPath:
         """
         cdef Request r
         cdef Votes votes
-        if known_generation != rb_generation:
+        if known_generation != rb_generation or delegate is not None:
             return None
         if self.engine.generation != rb_generation:
             self.engine.set_up()
         memset(&r, 0, sizeof(r))
-        set_ask(&r, self.delete, self.key, args, self.quorum, self.node_timeout_ns, maybe_written)
+        set_ask(&r, self.delete, self.key, args, self.settings.quorum, self.settings.node_timeout_ns, maybe_written)
         self.engine.run(&r)
         if r.verdict == GRANTED and r.deleted and not (r.interrupted or r.forked):
             free(r.causes)
-            if self.latch >= 0:
-                self.engine.queue(self.latch, args[LATCH], (), -1, True)
+            if self.delete_receipt >= 0:
+                self.engine.queue(self.delete_receipt, args[RECEIPT_KEY], (), -1, True)
             return True
         votes = Votes.__new__(Votes)
         votes.token = args[0]
@@ -513,13 +533,10 @@ cdef class FastPath:
         return votes
 
 
-cdef int run_try(
-    Request* r, Votes votes, bytes key, bytes token, int64_t lease_ms, int quorum, int64_t drift_ns,
-    int64_t node_timeout_ns, int command, tuple extra,
-) except -1:  # fmt: skip
+cdef int run_try(Request* r, Votes votes, bytes key, bytes token, Settings settings, tuple extra) except -1:
     """Run one attempt, with the engine and the nodes to ask already set, and fill the votes."""
     cdef char[24] digits
-    prepare_try(r, digits, votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra)
+    prepare_try(r, digits, votes, key, token, settings, extra)
     if PyErr_CheckSignals() != 0:  # before anything is sent
         rb_raise()
     with nogil:
@@ -529,13 +546,8 @@ cdef int run_try(
     return 0
 
 
-cdef inline int try_index(command) except -1:
-    return ACQUIRE if command is None else command.index
-
-
 cdef int prepare_try(
-    Request* r, char* digits, Votes votes, bytes key, bytes token, int64_t lease_ms, int quorum,
-    int64_t drift_ns, int64_t node_timeout_ns, int command, tuple extra,
+    Request* r, char* digits, Votes votes, bytes key, bytes token, Settings settings, tuple extra
 ) except -1:  # fmt: skip
     """Prepare an attempt. ``digits`` has room for the lease length, and must live as long as the request."""
     votes.begin()
@@ -548,23 +560,23 @@ cdef int prepare_try(
     set_argument(r, token)
     for argument in extra:
         set_argument(r, argument)
-    if lease_ms:
+    if settings.lease_ms:
         if r.args == MOST_ARGS:
             raise ValueError("a command has too many arguments")
         r.arg[r.args].bytes = digits
-        r.arg[r.args].length = rb_digits(digits, <uint64_t>lease_ms)
+        r.arg[r.args].length = rb_digits(digits, <uint64_t>settings.lease_ms)
         r.args += 1
-        r.valid_ns = validity_end(0, lease_ms, drift_ns)
-        r.undo_life_ns = lease_ms * MS
+        r.valid_ns = validity_end(0, settings.lease_ms, settings.drift_ns)
+        r.undo_life_ns = settings.lease_ms * MS
     else:
         r.valid_ns = NEVER >> 1
         r.undo_life_ns = ENDLESS_NS
-    r.command = command
+    r.command = settings.command
     check_arguments(r)
     r.tag = rb_hash(r.arg[1].bytes, r.arg[1].length)
     r.maybe_written = <uint64_t>-1
-    r.quorum = quorum
-    r.node_timeout_ns = node_timeout_ns
+    r.quorum = settings.quorum
+    r.node_timeout_ns = settings.node_timeout_ns
     r.waits = True
     return 0
 

@@ -13,6 +13,7 @@ cdef extern from "Python.h":
     dict PyObject_GenericGetDict(object instance, void* context)
     void* class_attribute "_PyType_Lookup"(type kind, object name)
 
+cdef int64_t NO_HOLD_LIMIT = _clock.NEVER
 cdef object get_frame = sys._getframe
 cdef object thread_name = threading.Thread.name
 cdef dict of_threading = vars(threading), of_process = vars(_process)
@@ -32,29 +33,29 @@ cdef class FastBlocks:
     """Begins the fast blocks of one profile; see `redbolt._holders.fast_blocks.FastBlocks`."""
 
     cdef object shared, terms, thread_kind, wake_event, context, of_thread
-    cdef object acquire, renew, restore, delete, delete_latch
-    cdef int acquire_index, renew_index, restore_index, delete_index, quorum
-    cdef int64_t lease_ms, drift_ns, node_timeout_ns
+    cdef object profile_settings, delete, delete_latch
+    cdef int renew_index, restore_index, delete_index
+    cdef Settings settings
     cdef type kind
     cdef tuple plain
     cdef dict holders, names
     cdef bint renewed, has_plain_key, is_reentrant
     cdef int generation
 
-    def __cinit__(self, shared, kind, tuple plain, layout, options, bint has_plain_key):
+    def __cinit__(self, shared, kind, tuple plain, layout, profile, bint has_plain_key):
         self.shared = shared
         self.holders, self.names = shared.holders, shared.names
         self.context, self.of_thread = shared.context, shared.of_thread
         self.thread_kind = threading.local
         self.kind, self.plain, self.has_plain_key = <type>kind, plain, has_plain_key
-        self.terms = options.terms
-        self.lease_ms, self.drift_ns, self.renewed = self.terms.lease_ms, self.terms.drift_ns, self.terms.renewed
-        self.quorum, self.node_timeout_ns = options.quorum, options.node_timeout_ns
-        self.acquire, self.renew, self.restore = layout.acquire, layout.renew, layout.restore
+        self.terms = profile.options.terms
+        self.renewed = self.terms.renewed
+        self.profile_settings = settings = profile.settings
+        self.settings = read_settings(settings)
         self.delete, self.delete_latch = layout.delete, layout.delete_latch
-        self.acquire_index, self.delete_index = self.acquire.index, self.delete.index
+        self.delete_index = self.delete.index
         if self.renewed:
-            self.renew_index, self.restore_index = renew_index(self.renew), restore_index(self.restore)
+            self.renew_index, self.restore_index = renew_index(settings.renew), restore_index(settings.restore)
         self.is_reentrant = layout.is_reentrant
 
     cdef inline bint is_same_process(self) except -1:
@@ -149,14 +150,9 @@ cdef class FastBlock:
         if isinstance(sender, Engine):
             (<Engine>sender).new_attempt(&r, -1)
             r.fresh = True  # no connection has to be searched for an earlier write of the token
-            run_try(
-                &r, self.votes, self.key, self.value, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns,
-                b.acquire_index, extra,
-            )  # fmt: skip
+            run_try(&r, self.votes, self.key, self.value, b.settings, extra)
             return None
-        return sender.attempt(
-            self.votes, self.key, self.value, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns, b.acquire, extra
-        )
+        return sender.attempt(self.votes, self.key, self.value, b.profile_settings, extra)
 
     cpdef bint begin(self, lock) except -1:
         """Begin the block if the attempt was granted, and the name is still unused."""
@@ -186,13 +182,10 @@ cdef class FastBlock:
         cdef Votes votes = self.votes
         if isinstance(self.engine, Engine) and b.is_same_process():
             return (<Engine>self.engine).start_renewal(
-                self.key, self.value, votes.maybe_written, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns,
-                votes.started_ns, votes.valid_until_ns, 1LL << 62, b.renew_index, b.restore_index, b.wake_event,
+                self.key, self.value, b.settings, votes.maybe_written, votes.started_ns, votes.valid_until_ns,
+                NO_HOLD_LIMIT, b.renew_index, b.restore_index, b.wake_event,
             )  # fmt: skip
-        return self.engine.renew(
-            self.key, self.value, votes.maybe_written, b.lease_ms, b.quorum, b.drift_ns, b.node_timeout_ns,
-            votes.started_ns, votes.valid_until_ns, 1LL << 62, b.renew, b.restore, b.wake_event,
-        )  # fmt: skip
+        return self.engine.renew(self.key, self.value, b.profile_settings, votes, NO_HOLD_LIMIT, b.wake_event)
 
     cdef inline bint is_as_granted(self) noexcept:
         """Whether no renewal was sent, so that the votes of the attempt still tell which nodes have the token."""
@@ -264,6 +257,7 @@ cdef class FastBlock:
         """Send the delete. A task awaits the result."""
         cdef FastBlocks b = self.blocks
         cdef Request r
+        cdef Settings* s = &b.settings
         cdef int64_t written = self.votes.maybe_written
         if not self.is_as_granted():
             written |= <int64_t>self.renewal.maybe_written
@@ -271,12 +265,12 @@ cdef class FastBlock:
         self.release_votes = Votes.__new__(Votes)
         if isinstance(sender, Engine) and self.is_answered(<Engine>sender):
             memset(&r, 0, sizeof(r))
-            prepare_ask(&r, self.release_votes, b.delete_index, self.key, arguments, b.quorum, b.node_timeout_ns, written)
+            prepare_ask(&r, self.release_votes, b.delete_index, self.key, arguments, s.quorum, s.node_timeout_ns, written)
             r.fresh = True  # saves a search of all threads' connections, under the engine's mutex
             (<Engine>sender).run(&r)
             self.release_votes.fill(&r)
             return None
-        return sender.round(self.release_votes, b.delete, self.key, arguments, b.quorum, b.node_timeout_ns, written)
+        return sender.round(self.release_votes, b.delete, self.key, arguments, s.quorum, s.node_timeout_ns, written)
 
     cpdef bint is_released(self, sender) except -1:
         """Whether the delete was confirmed, and nobody in the process has come for the lock meanwhile."""

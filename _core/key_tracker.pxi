@@ -378,17 +378,7 @@ cdef class KeyTracker:
                 leave_key_tracker(e, cs)
 
     def attempt(
-        self,
-        Votes votes not None,
-        bytes key not None,
-        bytes token,
-        int64_t lease_ms,
-        int quorum,
-        int64_t drift_ns,
-        int64_t node_timeout_ns,
-        command=None,
-        tuple extra not None=(),
-        int64_t nodes=-1,
+        self, Votes votes not None, bytes key not None, bytes token, settings, tuple extra not None=(), int64_t nodes=-1
     ):
         """As `Engine.attempt`, on this connection set; each node is also asked for the TTL of the key."""
         cdef Request r
@@ -399,7 +389,7 @@ cdef class KeyTracker:
             r.conn_set = self.cs
             r.key_id = rb_hash(key, len(key))
             r.asked = <uint64_t>nodes
-            run_try(&r, votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns, try_index(command), extra)
+            run_try(&r, votes, key, token, read_settings(settings), extra)
         finally:
             self.finish()
         return votes.verdict == GRANTED
@@ -438,17 +428,14 @@ cdef class KeyTracker:
             memset(&s, 0, sizeof(s))
             if attempt is not None:
                 memset(&r, 0, sizeof(r))
-                votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra, nodes = attempt
+                votes, key, token, settings, extra, nodes = attempt
                 r.engine = self.e
                 s.key_id = rb_hash(<bytes?>key, len(key))
                 if self.e.nodes == 1:
                     r.conn_set = self.cs
                     r.key_id = s.key_id
                 r.asked = <uint64_t><int64_t>nodes
-                prepare_try(
-                    &r, digits, votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns, try_index(command),
-                    extra,
-                )
+                prepare_try(&r, digits, votes, key, token, read_settings(settings), extra)
             s.engine = self.e
             s.conn_set = self.cs
             s.until_ns = until_ns

@@ -97,19 +97,10 @@ cdef class LoopConnections:
     # ---- called by tasks ----
 
     def attempt(
-        self,
-        Votes votes not None,
-        bytes key not None,
-        bytes token,
-        int64_t lease_ms,
-        int quorum,
-        int64_t drift_ns,
-        int64_t node_timeout_ns,
-        command=None,
-        tuple extra not None=(),
-        int64_t nodes=-1,
+        self, Votes votes not None, bytes key not None, bytes token, settings, tuple extra not None=(), int64_t nodes=-1
     ):
         """Like `Engine.attempt`; the future's result says whether the lock was granted."""
+        cdef Settings parsed = read_settings(settings)
         cdef char[24] digits
         cdef LoopRequest* c
         self.begin()
@@ -120,10 +111,7 @@ cdef class LoopConnections:
             c.tries = 1
             c.request.asked = <uint64_t>nodes
             try:
-                prepare_try(
-                    &c.request, digits, votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns,
-                    try_index(command), extra,
-                )
+                prepare_try(&c.request, digits, votes, key, token, parsed, extra)
                 if self.cs.kind:
                     c.request.key_id = rb_hash(c.request.arg[0].bytes, c.request.arg[0].length)
                 own_arguments(c)

@@ -60,15 +60,15 @@ cdef inline int64_t too_late_ns(const RenewedLease* k) noexcept nogil:
     return give_up(k.valid_until_ns, timed_ms(k), k.node_timeout_ns)
 
 
-cdef inline int64_t surely_valid(const RenewedLease* k, int64_t started_ns, int64_t valid_until_ns) noexcept nogil:
-    """The end of validity, limited by `surely_ns`: a write with a shorter TTL may still be executed."""
-    return started_ns + min(valid_until_ns - started_ns, k.surely_ns)
+cdef inline int64_t capped_validity(const RenewedLease* k, int64_t started_ns, int64_t valid_until_ns) noexcept nogil:
+    """The end of validity, limited by `max_validity_ns`: a write with a shorter TTL may still be executed."""
+    return started_ns + min(valid_until_ns - started_ns, k.max_validity_ns)
 
 
 cdef bint gains(const RenewedLease* k, int64_t now) noexcept nogil:
     """Whether a renewal that begins at ``now`` would extend the validity."""
     cdef int64_t ttl_ms = renewed_life(now, k.lease_ms, k.drift_ns, k.until_ns)
-    cdef int64_t end = surely_valid(k, now, validity_end(now, ttl_ms, k.drift_ns))
+    cdef int64_t end = capped_validity(k, now, validity_end(now, ttl_ms, k.drift_ns))
     return ttl_ms > 0 and end >= k.valid_until_ns + MS
 
 
@@ -76,7 +76,7 @@ cdef int64_t gains_from_ns(const RenewedLease* k) noexcept nogil:
     """When a renewal first extends the validity; NEVER if the lease is valid for as long as it may be held."""
     if k.until_ns - 2 * MS < k.valid_until_ns:
         return NEVER
-    return k.valid_until_ns + MS - min(k.surely_ns, validity_end(0, k.lease_ms, k.drift_ns))
+    return k.valid_until_ns + MS - min(k.max_validity_ns, validity_end(0, k.lease_ms, k.drift_ns))
 
 
 cdef int64_t usually_due_ns(const RenewedLease* k) noexcept nogil:
@@ -133,7 +133,7 @@ cdef enum:
     RESUME
     NOTE
     SHORTEN
-    DOUBT
+    NOTE_UNANSWERED
     BOUND
     LOSE
     CHECK
@@ -159,7 +159,7 @@ cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) 
     elif what == RESUME:
         k.paused = 0
     elif what == NOTE:
-        c = surely_valid(k, a, c)
+        c = capped_validity(k, a, c)
         if k.sent and k.round_started_ns > a:  # a renewal came after it
             c = min(c, validity_end(k.round_started_ns, k.ttl_ms, k.drift_ns))
         rb_store64(&k.started_ns, a)
@@ -168,8 +168,8 @@ cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) 
         k.failures = 0
     elif what == SHORTEN:
         rb_store64(&k.valid_until_ns, min(k.valid_until_ns, a))
-    elif what == DOUBT:
-        k.surely_ns = min(k.surely_ns, a)
+    elif what == NOTE_UNANSWERED:
+        k.max_validity_ns = min(k.max_validity_ns, a)
     elif what == BOUND:
         k.until_ns = a
     elif what == LOSE:
@@ -260,7 +260,7 @@ cdef RenewedLease* new_lease(Engine_* e, bytes key, bytes token, int renews, int
     k.engine = e
     k.command = renews
     k.restore = restores
-    k.surely_ns = NEVER
+    k.max_validity_ns = NEVER
     k.place = -1
     k.key_length = key_length
     k.token_length = token_length
@@ -427,10 +427,10 @@ cdef class Renewal:
         if self.is_ours():
             change_now(self.k, SHORTEN, valid_until_ns)
 
-    def doubt(self, int64_t surely_ns):
-        """Limit the validity after each later renewal and `note` to ``surely_ns`` from its start."""
+    def note_unanswered(self, int64_t max_validity_ns):
+        """Limit the validity after each later renewal and `note` to ``max_validity_ns`` from its start."""
         if self.is_ours():
-            change_now(self.k, DOUBT, surely_ns)
+            change_now(self.k, NOTE_UNANSWERED, max_validity_ns)
 
     def bound(self, int64_t until_ns):
         """Set until when the lease may be held."""

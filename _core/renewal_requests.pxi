@@ -235,7 +235,7 @@ cdef void count_renewal_votes(Engine_* e, RenewedLease* k) noexcept nogil:
 cdef void renewal_granted(Engine_* e, RenewedLease* k) noexcept nogil:
     cdef int64_t now = rb_now_ns()
     cdef int64_t valid_until_ns = validity_end(k.round_started_ns, k.ttl_ms, k.drift_ns)
-    valid_until_ns = surely_valid(k, k.round_started_ns, valid_until_ns)
+    valid_until_ns = capped_validity(k, k.round_started_ns, valid_until_ns)
     if now >= k.valid_until_ns or now >= valid_until_ns:
         lose(e, k, why_over(k))
         return
@@ -257,7 +257,7 @@ cdef void renewal_failed(Engine_* e, RenewedLease* k) noexcept nogil:
     rb_add(&k.failed, 1)
     forget_waiting(k)
     if k.sent:  # a node may still execute it
-        k.surely_ns = min(k.surely_ns, validity_end(0, k.ttl_ms, k.drift_ns))
+        k.max_validity_ns = min(k.max_validity_ns, validity_end(0, k.ttl_ms, k.drift_ns))
     k.retry_ns = rb_now_ns() + pause_ns // 2 + rb_random() % (pause_ns // 2 + 1)
     await_quorum(e, k)
     plan(e, k)

@@ -20,7 +20,7 @@ from collections import Counter
 from pathlib import Path
 
 import redbolt
-from redbolt._engine import engine_for
+from redbolt._engine import Settings, engine_for
 from redbolt._redis.commands import ACQUIRE, EXTEND, HAND_OFF, IS_OWNER, RELEASE, TTL, TYPE, Command
 from redbolt._redis.quorum import OPEN
 from redbolt.node import Node
@@ -137,7 +137,7 @@ def ask(engine_kind: str, path: Path, number: int, command: Command) -> tuple[in
     engine = engine_for((Node(path=str(name)),), engine_kind)
     votes = engine.votes()
     if command.tries:
-        engine.attempt(votes, KEY, TOKEN, 10_000, 1, 0, LIMIT_NS, command, ARGS[command])
+        engine.attempt(votes, KEY, TOKEN, Settings(10_000, 1, 0, LIMIT_NS, command), ARGS[command])
     else:
         engine.round(votes, command, KEY, ARGS[command], 1, LIMIT_NS)
     return votes.outcomes()[0]

@@ -29,6 +29,7 @@ class _Instant:
     """Takes the place of an engine and of its fast path. It grants everything and sends nothing."""
 
     kind = "instant"
+    slot = None
     nodes = (NODE,)
 
     def votes(self, *commands: object) -> _Votes:

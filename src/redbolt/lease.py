@@ -279,7 +279,7 @@ class Lease:
         renewal, surely_ns = self.renewal, valid_until_ns - started_ns
         self.surely_ns = surely_ns if self.surely_ns is None else min(surely_ns, self.surely_ns)
         if renewal is not None:
-            renewal.doubt(surely_ns)
+            renewal.note_unanswered(surely_ns)
 
     # ---- how it ends ----
 

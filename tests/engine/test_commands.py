@@ -12,7 +12,7 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import Engine, Votes
+from redbolt._engine import Engine, Settings, Votes
 from redbolt._redis.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,
@@ -123,7 +123,11 @@ def try_once(
     needed = len(engine.nodes) // 2 + 1 if quorum is None else quorum
     node_timeout_ns = int(limit * SLACK * 1e9)
     engine.attempt(
-        votes, key, token, lease_ms, needed, drift_ns(lease_ms, 0.01), node_timeout_ns, program, extra
+        votes,
+        key,
+        token,
+        Settings(lease_ms, needed, drift_ns(lease_ms, 0.01), node_timeout_ns, program),
+        extra,
     )
     return votes
 

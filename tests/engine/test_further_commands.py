@@ -9,7 +9,7 @@ import pytest
 from redis import Redis
 
 from redbolt import Node
-from redbolt._engine import engine_for
+from redbolt._engine import Settings, engine_for
 from redbolt._engine.event_loop import loop_engine
 from redbolt._redis.commands import ACQUIRE, COMMIT, IS_OWNER, REENTRANT_ACQUIRE, RELEASE
 from redbolt._redis.packing import MAX_PACKED, pack_arguments, pack_command
@@ -43,7 +43,7 @@ def test_each_kind_of_reply(engine_kind: str, valkey: Any) -> None:
     commands += pack_command((b"INCR", b"number")) + pack_command((b"HKEYS", b"hash"))
     engine = engine_of(engine_kind, valkey.url)
     votes = engine.votes(commands, 6)
-    assert engine.attempt(votes, KEY, None, 10_000, 1, 0, SECOND)
+    assert engine.attempt(votes, KEY, None, Settings(10_000, 1, 0, SECOND))
     number, none, error, long, incremented, listed = votes.replies()[0]
     assert (number, none, len(long), incremented, listed) == (b"7", None, 200_000, 8, None)
     assert isinstance(error, str)
@@ -61,7 +61,7 @@ def test_they_are_read_under_the_lock_if_the_command_is_sent_twice(
         raw(valkey, "SCRIPT", "FLUSH")
         client.delete("data")
         votes = engine.votes(pack_command((b"INCR", b"data")), 1)
-        assert engine.attempt(votes, b"%d" % turn, b"me", 10_000, 1, 0, SECOND, command, extra)
+        assert engine.attempt(votes, b"%d" % turn, b"me", Settings(10_000, 1, 0, SECOND, command), extra)
         assert votes.replies() == [[int(client.get("data"))]]
 
 
@@ -70,7 +70,7 @@ def test_a_refused_attempt_and_a_round(engine_kind: str, valkey: Any) -> None:
     client.set("data", 1)
     client.set(KEY.decode(), "other")
     votes = engine.votes(*get(b"data"))
-    assert not engine.attempt(votes, KEY, None, 10_000, 1, 0, SECOND)
+    assert not engine.attempt(votes, KEY, None, Settings(10_000, 1, 0, SECOND))
     assert votes.verdict == REFUSED
     votes = engine.votes(*get(b"data"))
     engine.round(votes, IS_OWNER, KEY, (b"other", b"5"), 1, SECOND)
@@ -85,7 +85,7 @@ def test_each_node_of_a_quorum(engine_kind: str, valkeys: LocalNodes) -> None:
         client_of(server).set("data", number)
     engine = engine_of(engine_kind, *[server.url for server in valkeys])
     votes = engine.votes(*get(b"data"))
-    assert engine.attempt(votes, KEY, None, 10_000, 5, 0, SECOND)
+    assert engine.attempt(votes, KEY, None, Settings(10_000, 5, 0, SECOND))
     assert votes.replies() == [[b"%d" % number] for number in range(len(valkeys))]
 
 
@@ -96,7 +96,7 @@ def test_many_at_once_in_an_event_loop(engine_kind: str, valkey: Any) -> None:
         engine = loop_engine(engine_of(engine_kind, valkey.url))
         votes = [engine.votes(*get(b"data", b"none")) for _ in range(20)]
         attempts = [
-            engine.attempt(each, b"%d" % number, None, 10_000, 1, 0, SECOND)
+            engine.attempt(each, b"%d" % number, None, Settings(10_000, 1, 0, SECOND))
             for number, each in enumerate(votes)
         ]
         assert all(await asyncio.gather(*attempts))
@@ -112,10 +112,10 @@ def test_an_attempt_whose_further_replies_are_missing_is_undone(engine_kind: str
         engine = engine_of(engine_kind, proxy.url)
         proxy.drop_reply("GET", then="reset")
         votes = engine.votes(*get(b"data"))
-        assert not engine.attempt(votes, KEY, None, 10_000, 1, 0, SECOND)
+        assert not engine.attempt(votes, KEY, None, Settings(10_000, 1, 0, SECOND))
         assert votes.verdict == UNDECIDED
         proxy.heal()
-        assert engine.attempt(engine.votes(), KEY, None, 10_000, 1, 0, SECOND)
+        assert engine.attempt(engine.votes(), KEY, None, Settings(10_000, 1, 0, SECOND))
     assert client.get(KEY.decode()) is not None
 
 

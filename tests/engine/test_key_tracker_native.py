@@ -16,7 +16,7 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, KeyTracker, engine_for
+from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, KeyTracker, Settings, engine_for
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode
@@ -59,7 +59,7 @@ def take(
     engine: Engine, watch: KeyTracker, node_timeout_ns: int = LIMIT, token: bytes | None = TOKEN
 ) -> list[int]:
     votes = engine.votes()
-    watch.attempt(votes, KEY, token, 10_000, 1, 0, node_timeout_ns)
+    watch.attempt(votes, KEY, token, Settings(10_000, 1, 0, node_timeout_ns))
     return said(votes)
 
 

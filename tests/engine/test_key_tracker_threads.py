@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import TRACKING_LOST, Event
+from redbolt._engine import TRACKING_LOST, Event, Settings
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import YES
 from redbolt.local import LocalNode, LocalNodes
@@ -348,7 +348,7 @@ def test_interrupts_at_random_moments_leave_nothing(watching, valkeys: LocalNode
                 for turn in range(1000):
                     watch.track(b"another", everybody, LIMIT)
                     votes = engine.votes()
-                    watch.attempt(votes, key, None, 10_000, count // 2 + 1, 0, LIMIT)
+                    watch.attempt(votes, key, None, Settings(10_000, count // 2 + 1, 0, LIMIT))
                     watch.wait(now_ns() + S // 1000 * (turn % 3))
                     engine.undo(key, votes.token)
             except Interrupt:

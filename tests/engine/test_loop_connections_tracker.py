@@ -20,9 +20,10 @@ from redbolt._engine import (
     TTL_REPORTED,
     Engine,
     Event,
+    Settings,
     Votes,
 )
-from redbolt._redis.commands import DELETE_LATCH, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, RELEASE
+from redbolt._redis.commands import ACQUIRE, DELETE_LATCH, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, raw
@@ -101,10 +102,10 @@ class Threaded:
     ) -> Votes:
         votes = self.engine.votes()
         quorum = more.pop("quorum", len(self.engine.nodes) // 2 + 1)
-        drift = drift_ns(10_000, 0.01)
-        await asyncio.to_thread(
-            self.watch.attempt, votes, key, token, 10_000, quorum, drift, nanos(limit), **more
+        settings = Settings(
+            10_000, quorum, drift_ns(10_000, 0.01), nanos(limit), more.pop("command", ACQUIRE)
         )
+        await asyncio.to_thread(self.watch.attempt, votes, key, token, settings, **more)
         return votes
 
     def track(self, key: bytes = KEY, nodes: int = 1, limit: float = LIMIT, channel: bytes = b"") -> None:
@@ -529,7 +530,7 @@ async def test_changes_by_other_connections_of_the_process_are_reported(engine_o
     assert (await holding.ask(RELEASE, TOKEN)).deleted == 1
     assert await watching.host.told() == [changed(engine)]
     assert (await armed(watching))[3] == -2
-    engine.attempt(engine.votes(), KEY, TOKEN, 10_000, 1, 0, nanos(LIMIT))
+    engine.attempt(engine.votes(), KEY, TOKEN, Settings(10_000, 1, 0, nanos(LIMIT)))
     assert await watching.host.told() == [changed(engine)]
 
 

@@ -3,10 +3,11 @@
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import MAILBOX, MAX_KEY, MESSAGE
+from redbolt._engine import MAILBOX, MAX_KEY, MESSAGE, Settings
 from redbolt._redis.commands import EXTEND
 from tests.support.clients import eventually, raw
 from tests.support.key_trackers import LIMIT, S, armed, changed, heard
+from tests.support.requests import Grant
 
 CHANNEL = MAILBOX + b"1"
 
@@ -33,9 +34,13 @@ def test_a_short_first_lease_is_renewed_after_a_third_of_it(engine_of, node, clo
     engine, now = engine_of(node.url), now_ns()
     raw(node, "SET", "name", "token", "EX", 60)
     renewal = engine.renew(
-        b"name", b"token", 1, 3_000_000, 1, 30 * S, LIMIT, now, now + 60 * S, (1 << 63) - 1, EXTEND, None,
+        b"name",
+        b"token",
+        Settings(3_000_000, 1, 30 * S, LIMIT, renew=EXTEND, restore=None),
+        Grant(1, now, now + 60 * S),
+        (1 << 63) - 1,
         engine.wake_event(),
-    )  # fmt: skip
+    )
     assert renewal.valid_until_ns == now + 60 * S
     clock(21)
     eventually(lambda: renewal.renewed == 1)

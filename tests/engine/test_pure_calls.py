@@ -1,15 +1,16 @@
 """The pure engine takes few Python calls for a lock that nobody else wants."""
 
-from redbolt._base.clock import now_ns
-from redbolt._engine import engine_for
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._engine import Settings, engine_for
 from redbolt._pure import engine as pure
-from redbolt._pure.agent import AGENT, NEVER
+from redbolt._pure.agent import AGENT
 from redbolt._redis.commands import RELEASE
 from redbolt.node import Node
 from tests.support.clients import eventually
 from tests.support.python_calls import python_calls
+from tests.support.requests import Grant
 
-TERMS = 30_000, 1, 302_000_000, 10_000_000_000  # lease, quorum, drift, node timeout
+SETTINGS = Settings(lease_ms=30_000, quorum=1, drift_ns=302_000_000, node_timeout_ns=10_000_000_000)
 
 
 def test_an_attempt_its_renewal_and_its_release_take_few_calls(valkey, monkeypatch):
@@ -18,12 +19,11 @@ def test_an_attempt_its_renewal_and_its_release_take_few_calls(valkey, monkeypat
 
     def cycle():
         granted, released = engine.votes(), engine.votes()
+        grant = Grant(1, now_ns(), now_ns() + 29_000_000_000)
         with python_calls() as calls:
-            engine.attempt(granted, b"key", b"token", *TERMS)
-            engine.renew(
-                b"key", b"token", 1, *TERMS, granted.started_ns, granted.valid_until_ns, NEVER
-            ).stop()
-            engine.round(released, RELEASE, b"key", (b"token",), 1, TERMS[3], 1)
+            engine.attempt(granted, b"key", b"token", SETTINGS)
+            engine.renew(b"key", b"token", SETTINGS, grant, NEVER).stop()
+            engine.round(released, RELEASE, b"key", (b"token",), 1, SETTINGS.node_timeout_ns, 1)
         assert released.deleted == 1
         return calls
 
@@ -33,7 +33,9 @@ def test_an_attempt_its_renewal_and_its_release_take_few_calls(valkey, monkeypat
 def calls_of_a_renewal(valkey, started_ns):
     engine = engine_for((Node.from_url(valkey.url),), "pure")
     with python_calls() as calls:
-        engine.renew(b"key", b"token", 1, *TERMS, started_ns, started_ns + 29_000_000_000, NEVER).stop()
+        engine.renew(
+            b"key", b"token", SETTINGS, Grant(1, started_ns, started_ns + 29_000_000_000), NEVER
+        ).stop()
     return calls
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from redbolt import LockLost, ReleaseUnconfirmed, SetupError
+from redbolt._engine import Settings
 from redbolt._redis.commands import COMMANDS, EXISTS, RELEASE, Command, Decoder
 from redbolt._redis.packing import pack_arguments
 from redbolt._redis.quorum import FAULT, GRANTED, YES, drift_ns
@@ -136,7 +137,11 @@ def test_every_command_that_has_variants(engine_of: Callable[..., Any], command:
             if command.tries:
                 extra = tuple(arguments[1:-1])
                 engine.attempt(
-                    votes, b"key", TOKEN, 10_000, 1, drift_ns(10_000, 0.01), node_timeout_ns, command, extra
+                    votes,
+                    b"key",
+                    TOKEN,
+                    Settings(10_000, 1, drift_ns(10_000, 0.01), node_timeout_ns, command),
+                    extra,
                 )
             else:
                 engine.round(votes, command, b"key", (TOKEN, *arguments[1:]), 1, node_timeout_ns)

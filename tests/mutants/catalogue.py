@@ -187,8 +187,8 @@ MUTANTS = (
         pure=(
             Change(
                 PURE,
-                "validity_end_ns(votes.started_ns, lease_ms, drift_ns) if",
-                "validity_end_ns(votes.ended_ns, lease_ms, drift_ns) if",
+                "validity_end_ns(votes.started_ns, lease_ms, settings.drift_ns) if",
+                "validity_end_ns(votes.ended_ns, lease_ms, settings.drift_ns) if",
             ),
         ),
         tests=(f"{VALIDITY}::test_the_duration_of_the_attempt_is_subtracted_from_the_validity",),

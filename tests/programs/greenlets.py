@@ -123,7 +123,7 @@ def choice(library: str, when: str) -> dict[str, str]:
             if way == "REDBOLT_ENGINE":
                 os.environ[way] = "native"
             if way == "engine()":
-                redbolt.engine(engine_kind="native")
+                redbolt.engine(kind="native")
             else:
                 redbolt.Lock(url, "name", engine="native" if way == "engine=" else None)
         except ValueError as error:

@@ -10,7 +10,7 @@ import threading
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, ReentrantLock
-from redbolt._engine import choice
+from redbolt._engine import registry
 from redbolt.local import LocalNodes
 from tests.programs import main
 from tests.programs.places import lock_on
@@ -72,7 +72,7 @@ def everything() -> None:
 def forgotten() -> bool:
     """Whether all engines are freed. The sanitizer reports one that lives until the end as a leak."""
     gc.collect()
-    return not list(choice._all)
+    return not list(registry._all)
 
 
 if __name__ == "__main__":

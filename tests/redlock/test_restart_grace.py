@@ -10,6 +10,7 @@ import redis
 
 import redbolt
 from redbolt import Locker, NodesUnavailable, RedLock, ReentrantLock, SetupError
+from redbolt._engine import Settings
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.async_in_thread import LoopThreadLock
 from tests.support.clients import SLACK, eventually, raw
@@ -132,7 +133,7 @@ def test_a_lock_is_handed_on_by_a_young_server(engine_kind: str, valkeys: LocalN
     young = redbolt.Lock(server.url, NAME, 10, engine=engine_kind, restart_grace=3600)
     votes = young._engine.votes()
     target = young._lock_state.spec
-    arguments = (target.key, b"next", 10_000, 1, 0, int(SLACK * 1e9), target.hand_off, (key,))
+    arguments = (target.key, b"next", Settings(10_000, 1, 0, int(SLACK * 1e9), target.hand_off), (key,))
     assert young._engine.attempt(votes, *arguments)
     assert raw(server, "GET", NAME) == b"next"
 

@@ -287,8 +287,8 @@ def test_no_later_renewal_is_good_for_longer_than_the_least_doubt(one: Engine, c
     kept = keep(one)
     renewal = kept.renewal
     end_ns = renewal.valid_until_ns
-    renewal.doubt(15 * S)
-    renewal.doubt(25 * S)
+    renewal.note_unanswered(15 * S)
+    renewal.note_unanswered(25 * S)
     assert renewal.valid_until_ns == end_ns
     clock(20)
     kept.renewed(1)
@@ -296,7 +296,7 @@ def test_no_later_renewal_is_good_for_longer_than_the_least_doubt(one: Engine, c
     now = _clock.now_ns()
     renewal.note(now, 30_000, now + 29 * S)
     assert renewal.valid_until_ns == now + 15 * S
-    renewal.doubt(9 * S)
+    renewal.note_unanswered(9 * S)
     for _ in range(5):  # the lease is not lost, although 9 s are less than a third of it
         before = renewal.renewed
         clock(4)

@@ -22,14 +22,14 @@ import pytest
 
 import redbolt
 from redbolt._base import clock as _clock
-from redbolt._engine import RAN_OUT, Engine, engine_for
+from redbolt._engine import RAN_OUT, Engine, Settings, engine_for
 from redbolt._redis.commands import EXTEND, HAND_OFF, REENTRANT_HAND_OFF, REENTRANT_SET_COUNT, RELEASE
 from redbolt._redis.quorum import YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.leases import DUE, LEASE, NEVER, Kept, keep, tokens
 from tests.support.monitor import Monitor
-from tests.support.requests import KEY, TOKEN, InBackground, ask, by_name, said
+from tests.support.requests import KEY, TOKEN, Grant, InBackground, ask, by_name, said
 from tests.support.resp import OK
 from tests.support.scripted import Received, ScriptedNode
 from tests.support.steps import Argv, handshake
@@ -96,7 +96,7 @@ def test_a_program_that_holds_the_gil_keeps_its_lock(valkeys: LocalNodes) -> Non
         assert process.stdout.readline() == "holding\n"
         tries = 0
         while not select.select([process.stdout], [], [], 0.01)[0]:
-            assert not rival.attempt(votes, KEY, None, 1000, 3, 0, int(2 * SLACK * S))
+            assert not rival.attempt(votes, KEY, None, Settings(1000, 3, 0, int(2 * SLACK * S)))
             tries += 1
         over, lost, renewed, is_valid = told(process)
     assert tries > 20
@@ -136,13 +136,13 @@ def test_the_agent_is_woken_only_for_what_is_due_first(valkeys: LocalNodes) -> N
     last = keep(engine, b"another")
     threads = agents()  # the agent is one of them
     started = sum(map(switches, threads))
-    now, arguments = _clock.now_ns(), (b"key", b"token", 31, 30_000, 3, 0, S)
+    now, arguments = _clock.now_ns(), (b"key", b"token", Settings(30_000, 3, 0, S))
     for _ in range(30_000):
-        engine.renew(*arguments, now, now + 30 * S, NEVER).stop()
+        engine.renew(*arguments, Grant(31, now, now + 30 * S), NEVER).stop()
         last.renewal.pause()
         last.renewal.resume()
     assert sum(map(switches, threads)) - started < 20  # the agent may have replies to read
-    hurry = engine.renew(*arguments, now - 29 * S, now + S, NEVER)
+    hurry = engine.renew(*arguments, Grant(31, now - 29 * S, now + S), NEVER)
     eventually(lambda: hurry.failed or hurry.lost, what="one that is due now is seen to at once")
     assert (first.renewal.lost, last.renewal.lost) == (0, 0)
 
@@ -221,7 +221,7 @@ if not pid:
     mine = descriptors()
     renewal = kept.renewal
     for _ in range(3):
-        renewal.pause(), renewal.resume(), renewal.shorten(0), renewal.doubt(0), renewal.bound(0)
+        renewal.pause(), renewal.resume(), renewal.shorten(0), renewal.note_unanswered(0), renewal.bound(0)
         renewal.lose(1), renewal.note(1, 1, 1), renewal.stop()
     state = [renewal.valid_until_ns, renewal.busy, renewal.wait(1 << 62), renewal.lost]
     del kept, renewal
@@ -279,7 +279,13 @@ def test_the_memory_of_many_leases(valkey: LocalNode) -> None:
         order = list(range(many))
         random.shuffle(order)  # so that the heap has to reorder its entries
         return [
-            engine.renew(b"key:%d" % at, TOKEN, 1, 30_000, 1, 0, S, now + at * 1000, now + 30 * S, NEVER)
+            engine.renew(
+                b"key:%d" % at,
+                TOKEN,
+                Settings(30_000, 1, 0, S),
+                Grant(1, now + at * 1000, now + 30 * S),
+                NEVER,
+            )
             for at in order
         ]
 
@@ -445,11 +451,11 @@ def test_methods_from_many_threads(valkeys: LocalNodes) -> None:
             renewal = random.choice(leases).renewal
             renewal.pause()
             renewal.bound(now + 1000 * S)
-            renewal.doubt(1000 * S)
+            renewal.note_unanswered(1000 * S)
             renewal.resume()
             renewal.wait(now + 100_000)
             assert (renewal.lost, renewal.valid_until_ns > now) == (0, True)
-            engine.renew(b"key", TOKEN, 0, 30_000, 3, 0, S, now, now + 30 * S, NEVER)
+            engine.renew(b"key", TOKEN, Settings(30_000, 3, 0, S), Grant(0, now, now + 30 * S), NEVER)
             calls += 1
         return calls
 
@@ -537,7 +543,7 @@ def test_a_renewal_follows_what_its_holder_has_written(clock: Clock) -> None:
     [
         (ValueError, {"key": b"x" * 65537}),
         (ValueError, {"token": b"x" * 65537}),
-        (ValueError, {"command": REENTRANT_SET_COUNT}),  # needs one more argument
+        (ValueError, {"renew": REENTRANT_SET_COUNT}),  # needs one more argument
         (ValueError, {"restore": REENTRANT_HAND_OFF}),
         (ValueError, {"restore": HAND_OFF}),
         (ValueError, {"restore": EXTEND}),  # does not acquire: nothing would undo it
@@ -550,11 +556,13 @@ def test_a_renewal_follows_what_its_holder_has_written(clock: Clock) -> None:
 def test_arguments(valkey: LocalNode, what: type[Exception], arguments: dict[str, Any]) -> None:
     now = _clock.now_ns()
     given: dict[str, Any] = {
-        "key": KEY, "token": TOKEN, "maybe_written": 1, "lease_ms": 30_000, "quorum": 1, "drift_ns": 0,
-        "node_timeout_ns": S, "started_ns": now, "valid_until_ns": now + 30 * S, "until_ns": NEVER,
+        "key": KEY, "token": TOKEN, "settings": Settings(30_000, 1, 0, S),
+        "grant": Grant(1, now, now + 30 * S), "until_ns": NEVER,
     }  # fmt: skip
     engine = engine_of(valkey)
     engine.renew(**given).stop()
+    if arguments.keys() <= set(Settings._fields):
+        arguments = {"settings": given["settings"]._replace(**arguments)}
     with pytest.raises(what):
         engine.renew(**(given | arguments))
 

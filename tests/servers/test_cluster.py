@@ -19,8 +19,9 @@ import redbolt
 import redbolt.asyncio
 from redbolt import Lock, Node, NodesUnavailable, SetupError
 from redbolt._base.clock import sleep_until
-from redbolt._engine.cluster import Cluster, SlotEngine
+from redbolt._engine.cluster import Cluster
 from redbolt._engine.drivers import Sleep
+from redbolt._engine.slot_engine import SlotEngine
 from redbolt._local.clients import ask
 from redbolt._local.cluster import info
 from redbolt._lock.backend import LockState
@@ -427,12 +428,11 @@ def redirected(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     """Set when a caller is told to wait for the move of a slot."""
     event = threading.Event()
 
-    def pause(original: Any, until_ns: int, **options: Any) -> Any:
-        if not options:  # else it is the thread that looks after leases
-            event.set()
-        return original(until_ns, **options)
+    def pause(original: Any, until_ns: int) -> Any:
+        event.set()
+        return original(until_ns)
 
-    monkeypatch.setattr("redbolt._engine.cluster.sleep_until", partial(pause, sleep_until))
+    monkeypatch.setattr("redbolt._engine.slot_engine.sleep_until", partial(pause, sleep_until))
     monkeypatch.setattr("redbolt._engine.redirected.Sleep", partial(pause, Sleep))
     return event
 

@@ -18,8 +18,9 @@ from unittest import mock
 import redbolt
 from redbolt import retry
 from redbolt._base import clock as _clock
+from redbolt._base import greenlets
 from redbolt._base import process as _process
-from redbolt._engine import choice, event_loop
+from redbolt._engine import event_loop, loop_state, registry
 from redbolt._pure import (
     agent,
     connection,
@@ -163,7 +164,7 @@ class _Agent:
         for job in list(one._jobs):
             world.watched.update(job.descriptors)
         one.wake_ns = one._next_due()
-        if one.wake_ns < agent.NEVER:
+        if one.wake_ns < _clock.NEVER:
             self._call(max(one.wake_ns, world.now + 1000))
         if any(self._events(fd) & events for fd, events in world.watched.items()):
             self._call(world.now + 1000)
@@ -237,9 +238,10 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         stack.enter_context(mock.patch.object(pool.Pool, "_begin", ordered))
         stack.enter_context(mock.patch.object(agent.AGENT, "wake", mine.wake))
         stack.enter_context(mock.patch.object(agent.AGENT, "ident", threading.get_ident()))
-        stack.enter_context(mock.patch.object(agent.AGENT, "wake_ns", agent.NEVER))
+        stack.enter_context(mock.patch.object(agent.AGENT, "wake_ns", _clock.NEVER))
         stack.enter_context(mock.patch.object(loop_connections, "get_ident", mine.thread))
-        stack.enter_context(mock.patch.object(event_loop, "_running_loop", mine.loop))
+        for module in (event_loop, loop_state):
+            stack.enter_context(mock.patch.object(module, "_running_loop", mine.loop))
         stack.enter_context(mock.patch.object(retry, "_random", random.Random(seed)))
         for module in [module for name, module in sys.modules.items() if name.startswith("redbolt._")]:
             if "fresh_token" in vars(module):
@@ -249,8 +251,9 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
                     mock.patch.object(module, "new_token", side_effect=lambda label: next(tokens))
                 )
         stack.enter_context(mock.patch.object(descriptors, "identity", lambda fd: (0, fd)))
+        users = loop_connection, maintenance, connection_set, connection, engine, opening, pool, greenlets
         for name, stand_in in sockets(world):
-            for module in (loop_connection, maintenance, connection_set, connection, engine, opening, pool):
+            for module in users:
                 if hasattr(module, name):
                     stack.enter_context(mock.patch.object(module, name, stand_in))
         for names in (lifecycle.receipt_names, mailbox._unused_channels):  # made of tokens
@@ -262,7 +265,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         finally:
             loop.close()
             redbolt.close()
-            choice._engines.clear()
+            registry._engines.clear()
             agent.AGENT._jobs = old
     if complaints.first is not None:
         raise Violation(f"the library complains: {complaints.first.getMessage()}") from (

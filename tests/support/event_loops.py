@@ -15,7 +15,8 @@ from typing import Any, TypeVar
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Engine, Event, Votes, event_loop
+from redbolt._engine import Engine, Event, Settings, Votes, event_loop
+from redbolt._engine.loop_adapter import LoopAdapter
 from redbolt._redis.commands import ACQUIRE, Command
 from redbolt._redis.quorum import GRANTED, drift_ns
 
@@ -162,7 +163,7 @@ def names(node: ScriptedNode, connection: int | None = None) -> list[str]:
     return [one.name for one in node.received() if connection in (None, one.connection)]
 
 
-class Witness(event_loop.LoopAdapter):
+class Witness(LoopAdapter):
     """The library's loop adapter, which also records the calls of the loop connections.
 
     Attributes:
@@ -275,7 +276,17 @@ class Asker:
         votes = self.engine.votes()
         lease_ms = round(lease * 1000)
         future = self.line.attempt(
-            votes, key, token, lease_ms, self._needed(quorum), drift_ns(lease_ms, 0.01), nanos(limit), **more
+            votes,
+            key,
+            token,
+            Settings(
+                lease_ms,
+                self._needed(quorum),
+                drift_ns(lease_ms, 0.01),
+                nanos(limit),
+                more.pop("command", ACQUIRE),
+            ),
+            **more,
         )
         return Asked(votes, future, True)
 
@@ -329,11 +340,13 @@ def thread_try(engine: Engine, command: Command = ACQUIRE, **arguments: Any) -> 
         votes,
         arguments.pop("key", KEY),
         arguments.pop("token", TOKEN),
-        lease_ms,
-        arguments.pop("quorum", len(engine.nodes) // 2 + 1),
-        drift_ns(lease_ms, 0.01),
-        nanos(arguments.pop("limit", LIMIT)),
-        command,
+        Settings(
+            lease_ms,
+            arguments.pop("quorum", len(engine.nodes) // 2 + 1),
+            drift_ns(lease_ms, 0.01),
+            nanos(arguments.pop("limit", LIMIT)),
+            command,
+        ),
         **arguments,
     )
     return votes

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import KEY_CHANGED, NODE_READY, TTL_REPORTED, Engine, Event, KeyTracker, Votes
+from redbolt._engine import KEY_CHANGED, NODE_READY, TTL_REPORTED, Engine, Event, KeyTracker, Settings, Votes
 from redbolt._redis.commands import ACQUIRE, Command
 from redbolt._redis.quorum import drift_ns
 
@@ -84,8 +84,8 @@ def take(
     needed = len(engine.nodes) // 2 + 1 if quorum is None else quorum
     drift = drift_ns(lease_ms, 0.01)
     (watch or engine).attempt(
-        votes, key, token, lease_ms, needed, drift, node_timeout_ns, command, extra, nodes
-    )  # fmt: skip
+        votes, key, token, Settings(lease_ms, needed, drift, node_timeout_ns, command), extra, nodes
+    )
     return votes
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from redbolt._base import clock as _clock
-from redbolt._engine import Engine, Renewal, Votes, WakeEvent
+from redbolt._engine import Engine, Renewal, Settings, Votes, WakeEvent
 from redbolt._redis.commands import ACQUIRE, EXTEND, Command
 from redbolt._redis.quorum import GRANTED, drift_ns
+from tests.support.requests import Grant
 
 from .clients import SLACK, eventually, raw
 from .requests import KEY, LIMIT, TOKEN, attempt
@@ -79,10 +80,20 @@ def keep(
     gate = engine.wake_event()
     lease_ms = round(lease * 1000)
     renewal = engine.renew(
-        key, votes.token, votes.maybe_written, lease_ms, len(engine.nodes) // 2 + 1, drift_ns(lease_ms, 0.01),
-        int(limit * SLACK * 1e9), votes.started_ns - int(age * 1e9), votes.valid_until_ns,
-        NEVER if held is None else votes.started_ns + int(held * 1e9), command, restore, gate,
-    )  # fmt: skip
+        key,
+        votes.token,
+        Settings(
+            lease_ms,
+            len(engine.nodes) // 2 + 1,
+            drift_ns(lease_ms, 0.01),
+            int(limit * SLACK * 1e9),
+            renew=command,
+            restore=restore,
+        ),
+        Grant(votes.maybe_written, votes.started_ns - int(age * 1e9), votes.valid_until_ns),
+        NEVER if held is None else votes.started_ns + int(held * 1e9),
+        gate,
+    )
     return Kept(engine, key, votes, renewal, gate)
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 import redbolt
-from redbolt._engine import Engine, Votes
+from redbolt._engine import Engine, Settings, Votes
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import drift_ns
 
@@ -24,6 +24,14 @@ LIMIT = 2.0  # seconds; for requests that get replies, so long that it never mat
 Reply = bytes | Step | Callable[[Argv], bytes | Step | None] | None
 
 
+class Grant(NamedTuple):
+    """What `Engine.renew` starts from."""
+
+    maybe_written: int
+    started_ns: int
+    valid_until_ns: int
+
+
 def attempt(
     engine: Engine,
     key: bytes = KEY,
@@ -37,7 +45,9 @@ def attempt(
     votes = engine.votes()
     lease_ms = round(lease * 1000)
     needed = len(engine.nodes) // 2 + 1 if quorum is None else quorum
-    engine.attempt(votes, key, token, lease_ms, needed, drift_ns(lease_ms, 0.01), int(limit * SLACK * 1e9))
+    engine.attempt(
+        votes, key, token, Settings(lease_ms, needed, drift_ns(lease_ms, 0.01), int(limit * SLACK * 1e9))
+    )
     return votes
 
 

@@ -101,10 +101,17 @@ class Virtual:
         target = LockSpec(b"name", 10_000, 3, 0, 50_000_000)
         deadline_ns = None if deadline_s is None else int(deadline_s * 1e9)
         steps = wait_for_turn(
-            engine, target, Queue(engine), Waiter(target, engine, 1),
-            votes(next(left)), None, retry, "polling", 0, deadline_ns, lambda votes: None,
+            engine,
+            Queue(engine),
+            Waiter(target, engine, 1),
+            retry,
+            lambda votes: None,
             partial(tracker_for, engine),
-        )  # fmt: skip
+            started_ns=0,
+            deadline_ns=deadline_ns,
+            first=votes(next(left)),
+            waiting="polling",
+        )
         try:
             while True:
                 step = next(steps)

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from redbolt._waiting.schedule import NEVER, SHORT_NS, Facts, Schedule, State, next_step
+from redbolt._base.clock import NEVER
+from redbolt._waiting.schedule import SHORT_NS, Facts, Schedule, State, next_step
 from redbolt.retry import Retry
 
 NOW = 10**12

@@ -18,7 +18,7 @@ from unittest import mock
 import pytest
 
 import redbolt
-from redbolt._engine import Engine, drivers, event_loop
+from redbolt._engine import Engine, drivers, loop_tracker
 from redbolt._redis.quorum import GRANTED
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
@@ -43,9 +43,9 @@ async def take_and_release(lock: AnyLock, **arguments: Any) -> bool:
 def cancelled_when_granted(find: Callable[[], Task[Any]]) -> Iterator[list[bool]]:
     """Cancel a task in the loop iteration in which its next attempt is answered, before it sees the reply."""
     hit: list[bool] = []
-    attempt = event_loop.Tracker.attempt
+    attempt = loop_tracker.Tracker.attempt
 
-    def watched(ears: event_loop.Tracker, *arguments: Any, **more: Any) -> Future[bool]:
+    def watched(ears: loop_tracker.Tracker, *arguments: Any, **more: Any) -> Future[bool]:
         future = attempt(ears, *arguments, **more)
         victim = find()
         if asyncio.current_task() is victim and not hit:
@@ -57,7 +57,7 @@ def cancelled_when_granted(find: Callable[[], Task[Any]]) -> Iterator[list[bool]
             future.add_done_callback(strike)  # runs before the task's own callback
         return future
 
-    with mock.patch.object(event_loop.Tracker, "attempt", watched):
+    with mock.patch.object(loop_tracker.Tracker, "attempt", watched):
         yield hit
 
 

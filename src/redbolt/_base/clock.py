@@ -6,10 +6,22 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from typing import Final
 
 from redbolt._base import process
 
-__all__ = ["now_ns", "on_offset", "on_wake_sleepers", "set_offset_ns", "sleep_until", "wake_sleepers"]
+__all__ = [
+    "NEVER",
+    "now_ns",
+    "on_offset",
+    "on_wake_sleepers",
+    "set_offset_ns",
+    "sleep_until",
+    "wake_sleepers",
+]
+
+NEVER: Final = 1 << 62
+"""A time that the clock never reaches (146 years). A duration can be added without overflowing 64 bits."""
 
 if hasattr(time, "CLOCK_BOOTTIME"):
     _CLOCK_ID = time.CLOCK_BOOTTIME

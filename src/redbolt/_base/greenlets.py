@@ -5,14 +5,13 @@ blocks.
 from __future__ import annotations
 
 import select
-import sys
 import threading
 from importlib import import_module
-from typing import Any, Protocol
+from typing import Protocol
 
 from redbolt._base import process
 
-__all__ = ["Poll", "install", "poll"]
+__all__ = ["Poll", "poll"]
 
 
 class Poll(Protocol):
@@ -113,22 +112,6 @@ class _Over(BaseException):
 
 
 _thread = 0  # the id of the real thread in which all greenlets run
-
-
-class _Select:
-    """A replacement for the module `select` in the pure engine. Its `poll` blocks only one greenlet."""
-
-    poll = staticmethod(poll)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(select, name)
-
-
-def install() -> None:
-    """Have the pure engine wait with `poll` of this module."""
-    for name, module in list(sys.modules.items()):
-        if name.startswith("redbolt._pure.") and getattr(module, "select", None) is select:
-            module.select = _Select()  # type: ignore[attr-defined]
 
 
 def _after_fork() -> None:

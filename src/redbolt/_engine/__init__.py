@@ -1,17 +1,6 @@
 """The engines that talk to the servers: their contract, which one is used, and who drives them."""
 
-from redbolt._engine.choice import (
-    EngineChoice,
-    choose,
-    chosen,
-    close_engines,
-    engine,
-    engine_for,
-    engines,
-    fast_path,
-    is_of_slot,
-    on_close,
-)
+from redbolt._engine.choice import EngineChoice, choose, engine
 from redbolt._engine.contract import (
     GONE,
     HELD_TOO_LONG,
@@ -40,6 +29,9 @@ from redbolt._engine.contract import (
     WakeEvent,
     common_order,
 )
+from redbolt._engine.factory import chosen, engine_for, is_of_slot
+from redbolt._engine.registry import close_engines, engines, on_close
+from redbolt._engine.settings import AttemptSettings, Settings
 
 __all__ = [
     "GONE",
@@ -58,6 +50,7 @@ __all__ = [
     "UNANSWERED",
     "WRITABLE",
     "AttemptArguments",
+    "AttemptSettings",
     "Engine",
     "EngineChoice",
     "Event",
@@ -66,6 +59,7 @@ __all__ = [
     "LoopAdapter",
     "LoopConnections",
     "Renewal",
+    "Settings",
     "Votes",
     "WakeEvent",
     "choose",
@@ -75,7 +69,6 @@ __all__ = [
     "engine",
     "engine_for",
     "engines",
-    "fast_path",
     "is_of_slot",
     "on_close",
 ]

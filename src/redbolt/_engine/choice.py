@@ -4,37 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
-import threading
-import weakref
-from collections.abc import Callable
-from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, Protocol, TypeGuard
+from typing import Any, NamedTuple, Protocol
 
 from redbolt._base import process
-from redbolt._base.tokens import new_token
-from redbolt._engine.contract import Engine, FastPath, Votes
-from redbolt._redis.commands import Command
-from redbolt._redis.quorum import GRANTED
-from redbolt.errors import SetupError
 from redbolt.node import Node
 
-if TYPE_CHECKING:
-    from redbolt._engine.cluster import SlotEngine
-
-__all__ = [
-    "EngineChoice",
-    "choose",
-    "chosen",
-    "close_engines",
-    "engine",
-    "engine_for",
-    "engines",
-    "fast_path",
-    "is_in_use",
-    "is_of_slot",
-    "on_close",
-]
+__all__ = ["EngineChoice", "choose", "engine", "load"]
 
 
 class EngineChoice(NamedTuple):
@@ -48,17 +24,7 @@ class EngineChoice(NamedTuple):
 
 
 _KINDS = {"native": "redbolt._core", "pure": "redbolt._pure"}
-_lock = threading.RLock()  # reentrant: a signal handler may create a lock while its thread creates one
-_engines: dict[tuple[str, tuple[Node, ...]], Engine] = {}
 _loaded: set[Any] = set()  # engine modules that are completely loaded
-_all: weakref.WeakSet[Engine] = weakref.WeakSet()  # includes closed engines that only older locks use
-_closing: list[Callable[[], object]] = []
-_native: Any = None  # the class of the native engines, once it is loaded
-_native_fast_path: Any = None  # the class of their fast paths
-_MOVED: Final = (
-    "attempt", "key_id", "key_tracker", "look_up", "loop_connections", "pending", "post", "renew", "round",
-    "unavailable", "undo", "votes", "wake_event",
-)  # fmt: skip
 
 
 def choose(kind: str | None = None, nodes: tuple[Node, ...] = ()) -> EngineChoice:
@@ -86,14 +52,14 @@ def choose(kind: str | None = None, nodes: tuple[Node, ...] = ()) -> EngineChoic
                 f"the native engine is {source}, but {needs_pure}; leave that out, or force the engine 'pure'"
             )
         try:
-            _load(kind)
+            load(kind)
         except ImportError as error:
             raise ImportError(f"the {kind} engine is {source}, but cannot be loaded: {error}") from error
         return EngineChoice(kind, source)
     if needs_pure:
         return EngineChoice("pure", needs_pure)
     try:
-        _load("native")
+        load("native")
     except ImportError as error:
         return EngineChoice("pure", f"the native engine cannot be loaded: {error}")
     return EngineChoice("native", "the default")
@@ -106,7 +72,7 @@ def _why_pure(node: Node) -> str:
     if node.dialer.tls is None:
         return node.dialer.why
     try:
-        has_tls = _load("native").has_tls()
+        has_tls = load("native").has_tls()
     except ImportError:
         return ""  # the native engine is not installed at all
     return "" if has_tls else "the native engine has no TLS: it was built without OpenSSL's headers"
@@ -120,172 +86,7 @@ def _unfit() -> str:
     )
 
 
-def engine_for(nodes: tuple[Node, ...], kind: str | None = None) -> Engine:
-    """The process's one engine of a kind for these nodes; created if there is none. Sends nothing."""
-    return chosen(nodes, kind)[0]
-
-
-def chosen(
-    nodes: tuple[Node, ...], kind: str | None = None, key: bytes | None = None
-) -> tuple[Engine, EngineChoice]:
-    """The engine for these nodes, as `engine_for` returns it, and why it was chosen. In a cluster it is that
-    of the ``key``.
-
-    Raises:
-        ValueError: one of several nodes is a cluster, or there is no key for a cluster.
-    """
-    choice = choose(kind, nodes)
-    if any(node.discovery is not None and node.discovery.is_cluster for node in nodes):
-        if len(nodes) > 1:
-            raise ValueError("a quorum needs servers that are independent, and one of these is a cluster")
-        if not key:
-            raise ValueError("in a cluster, each lock object has one name: use a Lock with a name")
-        from redbolt._engine.cluster import cluster_of  # here: few programs need it
-
-        make = partial(_engine_of_server, choice.name)
-        return cluster_of(nodes[0]).engine(key, choice.name, make), choice
-    name = choice.name
-    with _lock:
-        engine = _engines.get((name, nodes))
-        if engine is None:
-            kind_of = _class_of(name)
-            if process.patched_by():
-                _suit_greenlets()
-            engine = _engines[name, nodes] = kind_of(nodes)
-            _all.add(engine)
-            if any(node.discovery is not None for node in nodes):
-                from redbolt._engine.primaries import expect_switches  # here: few programs need it
-
-                expect_switches(nodes)
-        return engine, choice
-
-
-def _engine_of_server(kind: str, node: Node) -> Engine:
-    """The engine for one server of a cluster."""
-    return engine_for((node,), kind)
-
-
-def _class_of(kind: str) -> Any:
-    """The class of an engine. For the native engine it is a Python subclass, so that `_move_to_pure` can
-    change it.
-    """
-    global _native, _native_fast_path
-    module = _load(kind)
-    if kind == "pure":
-        return module.Engine
-    if _native is None:
-        names = {"__slots__": (), "__module__": module.__name__}
-        _native_fast_path = type("FastPath", (module.FastPath,), names)
-        _native = type("Engine", (module.Engine,), names)
-    return _native
-
-
-def fast_path(
-    engine: Engine,
-    key: bytes,
-    lease_ms: int,
-    quorum: int,
-    drift_ns: int,
-    node_timeout_ns: int,
-    command: Command,
-    extra: tuple[bytes, ...],
-    delete: Command,
-    latch: Command | None = None,
-) -> FastPath:
-    """The fast path for a lock that is always acquired by the same attempt and released by ``delete``, after
-    which ``latch`` is posted for the key that is the third argument of the release.
-    """
-    arguments = key, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra, delete, latch
-    if is_of_slot(engine):
-        from redbolt._engine.slot_calls import SlotFastPath  # here: few programs need it
-
-        return SlotFastPath(engine, fast_path, arguments)
-    kind = _native_fast_path if engine.kind == "native" else _PythonFastPath
-    path: FastPath = kind(engine, *arguments)
-    return path
-
-
-def is_of_slot(engine: Any) -> TypeGuard[SlotEngine]:
-    """Whether an engine is for one slot of a cluster."""
-    return hasattr(engine, "slot")
-
-
-class _PythonFastPath:
-    """The fast path of the pure engine."""
-
-    __slots__ = ("arguments", "engine")
-
-    def __init__(self, engine: Engine, *arguments: Any) -> None:
-        self.engine = engine
-        self.arguments = arguments
-
-    def acquire(self, votes: Votes, token: bytes | None = None, label: bytes = b"") -> bool | None:
-        key, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra, _, _ = self.arguments
-        if not key or process.fork_is_pending():
-            return None
-        if token is None and label:
-            token = new_token(label)
-        return self.engine.attempt(
-            votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra
-        )
-
-    def release(self, args: tuple[bytes, ...], maybe_written: int) -> Votes | Literal[True] | None:
-        if process.fork_is_pending():
-            return None
-        key, _, quorum, _, node_timeout_ns, _, _, delete, latch = self.arguments
-        votes = self.engine.votes()
-        self.engine.round(votes, delete, key, args, quorum, node_timeout_ns, maybe_written)
-        if votes.verdict != GRANTED or not votes.deleted:
-            return votes
-        if latch is not None:
-            self.engine.post(latch, args[2], ())
-        return True
-
-
-def _move_to_pure() -> None:
-    """Threads are greenlets from now on: calls that older locks make to a native engine go to the pure engine
-    for the same nodes.
-    """
-    global _lock
-    library = process.patched_by()
-    if not library:
-        return
-    _lock = threading.RLock()  # the old one cannot distinguish greenlets
-    agent = sys.modules.get("redbolt._pure.agent")
-    if agent is not None and agent.AGENT._only_one.locked():
-        # The agent's thread and the greenlets could not wait for each other.
-        _load("pure").Engine.attempt = _refuse
-    _suit_greenlets()
-    if _native is not None:
-        for name in _MOVED:
-            setattr(_native, name, _forward(name))
-        for name in ("acquire", "release"):
-            setattr(_native_fast_path, name, getattr(_PythonFastPath, name))
-        _native.kind = "pure"
-
-
-def _suit_greenlets() -> None:
-    """Have the pure engine wait without blocking other greenlets."""
-    from redbolt._base import greenlets  # imported here: few programs need it
-
-    greenlets.install()
-
-
-def _refuse(*args: Any, **options: Any) -> NoReturn:
-    raise SetupError(
-        f"{process.patched_by()} has patched threads after locks of the pure engine were used; it has to"
-        " patch first"
-    )
-
-
-def _forward(name: str) -> Callable[..., Any]:
-    def method(self: Engine, *args: Any, **options: Any) -> Any:
-        return getattr(engine_for(self.nodes, "pure"), name)(*args, **options)
-
-    return method
-
-
-def _load(kind: str) -> Any:
+def load(kind: str) -> Any:
     """The module of an engine."""
     module = sys.modules.get(_KINDS[kind])
     if module is None or module not in _loaded:  # also while another thread is loading it
@@ -331,44 +132,3 @@ def engine(lock: Choosing | str | None = None, kind: str | None = None) -> Engin
     if choice.name == "native" and (unfit := _unfit()):
         return EngineChoice("pure", unfit)  # the lock was created before threads were patched
     return choice
-
-
-def engines() -> list[Engine]:
-    """All engines of this process, including closed ones that only older locks use. It acquires no mutex,
-    because waiters call it and may be interrupted at any point.
-    """
-    while True:
-        try:
-            return list(_all)
-        except RuntimeError:  # another thread has created an engine meanwhile
-            continue
-
-
-def is_in_use(node: Node) -> bool:
-    """Whether an engine with this node was made or used since all engines were closed."""
-    return any(engine.in_use and node in engine.nodes for engine in engines())
-
-
-def close_engines() -> None:
-    """Retire the connections of all engines of this process. Locks that are held expire with their lease."""
-    with _lock:
-        engines = list(_all)
-        _engines.clear()
-    for hook in _closing:
-        hook()
-    for engine in engines:
-        engine.close()
-
-
-def on_close(hook: Callable[[], object]) -> None:
-    """Call ``hook()`` before all engines are closed, for modules that have connections of their own."""
-    _closing.append(hook)
-
-
-def _after_fork() -> None:
-    global _lock
-    _lock = threading.RLock()
-
-
-process.on_fork(_after_fork)
-process.on_patch(_move_to_pure)

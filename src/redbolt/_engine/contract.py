@@ -92,7 +92,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
 from redbolt._base.arguments import MAX_KEY
-from redbolt._redis.commands import ACQUIRE, EXTEND, RELEASE, Command
+from redbolt._engine.settings import AttemptSettings, Grant, KeySettings, Settings
+from redbolt._redis.commands import RELEASE, Command
 from redbolt.node import Node
 
 if TYPE_CHECKING:
@@ -175,16 +176,14 @@ Event: TypeAlias = tuple[int, int, int, Any]
 """The kind of event, the index of the node, the id of the key, and a value."""
 
 
-AttemptArguments: TypeAlias = (
-    "tuple[Votes, bytes, bytes | None, int, int, int, int, Command, tuple[bytes, ...], int]"
-)
+AttemptArguments: TypeAlias = "tuple[Votes, bytes, bytes | None, AttemptSettings, tuple[bytes, ...], int]"
 """The arguments of an attempt."""
 
 
 class Votes(Protocol):
     """The result of one round. `Engine.votes` makes it; the engine fills it before its call returns.
 
-    The attribute ``asking`` is False unless `redbolt._engine.cluster` sets it. Then the command follows an
+    The attribute ``asking`` is False unless a `SlotEngine` sets it. Then the command follows an
     ``ASKING``, because its slot is on the way to the node.
     """
 
@@ -310,9 +309,9 @@ class Renewal(Protocol):
     def shorten(self, valid_until_ns: int) -> None:
         """End the validity then, if that is earlier."""
 
-    def doubt(self, surely_ns: int) -> None:
+    def note_unanswered(self, max_validity_ns: int) -> None:
         """A command may still be executed that sets a shorter TTL. So no later renewal, and no `note`, is
-        valid for longer than ``surely_ns`` from its start. The shortest of several counts.
+        valid for longer than ``max_validity_ns`` from its start. The smallest value applies.
         """
 
     def bound(self, until_ns: int) -> None:
@@ -330,8 +329,15 @@ class Renewal(Protocol):
 class Engine(Protocol):
     """One of the two implementations, for a fixed tuple of nodes."""
 
-    kind: str
     nodes: tuple[Node, ...]
+
+    @property
+    def kind(self) -> str:
+        """Which implementation serves the calls: "native" or "pure"."""
+
+    @property
+    def slot(self) -> int | None:
+        """The cluster slot whose keys it serves; None if it serves any key."""
 
     @property
     def in_use(self) -> bool:
@@ -354,11 +360,7 @@ class Engine(Protocol):
         votes: Votes,
         key: bytes,
         token: bytes | None,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        command: Command = ACQUIRE,
+        settings: AttemptSettings,
         extra: tuple[bytes, ...] = (),
         nodes: int = -1,
     ) -> bool:
@@ -368,11 +370,7 @@ class Engine(Protocol):
             votes: filled with the result, also when an exception leaves the call.
             key: the key of the lock.
             token: the value to set; None for a new one (128 random bits, in hexadecimal).
-            lease_ms: TTL of the key; 0 for a command that takes none: then validity has no end.
-            quorum: how many nodes must say yes.
-            drift_ns: taken off the validity.
-            node_timeout_ns: how long a node may take to answer.
-            command: one that ``tries``. Its arguments are the key, the token, ``extra`` and the lease.
+            settings: the command, the TTL, the quorum and the time limits.
             extra: the arguments between the token and the lease.
             nodes: a bit for each node to ask. The others do not count, and are OPEN in the outcomes. Default:
                 all.
@@ -427,20 +425,20 @@ class Engine(Protocol):
         executed.
         """
 
+    def fast_path(
+        self, spec: KeySettings, delete: Command, delete_receipt: Command | None = None
+    ) -> FastPath:
+        """The fast path of a lock that is always acquired by the same attempt and released by ``delete``.
+        After that, ``delete_receipt`` is posted for the key that is the third argument of the release.
+        """
+
     def renew(
         self,
         key: bytes,
         token: bytes,
-        maybe_written: int,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        started_ns: int,
-        valid_until_ns: int,
+        settings: Settings,
+        grant: Grant,
         until_ns: int,
-        command: Command | None = EXTEND,
-        restore: Command | None = ACQUIRE,
         wake_event: WakeEvent | None = None,
     ) -> Renewal:
         """Have the agent look after a lease that was just granted. Sends nothing itself.
@@ -448,18 +446,10 @@ class Engine(Protocol):
         Args:
             key,
             token: what marks it on the nodes.
-            maybe_written: a bit for each node that may have the token.
-            lease_ms: the TTL that the key has, and that each renewal sets.
-            quorum: how many nodes must say yes.
-            drift_ns: taken off each validity.
-            node_timeout_ns: how long a node may take to answer.
-            started_ns,
-            valid_until_ns: the clock just before the attempt, and the end of its validity.
+            settings: the commands, the quorum, the time limits, and the TTL that the key has and that each
+                renewal sets.
+            grant: which nodes may have the token, when the TTL was set, and until when the lease is valid.
             until_ns: the lease is not held for longer: no renewal makes it valid beyond this.
-            command: what renews it; its arguments are the key, the token and the TTL in ms. None: it is only
-                watched.
-            restore: an attempt with the same arguments that sets the token again on a node that has lost it.
-                None: that is not done.
             wake_event: woken when the lease is lost.
         """
 
@@ -498,14 +488,14 @@ class FastPath(Protocol):
 
     def acquire(self, votes: Votes, token: bytes | None = None, label: bytes = b"") -> bool | None:
         """As `Engine.attempt`. A new token gets this label; see `redbolt._base.tokens`. None: nothing was
-        sent, since the lock has no name, or since this is a forked child that does not know it yet.
+        sent, because the lock has no name, a fork was not handled yet, or threads have become greenlets.
         """
 
     def release(self, args: tuple[bytes, ...], maybe_written: int) -> Votes | Literal[True] | None:
         """As `Engine.round` with the command that deletes the token.
 
         Returns:
-            True: a quorum has confirmed it, and the token was there; its latch, if the lock has one, is then
+            True: a quorum has confirmed it, and the token was there; its receipt, if any, is then
             deleted as by `Engine.post`. Else the votes. None: nothing was sent, as above.
         """
 
@@ -524,11 +514,7 @@ class KeyTracker(Protocol):
         votes: Votes,
         key: bytes,
         token: bytes | None,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        command: Command = ACQUIRE,
+        settings: AttemptSettings,
         extra: tuple[bytes, ...] = (),
         nodes: int = -1,
     ) -> bool:
@@ -613,11 +599,7 @@ class LoopConnections(Protocol):
         votes: Votes,
         key: bytes,
         token: bytes | None,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        command: Command = ACQUIRE,
+        settings: AttemptSettings,
         extra: tuple[bytes, ...] = (),
         nodes: int = -1,
     ) -> Future[bool]:

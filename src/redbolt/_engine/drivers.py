@@ -5,16 +5,14 @@ driver performs each one and sends back its result.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from redbolt._base.clock import sleep_until
 from redbolt._clients.valkey_errors import ClientError, unchanged
 from redbolt._engine import AttemptArguments, Engine, Event, Votes
+from redbolt._engine.settings import AttemptSettings
 from redbolt._redis.commands import ACQUIRE, COMMANDS, HAND_OFF, RELEASE, Command
 from redbolt.node import Node
-
-if TYPE_CHECKING:
-    from redbolt._engine.event_loop import LoopEngine
 
 __all__ = [
     "FENCE_COMMANDS",
@@ -37,7 +35,7 @@ FENCE_COMMANDS: Final = 4
 """How many commands `LockSpec.counting` packs."""
 
 T = TypeVar("T")
-Arguments: TypeAlias = tuple[bytes, bytes | None, int, int, int, int, Command, tuple[bytes, ...]]
+Arguments: TypeAlias = tuple[bytes, bytes | None, AttemptSettings, tuple[bytes, ...]]
 
 
 class Sender(Protocol):
@@ -63,6 +61,17 @@ class Sender(Protocol):
     def wake_event(self) -> WakeEvent: ...
 
 
+class AsyncSender(Protocol):
+    """What `run_async` uses of an engine in an event loop."""
+
+    @property
+    def attempt(self) -> Callable[..., Awaitable[bool]]: ...
+    @property
+    def round(self) -> Callable[..., Awaitable[None]]: ...
+    def cancel(self, votes: Votes) -> None: ...
+    async def sleep_until(self, until_ns: int) -> None: ...
+
+
 class WakeEvent(Protocol):
     """Where a thread or a task waits; a task has to await `wait`. See `redbolt._engine.WakeEvent`."""
 
@@ -72,7 +81,7 @@ class WakeEvent(Protocol):
 
 class LockSpec(NamedTuple):
     """What is locked, and how: the arguments that all attempts of a lock share; see
-    `redbolt._engine.Engine.attempt`.
+    `redbolt._engine.Settings`.
 
     ``redis_type`` is the server's name for the type of the key. ``new_token`` creates the token of each
     attempt, if the engine does not. ``hand_off`` exchanges the token of the key for the next one. ``channel``
@@ -123,7 +132,7 @@ class LockSpec(NamedTuple):
         """The arguments of an attempt after its votes; ``token`` is given by the caller, or None."""
         if token is None and self.new_token is not None:
             token = self.new_token()
-        return self.key, token, *self[1:7]
+        return self.key, token, self, self.extra
 
     def undo(self, engine: Sender, token: bytes, maybe_written: int) -> None:
         """Undo an attempt that was granted, without waiting for replies."""
@@ -243,7 +252,7 @@ def _perform(step: Attempt | Wait | Listen | Sleep, engine: Engine) -> object:
 
 
 async def run_async(
-    steps: Generator[Step, Any, T], engine: LoopEngine, client_error: ClientError = unchanged
+    steps: Generator[Step, Any, T], engine: AsyncSender, client_error: ClientError = unchanged
 ) -> T:
     """Run ``steps`` to their end in the running task.
 

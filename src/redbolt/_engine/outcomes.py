@@ -77,11 +77,20 @@ def combined(first: Votes, others: Votes) -> CombinedVotes:
     verdict = others.verdict
     if verdict == GRANTED and others.ended_ns >= first.valid_until_ns:
         verdict = UNDECIDED
+    replies = zip(first.replies(), others.replies(), strict=True)
     return CombinedVotes(
-        verdict, first.yes + others.yes, others.no, 0, first.token, first.started_ns, others.ended_ns,
-        min(first.valid_until_ns, others.valid_until_ns), first.maybe_written | others.maybe_written, by_node,
-        [mine or other for mine, other in zip(first.replies(), others.replies(), strict=True)],
-    )  # fmt: skip
+        verdict=verdict,
+        yes=first.yes + others.yes,
+        no=others.no,
+        deleted=0,
+        token=first.token,
+        started_ns=first.started_ns,
+        ended_ns=others.ended_ns,
+        valid_until_ns=min(first.valid_until_ns, others.valid_until_ns),
+        maybe_written=first.maybe_written | others.maybe_written,
+        by_node=by_node,
+        replies_by_node=[mine or other for mine, other in replies],
+    )
 
 
 # ---- keys that are no locks of this kind ----

@@ -6,7 +6,7 @@ from functools import partial
 
 from redbolt._clients.sentinel import SentinelPrimary, on_find
 from redbolt._clients.switches import end_watches, watch
-from redbolt._engine.choice import engines, is_in_use, on_close
+from redbolt._engine.registry import engines, is_in_use, on_close
 from redbolt.node import Node
 
 __all__ = ["expect_switches"]

@@ -12,15 +12,15 @@ from functools import partial
 from typing import Any, Final
 
 from redbolt._base import process
+from redbolt._base.clock import NEVER
 from redbolt._engine import TRACKING_LOST, AttemptArguments, Engine, Event, KeyTracker, Votes, is_of_slot
 from redbolt._engine.drivers import Tracker, WakeEvent
-from redbolt._redis.commands import ACQUIRE, Command
+from redbolt._engine.settings import AttemptSettings
 
 __all__ = ["MOST_OWN", "Listener", "Members", "tracker_for"]
 
 MOST_OWN: Final = 4
 """How many waiters of one engine have a key tracker of their own."""
-_NEVER: Final = (1 << 63) - 1
 
 _log = logging.getLogger("redbolt")
 
@@ -130,20 +130,14 @@ class _Shared(Listener):
         votes: Votes,
         key: bytes,
         token: bytes | None,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        command: Command = ACQUIRE,
+        settings: AttemptSettings,
         extra: tuple[bytes, ...] = (),
         nodes: int = -1,
     ) -> bool:
         engine = self._board.engine
-        if engine.attempt(
-            votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra, nodes
-        ):
+        if engine.attempt(votes, key, token, settings, extra, nodes):
             return True
-        self.track(key, nodes, node_timeout_ns)
+        self.track(key, nodes, settings.node_timeout_ns)
         return False
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
@@ -223,7 +217,7 @@ class _Board:
                         return
                 while self._to_track:
                     tracker.track(*self._to_track.popleft())
-                for event in tracker.wait(_NEVER):
+                for event in tracker.wait(NEVER):
                     self._members.notify(event)
         except BaseException:
             _log.exception("nobody listens for those who wait; they poll")
@@ -248,7 +242,7 @@ def tracker_for(engine: Engine, tracking: bool, wake_event: WakeEvent) -> Tracke
         wake_event: where the thread waits.
     """
     if is_of_slot(engine):
-        from redbolt._engine.slot_calls import SlotTracker  # here: few programs need it
+        from redbolt._engine.slot_tracker import SlotTracker  # here: few programs need it
 
         return SlotTracker(engine, partial(tracker_for, tracking=tracking, wake_event=wake_event))
     boards = _boards.setdefault(engine, {})

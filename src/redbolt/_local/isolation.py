@@ -17,8 +17,7 @@ from typing import Any, Final
 
 from redbolt._base.redirects import redirects
 from redbolt._clients.client_types import gives_settings
-from redbolt._engine import Engine
-from redbolt._engine.choice import close_engines, engine_for
+from redbolt._engine import Engine, close_engines, engine_for
 from redbolt._local.node import LocalNode
 from redbolt._local.nodes import LocalNodes
 from redbolt._lock.attributes import LAZY

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine import Engine, FastPath, Votes, fast_path, is_of_slot
+from redbolt._engine import Engine, FastPath, Votes, is_of_slot
 from redbolt._engine.drivers import Arguments, Attempt, LockSpec, OpenTracker, Round, Sender, Step
 from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
 from redbolt._holders.blocks import Blocks
@@ -34,7 +34,7 @@ from redbolt._operations.fence import agree, count_again, counting, number_of
 from redbolt._operations.hand_off import hand_off
 from redbolt._operations.release import conclude, release
 from redbolt._operations.wait_for_renewal import wait_for_renewal
-from redbolt._profile.layout import Layout, related_key
+from redbolt._profile.layout import Layout, related_key, settings_for
 from redbolt._profile.options import NEVER, AcquireOptions, LockOptions
 from redbolt._redis.commands import DELETE_LATCH
 from redbolt._redis.quorum import GRANTED, REFUSED
@@ -124,11 +124,7 @@ class LockState:
 
     def fast_path(self) -> FastPath:
         """Return the fast path: the acquire and the release of an uncontended lock."""
-        spec = self.spec
-        return fast_path(
-            self.engine, spec.key, spec.lease_ms, spec.quorum, spec.drift_ns, spec.node_timeout_ns,
-            spec.command, spec.extra, self.layout.delete, self.layout.delete_latch,
-        )  # fmt: skip
+        return self.engine.fast_path(self.spec, self.layout.delete, self.layout.delete_latch)
 
     # ---- acquire ----
 
@@ -244,9 +240,18 @@ class LockState:
         while True:
             waiter = Waiter(spec, engine, owner, accepts_handoff, reader, label)
             acquired = yield from wait_for_turn(
-                engine, spec, queue, waiter, first, token, retry, self.options.waiting, started_ns,
-                deadline_ns, partial(self.take, state, owner, made), open_tracker,
-            )  # fmt: skip
+                engine,
+                queue,
+                waiter,
+                retry,
+                partial(self.take, state, owner, made),
+                open_tracker,
+                started_ns=started_ns,
+                deadline_ns=deadline_ns,
+                first=first,
+                token=token,
+                waiting=self.options.waiting,
+            )
             if acquired or not waiter.dismissed or (reader is not None and reader.run is not None):
                 return acquired
             first = None
@@ -419,19 +424,16 @@ class LockState:
 
     def start_renewal(self, lease: Lease, terms: Terms, until_ns: int) -> None:
         """Let the agent renew a lease on these terms, or only monitor it."""
-        renew, restore = (self.layout.renew, self.layout.restore) if terms.renewed else (None, None)
+        settings = settings_for(type(self.layout), terms, self.options.quorum, self.options.node_timeout_ns)
+        wake_event = losses_of(self.engine).wake_event  # the next holder may have an on_lost callback
         started_ns, length_ms, valid_until_ns = lease.started_ns, lease.length_ms, lease.valid_until_ns
-        lease.renewal = self.engine.renew(
-            lease.key, lease.value, lease.maybe_written, terms.lease_ms, self.options.quorum, terms.drift_ns,
-            self.options.node_timeout_ns, started_ns, valid_until_ns, until_ns, renew, restore,
-            losses_of(self.engine).wake_event,  # always set: the next holder may have an on_lost callback
-        )  # fmt: skip
+        lease.renewal = self.engine.renew(lease.key, lease.value, settings, lease, until_ns, wake_event)
         lease.special = True
         lease.engaged = terms
         if length_ms != terms.lease_ms:  # the lease came from another lock, or was extended
             lease.renewal.note(started_ns, length_ms, valid_until_ns)
         if lease.surely_ns is not None:
-            lease.renewal.doubt(lease.surely_ns)
+            lease.renewal.note_unanswered(lease.surely_ns)
 
     # ---- ownership ----
 

@@ -16,14 +16,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import MAX_KEY, Engine, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, Wait
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue, Waiter
-from redbolt._waiting.schedule import NEVER, Schedule
+from redbolt._waiting.schedule import Schedule
 from redbolt._waiting.turn import wait_for_turn
 from redbolt.lease import Lease
 
@@ -202,9 +202,18 @@ def wait_in_server_queue(
         crowd.tokens.discard(token)
         crowd.sleeping.leave(member)
         acquired = yield from wait_for_turn(
-            engine, spec, queue, Waiter(spec, engine, owner, accepts_handoff=False), votes, token, retry,
-            lock.options.waiting, started_ns, deadline_ns, got, open_tracker,
-        )  # fmt: skip
+            engine,
+            queue,
+            Waiter(spec, engine, owner, accepts_handoff=False),
+            retry,
+            got,
+            open_tracker,
+            started_ns=started_ns,
+            deadline_ns=deadline_ns,
+            first=votes,
+            token=token,
+            waiting=lock.options.waiting,
+        )
         return acquired
     finally:
         try:

@@ -91,10 +91,18 @@ class ByKey:
         waiter = Waiter(target, sender, 0, accepts_handoff=False)
         return (
             yield from wait_for_turn(
-                sender, target, Queue(self._engine), waiter, votes, None, retry, "polling", votes.started_ns,
-                None, granted, open_tracker,
+                sender,
+                Queue(self._engine),
+                waiter,
+                retry,
+                granted,
+                open_tracker,
+                started_ns=votes.started_ns,
+                deadline_ns=None,
+                first=votes,
+                waiting="polling",
             )
-        )  # fmt: skip
+        )
 
     def undo(self, sender: Sender, key: bytes, mine: list[Votes]) -> None:
         """Undo the attempts that were granted. Safe to call after an interrupt at any point."""

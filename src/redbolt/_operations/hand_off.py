@@ -11,7 +11,7 @@ from collections.abc import Generator
 from typing import Any, Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
+from redbolt._engine import Settings, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, Sender, Step
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.quorum import GRANTED, NO, OPEN, YES
@@ -53,11 +53,9 @@ def hand_off(
         spec, reader = waiter.target, waiter.reader
         votes = engine.votes() if reader is None else engine.votes(reader.commands, reader.count)
         assert spec.hand_off is not None  # or there is no hand-off
-        arguments = (
-            spec.key, waiter.new_token(), spec.lease_ms, max(spec.quorum, target.quorum), spec.drift_ns,
-            target.node_timeout_ns, spec.hand_off, (*spec.extra, lease.value),
-        )  # fmt: skip
-        yield Attempt(votes, arguments)
+        quorum = max(spec.quorum, target.quorum)
+        exchange = Settings(spec.lease_ms, quorum, spec.drift_ns, target.node_timeout_ns, spec.hand_off)
+        yield Attempt(votes, (spec.key, waiter.new_token(), exchange, (*spec.extra, lease.value)))
         if votes.verdict != GRANTED:
             queue.return_to_front(waiter)
             meant.clear()

@@ -37,5 +37,5 @@ def blocks_for(
         return None
     if core is None:
         return PythonBlocks()
-    blocks: FastBlocks = core.FastBlocks(SHARED, kind, plain_methods, layout, options, layout is StringLayout)
+    blocks: FastBlocks = core.FastBlocks(SHARED, kind, plain_methods, layout, profile, layout is StringLayout)
     return blocks

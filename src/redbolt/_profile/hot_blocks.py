@@ -87,9 +87,15 @@ def enter_hot(
     waiter = Waiter(spec, engine, block.caller.owner, True, reader, block.label)
     deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
     steps = wait_for_turn(
-        engine, spec, queue, waiter, None, None, retry, None, started_ns, deadline_ns, block.take,
+        engine,
+        queue,
+        waiter,
+        retry,
+        block.take,
         partial(tracker_for, engine),
-    )  # fmt: skip
+        started_ns=started_ns,
+        deadline_ns=deadline_ns,
+    )
     try:
         run(steps, engine)
     except LockError as error:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import lru_cache
 from typing import ClassVar, TypeAlias
 
+from redbolt._engine import Settings
 from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, Command
 from redbolt._redis.keys import related_key
-from redbolt.lease import Lease
+from redbolt.lease import Lease, Terms
 from redbolt.node import Node
 
-__all__ = ["CommandCall", "Layout", "StringLayout", "related_key"]
+__all__ = ["CommandCall", "Layout", "StringLayout", "related_key", "settings_for"]
 
 CommandCall: TypeAlias = tuple[Command, tuple[bytes, ...]]
 """A command and its arguments after the key."""
@@ -134,3 +137,14 @@ class StringLayout(Layout):
 
     def is_owner(self, lease: Lease) -> CommandCall:
         return IS_OWNER, (lease.value, b"%d" % len(lease.value))
+
+
+def _settings_for(layout: type[Layout], terms: Terms, quorum: int, node_timeout_ns: int) -> Settings:
+    renew, restore = (layout.renew, layout.restore) if terms.renewed else (None, None)
+    return Settings(
+        terms.lease_ms, quorum, terms.drift_ns, node_timeout_ns, layout.acquire, renew=renew, restore=restore
+    )
+
+
+settings_for: Callable[[type, Terms, int, int], Settings] = lru_cache(maxsize=256)(_settings_for)
+"""How an engine acquires and renews a lock with this layout, terms, quorum and node timeout."""

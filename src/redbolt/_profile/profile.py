@@ -13,7 +13,7 @@ from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
 from redbolt._base.redirects import redirects
 from redbolt._clients.valkey_errors import client_error_for, unchanged
 from redbolt._engine import Engine, chosen, is_of_slot, on_close
-from redbolt._profile.layout import Layout, StringLayout
+from redbolt._profile.layout import Layout, StringLayout, settings_for
 from redbolt._profile.options import DRIFT_FACTOR, DefaultTimeout, LockOptions, polling
 from redbolt.node import Node, with_grace, with_own_names
 
@@ -40,6 +40,7 @@ class Profile:
     Attributes:
         nodes, given: as above.
         options: the checked options.
+        settings: what the engine needs of them.
         prefix: the beginning of each key.
         engine_kind: "native" or "pure".
         needs_name: whether a lock needs more than `attributes`: a check of its name against the client, or
@@ -51,7 +52,17 @@ class Profile:
         ImportError: the engine that was asked for is not installed.
     """
 
-    __slots__ = ("_cluster", "attributes", "engine_kind", "given", "needs_name", "nodes", "options", "prefix")
+    __slots__ = (
+        "_cluster",
+        "attributes",
+        "engine_kind",
+        "given",
+        "needs_name",
+        "nodes",
+        "options",
+        "prefix",
+        "settings",
+    )
 
     def __init__(
         self, layout: type[Layout], nodes: tuple[Node, ...], given: Mapping[str, Any], key: bytes
@@ -61,6 +72,7 @@ class Profile:
         sleep = seconds(given["sleep"], "sleep", zero=True)
         options = LockOptions.check(given, nodes, given.get("clock_drift_factor", DRIFT_FACTOR))
         self.options = _for_layout(options, layout)
+        self.settings = settings_for(layout, options.terms, options.quorum, options.node_timeout_ns)
         if given["restart_grace"] is not None:
             nodes = with_grace(nodes, seconds(given["restart_grace"], "restart_grace"))
         engine, choice = chosen(nodes, given["engine"], key)

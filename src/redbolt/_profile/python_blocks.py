@@ -77,13 +77,9 @@ class PythonBlock:
     def __init__(self, lock: Any, task: Any, anchor: object, in_transaction: bool) -> None:
         process.check_process()
         self.process_generation, self._thread_kind = process.generation, threading.local
-        self.key, self._engine, self._options, self._kind = (
-            lock._key,
-            lock._engine,
-            lock._profile.options,
-            lock._layout,
-        )
-        self.terms, self.anchor, self.in_transaction = self._options.terms, anchor, in_transaction
+        self.key, self._engine, self._kind = lock._key, lock._engine, lock._layout
+        self._settings, self.terms = lock._profile.settings, lock._profile.options.terms
+        self.anchor, self.in_transaction = anchor, in_transaction
         self._is_of_task = task is not None
         self.caller = _callers.get() if task is None else weakref.ref(task)
         if self._kind.labels_tokens:
@@ -96,25 +92,22 @@ class PythonBlock:
         return self.key in names
 
     def attempt(self, sender: Any) -> Any:
-        layout, terms, options = self.layout, self.terms, self._options
+        layout = self.layout
         token = (
             new_token(self.label) if layout is None else layout.new_token() if layout.makes_tokens else None
         )
         return sender.attempt(
-            self.votes, self.key, token, terms.lease_ms, options.quorum, terms.drift_ns,
-            options.node_timeout_ns, self._kind.acquire, () if layout is None else layout.extra,
-        )  # fmt: skip
+            self.votes, self.key, token, self._settings, () if layout is None else layout.extra
+        )
 
     def begin(self, lock: Any) -> bool:
-        votes, terms, options, key = self.votes, self.terms, self._options, self.key
+        votes, terms, key = self.votes, self.terms, self.key
         if votes.verdict == GRANTED and self.process_generation == process.generation:
             self.value = votes.token
             if terms.renewed:
                 self.renewal = self._engine.renew(
-                    key, self.value, votes.maybe_written, terms.lease_ms, options.quorum, terms.drift_ns,
-                    options.node_timeout_ns, votes.started_ns, votes.valid_until_ns, NEVER, self._kind.renew,
-                    self._kind.restore, losses_of(self._engine).wake_event,
-                )  # fmt: skip
+                    key, self.value, self._settings, votes, NEVER, losses_of(self._engine).wake_event
+                )
             with fast_blocks.mutex:
                 if not self.is_wanted() and key not in holders:
                     self._is_open = True
@@ -172,12 +165,12 @@ class PythonBlock:
         return True
 
     def release(self, sender: Any, votes: Votes | None = None) -> Any:
-        options = self._options
+        settings = self._settings
         written = self.votes.maybe_written | (0 if self.renewal is None else self.renewal.maybe_written)
         arguments = (self.value,) if self.layout is None else self.layout.release(self)[1]
         votes = self.release_votes = votes or sender.votes()
         return sender.round(
-            votes, self._kind.delete, self.key, arguments, options.quorum, options.node_timeout_ns, written
+            votes, self._kind.delete, self.key, arguments, settings.quorum, settings.node_timeout_ns, written
         )
 
     def is_released(self, sender: Sender) -> bool:

@@ -15,12 +15,12 @@ import threading
 import time
 from typing import Final, Protocol
 
-from redbolt._base import clock, process
+from redbolt._base import clock, greenlets, process
+from redbolt._base.clock import NEVER
 from redbolt._pure.descriptors import Pipe
 
-__all__ = ["AGENT", "NEVER", "Agent", "Job"]
+__all__ = ["AGENT", "Agent", "Job"]
 
-NEVER: Final = 1 << 62
 _REST_NS: Final = 1_000_000_000  # it ends after this time without work
 _PAUSE_S = 0.1  # pause after an error, so that it does not repeat at once
 _FORK_S = 0.1  # longest wait of a fork for the end of the thread
@@ -56,6 +56,7 @@ class Agent:
 
     def __init__(self) -> None:
         self._on_offset_set = False
+        self.refusal = ""  # why no lock can be acquired in this process
         self.reset()
 
     def reset(self) -> None:
@@ -77,6 +78,14 @@ class Agent:
         """Reset the agent in a forked child, which does not have the thread."""
         self._pipe.close()
         self.reset()
+
+    def after_patch(self) -> None:
+        """Refuse further attempts if the thread runs: it and greenlets cannot wait for each other."""
+        if (library := process.patched_by()) and self._only_one.locked():
+            self.refusal = (
+                f"{library} has patched threads after locks of the pure engine were used; it has to"
+                " patch first"
+            )
 
     def due(self, job: Job, when_ns: int) -> None:
         """Have a job run at ``when_ns`` or earlier."""
@@ -227,7 +236,7 @@ class Agent:
                 self._only_one.release()
 
     def _sleep(self, reader: int) -> None:
-        poll = select.poll()
+        poll = greenlets.poll()
         poll.register(reader, select.POLLIN)
         for job in list(self._jobs):
             for fd, events in job.descriptors.items():
@@ -254,4 +263,5 @@ def _is_there(thread: threading.Thread) -> bool:
 
 AGENT = Agent()
 process.on_fork(AGENT.after_fork)
+process.on_patch(AGENT.after_patch)
 os.register_at_fork(before=AGENT.before_fork)

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from redbolt._base import greenlets
 from redbolt._base.clock import now_ns
 from redbolt._engine import KEY_CHANGED, MESSAGE, TTL_REPORTED, Event
 from redbolt._pure.connection import (
@@ -61,7 +62,7 @@ class ConnectionSet:
         self.conns: list[Connection | None] = [None] * nodes
         self.outbox: deque[tuple[int, Request]] = deque()
         """Commands of other users, each with its node, to send behind an unanswered write of their token."""
-        self.poll = select.poll()
+        self.poll = greenlets.poll()
         self.by_fd: dict[int, Connection] = {}
         self.lock = threading.RLock()  # held while sending; `Pool.unlock` releases it after an interrupt
 

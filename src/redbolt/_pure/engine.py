@@ -8,11 +8,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from redbolt import _engine
-from redbolt._base import process
-from redbolt._base.clock import now_ns
+from redbolt._base import greenlets, process
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import TRACKING_LOST
-from redbolt._pure.agent import AGENT, NEVER
+from redbolt._engine.settings import AttemptSettings, Grant, KeySettings, Settings
+from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
     CLOSED_BY_PROGRAM,
@@ -24,6 +25,7 @@ from redbolt._pure.connection import (
     Connection,
 )
 from redbolt._pure.connection_set import ConnectionSet
+from redbolt._pure.fast_path import FastPath
 from redbolt._pure.key_tracker import KeyTracker
 from redbolt._pure.loop_connections import LoopConnections
 from redbolt._pure.node_state import NodeState
@@ -44,10 +46,11 @@ from redbolt._pure.request import (
 )
 from redbolt._pure.resp import PREPARED
 from redbolt._pure.wake_event import WakeEvent
-from redbolt._redis.commands import ACQUIRE, EXTEND, RELEASE, Command
+from redbolt._redis.commands import RELEASE, Command
 from redbolt._redis.packing import MAX_PACKED
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, UNDECIDED, WAITING, YES, validity_end_ns, verdict
-from redbolt._redis.timeouts import fixed_ns, longest_ns, smoothed_ns
+from redbolt._redis.timeouts import fixed_ns, smoothed_ns
+from redbolt.errors import SetupError
 from redbolt.node import Node
 
 __all__ = ["Engine", "Votes"]
@@ -113,6 +116,7 @@ class Engine:
     """See `redbolt._engine.Engine`."""
 
     kind = "pure"
+    slot = None
 
     def __init__(self, nodes: tuple[Node, ...]) -> None:
         self.nodes = nodes
@@ -148,11 +152,7 @@ class Engine:
         votes: _engine.Votes,
         key: bytes,
         token: bytes | None,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        command: Command = ACQUIRE,
+        settings: AttemptSettings,
         extra: tuple[bytes, ...] = (),
         nodes: int = -1,
         tracker: KeyTracker | None = None,
@@ -164,11 +164,14 @@ class Engine:
         if TYPE_CHECKING:
             assert isinstance(votes, Votes)  # it was made by `votes`
         process.check_process()
+        if AGENT.refusal:
+            raise SetupError(AGENT.refusal)
+        lease_ms, node_timeout_ns = settings.lease_ms, settings.node_timeout_ns
         fresh = token is None
         votes.verdict = UNDECIDED
         votes.token = token = fresh_token() if token is None else token
         args = (token, *extra, b"%d" % lease_ms) if lease_ms else (token, *extra)
-        prepared = PREPARED[command.index]
+        prepared = PREPARED[settings.command.index]
         fresh = fresh and not prepared.after
         request = Request(prepared, key, args, node_timeout_ns, 0, self._size)
         check(prepared, request.arguments)
@@ -180,9 +183,9 @@ class Engine:
                 self._pool.check_out(request, fresh) if tracker is None else tracker.lend(request, fresh)
             )
             self.start(votes, conn_set, request, lease_ms * 1_000_000 or ENDLESS_NS)
-            self._finish(votes, conn_set, request, quorum)
+            self._finish(votes, conn_set, request, settings.quorum)
             votes.valid_until_ns = (
-                validity_end_ns(votes.started_ns, lease_ms, drift_ns) if lease_ms else NEVER
+                validity_end_ns(votes.started_ns, lease_ms, settings.drift_ns) if lease_ms else NEVER
             )
             late = votes.verdict == GRANTED and votes.ended_ns >= votes.valid_until_ns
             if late:
@@ -273,33 +276,28 @@ class Engine:
             self._give_up(Votes(self._size), request)
             raise
 
+    def fast_path(
+        self, spec: KeySettings, delete: Command, delete_receipt: Command | None = None
+    ) -> FastPath:
+        """Return the fast path of a lock."""
+        return FastPath(self, spec, delete, delete_receipt)
+
     def renew(
         self,
         key: bytes,
         token: bytes,
-        maybe_written: int,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        started_ns: int,
-        valid_until_ns: int,
+        settings: Settings,
+        grant: Grant,
         until_ns: int,
-        command: Command | None = EXTEND,
-        restore: Command | None = ACQUIRE,
         wake_event: _engine.WakeEvent | None = None,
     ) -> Renewal:
         """Have the agent renew a lease that was just granted."""
         process.check_process()
-        prepared = None if command is None else PREPARED[command.index]
-        again = None if restore is None else PREPARED[restore.index]
-        if prepared is not None:
-            check(prepared, (key, token, b""))  # the value of the TTL does not matter here
+        if settings.renew is not None:
+            check(PREPARED[settings.renew.index], (key, token, b""))  # the TTL does not matter here
         renewals = self._pool.renewals
-        renewal = Renewal(
-            renewals, key, token, maybe_written, lease_ms, quorum, drift_ns, longest_ns(node_timeout_ns),
-            started_ns, valid_until_ns, until_ns, prepared, again, wake_event,
-        )  # fmt: skip
+        renewal = Renewal(renewals, key, token, settings, grant, until_ns)
+        renewal.wake_event = wake_event
         try:
             renewals.keep(renewal)
         except BaseException:  # the traceback of an interrupt may refer to it for a long time
@@ -781,6 +779,6 @@ def _limit_ms(conn: Connection) -> int:
 
 
 def _is_readable(fd: int) -> bool:
-    poll = select.poll()
+    poll = greenlets.poll()
     poll.register(fd, select.POLLIN)
     return bool(poll.poll(0))

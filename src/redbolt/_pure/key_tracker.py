@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._engine import KEY_CHANGED, MAX_KEY, TRACKING_LOST, AttemptArguments, Event, Votes
+from redbolt._engine.settings import AttemptSettings
 from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.request import Request, TtlQuery, key_id_of
 from redbolt._pure.resp import PREPARED
-from redbolt._redis.commands import ACQUIRE, TTL, Command
+from redbolt._redis.commands import TTL
 
 if TYPE_CHECKING:
     from redbolt._pure.engine import Engine
@@ -83,19 +84,13 @@ class KeyTracker:
         votes: Votes,
         key: bytes,
         token: bytes | None,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        command: Command = ACQUIRE,
+        settings: AttemptSettings,
         extra: tuple[bytes, ...] = (),
         nodes: int = -1,
     ) -> bool:
         """Try once to acquire a lock, and have the nodes report the key's next change."""
         self._check_usable()
-        return self._engine.attempt(
-            votes, key, token, lease_ms, quorum, drift_ns, node_timeout_ns, command, extra, nodes, self
-        )
+        return self._engine.attempt(votes, key, token, settings, extra, nodes, tracker=self)
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
         """Have nodes report a key's next change."""
@@ -137,7 +132,7 @@ class KeyTracker:
 
     def _is_about(self, event: Event, attempt: AttemptArguments) -> bool:
         what, index, key_id, _ = event
-        return what == KEY_CHANGED and bool(attempt[9] >> index & 1) and key_id in (0, key_id_of(attempt[1]))
+        return what == KEY_CHANGED and bool(attempt[-1] >> index & 1) and key_id in (0, key_id_of(attempt[1]))
 
     def _loss_events(self) -> list[Event]:
         """Return the events that arrived during the attempt."""

@@ -15,10 +15,10 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import MAX_KEY, READABLE, TRACKING_LOST, WRITABLE, LoopAdapter
-from redbolt._pure.agent import NEVER
+from redbolt._engine.settings import AttemptSettings
 from redbolt._pure.connection import HANDSHAKE, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.request import (
@@ -34,7 +34,7 @@ from redbolt._pure.request import (
     undo_for,
 )
 from redbolt._pure.resp import PREPARED
-from redbolt._redis.commands import ACQUIRE, RELEASE, Command
+from redbolt._redis.commands import RELEASE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, WAITING, validity_end_ns, verdict
 
 if TYPE_CHECKING:
@@ -111,11 +111,7 @@ class LoopConnections:
         votes: _engine.Votes,
         key: bytes,
         token: bytes | None,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        command: Command = ACQUIRE,
+        settings: AttemptSettings,
         extra: tuple[bytes, ...] = (),
         nodes: int = -1,
     ) -> Future[bool]:
@@ -123,15 +119,16 @@ class LoopConnections:
         if TYPE_CHECKING:
             assert isinstance(votes, Votes)
         conn_set = self._use()
+        lease_ms, node_timeout_ns = settings.lease_ms, settings.node_timeout_ns
         fresh = token is None
-        prepared = PREPARED[command.index]
+        prepared = PREPARED[settings.command.index]
         votes.verdict = UNDECIDED
         votes.token = token = fresh_token() if token is None else token
         args = (token, *extra, b"%d" % lease_ms) if lease_ms else (token, *extra)
         check(prepared, (key, *args))
-        request = LoopRequest(prepared, key, args, node_timeout_ns, self._size, quorum)
+        request = LoopRequest(prepared, key, args, node_timeout_ns, self._size, settings.quorum)
         request.lease_ms = lease_ms
-        request.drift_ns = drift_ns
+        request.drift_ns = settings.drift_ns
         if nodes != -1:
             self._engine.ask_only(request, nodes)
         if conn_set.tracking is not None:

@@ -11,8 +11,9 @@ import select
 from collections import deque
 from typing import TYPE_CHECKING
 
-from redbolt._base.clock import now_ns
-from redbolt._pure.agent import AGENT, NEVER
+from redbolt._base import greenlets
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
     CLOSED_BY_PROGRAM,
@@ -485,7 +486,7 @@ def _events_of(conn: Connection) -> int:
     """Return the events of a connection, without waiting."""
     if conn.polled[0] == -1 or (conn.state != CONNECTING and not conn.out):
         return 0
-    poll = select.poll()
+    poll = greenlets.poll()
     poll.register(*conn.polled)
     for _, events in poll.poll(0):
         return events

@@ -9,9 +9,8 @@ import socket
 import struct
 from typing import TYPE_CHECKING, Final
 
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._pure import descriptors
-from redbolt._pure.agent import NEVER
 from redbolt._pure.descriptors import NOBODY
 from redbolt._pure.node_state import NodeState
 from redbolt._pure.resolve import Address, LookUp

@@ -15,13 +15,15 @@ from typing import TYPE_CHECKING, Final
 
 from redbolt import _engine
 from redbolt._base import process
-from redbolt._base.clock import now_ns
-from redbolt._pure.agent import AGENT, NEVER
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._engine.settings import Grant, Settings
+from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import Connection
 from redbolt._pure.request import Request
-from redbolt._pure.resp import Answer, PreparedCommand
+from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
 from redbolt._pure.wake_event import WakeEvent
 from redbolt._redis.quorum import FAULT, WAITING, give_up_ns, renewal_due_ns, renewed_life_ms
+from redbolt._redis.timeouts import longest_ns
 
 if TYPE_CHECKING:
     from redbolt._pure.renewals import RenewalScheduler
@@ -50,6 +52,7 @@ class Renewal:
         "key",
         "lease_ms",
         "lost",
+        "max_validity_ns",
         "maybe_written",
         "node_timeout_ns",
         "open_requests",
@@ -63,7 +66,6 @@ class Renewal:
         "retry_ns",
         "slack_ns",
         "stopped",
-        "surely_ns",
         "token",
         "trying",
         "until_ns",
@@ -77,33 +79,24 @@ class Renewal:
         renewals: RenewalScheduler,
         key: bytes,
         token: bytes,
-        maybe_written: int,
-        lease_ms: int,
-        quorum: int,
-        drift_ns: int,
-        node_timeout_ns: int,
-        started_ns: int,
-        valid_until_ns: int,
+        settings: Settings,
+        grant: Grant,
         until_ns: int,
-        prepared: PreparedCommand | None,
-        restore: PreparedCommand | None,
-        wake_event: _engine.WakeEvent | None,
     ) -> None:
         self.renewals = renewals
         self.generation = process.generation
         self.key = key
         self.token = token
-        self.maybe_written = maybe_written
-        self.lease_ms = lease_ms
-        self.quorum = quorum
-        self.drift_ns = drift_ns
-        self.node_timeout_ns = node_timeout_ns
+        self.maybe_written = grant.maybe_written
+        self.lease_ms, self.quorum, self.drift_ns, node_timeout_ns, _, renew, restore = settings
+        self.node_timeout_ns = longest_ns(node_timeout_ns)
         self.until_ns = until_ns
-        self.surely_ns = NEVER  # see `doubt`
-        self.command = prepared
-        self.restore = restore
-        self.wake_event = wake_event
-        self.validity = started_ns, lease_ms, valid_until_ns  # one tuple: several threads read and set it
+        self.max_validity_ns = NEVER  # see `note_unanswered`
+        self.command = None if renew is None else PREPARED[renew.index]
+        self.restore = None if restore is None else PREPARED[restore.index]
+        self.wake_event: _engine.WakeEvent | None = None
+        # One tuple, because several threads read and set it.
+        self.validity = grant.started_ns, self.lease_ms, grant.valid_until_ns
         self.lost = 0
         self.renewed = self.failed = 0
         self.failures = 0  # in a row
@@ -177,7 +170,7 @@ class Renewal:
         """Record that the holder itself has set the key's TTL again."""
         if self.lost or now_ns() >= self.validity[2]:
             return
-        self.validity = (started_ns, length_ms, min(valid_until_ns, started_ns + self.surely_ns))
+        self.validity = (started_ns, length_ms, min(valid_until_ns, started_ns + self.max_validity_ns))
         self.failures = 0
         self.renewals.change(self)
 
@@ -188,9 +181,9 @@ class Renewal:
             self.validity = (started_ns, length_ms, valid_until_ns)
             self.renewals.change(self)
 
-    def doubt(self, surely_ns: int) -> None:
-        """Limit the validity of later renewals to ``surely_ns`` after their start."""
-        self.surely_ns = min(self.surely_ns, surely_ns)
+    def note_unanswered(self, max_validity_ns: int) -> None:
+        """Limit the validity of later renewals to ``max_validity_ns`` after their start."""
+        self.max_validity_ns = min(self.max_validity_ns, max_validity_ns)
 
     def bound(self, until_ns: int) -> None:
         """Set the time until which the lease may be held."""
@@ -255,7 +248,7 @@ class Renewal:
     def gains(self, now: int) -> bool:
         """Say whether a renewal would extend the validity."""
         ttl_ms = renewed_life_ms(now, self.lease_ms, self.drift_ns, self.until_ns)
-        end_ns = min(now + ttl_ms * _MS - self.drift_ns, now + self.surely_ns)
+        end_ns = min(now + ttl_ms * _MS - self.drift_ns, now + self.max_validity_ns)
         return ttl_ms > 0 and end_ns >= self.validity[2] + _MS
 
     def gains_from_ns(self) -> int:
@@ -263,7 +256,7 @@ class Renewal:
         until_ns = self.validity[2]
         if self.until_ns < until_ns + 2 * _MS:
             return NEVER
-        return until_ns + _MS - min(self.surely_ns, self.lease_ms * _MS - self.drift_ns)
+        return until_ns + _MS - min(self.max_validity_ns, self.lease_ms * _MS - self.drift_ns)
 
     def due_ns(self) -> int:
         """When to renew the lease; earlier than usual if its validity ends before the key expires, or if some

@@ -17,9 +17,9 @@ from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
-from redbolt._pure.agent import AGENT, NEVER
+from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, IDLE_NS, MOST_BACKLOG, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.renewal import CHECK_AGAIN_NS, DROPPED, Renewal, RenewalRequest, RestoreRequest
@@ -505,7 +505,9 @@ class RenewalScheduler:
         """A quorum has accepted the renewal: extend the validity."""
         started_ns, _, until_ns = renewal.validity
         begun_ns = request.started_ns
-        end_ns = min(begun_ns + request.length_ms * _MS - renewal.drift_ns, begun_ns + renewal.surely_ns)
+        end_ns = min(
+            begun_ns + request.length_ms * _MS - renewal.drift_ns, begun_ns + renewal.max_validity_ns
+        )
         if now >= until_ns or now >= end_ns:
             self._lose(renewal, UNANSWERED)
             return
@@ -518,7 +520,7 @@ class RenewalScheduler:
     def _fail(self, renewal: Renewal, request: RenewalRequest, now: int) -> None:
         """Too few nodes have voted: schedule the next try."""
         if request.sent:  # a node may still execute it, even after later renewals
-            renewal.doubt(request.length_ms * _MS - renewal.drift_ns)
+            renewal.note_unanswered(request.length_ms * _MS - renewal.drift_ns)
         for node, answer in zip(self._pool.nodes, request.answers, strict=True):
             if answer is not None and answer[2].startswith("ASK ") and node.config.discovery is not None:
                 node.look_up()  # so that the cluster looks after the lease

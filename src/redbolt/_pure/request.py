@@ -268,7 +268,7 @@ class Placeholder(Request):
     __slots__ = ("requests",)
 
     def __init__(self, nodes: int) -> None:
-        Request.__init__(self, PREPARED[TTL.index], b"", (), 0, 0, nodes)
+        super().__init__(PREPARED[TTL.index], b"", (), 0, 0, nodes)
         self.requests: list[LoopRequest] = []
 
 

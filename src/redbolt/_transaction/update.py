@@ -156,9 +156,16 @@ class Update(ABC):
             spec, engine, owner, True, place, label if lock._layout.labels_tokens else b""
         )
         return wait_for_turn(
-            engine, spec, queue, waiter, None, None, retry, lock._profile.options.waiting, started_ns,
-            None if timeout is None else started_ns + int(timeout * 1e9), self._take, open_tracker,
-        )  # fmt: skip
+            engine,
+            queue,
+            waiter,
+            retry,
+            self._take,
+            open_tracker,
+            started_ns=started_ns,
+            deadline_ns=None if timeout is None else started_ns + int(timeout * 1e9),
+            waiting=lock._profile.options.waiting,
+        )
 
     def _take(self, got: Votes | Lease) -> None:
         first = self.held().first

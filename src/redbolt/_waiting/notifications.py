@@ -14,7 +14,7 @@ from collections.abc import Generator
 from typing import Any, Final
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import (
     HUNG_UP,
     KEY_CHANGED,
@@ -35,7 +35,6 @@ from redbolt.retry import jitter
 __all__ = ["METHODS", "Notifications"]
 
 METHODS: Final = ("queue", "tracking", "channel", "polling")
-_NEVER: Final = (1 << 63) - 1
 _GAP_NS: Final = 2_000_000  # minimum gap between a fruitless notification and the response to the next one
 _GAPS: Final = 18  # with many competitors the gap is the usual wait divided by this
 _MOST_GAP_NS: Final = 10_000_000
@@ -86,7 +85,7 @@ class Notifications:
         self._generation = 0  # the process generation that opened the tracker
         self._listens_to_all = False
         self._without_method = 0  # bit mask of nodes that do not support the method
-        self._all_methods_ns = _NEVER  # when the dropped methods are tried again
+        self._all_methods_ns = NEVER  # when the dropped methods are tried again
         self._skipped = 0  # nodes that were asked first and gave no answer
         self._tracked = 0  # nodes that track the key
         self._requested = 0  # nodes whose reply to a tracking request is pending
@@ -95,7 +94,7 @@ class Notifications:
         self._checked = 0  # nodes whose TTL was queried because of a change
         self._track_again_ns = 0
         self._not_yet = 0  # nodes not to track before `_track_again_ns`
-        self._in_vain_ns = -_NEVER  # when a notification last did not lead to the lock
+        self._in_vain_ns = -NEVER  # when a notification last did not lead to the lock
         self._was_notified = False
         self._losses = 0
         self._has_reported = False  # whether a node has reported anything by the current method
@@ -247,7 +246,7 @@ class Notifications:
         if (back or now >= self._all_methods_ns) and not self._was_undecided and not self._forced:
             # The servers may have changed, or were overloaded: try all methods again.
             method, self._methods = self._methods[0], self._best_ways()
-            self._without_method, self._all_methods_ns = 0, _NEVER
+            self._without_method, self._all_methods_ns = 0, NEVER
             if method != self._methods[0]:
                 self.close()
         if votes.verdict != REFUSED:
@@ -298,7 +297,7 @@ class Notifications:
         )
 
     def listen(self, until_ns: int, attempt: AttemptArguments | None = None) -> Generator[Step, Any, int]:
-        """Wait until ``until_ns`` or an event. Returns when to try because of the events, or `_NEVER`. The
+        """Wait until ``until_ns`` or an event. Returns when to try because of the events, or `NEVER`. The
         tracker may make ``attempt`` as soon as the key has changed.
         """
         tracker = self._open()
@@ -319,21 +318,21 @@ class Notifications:
             self._ttl_ends_ns.clear()
             return now
         if self._waiter.handed or self._waiter.dismissed:
-            return _NEVER
+            return NEVER
         try:
             events: list[Event] = yield Listen(tracker, min(until_ns, ttl_end_ns), attempt)
         except RuntimeError:
             if self._generation == process.generation:
                 raise
-            return _NEVER  # a signal handler forked; in this child the tracker is the parent's
+            return NEVER  # a signal handler forked; in this child the tracker is the parent's
         if attempt is not None and attempt[0].verdict == GRANTED:
             self._tracked = self._requested = 0  # if the waiter needs more, it tracks the key again
-            return _NEVER
-        try_at_ns = _NEVER
+            return NEVER
+        try_at_ns = NEVER
         for event in events:
             try_at_ns = min(try_at_ns, self._take_event(*event))
         if attempt is not None and attempt[0].started_ns and self._nodes == 1:  # the TTL reply may come later
-            nodes = attempt[9] & (1 << self._nodes) - 1
+            nodes = attempt[-1] & (1 << self._nodes) - 1
             for what, index, key_id, value in events:
                 if what == TRACKING_LOST:  # no reply will come
                     nodes &= ~(1 << index)
@@ -353,18 +352,18 @@ class Notifications:
         if self._listens_to_all:
             free = self._nodes - wanted.bit_count()  # not tracked: assumed to be free
             tracked = [index for index in range(self._nodes) if wanted >> index & 1]
-            ordered = sorted(ends_ns.get(index, _NEVER) for index in tracked)
+            ordered = sorted(ends_ns.get(index, NEVER) for index in tracked)
             place = self._target.quorum - free - 1
-            return ordered[place] if 0 <= place < len(ordered) else _NEVER
+            return ordered[place] if 0 <= place < len(ordered) else NEVER
         first = self.first_node()
-        return min(ends_ns.values(), default=_NEVER) if first < 0 else ends_ns.get(first, _NEVER)
+        return min(ends_ns.values(), default=NEVER) if first < 0 else ends_ns.get(first, NEVER)
 
     def _take_event(self, what: int, index: int, key_id: int, value: int) -> int:
-        """Process one event. Returns when to try because of it, or `_NEVER`."""
+        """Process one event. Returns when to try because of it, or `NEVER`."""
         now, bit = now_ns(), 1 << index
         if what == KEY_CHANGED:
             if key_id not in (0, self._mark, self._channel_id):
-                return _NEVER
+                return NEVER
             if key_id != self._channel_id or not key_id:
                 self._tracked &= ~bit
                 self._requested &= ~bit
@@ -373,26 +372,26 @@ class Notifications:
                 self._tracked &= ~bit
                 self._not_yet |= bit
                 self._track_again_ns = max(self._track_again_ns, self._reaction_ns(now))
-                return _NEVER
+                return NEVER
             self._absences = 0
             return self.try_at_ns(now)
         if what == TTL_REPORTED:
-            return self._take_ttl(index, value, now) if key_id == self._mark else _NEVER
+            return self._take_ttl(index, value, now) if key_id == self._mark else NEVER
         if what == TRACKING_LOST:
             self._forget(bit)
             if value == HUNG_UP:
                 self._all_methods_ns = now + _HUNG_UP_NS
             if value:
                 self._drop_method(index)
-                return _NEVER
+                return NEVER
             self._lost_since_request |= bit
             self._not_yet |= bit
             self._losses = min(self._losses + 1, 10)
             self._track_again_ns = now + int(jitter(_LOST_S * 2**self._losses) * 1e9)
-            return _NEVER
+            return NEVER
         if what == NODE_READY:
             self._requested &= ~bit
-        return _NEVER
+        return NEVER
 
     def _take_ttl(self, index: int, value: int, now: int) -> int:
         bit = 1 << index
@@ -412,19 +411,19 @@ class Notifications:
                 self.doubts_first_node = True
                 if first not in (-1, index):
                     self._ttl_ends_ns[index] = now  # `differs`: the others may lose it, too
-                return _NEVER
+                return NEVER
             if self._listens_to_all or first in (-1, index):
                 self._ttl_ends_ns.pop(index, None)
                 self._was_notified = True
                 return now
             self._ttl_ends_ns[index] = now  # if the first node stops responding, this one is asked at once
-            return _NEVER
+            return NEVER
         self._ttl_ends_ns[index] = now + (_ENDLESS_NS if value < 0 else value * 1_000_000 + _ENDED_NS)
         if probed:
             self._in_vain_ns = now
             if not self._queue.is_held_here():
                 self._queue.raced_ns = self._queue.renewing_ns = now
-        return _NEVER
+        return NEVER
 
     def _forget(self, nodes: int) -> None:
         """Discard what is known of the key on these nodes, and expect no replies from them."""

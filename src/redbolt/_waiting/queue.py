@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Final
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns, on_offset
+from redbolt._base.clock import NEVER, now_ns, on_offset
 from redbolt._base.tokens import fresh_token, new_token
 from redbolt._engine import Engine, Votes, common_order, on_close
 from redbolt._engine.drivers import LockSpec, Sender, Tracker, WakeEvent
@@ -41,7 +41,6 @@ PATIENCE_NS: Final = 20_000_000
 """How long the first waiter relies on a holder in this process to hand off the lock."""
 _RECONNECT_NS: Final = 500_000_000  # reconnecting to a node that was unreachable may take this much longer
 _SWEEP_NS: Final = 50_000_000
-_NEVER: Final = (1 << 63) - 1
 
 
 class Reader:
@@ -160,7 +159,7 @@ class Waiter:
         during which it has waited, plus the time to reconnect to a server that returned within it.
         """
         if self.endless_ns is None:
-            return _NEVER
+            return NEVER
         lease_ns = self.target.lease_ms * 1_000_000
         return max(since_ns, self.endless_ns) + lease_ns + min(_RECONNECT_NS, lease_ns // 4)
 
@@ -384,14 +383,14 @@ class Queue:
         if self.stall_checker is None:
             self.stall_checker = waiter
         if self.stall_checker is not waiter:
-            return _NEVER
+            return NEVER
         stalled_ns = self.handed_off_ns + PATIENCE_NS
         if now < stalled_ns:
             return stalled_ns
         self.stall_checker = None
         if not (self.known_first is not None and self.is_first(self.known_first)):
             self.wake_first()
-        return _NEVER
+        return NEVER
 
     def leave(self, waiter: Waiter) -> None:
         """Remove a waiter, with the lock or without it. May be called again, if it was interrupted.

@@ -18,11 +18,11 @@ from __future__ import annotations
 from enum import Enum
 from typing import Final, NamedTuple
 
+from redbolt._base.clock import NEVER
 from redbolt.retry import Retry, jitter
 
-__all__ = ["NEVER", "SHORT_NS", "Facts", "NextStep", "Schedule", "State", "next_step"]
+__all__ = ["SHORT_NS", "Facts", "NextStep", "Schedule", "State", "next_step"]
 
-NEVER: Final = (1 << 63) - 1
 SHORT_NS: Final = 2_000_000
 """A shorter wait is not worth the trouble of listening: a `WakeEvent` is more exact than poll()."""
 

@@ -33,6 +33,7 @@ from redbolt._engine import (
     TRACKING_LOST,
     TTL_REPORTED,
     Engine,
+    Settings,
     Votes,
     is_of_slot,
 )
@@ -207,11 +208,8 @@ class Ticket:
             sleeper = b"%b %d %d %b" % (mailbox.channel, self._joins, self._reserved_ms, self._format.digest)
         extra = (*self._keys, self._arrival, sleeper)
         self._is_listed = True
-        yield Attempt(
-            votes,
-            (spec.key, self._value, _LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN, extra),
-            1 << self._node,
-        )
+        settings = Settings(_LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN)
+        yield Attempt(votes, (spec.key, self._value, settings, extra), 1 << self._node)
         self._joined_ns, self._round_trip_ns = votes.started_ns, votes.ended_ns - votes.started_ns
         text = votes.outcomes()[self._node][1]
         if votes.verdict == GRANTED:
@@ -337,8 +335,9 @@ class Ticket:
         """Exchange the reservation for a token with a full lease."""
         self._check_ns = 0  # if it has expired
         spec = self._spec
+        exchange = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, spec.node_timeout_ns, HAND_OFF)
         return self._attempt(
-            engine, waiter, (spec.key, waiter.new_token(), *spec[1:5], HAND_OFF, (self._value,)), granted
+            engine, waiter, (spec.key, waiter.new_token(), exchange, (self._value,)), granted
         )
 
     def _attempt(
@@ -419,6 +418,8 @@ class Ticket:
                 # The process may end before the agent sends an undo. This round waits for no reply either,
                 # since the nodes that are not asked make up its quorum.
                 args = (self._value, *self._keys)
-                threads.round(threads.votes(), QUEUE_LEAVE, spec.key, args, 1, spec.node_timeout_ns, node)
+                threads.round(
+                    threads.votes(), QUEUE_LEAVE, spec.key, args, 1, spec.node_timeout_ns, maybe_written=node
+                )
             else:
                 engine.undo(spec.key, self._value, node, QUEUE_LEAVE, self._keys)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, TypeAlias
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import AttemptArguments, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, Wait
 from redbolt._engine.outcomes import (
@@ -34,7 +34,7 @@ from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.notifications import Notifications
 from redbolt._waiting.outage import one_line, outage_of
 from redbolt._waiting.queue import PATIENCE_NS, Queue, Waiter
-from redbolt._waiting.schedule import NEVER, Facts, NextStep, Schedule, State, next_step
+from redbolt._waiting.schedule import Facts, NextStep, Schedule, State, next_step
 from redbolt._waiting.server_queue import Ticket, why_no_queue
 from redbolt.errors import NodesUnavailable, SetupError, quoted
 from redbolt.lease import Lease
@@ -58,25 +58,24 @@ Granted: TypeAlias = Callable[[Votes | Lease], None]
 
 def wait_for_turn(
     engine: Sender,
-    spec: LockSpec,
     queue: Queue,
     waiter: Waiter,
-    first: Votes | None,
-    token: bytes | None,
     retry: Retry,
-    waiting: str | None,
-    started_ns: int,
-    deadline_ns: int | None,
     granted: Granted,
     open_tracker: OpenTracker,
+    *,
+    started_ns: int,
+    deadline_ns: int | None,
+    first: Votes | None = None,
+    token: bytes | None = None,
+    waiting: str | None = None,
 ) -> Generator[Step, Any, bool]:
     """Wait for the lock after a first try that was not granted, or without one.
 
     Args:
         engine: sends the commands.
-        spec: what is to be acquired.
         queue: the waiters of this process.
-        waiter: the caller's place in it.
+        waiter: the caller's place in it, with the lock that it wants.
         first: the votes of the first try; None if there was none.
         token: the caller's own token, or None for a new one with each try.
         retry: the number of tries, and the pauses where no server reports changes.
@@ -96,6 +95,7 @@ def wait_for_turn(
         SetupError: waiting cannot help: no quorum is possible, or the servers do not have the way of waiting
             that was asked for.
     """
+    spec = waiter.target
     if deadline_ns is None and retry.count is None:
         waiter.endless_ns = started_ns
     until_ns = NEVER if deadline_ns is None else deadline_ns
@@ -152,7 +152,16 @@ def wait_for_turn(
                     spec = spec._replace(new_token=waiter.new_token)
                 notifications = Notifications(engine, spec, queue, waiter, waiting, open_tracker)
                 turn = _Turn(
-                    engine, spec, queue, waiter, notifications, first, token, retry, deadline_ns, granted
+                    engine,
+                    spec,
+                    queue,
+                    waiter,
+                    notifications,
+                    first=first,
+                    token=token,
+                    retry=retry,
+                    deadline_ns=deadline_ns,
+                    granted=granted,
                 )
                 turn.releases_seen = releases
             outcome = yield from (turn.as_first() if is_first else turn.behind_others())
@@ -205,6 +214,7 @@ class _Turn:
         queue: Queue,
         waiter: Waiter,
         notifications: Notifications,
+        *,
         first: Votes | None,
         token: bytes | None,
         retry: Retry,

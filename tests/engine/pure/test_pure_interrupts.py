@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import redbolt._pure
-from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED
+from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Settings
 from redbolt._pure.request import key_id_of
 from redbolt._redis.commands import ACQUIRE, EXISTS, RELEASE
 from redbolt._redis.quorum import GRANTED, YES
@@ -79,7 +79,7 @@ def test_interrupts_at_random_moments_leave_nothing(valkeys: Any, clients: list[
                 interrupt_after(1e-6 + chance.random() * 0.0006 * nodes)
                 while True:
                     took, dropped = engine.votes(), None
-                    engine.attempt(took, key, None, 10_000, nodes // 2 + 1, 0, 10**9)
+                    engine.attempt(took, key, None, Settings(10_000, nodes // 2 + 1, 0, 10**9))
                     dropped = engine.votes()
                     engine.round(
                         dropped, RELEASE, key, (took.token,), nodes // 2 + 1, 10**9, took.maybe_written
@@ -166,13 +166,13 @@ def test_an_interrupt_before_any_bytecode(
         key = b"key %d" % number
         took, dropped = engine.votes(), engine.votes()
         if verb == "release":
-            assert engine.attempt(took, key, None, 10_000, 2, 0, 10**9)
+            assert engine.attempt(took, key, None, Settings(10_000, 2, 0, 10**9))
         if not connected:
             engine.close()
         try:
             with At(number):
                 if verb == "attempt":
-                    engine.attempt(took, key, None, 10_000, 2, 0, 10**9)
+                    engine.attempt(took, key, None, Settings(10_000, 2, 0, 10**9))
                 else:
                     engine.round(dropped, RELEASE, key, (took.token,), 2, 10**9)
             interrupted = False
@@ -219,7 +219,7 @@ def test_a_key_tracker_survives_an_interrupt_before_any_bytecode(
         try:
             with At(number):
                 if verb == "attempt":
-                    watch.attempt(votes, key, None, 10_000, 2, 0, 10**9)
+                    watch.attempt(votes, key, None, Settings(10_000, 2, 0, 10**9))
                 elif verb == "track":
                     watch.track(key, 3, 10**9, b"channel" if number % 2 else b"")
                 elif verb == "wait":

@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 import redbolt._pure
+from redbolt._base.clock import NEVER
 from redbolt._pure import node_state, resolve
-from redbolt._pure.agent import AGENT, NEVER
+from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import MOST_BACKLOG
 from redbolt._redis.commands import EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE
 from redbolt._redis.quorum import FAULT, GRANTED, YES

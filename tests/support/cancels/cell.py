@@ -13,6 +13,8 @@ from unittest import mock
 
 import redbolt.asyncio
 from redbolt._engine import Votes, event_loop
+from redbolt._engine.loop_adapter import LoopAdapter
+from redbolt._engine.loop_tracker import Board
 from redbolt._waiting import queue as queues
 from redbolt.asyncio import Lock, Locker, RedLock, ReentrantLock
 from tests.support.cancels.moments import Aim, aimed_future
@@ -268,7 +270,7 @@ class Cell:
         waiting = {
             type(getattr(alarm.callback, "__self__", None)) for _, _, alarm in loop._alarms if alarm.callback
         }
-        assert waiting <= {event_loop.LoopAdapter, event_loop._Board}, f"alarms that are left: {waiting}"
+        assert waiting <= {LoopAdapter, Board}, f"alarms that are left: {waiting}"
         assert asyncio.all_tasks() == {asyncio.current_task()}
         boards = [board for each in loop.engines.values() for board in each._boards.values()]
         assert not [board for board in boards if board._members], "somebody still listens"

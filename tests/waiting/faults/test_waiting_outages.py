@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._waiting.notifications import Notifications
-from redbolt._waiting.schedule import NEVER, Schedule
+from redbolt._waiting.schedule import Schedule
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.retry import Retry
 from tests.support.clients import SLACK, HasAddress, eventually, raw

@@ -11,6 +11,7 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, ReleaseUnconfirmed
+from redbolt._engine import Settings
 from redbolt._redis.commands import ACQUIRE, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, REENTRANT_HAND_OFF, Command
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
@@ -214,7 +215,7 @@ def test_it_is_sent_behind_an_unanswered_write_of_the_token_before(
         def run(program: Command, token: bytes, *more: bytes, quorum: int = 2) -> bool:
             votes = engine.votes()
             granted: bool = engine.attempt(
-                votes, b"name", token, 10_000, quorum, 10**8, limit, program, (*extra, *more)
+                votes, b"name", token, Settings(10_000, quorum, 10**8, limit, program), (*extra, *more)
             )
             return granted
 

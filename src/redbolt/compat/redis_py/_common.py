@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
-from functools import partial
+from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, ClassVar, Generic, Literal, TypeAlias, TypeVar
 
@@ -18,7 +18,7 @@ from redis.exceptions import LockError
 
 from redbolt._base.clock import now_ns
 from redbolt._base.redirects import redirect, redirects
-from redbolt._engine import Votes
+from redbolt._engine import Settings, Votes
 from redbolt._engine.drivers import Attempt, Round, Sender, Sleep, Step
 from redbolt._operations.release import after_hang_up
 from redbolt._redis.commands import (
@@ -41,7 +41,7 @@ __all__ = ["Common", "Plan", "Question", "Steps"]
 C = TypeVar("C")
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Step, Any, T]
-Arguments: TypeAlias = tuple[bytes, bytes, int, int, int, int, Command, tuple[bytes, ...]]
+Arguments: TypeAlias = tuple[bytes, bytes, Settings, tuple[bytes, ...]]
 Question: TypeAlias = tuple[Command, tuple[bytes, ...]]
 """A command, and its arguments after the key."""
 Plan: TypeAlias = Generator[Question, Any, T]
@@ -61,6 +61,12 @@ def _text(command: Command) -> str:
 
 _RELEASE, _EXTEND, _REACQUIRE = _text(RELEASE), _text(ADD_TIME), _text(SET_TIME)
 _OURS = {"lua_release": _RELEASE, "lua_extend": _EXTEND, "lua_reacquire": _REACQUIRE}
+
+
+@lru_cache(maxsize=64)
+def _settings(limit_ns: int, command: Command) -> Settings:
+    """The settings of an attempt on one node, whose validity is not checked."""
+    return Settings(0, 1, 0, limit_ns, command)
 
 
 class Common(ABC, Generic[C]):
@@ -202,7 +208,7 @@ class Common(ABC, Generic[C]):
         extra: tuple[bytes, ...] = ()
         if self.timeout:
             command, extra = ACQUIRE, (b"%d" % int(self.timeout * 1000),)
-        return self._key(), token, 0, 1, 0, self._limit_ns, command, extra
+        return self._key(), token, _settings(self._limit_ns, command), extra
 
     def _try(self, token: bytes, engine: Sender, after: Exception) -> Steps[bool]:
         """Try to set the key again ``after`` an error. An interrupted attempt is undone."""

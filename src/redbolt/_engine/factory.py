@@ -1,0 +1,73 @@
+"""Finds or creates the engine for the nodes of a lock."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from typing import TYPE_CHECKING, TypeGuard
+
+from redbolt._base import process
+from redbolt._engine.choice import EngineChoice, choose, load
+from redbolt._engine.contract import Engine
+from redbolt._engine.registry import get_or_create
+from redbolt.node import Node
+
+if TYPE_CHECKING:
+    from redbolt._engine.slot_engine import SlotEngine
+
+__all__ = ["chosen", "engine_for", "is_of_slot"]
+
+
+def engine_for(nodes: tuple[Node, ...], kind: str | None = None) -> Engine:
+    """The process's one engine of a kind for these nodes; created if there is none. Sends nothing."""
+    return chosen(nodes, kind)[0]
+
+
+def chosen(
+    nodes: tuple[Node, ...], kind: str | None = None, key: bytes | None = None
+) -> tuple[Engine, EngineChoice]:
+    """The engine for these nodes, as `engine_for` returns it, and why it was chosen. In a cluster it is that
+    of the ``key``.
+
+    Raises:
+        ValueError: one of several nodes is a cluster, or there is no key for a cluster.
+    """
+    choice = choose(kind, nodes)
+    if any(node.discovery is not None and node.discovery.is_cluster for node in nodes):
+        if len(nodes) > 1:
+            raise ValueError("a quorum needs servers that are independent, and one of these is a cluster")
+        if not key:
+            raise ValueError("in a cluster, each lock object has one name: use a Lock with a name")
+        from redbolt._engine.cluster import cluster_of  # here: few programs need it
+
+        make = partial(_engine_of_server, choice.name)
+        return cluster_of(nodes[0]).engine(key, choice.name, make), choice
+    return get_or_create(choice.name, nodes, _create), choice
+
+
+def _create(kind: str, nodes: tuple[Node, ...]) -> Engine:
+    engine: Engine = load(kind).Engine(nodes)
+    if any(node.discovery is not None for node in nodes):
+        from redbolt._engine.primaries import expect_switches  # here: few programs need it
+
+        expect_switches(nodes)
+    return engine
+
+
+def _engine_of_server(kind: str, node: Node) -> Engine:
+    """The engine for one server of a cluster. ``kind`` may have been chosen before threads were patched."""
+    return engine_for((node,), "pure" if process.patched_by() else kind)
+
+
+def is_of_slot(engine: Engine) -> TypeGuard[SlotEngine]:
+    """Whether an engine is for one slot of a cluster."""
+    return engine.slot is not None
+
+
+def _move_to_pure() -> None:
+    """Once threads are greenlets, the native engines of older locks pass their calls to pure ones."""
+    if process.patched_by() and sys.modules.get("redbolt._core") is not None:
+        load("native").delegate_to(partial(engine_for, kind="pure"))
+
+
+process.on_patch(_move_to_pure)

@@ -1,0 +1,87 @@
+"""Drives an engine's connections from the callbacks of an event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from redbolt._base.clock import NEVER
+from redbolt._engine import (
+    READABLE,
+    WRITABLE,
+    LoopConnections,
+)
+from redbolt._engine.loop_state import Alarm, Loop
+
+__all__ = ["LoopAdapter"]
+
+
+def _nothing(*anything: object) -> None:
+    pass
+
+
+class LoopAdapter:
+    """The event loop's interface for `LoopConnections`; see `redbolt._engine.LoopAdapter`."""
+
+    def __init__(self, loop: Loop, notify: Callable[[int, int, int, int], object] = _nothing) -> None:
+        self._loop = loop
+        self.future = loop.future
+        self.notify = notify
+        self._registered: dict[int, tuple[int, int]] = {}
+        self._alarm = Alarm(NEVER, None)
+        self._connections: LoopConnections | None = None
+        self._flush: Callable[[], object] = _nothing
+
+    def serve(self, connections: LoopConnections) -> None:
+        """Serve these connections from now on."""
+        self._connections = connections
+        self._flush = connections.flush
+
+    def listen(self, index: int, fd: int, events: int) -> None:
+        """Call the connections when the descriptor is ready for ``events``."""
+        known, before = self._registered.get(index, (-1, 0))
+        connections = self._connections
+        if connections is None:
+            return
+        if not events:
+            # Remove both events: an interrupted call may have left either.
+            self._loop.listen(fd, 0, READABLE | WRITABLE, _nothing, _nothing)
+            if known == fd:
+                del self._registered[index]
+        elif known != fd or events != before:
+            before = before if known == fd else 0
+            self._loop.listen(
+                fd, events, before, partial(connections.read, index), partial(connections.write, index)
+            )
+            self._registered[index] = fd, events
+
+    def flush_soon(self) -> None:
+        """Send the requests of this loop iteration at its end."""
+        self._loop.after_turn(self._flush)
+
+    def run_timers_by(self, due_ns: int) -> None:
+        """Run the connections' timers at ``due_ns`` or earlier."""
+        alarm = self._alarm
+        if alarm.callback is not None:
+            if alarm.due_ns <= due_ns:
+                return
+            self._loop.cancel(alarm)
+        self._alarm = self._loop.at(due_ns, self.run_timers)
+
+    def wake(self) -> bool:
+        """Run the connections' timers soon; False if the loop does not run."""
+        self._loop.soon(self.run_timers)
+        loop = self._loop.loop
+        return loop is not None and loop.is_running()
+
+    def run_timers(self) -> None:
+        """Run the connections' timers."""
+        if self._connections is not None:
+            self._connections.run_timers()
+
+    def end(self) -> None:
+        """Make no further calls to the connections."""
+        self._connections = None
+        self._flush = _nothing
+        if self._alarm.callback is not None:
+            self._loop.cancel(self._alarm)

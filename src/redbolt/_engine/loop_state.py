@@ -1,0 +1,277 @@
+"""The state of an event loop: its connections to the nodes, its timers, and its waiting tasks.
+
+Everything that belongs to one event loop is kept by one `Loop`, which is an attribute of the event loop. No
+longer-lived object refers strongly to either. When the event loop is gone, its tasks are gone, too, and its
+connections are retired. The same happens when it is closed and another loop is used. Nothing waits on a
+closed loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import weakref
+from asyncio import AbstractEventLoop, Future, TimerHandle
+from collections.abc import AsyncGenerator, Callable
+from contextvars import Context
+from typing import Any, Final
+
+from redbolt._base import process
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._engine import (
+    READABLE,
+    WRITABLE,
+    Engine,
+)
+
+__all__ = ["Alarm", "Loop", "WakeEvent"]
+
+_LONGEST_S: Final = 1.0  # a loop's clock may stop while the machine is suspended; the library's does not
+_FEW: Final = 64
+
+_running_loop = asyncio._get_running_loop
+
+
+class Alarm:
+    """A callback at a time of the library's clock. It can be cancelled."""
+
+    __slots__ = ("callback", "due_ns")
+
+    def __init__(self, due_ns: int, callback: Callable[[], object] | None) -> None:
+        self.due_ns = due_ns
+        self.callback = callback
+
+
+class Loop:
+    """The state of one event loop."""
+
+    __slots__ = (
+        "__weakref__", "_alarms", "_cancelled", "_context", "_generator", "_numbers", "_rings", "_rings_ns",
+        "_sleepers", "engines", "generation", "idle_mailboxes", "ref", "waiting",
+    )  # fmt: skip
+
+    def __init__(self, loop: AbstractEventLoop) -> None:
+        self.ref = weakref.ref(loop)
+        self.generation = process.generation
+        self._context = Context()  # an empty context, not that of the first task
+        self._alarms: list[tuple[int, int, Alarm]] = []
+        self._numbers = itertools.count()
+        self._cancelled = 0
+        self._rings: TimerHandle | None = None
+        self._rings_ns = NEVER
+        self._sleepers: dict[Future[None], Callable[[], bool] | None] = {}
+        self.idle_mailboxes: list[Any] = []  # see `redbolt._waiting.mailbox`
+        self.engines: dict[Engine, Any] = {}
+        self.waiting: set[Future[Any]] = set()  # keeps futures and tasks that nothing else may refer to
+
+    @property
+    def loop(self) -> AbstractEventLoop | None:
+        """The event loop; None if it is gone or closed."""
+        loop = self.ref()
+        return None if loop is None or loop.is_closed() else loop
+
+    # ---- callbacks ----
+
+    def future(self) -> Future[Any]:
+        """A new future."""
+        return self.ref().create_future()  # type: ignore[union-attr]
+
+    def soon(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` now in the loop's thread; from another thread, schedule it there. Thread-safe."""
+        loop = self.ref()
+        if loop is None:
+            return
+        if _running_loop() is loop:
+            callback()
+            return
+        try:
+            loop.call_soon_threadsafe(callback, context=self._context)
+        except RuntimeError:
+            pass  # it is closed
+
+    def after_turn(self, callback: Callable[[], object]) -> None:
+        """Schedule ``callback`` for the end of this loop iteration."""
+        self.ref().call_soon(callback, context=self._context)  # type: ignore[union-attr]
+
+    def listen(self, fd: int, events: int, before: int, readable: Callable[[], Any], writable: Any) -> None:
+        """Change the events that the loop watches on a descriptor."""
+        loop = self.loop
+        if loop is None:
+            return
+        if _running_loop() is not loop and loop.is_running():
+            self.soon(lambda: self.listen(fd, events, before, readable, writable))
+            return
+        inside = self._context.copy().run
+        changed = events ^ before
+        try:
+            if changed & READABLE:
+                inside(loop.add_reader, fd, readable) if events & READABLE else loop.remove_reader(fd)
+            if changed & WRITABLE:
+                inside(loop.add_writer, fd, writable) if events & WRITABLE else loop.remove_writer(fd)
+        except RuntimeError:  # uvloop saw a socket error and stopped watching: read the error
+            loop.call_soon(readable, context=self._context)
+
+    # ---- timers ----
+
+    def at(self, due_ns: int, callback: Callable[[], object]) -> Alarm:
+        """Call ``callback`` when the library's clock reads ``due_ns``. Only in the loop's thread, and not
+        from within a call to the loop.
+        """
+        alarm = Alarm(due_ns, callback)
+        heapq.heappush(self._alarms, (due_ns, next(self._numbers), alarm))
+        if due_ns < self._rings_ns:
+            self._set()
+        return alarm
+
+    def cancel(self, alarm: Alarm) -> None:
+        """Cancel an alarm."""
+        if alarm.callback is None:
+            return
+        alarm.callback = None
+        self._cancelled += 1
+        if self._cancelled > _FEW and 2 * self._cancelled > len(self._alarms):
+            self._alarms = [entry for entry in self._alarms if entry[2].callback is not None]
+            heapq.heapify(self._alarms)
+            self._cancelled = 0
+
+    def _set(self) -> None:
+        """Set the loop's timer for the next alarm."""
+        if self._rings is not None:
+            self._rings.cancel()
+            self._rings = None
+        self._rings_ns = NEVER
+        loop = self.loop
+        if not self._alarms or loop is None:
+            return
+        self._rings_ns = self._alarms[0][0]
+        left_s = min(max(0.0, (self._rings_ns - now_ns()) / 1e9), _LONGEST_S)
+        self._rings = loop.call_later(left_s, self._ring, context=self._context)
+
+    def _ring(self) -> None:
+        now, newest = now_ns(), next(self._numbers)  # alarms set from now on run next time
+        alarms = self._alarms
+        self._rings_ns = -1  # an alarm set in a callback does not set the loop's timer
+        try:
+            while alarms and alarms[0][1] < newest and (alarms[0][0] <= now or not alarms[0][2].callback):
+                alarm = heapq.heappop(alarms)[2]
+                callback, alarm.callback = alarm.callback, None
+                if callback is None:
+                    self._cancelled -= 1
+                else:
+                    callback()
+                alarms = self._alarms
+        finally:
+            self._set()
+
+    def run_timers(self) -> None:
+        """Run due timers and check the conditions of sleeping tasks: the clock was moved, or a condition may
+        have changed.
+        """
+        for future, unless in list(self._sleepers.items()):
+            if not future.done() and unless is not None and unless():
+                future.set_result(None)
+        self._ring()
+
+    async def sleep_until(self, until_ns: int, unless: Callable[[], bool] | None = None) -> None:
+        """Sleep until the clock reads ``until_ns``, or until ``unless()`` is true after a
+        `redbolt._base.clock.wake_sleepers`.
+        """
+        while now_ns() < until_ns and not (unless is not None and unless()):
+            future: Future[None] = self.future()
+            alarm = self.at(until_ns, lambda future=future: _wake(future))  # type: ignore[misc]
+            self._sleepers[future] = unless
+            try:
+                await future
+            finally:
+                del self._sleepers[future]
+                self.cancel(alarm)
+
+    # ---- connections ----
+
+    def close(self) -> None:
+        """Retire the loop's connections; later requests open new ones. Only in the loop's thread, or while
+        the loop does not run.
+        """
+        while self.idle_mailboxes:
+            self.idle_mailboxes.pop().close()
+        for engine in list(self.engines.values()):
+            engine.close()
+
+    def close_at_shutdown(self) -> None:
+        """Retire the connections when the loop shuts down: `asyncio.run` closes all asynchronous generators,
+        and this registers one.
+        """
+        if getattr(self.ref(), "_asyncgens_shutdown_called", False):
+            return
+        self._generator = generator = _closing(weakref.ref(self))
+        try:
+            generator.__anext__().send(None)  # run it to its yield
+        except StopIteration:
+            pass
+
+    def end(self) -> None:
+        """Retire the connections for good: the loop does not run any more."""
+        engines = list(self.engines.values())
+        self.engines.clear()
+        self.idle_mailboxes.clear()
+        for engine in engines:
+            engine.end()
+
+
+async def _closing(known: weakref.ref[Loop]) -> AsyncGenerator[None, None]:
+    try:
+        yield
+    finally:
+        loop = known()
+        if loop is not None:
+            loop.close()
+
+
+def _wake(future: Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+class WakeEvent:
+    """An event that a task waits for, and that any thread may set. See `redbolt._engine.WakeEvent`."""
+
+    __slots__ = ("_future", "_loop", "_open")
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = weakref.ref(loop)
+        self._open = False
+        self._future: weakref.ref[Future[None]] | None = None
+
+    def wake(self) -> None:
+        """End the current wait, or else the next one."""
+        self._open = True
+        if self._future is not None:
+            loop = self._loop()
+            if loop is not None:
+                loop.soon(self._end_wait)
+
+    def _end_wait(self) -> None:
+        future = None if self._future is None else self._future()
+        if future is not None and not future.done():
+            future.set_result(None)
+
+    async def wait(self, until_ns: int) -> bool:
+        """Wait until it is woken (True), or until the clock reads ``until_ns`` (False)."""
+        if not self._open and (until_ns >= NEVER or now_ns() < until_ns):
+            loop = self._loop()
+            assert loop is not None  # the loop runs
+            future = loop.future()
+            loop.waiting.add(future)
+            self._future = weakref.ref(future)
+            alarm = loop.at(until_ns, self._end_wait) if until_ns < NEVER else None
+            try:
+                if not self._open:  # another thread may have called `wake` since the first check
+                    await future
+            finally:
+                self._future = None
+                loop.waiting.discard(future)
+                if alarm is not None:
+                    loop.cancel(alarm)
+        opened, self._open = self._open, False
+        return opened

@@ -1,0 +1,296 @@
+"""Engines for a cluster: each key has a slot, and each slot belongs to one of the cluster's primaries.
+
+Locks with the same slot share a `SlotEngine`. It has no connections of its own, but uses the engine of the
+primary, which all slots of that primary share. When a slot moves, the `SlotEngine` goes on with another one.
+It repeats what a server has refused with MOVED, ASK, TRYAGAIN or CLUSTERDOWN, within the time limit of the
+request. A round, unlike an attempt, has no caller that repeats it, so it waits longer for a moving slot.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+import weakref
+from collections.abc import Iterator
+from typing import Any, Final
+
+from redis.crc import key_slot
+
+from redbolt._base.clock import now_ns, sleep_until
+from redbolt._clients.cluster import UNKNOWN_HOST
+from redbolt._engine.contract import (
+    Engine,
+    FastPath,
+    KeyTracker,
+    LoopAdapter,
+    LoopConnections,
+    Renewal,
+    Votes,
+    WakeEvent,
+)
+from redbolt._engine.settings import AttemptSettings, Grant, KeySettings, Settings
+from redbolt._engine.slot_fast_path import SlotFastPath
+from redbolt._engine.slot_renewal import SlotRenewal
+from redbolt._engine.topology import Address, MakeEngine, Topology
+from redbolt._redis.commands import COMMANDS, IN_CLUSTER, QUEUE_JOIN, RELEASE, Command
+from redbolt._redis.quorum import FAULT, UNDECIDED
+from redbolt._redis.server_errors import MOVE_NS, REDIRECTION, is_setup_fault
+from redbolt._redis.timeouts import longest_ns
+from redbolt.node import Node
+
+__all__ = ["UNDO_PAUSE_NS", "SlotEngine", "awaits_undo", "patience_ns"]
+
+_PAUSE_NS: Final = 20_000_000  # between two tries while the cluster cannot serve a slot
+UNDO_PAUSE_NS: Final = 2_000_000
+_FRESH_NS: Final = 100_000_000  # faults do not make it ask for the slots more often
+_UNDO_NS: Final = 1_000_000_000  # how long a server may take to delete a token whose slot is on its way
+
+
+def awaits_undo(engine: Engine, attempt: tuple[Any, ...]) -> bool:
+    """Whether the undo of an earlier try could still delete the token that this attempt would write."""
+    return attempt[1] is not None and engine.pending(attempt[1])
+
+
+def patience_ns(attempt: tuple[Any, ...]) -> int:
+    """For how long an attempt with these arguments is repeated. A waiter can do without the queue."""
+    settings: AttemptSettings = attempt[2]
+    limit_ns = settings.node_timeout_ns
+    return min(limit_ns, _FRESH_NS) if settings.command is QUEUE_JOIN else limit_ns
+
+
+class SlotEngine:
+    """The engine for the keys of one slot; see `redbolt._engine.Engine`.
+
+    Attributes:
+        inner: the engine of the server that has the slot now.
+        renewals: those of the leases in this slot.
+    """
+
+    def __init__(self, cluster: Topology, slot: int, kind: str, make: MakeEngine) -> None:
+        self._kind = kind
+        self.nodes: tuple[Node, ...] = (cluster.node,)
+        self.slot = slot
+        self._cluster = cluster
+        self._make = make
+        self._shard = cluster.shard_of(slot)
+        self._moved_ns = 0  # when the slot was last found on another server
+        self._target: Engine | None = None  # while the slot moves: that of the new server, if it is known
+        self.renewals: weakref.WeakSet[SlotRenewal] = weakref.WeakSet()
+        self.inner = make(self._shard.node)
+
+    def for_key(self, key: bytes) -> SlotEngine:
+        """The engine for another key of the same cluster."""
+        engine: SlotEngine = self._cluster.engine(key, self._kind, self._make)
+        return engine
+
+    def has(self, key: bytes) -> bool:
+        """Whether a key is in this slot."""
+        return key_slot(key) == self.slot
+
+    # ---- redirections ----
+
+    def follow(self) -> None:
+        """Use the server that has the slot now, also for renewals."""
+        shard = self._cluster.shard_of(self.slot)
+        if shard is not self._shard:
+            self.inner = self._make(shard.node)
+            self._shard, self._moved_ns, self._target = shard, now_ns(), None
+            for renewal in list(self.renewals):
+                renewal.follow()
+
+    def next_try(
+        self, votes: Votes, started_ns: int, limit_ns: int, move_ns: int = 0
+    ) -> tuple[Engine, int] | None:
+        """Where to repeat a request that found no quorum, and after what pause in ns. None: it is not to be
+        repeated. ``move_ns`` extends the limit while the slot moves.
+        """
+        if votes.verdict != UNDECIDED:
+            return None
+        until_ns = started_ns + limit_ns
+        [(vote, text)] = votes.outcomes()
+        found = re.search(REDIRECTION, text) if vote == FAULT else None
+        if found is None:
+            is_unsent = vote == FAULT and not votes.maybe_written and not is_setup_fault(text)
+            may_be_gone = is_unsent and (self._request_refresh() or self._moved_ns >= votes.started_ns)
+            return (self.inner, _PAUSE_NS) if may_be_gone and now_ns() < until_ns else None
+        what, slot, address = found.groups()
+        target = None
+        if what == "CLUSTERDOWN":  # also what a server says that was removed from the cluster
+            self._request_refresh()
+        elif what == "TRYAGAIN":
+            self._target = self._target or self.inner
+        if address is not None:
+            until_ns = started_ns + longest_ns(limit_ns)  # connecting may have used up the lower bound
+            host, _, port = address.rpartition(":")
+            host = host.strip("[]")
+            place = self._place(self._shard.address[0] if host in UNKNOWN_HOST else host, int(port))
+            if what == "MOVED":
+                self._cluster.learn(int(slot), place)
+            else:
+                target = self._target = self._make(self._cluster.shard_at(place).node)
+        if now_ns() >= until_ns + (0 if what == "CLUSTERDOWN" else move_ns):
+            return None
+        votes.asking = what == "ASK"  # type: ignore[attr-defined]
+        if target is not None:
+            return target, 0
+        return self.inner, 0 if what == "MOVED" else _PAUSE_NS
+
+    def _request_refresh(self) -> bool:
+        """Ask for the slots in the background. False if that was done just now."""
+        if now_ns() < self._cluster.refreshed_ns + _FRESH_NS:
+            return False
+        self.inner.look_up()
+        return True
+
+    def _place(self, host: str, port: int) -> Address:
+        remap = getattr(self._cluster.node.discovery, "remap", None)
+        return (host, port) if remap is None else remap((host, port))
+
+    def attempt_again(self, votes: Votes, *arguments: Any) -> bool:
+        """Repeat an attempt that found no quorum, if a server has said where it belongs."""
+        for engine in self._tries(votes, patience_ns(arguments)):
+            if awaits_undo(engine, arguments):
+                sleep_until(now_ns() + UNDO_PAUSE_NS)
+            elif engine.attempt(votes, *arguments):
+                return True
+        return False
+
+    def round_again(self, votes: Votes, *arguments: Any, move_ns: int = MOVE_NS) -> None:
+        """Repeat a round that found no quorum, if a server has said where it belongs."""
+        for engine in self._tries(votes, arguments[4], move_ns):
+            engine.round(votes, *arguments)
+
+    def _tries(self, votes: Votes, limit_ns: int, move_ns: int = 0) -> Iterator[Engine]:
+        started_ns = votes.started_ns
+        while (step := self.next_try(votes, started_ns, limit_ns, move_ns)) is not None:
+            engine, pause_ns = step
+            if pause_ns:
+                sleep_until(now_ns() + pause_ns)
+                engine = self.inner
+            yield engine
+
+    # ---- as an engine ----
+
+    @property
+    def kind(self) -> str:
+        return self.inner.kind
+
+    @property
+    def in_use(self) -> bool:
+        return self.inner.in_use
+
+    def votes(self, commands: bytes = b"", count: int = 0, least: int = 0) -> Votes:
+        return self.inner.votes(commands, count, least)
+
+    def attempt(
+        self,
+        votes: Votes,
+        key: bytes,
+        token: bytes | None,
+        settings: AttemptSettings,
+        extra: tuple[bytes, ...] = (),
+        nodes: int = -1,
+    ) -> bool:
+        arguments = key, token, settings, extra, nodes
+        return self.inner.attempt(votes, *arguments) or self.attempt_again(votes, *arguments)
+
+    def round(
+        self,
+        votes: Votes,
+        command: Command,
+        key: bytes,
+        args: tuple[bytes, ...],
+        quorum: int,
+        node_timeout_ns: int,
+        maybe_written: int = -1,
+    ) -> None:
+        command = IN_CLUSTER.get(command.index, command)
+        arguments = command, key, args, quorum, node_timeout_ns, maybe_written
+        self.inner.round(votes, *arguments)
+        if votes.verdict == UNDECIDED:
+            self.round_again(votes, *arguments)
+
+    def undo(
+        self,
+        key: bytes,
+        token: bytes,
+        maybe_written: int = -1,
+        command: Command = RELEASE,
+        extra: tuple[bytes, ...] = (),
+    ) -> None:
+        command = IN_CLUSTER.get(command.index, command)
+        self.inner.undo(key, token, maybe_written, command, extra)
+        self.undo_on_its_way(key, token, maybe_written, command, extra)
+
+    def undo_on_its_way(
+        self,
+        key: bytes,
+        token: bytes,
+        maybe_written: int = -1,
+        command: Command = RELEASE,
+        extra: tuple[bytes, ...] = (),
+    ) -> None:
+        """Undo an attempt also on the server to which the slot is on its way. The undo of an engine cannot
+        follow redirections, so a thread sends it.
+        """
+        target = self._target
+        if target is None or not maybe_written & 1:
+            return
+        votes, delete = self.votes(), COMMANDS[command.undo]
+        args = (token, *extra)[: delete.argument_count - 1]
+        votes.asking = True  # type: ignore[attr-defined]
+
+        def send() -> None:
+            target.round(votes, delete, key, args, 1, _UNDO_NS)
+            self.round_again(votes, delete, key, args, 1, _UNDO_NS)
+
+        try:
+            threading.Thread(target=send, name="redbolt-cluster", daemon=True).start()
+        except RuntimeError:  # no thread can be started: the key expires
+            pass
+
+    def post(self, command: Command, key: bytes, args: tuple[bytes, ...], maybe_written: int = -1) -> None:
+        self.inner.post(IN_CLUSTER.get(command.index, command), key, args, maybe_written)
+
+    def pending(self, token: bytes) -> bool:
+        return self.inner.pending(token)
+
+    def fast_path(
+        self, spec: KeySettings, delete: Command, delete_receipt: Command | None = None
+    ) -> FastPath:
+        return SlotFastPath(self, spec, IN_CLUSTER.get(delete.index, delete), delete_receipt)
+
+    def renew(
+        self,
+        key: bytes,
+        token: bytes,
+        settings: Settings,
+        grant: Grant,
+        until_ns: int,
+        wake_event: WakeEvent | None = None,
+    ) -> Renewal:
+        renewal = SlotRenewal(self, key, token, settings, until_ns, wake_event)
+        renewal.begin(grant)
+        self.renewals.add(renewal)
+        return renewal
+
+    def look_up(self) -> None:
+        self.inner.look_up()
+
+    def wake_event(self) -> WakeEvent:
+        return self.inner.wake_event()
+
+    def unavailable(self) -> int:
+        return self.inner.unavailable()
+
+    def key_id(self, key: bytes) -> int:
+        return self.inner.key_id(key)
+
+    def key_tracker(self, tracking: bool = True) -> KeyTracker:
+        return self.inner.key_tracker(tracking)
+
+    def loop_connections(self, adapter: LoopAdapter, tracking: bool | None = None) -> LoopConnections:
+        return self.inner.loop_connections(adapter, tracking)
+
+    def close(self) -> None:
+        """Do nothing: the engines of the servers are closed by themselves."""

@@ -1,0 +1,126 @@
+"""The engine of a cluster slot for the tasks of an event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from redbolt._base.clock import now_ns
+from redbolt._engine.contract import AttemptArguments, Engine, Event, Votes
+from redbolt._engine.drivers import Tracker, WakeEvent
+from redbolt._engine.loop_engine import LoopEngine
+from redbolt._engine.loop_state import Loop
+from redbolt._engine.slot_engine import UNDO_PAUSE_NS, SlotEngine, awaits_undo, patience_ns
+from redbolt._engine.slot_tracker import SlotTracker
+from redbolt._redis.commands import IN_CLUSTER, RELEASE, Command
+from redbolt._redis.server_errors import MOVE_NS
+
+__all__ = ["SlotLoopEngine"]
+
+
+class _LoopTracker(SlotTracker):
+    """The same for a task: `attempt` and `wait` are awaited."""
+
+    __slots__ = ("_loop_engine",)
+
+    def __init__(self, engine: SlotLoopEngine, open_tracker: Callable[[Engine], Tracker]) -> None:
+        super().__init__(engine.engine, open_tracker)
+        self._loop_engine = engine
+
+    async def attempt(self, votes: Votes, *arguments: Any) -> bool:
+        return bool(
+            await self._loop_engine.run(self._follow(), "attempt", votes, arguments, patience_ns(arguments))
+        )
+
+    def cancel(self, votes: Votes) -> None:
+        """Do nothing: a request that is cancelled ends by itself."""
+
+    async def wait(self, until_ns: int, attempt: AttemptArguments | None = None) -> list[Event]:
+        tracker = self._follow()
+        return self._changes() or await tracker.wait(until_ns, attempt)
+
+
+class SlotLoopEngine:
+    """A `SlotEngine` for the tasks of one loop; see `redbolt._engine.loop_engine.LoopEngine`."""
+
+    def __init__(self, loop: Loop, engine: SlotEngine, of_loop: Callable[[Engine], LoopEngine]) -> None:
+        """``of_loop`` returns the loop's part of another engine."""
+        self.loop = loop
+        self.engine = engine
+        self.nodes = engine.nodes
+        self._of_loop = of_loop
+        self.votes = engine.votes
+        self.pending = engine.pending
+        self.unavailable = engine.unavailable
+        self.key_id = engine.key_id
+        self.sleep_until = loop.sleep_until
+
+    async def run(
+        self, there: Any, method: str, votes: Votes, arguments: tuple[Any, ...], limit_ns: int
+    ) -> Any:
+        """Make a request of the loop, and repeat it if a server has said where it belongs."""
+        started_ns = 0
+        while True:
+            try:
+                result = await getattr(there, method)(votes, *arguments)
+            except BaseException:
+                there.cancel(votes)
+                raise
+            started_ns = started_ns or votes.started_ns
+            step = self.engine.next_try(votes, started_ns, limit_ns, MOVE_NS if method == "round" else 0)
+            if step is None:
+                return result
+            engine = step[0]
+            if step[1]:
+                await self.sleep_until(votes.ended_ns + step[1])
+                engine = self.engine.inner
+            while method == "attempt" and awaits_undo(engine, arguments):
+                if now_ns() >= started_ns + limit_ns:
+                    return result
+                await self.sleep_until(now_ns() + UNDO_PAUSE_NS)
+            there = self._of_loop(engine)
+
+    async def attempt(self, votes: Votes, *arguments: Any) -> bool:
+        """As `redbolt._engine.LoopConnections.attempt`."""
+        return bool(await self.run(self._there(), "attempt", votes, arguments, patience_ns(arguments)))
+
+    async def round(self, votes: Votes, command: Command, *others: Any) -> None:
+        """As `redbolt._engine.LoopConnections.round`."""
+        arguments: tuple[Any, ...] = (IN_CLUSTER.get(command.index, command), *others)
+        await self.run(self._there(), "round", votes, arguments, arguments[4])
+
+    def _there(self) -> LoopEngine:
+        return self._of_loop(self.engine.inner)
+
+    def cancel(self, votes: Votes) -> None:
+        """Do nothing: a request that is cancelled ends by itself."""
+
+    def undo(
+        self,
+        key: bytes,
+        token: bytes,
+        maybe_written: int = -1,
+        command: Command = RELEASE,
+        extra: tuple[bytes, ...] = (),
+    ) -> None:
+        """As `redbolt._engine.Engine.undo`."""
+        command = IN_CLUSTER.get(command.index, command)
+        self._there().undo(key, token, maybe_written, command, extra)
+        self.engine.undo_on_its_way(key, token, maybe_written, command, extra)
+
+    def post(self, command: Command, *others: Any) -> None:
+        """As `redbolt._engine.Engine.post`."""
+        self._there().post(IN_CLUSTER.get(command.index, command), *others)
+
+    def wake_event(self) -> Any:
+        """A new wake event for a task."""
+        return self._there().wake_event()
+
+    def tracker(self, tracking: bool, wake_event: WakeEvent) -> Tracker:
+        """A key tracker for a task that waits at ``wake_event``."""
+        return _LoopTracker(self, lambda engine: self._of_loop(engine).tracker(tracking, wake_event))  # type: ignore[arg-type]
+
+    def close(self) -> None:
+        """Do nothing: the loop closes its connections to the servers by themselves."""
+
+    end = close

@@ -1,0 +1,108 @@
+"""The renewal of a lease in a cluster, which follows its slot to another server."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from redbolt._engine.contract import (
+    Renewal,
+    WakeEvent,
+)
+from redbolt._engine.settings import Grant, Settings
+from redbolt._engine.topology import SlotRouter
+from redbolt._redis.quorum import GRANTED, validity_end_ns
+
+__all__ = ["SlotRenewal"]
+
+
+class SlotRenewal:
+    """The renewal of a lease, on the server that has its slot; see `redbolt._engine.Renewal`."""
+
+    def __init__(
+        self,
+        engine: SlotRouter,
+        key: bytes,
+        token: bytes,
+        settings: Settings,
+        until_ns: int,
+        wake_event: WakeEvent | None,
+    ) -> None:
+        self._engine = engine
+        self._key = key
+        self._token = token
+        self._settings = settings
+        self._until_ns = until_ns
+        self._wake_event = wake_event
+        self._max_validity_ns: int | None = None
+        self._is_paused = self.is_stopped = False
+        self._failures = 0  # of the renewal on this server, when `is_stuck` last looked
+        self._inner: Renewal
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def begin(self, grant: Grant) -> None:
+        """Have the server's engine renew the lease."""
+        self._inner = self._engine.inner.renew(
+            self._key, self._token, self._settings, grant, self._until_ns, self._wake_event
+        )
+        self._failures = 0
+
+    def follow(self) -> None:
+        """Go on with another server, which has the key by now."""
+        before = self._inner
+        if self.is_stopped or before.lost:
+            return
+        self.begin(before)
+        if self._max_validity_ns is not None:
+            self._inner.note_unanswered(self._max_validity_ns)
+        if self._is_paused:
+            self._inner.pause()
+        before.stop()
+        if self.is_stopped:  # meanwhile
+            self._inner.stop()
+
+    def is_stuck(self) -> bool:
+        """Whether renewals have failed since the last look."""
+        failures, self._failures = self._failures, self._inner.failed
+        return self._failures > failures and not (self.is_stopped or self._is_paused or self._inner.lost)
+
+    def renew_here(self) -> None:
+        """Renew the lease in this thread."""
+        length_ms, quorum, drift_ns, node_timeout_ns, _, command, _ = self._settings
+        votes = self._engine.votes()
+        if command is None:
+            return
+        arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
+        self._engine.inner.round(votes, *arguments)
+        self._engine.round_again(votes, *arguments, move_ns=0)  # other leases are due, too
+        if votes.verdict == GRANTED and not self.is_stopped:
+            valid_until_ns = validity_end_ns(votes.started_ns, length_ms, drift_ns)
+            self._inner.note(votes.started_ns, length_ms, min(valid_until_ns, self._until_ns))
+
+    def stop(self) -> None:
+        """Stop renewing."""
+        self.is_stopped = True
+        self._inner.stop()
+
+    def pause(self) -> None:
+        """Begin no renewal until `resume`."""
+        self._is_paused = True
+        self._inner.pause()
+
+    def resume(self) -> None:
+        """Renew again."""
+        self._is_paused = False
+        self._inner.resume()
+
+    def note_unanswered(self, max_validity_ns: int) -> None:
+        """Let no renewal be valid for longer than this."""
+        self._max_validity_ns = (
+            max_validity_ns if self._max_validity_ns is None else min(max_validity_ns, self._max_validity_ns)
+        )
+        self._inner.note_unanswered(max_validity_ns)
+
+    def bound(self, until_ns: int) -> None:
+        """Let the lease be held until then."""
+        self._until_ns = until_ns
+        self._inner.bound(until_ns)

@@ -1,0 +1,75 @@
+"""The shards of a cluster, and what its parts need of one another."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Protocol, TypeAlias
+
+from redbolt._clients.host_lists import listed
+from redbolt._engine.contract import (
+    Engine,
+    Votes,
+)
+from redbolt.node import Node
+
+__all__ = ["Address", "MakeEngine", "Shard", "SlotRouter", "Topology"]
+
+Address: TypeAlias = tuple[str, int]
+MakeEngine: TypeAlias = Callable[[Node], Engine]
+
+
+class Topology(Protocol):
+    """Which server has which slot; see `redbolt._engine.cluster.Cluster`."""
+
+    node: Node
+    refreshed_ns: int
+
+    def engine(self, key: bytes, kind: str, make: MakeEngine) -> Any: ...
+    def shard_of(self, slot: int) -> Shard: ...
+    def shard_at(self, address: Address) -> Shard: ...
+    def learn(self, slot: int, address: Address) -> None: ...
+    def refresh(self, doubtful: Address | None = None) -> None: ...
+
+
+class SlotRouter(Protocol):
+    """Sends requests to the server that has a slot; see `redbolt._engine.slot_engine.SlotEngine`."""
+
+    inner: Engine
+
+    def votes(self) -> Votes: ...
+    def attempt_again(self, votes: Votes, *arguments: Any) -> bool: ...
+    def round_again(self, votes: Votes, *arguments: Any, move_ns: int = ...) -> None: ...
+
+
+class Shard:
+    """The servers that share some slots. The primary among them is found by `Cluster.refresh`; see
+    `redbolt._clients.discovery.Discovery`.
+
+    Attributes:
+        address: that of the primary.
+        servers: the addresses of all.
+        node: the primary, for an engine.
+    """
+
+    is_cluster = False
+
+    def __init__(self, cluster: Topology, number: int, address: Address) -> None:
+        self._cluster = cluster
+        self.identity = f"{cluster.node.address} #{number}", 0
+        self.address = address
+        self.servers = frozenset((address,))
+        self.node = replace(cluster.node, host=address[0], port=address[1], discovery=self)
+
+    def __reduce__(self) -> Any:
+        raise TypeError("a part of a cluster belongs to its process")
+
+    @property
+    def label(self) -> str:
+        """The address of the primary."""
+        return listed([self.address])
+
+    def find(self) -> Address:
+        """Ask the cluster for the address of the primary."""
+        self._cluster.refresh(self.address)
+        return self.address
