@@ -5,7 +5,8 @@ docs_dir: docs
 site_dir: build/site
 strict: true
 hooks: [docs/site.py]
-exclude_docs: site.py
+exclude_docs: "*.py*"
+validation: {omitted_files: warn, anchors: warn}
 extra_css: [site.css]
 
 theme:
@@ -22,30 +23,59 @@ theme:
       primary: indigo
       toggle: {icon: material/weather-sunny, name: Light}
 
-plugins: [search]
+plugins:
+  - search
+  - mkdocstrings:  # docs/api/ names objects by their public paths, so internal modules can move
+      handlers:
+        python:
+          paths: [src]
+          options:
+            allow_inspection: false  # only the source is read: no need to compile or install the package
+            extensions: [docs/docstrings.py]
+            docstring_options: {warn_unknown_params: false, warn_missing_types: false, returns_multiple_items: false, returns_named_value: false}
+            docstring_section_style: list
+            filters: ["!^_"]
+            inherited_members: true
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            line_length: 80
+
 markdown_extensions:
+  - attr_list
   - pymdownx.highlight
   - pymdownx.superfences
   - toc: {permalink: true, slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}}
 
 nav:
-  - Start: index.md
-  - 简体中文: README.zh-CN.md
-  - Use a lock:
+  - Getting started:
+      - Overview: index.md
+      - installing.md
+      - first-lock.md
       - which-lock.md
-      - choosing.md
+      - recipes.md
+      - examples.md
+      - compat.md
+      - 简体中文: README.zh-CN.md
+  - Using locks:
       - locks.md
-      - transactions.md
-      - redlock.md
       - leases.md
       - waiting.md
+      - transactions.md
       - asyncio.md
+      - errors.md
+      - testing.md
+  - Functions and jobs:
       - decorator.md
       - jobs.md
       - idempotent.md
       - leader.md
       - command-line.md
-  - More types:
+  - Lock types:
+      - redlock.md
       - reentrant.md
       - read-write.md
       - fair.md
@@ -53,18 +83,26 @@ nav:
       - multi.md
       - redisson.md
       - zookeeper.md
-  - Run it:
-      - installing.md
+  - Deployment:
       - connecting.md
+      - choosing.md
       - high-availability.md
       - servers.md
       - permissions.md
       - monitoring.md
-      - errors.md
-      - recipes.md
-      - testing.md
-      - examples.md
-      - compat.md
+  - API reference:
+      - Contents: api/index.md
+      - api/locks.md
+      - api/types.md
+      - api/asyncio.md
+      - api/transactions.md
+      - api/jobs.md
+      - api/connections.md
+      - api/monitoring.md
+      - api/errors.md
+      - api/zookeeper.md
+      - api/testing.md
+      - api/compat.md
   - Background:
       - guarantees.md
       - performance.md

@@ -1,4 +1,4 @@
-"""Adds the pages that are outside of docs/ to the site, and has their links lead to its pages."""
+"""Builds the site from Markdown written for GitHub: adds the files outside docs/, and adapts links."""
 
 from __future__ import annotations
 
@@ -15,28 +15,40 @@ PAGES = {
     "CONTRIBUTING.md": "CONTRIBUTING.md",
     "CHANGELOG.md": "CHANGELOG.md",
     "examples/README.md": "examples.md",
+    "examples/grafana.json": "grafana.json",
+    "compose.yaml": "compose.yaml",
 }
-"""The files, and where they are on the site."""
+"""The files outside docs/, and their paths on the site."""
+EXAMPLE_ROW = re.compile(r"^\| \[(\w+)\.py\]\S+ \| (.*) \|$", re.MULTILINE)
+
+
+def _listings(index: str) -> str:
+    """A section with the source of each program in the table of examples."""
+    return "".join(
+        f"\n## {name}.py {{#{name}}}\n\n{summary}\n\n"
+        f"```python\n{(ROOT / f'examples/{name}.py').read_text()}```\n"
+        for name, summary in EXAMPLE_ROW.findall(index)
+    )
 
 
 def on_files(files: Files, config: Any) -> Files:
-    """Add the pages, and files that the pages link to."""
+    """Add the files outside docs/."""
     for source, page in PAGES.items():
-        text = (ROOT / source).read_text()
-        text = re.sub(r"\]\(docs/", "](", text)
-        for other, target in PAGES.items():
-            text = re.sub(rf"\]\({re.escape(other)}", f"]({target}", text)
+        text = (ROOT / source).read_text(encoding="utf-8")
+        if page == "examples.md":
+            text += _listings(text)
         files.append(File.generated(config, page, content=text))
-    for name in ("examples/grafana.json", "compose.yaml"):
-        files.append(File.generated(config, name.rpartition("/")[2], abs_src_path=str(ROOT / name)))
     return files
 
 
+def _site_link(link: re.Match[str]) -> str:
+    path = link[1].removeprefix("../")
+    if example := re.fullmatch(r"(?:examples/)?(\w+)\.py", path):
+        return f"](examples.md#{example[1]}"
+    return "](" + PAGES.get(path, link[1].removeprefix("docs/"))
+
+
 def on_page_markdown(markdown: str, **_: Any) -> str:
-    """Links from docs/ to files beside it."""
-    markdown = markdown.replace("](../examples/grafana.json)", "](grafana.json)").replace(
-        "](../compose.yaml)", "](compose.yaml)"
-    )
-    for source, page in PAGES.items():
-        markdown = markdown.replace(f"](../{source}", f"]({page}")
-    return markdown
+    """Point links at the site's pages, and unescape the pipes that GitHub needs escaped in table cells."""
+    markdown = re.sub(r"\]\(([^)#\s]+)", _site_link, markdown)
+    return re.sub(r"`[^`\n]+`", lambda code: code[0].replace(r"\|", "|"), markdown)

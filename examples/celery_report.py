@@ -1,4 +1,4 @@
-"""A broker delivers a task twice, to two Celery workers. The report is made once."""
+"""A broker delivers a nightly task four times, to two Celery workers. The report is sent once."""
 
 import os
 import subprocess
@@ -16,14 +16,14 @@ DELIVERIES = 4
 app = Celery("report", broker=URL)
 
 
-@redbolt.once(URL, "report:{date}", every="24h", otherwise="was made already")
-def report(date: str) -> str:
-    return "made"
+@redbolt.once(URL, "report", cron="0 2 * * *", otherwise="skipped")
+def report() -> str:
+    return "sent"
 
 
 @app.task(ignore_result=True)
-def make_report(date: str) -> None:
-    redis.Redis.from_url(URL).rpush("outcomes", report(date))
+def send_report() -> None:
+    redis.Redis.from_url(URL).rpush("outcomes", report())
 
 
 def main() -> None:
@@ -49,7 +49,7 @@ def main() -> None:
         try:
             with Celery("report", broker=nodes[0].url) as client:
                 for _ in range(DELIVERIES):
-                    client.send_task("celery_report.make_report", ["2026-12-21"])
+                    client.send_task("celery_report.send_report")
             while shop.llen("outcomes") < DELIVERIES:
                 time.sleep(0.05)
         finally:

@@ -1,4 +1,4 @@
-"""Three hosts have the same crontab. The nightly report is made once; when it fails, another host tries."""
+"""Three hosts have the same crontab. The nightly report is sent once; when it fails, another host tries."""
 
 import threading
 
@@ -12,20 +12,20 @@ def main() -> None:
     with LocalNodes() as nodes:
         url = nodes[0].url
         seen: list[str] = []
-        at_midnight = threading.Barrier(len(HOSTS))
+        at_two = threading.Barrier(len(HOSTS))
 
-        @redbolt.once(url, "report:{date}", every="24h", otherwise="nothing to do")
-        def report(date: str, host: str) -> str:
+        @redbolt.once(url, "report", cron="0 2 * * *", otherwise="nothing to do")
+        def report(host: str) -> str:
             seen.append(host)
             if len(seen) == 1:
                 raise OSError("the disk is full")
-            return f"made the report of {date}"
+            return "sent the report"
 
         def cron(host: str) -> None:
-            at_midnight.wait()
-            for _ in range(2):  # the second one is the retry that a scheduler makes
+            at_two.wait()
+            for _ in range(2):  # the scheduler retries once
                 try:
-                    print(f"{host}: {report('2026-12-20', host)}")
+                    print(f"{host}: {report(host)}")
                 except OSError as error:
                     print(f"{host}: failed, {error}")
 
@@ -34,7 +34,7 @@ def main() -> None:
             thread.start()
         for thread in threads:
             thread.join()
-        print(f"runs: {len(seen)}, of which one has failed")
+        print(f"runs: {len(seen)}, of which one failed")
         redbolt.close()
 
 

@@ -1,5 +1,5 @@
-"""Many requests want the settlement of the day, which takes long. It is computed once: whoever has waited for
-the lock looks again before it begins.
+"""Many requests need the day's settlement, which is slow to compute. It is computed once, because each
+request checks again after acquiring the lock.
 """
 
 import threading
@@ -21,11 +21,11 @@ def main() -> None:
 
         def settlement(day: str) -> str:
             found = books.get(f"settlement:{day}")
-            if found is not None:  # the first look: no lock is needed for what is there
+            if found is not None:  # first check: reading an existing result needs no lock
                 return found
             with redbolt.Lock(url, f"settle:{day}"):
                 found = books.get(f"settlement:{day}")
-                if found is not None:  # the second look: somebody has computed it meanwhile
+                if found is not None:  # second check: another request computed it in the meantime
                     return found
                 computed.append(day)
                 time.sleep(0.2)  # add up the payments

@@ -1,13 +1,14 @@
 """Every Python block of the README and the docs runs on its own, and every link in them has a target."""
 
 import importlib.util
+import pkgutil
 import re
 
 import pytest
 
 from tests.support.docs import ROOT, Runner, blocks
 
-PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 PYTHON = [block for page in PAGES for block in blocks(page) if block.info.startswith("python")]
 
 # Web frameworks that the test suite does not install: their blocks run only where they are installed.
@@ -59,3 +60,11 @@ def test_the_chinese_readme_has_the_links_of_the_english_one():
         re.findall(r"\]\(([^)]+)\)", (ROOT / f"README{kind}.md").read_text()) for kind in ("", ".zh-CN")
     )
     assert set(english) - {"README.zh-CN.md"} == set(chinese) - {"README.md"}
+
+
+@pytest.mark.parametrize("name", ["redbolt", "redbolt.asyncio", "redbolt.local", "redbolt.compat.redis_py"])
+def test_the_api_reference_covers_every_export(name):
+    text = "".join(page.read_text() for page in ROOT.glob("docs/api/*.md"))
+    documented = [pkgutil.resolve_name(path) for path in re.findall(r"^::: (\S+)", text, re.MULTILINE)]
+    module = importlib.import_module(name)
+    assert [export for export in module.__all__ if getattr(module, export) not in documented] == []

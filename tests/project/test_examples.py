@@ -23,14 +23,14 @@ SHOWS = {
     ],
     "web_shop.py": ["200 orders: 50 sold, 150 told that it is sold out", "chairs left: 0"],
     "nightly_job.py": [
-        "failed, the disk is full", "made the report of 2026-12-20", "runs: 2, of which one has failed",
+        "failed, the disk is full", "sent the report", "runs: 2, of which one failed",
     ],
     "long_job.py": ["held for 3.. leases: True", "stopped after .* of 100 steps: .*was lost"],
     "payment_channels.py": ["50 payments, at most 10 at a time"],
     "cache.py": ["5 changes, many reads, 0 of them saw half a change", "readers together: yes"],
     "outage.py": ["servers that run: 4 of 5", "counted: 200 of 200"],
     "celery_report.py": [
-        "4 deliveries: ['made', 'was made already', 'was made already', 'was made already']",
+        "4 deliveries: ['sent', 'skipped', 'skipped', 'skipped']",
     ],
     "django_pay.py": ["5 clicks: [200, 409, 409, 409, 409]", "charged: 1 time(s)"],
     "idempotency_key.py": ['20 requests got {"charge":1}\n', "another amount: 422", "charged: [4200]"],
@@ -43,7 +43,7 @@ SHOWS = {
 def test_every_example_is_in_the_table() -> None:
     programs = {path.name for path in FOLDER.glob("*.py")}
     assert programs == set(SHOWS)
-    assert set(re.findall(r"examples/(\w+\.py)", (FOLDER / "README.md").read_text())) == programs
+    assert set(re.findall(r"\]\((\w+\.py)\)", (FOLDER / "README.md").read_text())) == programs
 
 
 @pytest.mark.slow
