@@ -1,4 +1,4 @@
-"""A customer clicks five times on "pay". The view charges once."""
+"""A customer clicks "pay" five times. The view charges once."""
 
 from concurrent.futures import ThreadPoolExecutor
 

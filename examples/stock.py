@@ -17,7 +17,7 @@ TABLES, CHAIRS, RESTOCK = 60, 160, 42  # chairs for 40 carts, and with the resto
 
 
 class SoldOut(Exception):
-    """An article of the cart is short."""
+    """An item in the cart is out of stock."""
 
 
 def deduct(tx: redbolt.Transaction) -> None:
@@ -67,7 +67,7 @@ async def buy_in_task(url: str) -> bool:
 
 
 def restock(shop: redis.Redis) -> None:
-    """Add chairs as a warehouse would that knows nothing of the locks."""
+    """Add chairs without taking the locks, as a separate warehouse system would."""
     shop.incrby("chairs", RESTOCK)
 
 
