@@ -39,6 +39,7 @@ from tests.support.resp import OK, error, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, handshake, hang_up, ignore_rest, send, unknown_command
 from tests.support.tls import Certificate, TlsFront
+from tests.support.waiting import calls
 
 # ---- nodes that are lost, and come back ----
 
@@ -97,7 +98,9 @@ def test_who_does_not_listen_for_long_blames_no_node(watching, valkey: LocalNode
     engine, watch = watching(valkey.url)
     armed(watch)
     for _ in range(3):
+        before = calls(valkey, "PTTL")
         watch.track(KEY, 1, SHORT)
+        eventually(lambda before=before: calls(valkey, "PTTL") > before)
         time.sleep(0.1 * SLACK)
         assert heard(watch) == [life(engine, -2)]
         assert engine.unavailable() == 0

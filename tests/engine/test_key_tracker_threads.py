@@ -43,7 +43,7 @@ def test_a_time_that_is_over_brings_what_is_there(watching, valkey: LocalNode) -
     engine, watch = watching(valkey.url)
     armed(watch)
     raw(valkey, "SET", KEY, "x")
-    time.sleep(0.02 * SLACK)
+    raw(valkey, "PING")  # the server sends the notification before it reads another request
     assert watch.wait(0) == [changed(engine)]
 
 

@@ -25,6 +25,7 @@ from tests.support.waiting import (
     Limited,
     Stranger,
     calls,
+    settled,
     take_and_release,
 )
 from tests.waiting.faults.helpers import SOON, E, Front, Turnstile, only
@@ -48,8 +49,8 @@ def test_a_connection_that_is_killed(deployment: Deployment) -> None:
     deployment.take()
     waiting = deployment.waiter()
     for _ in range(4):
-        looks = deployment.looks()
-        time.sleep(0.02)
+        eventually(lambda: any(map(watches, deployment.servers)))
+        looks = settled(deployment.looks)
         assert sum(kill_watches(server) for server in deployment.servers) >= 1
         eventually(lambda looks=looks: deployment.looks() > looks, what="it listens again")  # type: ignore[misc]
     freed = deployment.free()
