@@ -253,7 +253,7 @@ cdef class LoopConnections:
         self.begin()
         try:
             if not self.cs.kind:
-                raise ValueError("the connections of the loop are no key tracker")
+                raise ValueError("the connections of the loop are not a key tracker")
             key_bytes.bytes = key
             key_bytes.length = len(key)
             topic_bytes.bytes = channel

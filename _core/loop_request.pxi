@@ -484,6 +484,6 @@ cdef void loop_close(Engine_* e, ConnectionSet* cs) noexcept nogil:
     e.watches -= 1
     e.used_ns = rb_now_ns()
     if cs.taken_at != e.closings and not e.watches and e.used_at != e.closings:
-        close_stack(e, &e.idle)  # the agent made it after the engine was closed
+        close_stack(e, &e.idle)  # the agent created it after the engine was closed
     pthread_mutex_unlock(&e.mutex)
     wake_agent_for(e)

@@ -289,7 +289,7 @@ cdef Renewal new_renewal(Engine engine, RenewedLease* k, WakeEvent wake_event):
         change_now(k, STOP)
         take_back_now(k)
         reason = strerror(<int>(-1 - begun)).decode("utf-8", "replace")
-        raise RuntimeError(f"no thread can be started to look after the lease: {reason}")
+        raise RuntimeError(f"no thread can be started to renew the lease: {reason}")
     return renewal
 
 

@@ -43,7 +43,7 @@ cdef int decode_error(int meaning, int decoder, bint answered) noexcept nogil:
 
 
 cdef int decode(const rb_reply* reply, int decoder, const Bytes* token, int* deletes_one) noexcept nogil:
-    """The vote for a reply that is no error, by the command's decoder (`redbolt._redis.commands.Decoder`)."""
+    """The vote for a reply that is not an error, by the command's decoder (`redbolt._redis.commands.Decoder`)."""
     deletes_one[0] = 0
     if decoder == OK or decoder == FLAG:
         if is_status(reply, b"OK"):
@@ -143,9 +143,9 @@ cdef bint on_other_server(Engine_* e, Connection* conn, PendingReply* reply_slot
     """
     cdef NodeState* node = e.node[conn.node]
     cdef int64_t now = rb_now_ns()
-    if memcmp(text, b"ASK ", 4) == 0:  # the key is on its way: a new connection would lead here again
+    if memcmp(text, b"ASK ", 4) == 0:  # the key is migrating: a new connection would lead here again
         if reply_slot.lease != NULL and node.discovery != NULL:
-            node_resolve(node)  # so that the cluster looks after the lease
+            node_resolve(node)  # so that the cluster renews the lease
         return False
     if not conn.drains:
         if conn.born_ns >= reply_slot.sent_ns:

@@ -105,7 +105,7 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
 
 
 cdef void conn_ask(Connection* conn, int64_t due_ns) noexcept nogil:
-    """Queue the command that goes before one for a slot which is on its way to the node. The mutex is held."""
+    """Queue the command that goes before one for a slot that is migrating to the node. The mutex is held."""
     cdef PendingReply reply_slot
     memset(&reply_slot, 0, sizeof(reply_slot))
     reply_slot.command = COMPANION

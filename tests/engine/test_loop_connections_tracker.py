@@ -670,7 +670,7 @@ async def test_the_next_ttl_query_detects_a_half_open_connection(engine_of, valk
 @on_loop
 async def test_track_raises_an_error_on_connections_without_a_key_tracker(engine_of, valkey) -> None:
     asker = Asker(engine_of(valkey.url))
-    with pytest.raises((RuntimeError, ValueError), match="no key tracker"):
+    with pytest.raises((RuntimeError, ValueError), match="not a key tracker"):
         asker.track()
     assert (await asker.attempt()).verdict == GRANTED
     assert asker.host.events == []

@@ -18,7 +18,7 @@ from urllib.request import urlopen
 import pytest
 
 from redbolt._base import process as _process
-from redbolt.local import LocalNode, LocalNodes
+from redbolt.local import LocalCluster, LocalNode, LocalNodes
 from tests.programs import finish, program
 from tests.programs.greenlets import FIRST, IMPORTED, MADE, before_all
 from tests.support.clients import SLACK, raw
@@ -148,6 +148,16 @@ def test_local_servers_start_without_a_complaint(library: str) -> None:
 @moments
 def test_real_threads_and_greenlets_exclude_one_another(when: str, valkeys: LocalNodes) -> None:
     assert told("crowd", "gevent", when, urls=urls(valkeys)) == dict.fromkeys(LOCK_TYPES, 45)
+
+
+@pytest.mark.slow
+def test_asyncio_cluster_and_compatible_locks_survive_a_later_patch(valkey: LocalNode) -> None:
+    require("gevent")
+    with (
+        LocalCluster() as cluster,
+        program("greenlets", "older", library="gevent", url=valkey.url, cluster_url=cluster.url) as process,
+    ):
+        assert json.loads(finish(process)) == [True] * 6
 
 
 @pytest.mark.slow

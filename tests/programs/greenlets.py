@@ -227,6 +227,34 @@ def releases(library: str, urls: list[str]) -> dict[str, bool]:
     return told
 
 
+def older(library: str, url: str, cluster_url: str) -> list[bool]:
+    """Use an asyncio lock, a redis-py compatible lock and cluster locks that predate the patch."""
+    greenlets = Greenlets(library, MADE)
+    import asyncio
+
+    from redis import Redis
+
+    import redbolt.asyncio
+    from redbolt.compat.redis_py import Lock
+
+    made: list[Any] = [redbolt.Lock(cluster_url, name) for name in "abc"]  # on different primaries
+    made.append(Lock(Redis.from_url(url), "compatible"))
+    of_task = redbolt.asyncio.Lock(url, "task")
+
+    async def cycle() -> bool:
+        async with of_task:
+            return await of_task.owned()
+
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        owned = [loop.run_until_complete(cycle())]
+        greenlets.now(MADE)
+        owned.append(loop.run_until_complete(cycle()))
+        for lock in made:
+            with lock:
+                owned.append(lock.owned())
+        return owned
+
+
 def losses(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
     """A lock is renewed while its greenlet sleeps. Then its key is deleted, and the loss is reported."""
     greenlets = Greenlets(library, when)
@@ -370,6 +398,6 @@ if __name__ == "__main__":
     main(
         {
             each.__name__: each
-            for each in (values, choice, waits, releases, losses, leaves, servers, refused, crowd)
+            for each in (values, choice, waits, releases, older, losses, leaves, servers, refused, crowd)
         }
     )

@@ -128,7 +128,7 @@ def engine(lock: Choosing | str | None = None, kind: str | None = None) -> Engin
         return choose(lock or kind)
     choice = getattr(lock, "engine_choice", None)
     if not isinstance(choice, EngineChoice):
-        raise TypeError(f"a lock is wanted, not {type(lock).__name__}")
+        raise TypeError(f"expected a lock, not {type(lock).__name__}")
     if choice.name == "native" and (unfit := _unfit()):
         return EngineChoice("pure", unfit)  # the lock was created before threads were patched
     return choice

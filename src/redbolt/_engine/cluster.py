@@ -19,7 +19,7 @@ from redbolt.node import Node
 
 __all__ = ["Cluster", "cluster_of"]
 
-_CHECKS: Final = 20  # how often renewals are looked at in the time of a lease
+_CHECKS: Final = 20  # how often renewals are checked per lease
 
 
 class Cluster:
@@ -47,7 +47,7 @@ class Cluster:
         self._renewing = None
 
     def close(self) -> None:
-        """Stop looking after leases, since the engines of the servers end their renewals."""
+        """Stop renewing leases, since the engines of the servers end their renewals."""
         with self._lock:
             self._renewing = None
             for engine in list(self._engines.values()):
@@ -123,7 +123,7 @@ class Cluster:
                 self._by_slot[first : last + 1] = [shard] * (last - first + 1)
 
     def _follow(self) -> None:
-        """Have the engines of slots that have moved go on with another server. Look after their leases."""
+        """Switch the engines of moved slots to their new servers, and keep their leases renewed."""
         with self._lock:  # two threads at once could leave an engine on the older server, or renew twice
             for engine in list(self._engines.values()):
                 engine.follow()
@@ -138,7 +138,7 @@ class Cluster:
         return [each for engine in engines for each in list(engine.renewals) if not each.is_stopped]
 
     def _renew_moving(self) -> None:
-        """Renew leases whose keys are on their way from one server to another: the agent cannot. This goes on
+        """Renew leases whose keys are migrating between servers, which the agent cannot do. This continues
         until no renewal has failed for a whole lease.
         """
         failed_ns, thread = now_ns(), threading.current_thread()

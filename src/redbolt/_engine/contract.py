@@ -14,7 +14,7 @@ Rounds and connections
     wait on a stack. The set of an event loop belongs to that loop, for many rounds at once.
     `test_each_thread_that_is_in_a_round_has_connections_of_its_own`
 3.  A connection has a queue of pending replies, first in, first out. A reply answers only the round that sent
-    its command. A reply that arrives after the end of its round is read later, and is no vote.
+    its command. A reply that arrives after the end of its round is read later, and is not a vote.
     `test_a_late_reply_is_no_vote`
 4.  Commands for one token are executed in their order. If a connection still has an unanswered command for
     the token, the next command for it goes on that connection, also if another thread uses it; then nobody
@@ -53,7 +53,7 @@ Renewal
 12. The agent renews leases on connections of its own, which never create a token; leases that are due at
     about the same time are sent together. A renewal is a round, so rules 3, 4 and 7 hold for it. Only nodes
     that still have the token say yes. After a quorum has said yes, the token is restored on the nodes that
-    said no, with its undo by rule 6; that is no vote. `test_what_is_due_soon_goes_along`,
+    said no, with its undo by rule 6; that is not a vote. `test_what_is_due_soon_goes_along`,
     `test_a_renewal_restores_the_token_on_a_node_that_lost_it`,
     `test_a_missing_token_is_not_restored_without_a_quorum`
 13. After `Renewal.stop` has returned, the agent sends nothing more that writes the token. What it sent before
@@ -137,7 +137,7 @@ KEY_CHANGED: Final = 0
 """A key has changed or has ended. The key id is that of the key, or 0: any key."""
 TTL_REPORTED: Final = 1
 """The reply to `KeyTracker.track`, or to the query that goes with an attempt. The value is the TTL of the key
-in ms: -1 if it has no end, -2 if there is no such key.
+in ms: -1 if it never expires, -2 if there is no such key.
 """
 TRACKING_LOST: Final = 2
 """The node reports nothing more. Value 0: the connection has ended, or could not be made. Value 1: the node
@@ -181,10 +181,10 @@ AttemptArguments: TypeAlias = "tuple[Votes, bytes, bytes | None, AttemptSettings
 
 
 class Votes(Protocol):
-    """The result of one round. `Engine.votes` makes it; the engine fills it before its call returns.
+    """The result of one round. `Engine.votes` creates it; the engine fills it before its call returns.
 
     The attribute ``asking`` is False unless a `SlotEngine` sets it. Then the command follows an
-    ``ASKING``, because its slot is on the way to the node.
+    ``ASKING``, because its slot is migrating to the node.
     """
 
     @property
@@ -441,7 +441,7 @@ class Engine(Protocol):
         until_ns: int,
         wake_event: WakeEvent | None = None,
     ) -> Renewal:
-        """Have the agent look after a lease that was just granted. Sends nothing itself.
+        """Have the agent renew or monitor a lease that was just granted. Sends nothing itself.
 
         Args:
             key,
@@ -473,7 +473,7 @@ class Engine(Protocol):
         """
 
     def loop_connections(self, adapter: LoopAdapter, tracking: bool | None = None) -> LoopConnections:
-        """New connections for an event loop; they are made when first used. With ``tracking`` True or False
+        """New connections for an event loop; they are opened when first used. With ``tracking`` True or False
         they are also a tracker, as `key_tracker` gives it; its events go to `LoopAdapter.notify`.
         """
 
@@ -504,7 +504,7 @@ class KeyTracker(Protocol):
     """Connections on which nodes report changes of keys: RESP3, with CLIENT TRACKING ON NOLOOP unless told
     otherwise. Only one thread at a time may use a tracker; `wake` is for all.
 
-    Connections are made when first needed, to the nodes that are asked for. Events are kept until `wait`
+    Connections are opened when first needed, to the nodes that are asked for. Events are kept until `wait`
     returns them, also those that come during an attempt. If too many come, one KEY_CHANGED with key id 0
     stands for them.
     """
@@ -645,7 +645,7 @@ class LoopConnections(Protocol):
 
     def read(self, index: int) -> None:
         """Data has come from that node. Each future whose round is decided by it gets its result, and a task
-        that awaits one may go on before this returns. So the loop calls this, not a task.
+        that awaits one may resume before this returns. So the loop calls this, not a task.
         """
 
     def write(self, index: int) -> None:
@@ -655,7 +655,7 @@ class LoopConnections(Protocol):
         """Send the commands of this turn."""
 
     def run_timers(self) -> None:
-        """Do what is due by the clock: end rounds whose time is over, continue connecting, find unresponsive
+        """Do what is due by the clock: end rounds that timed out, continue connecting, find unresponsive
         nodes and replace their connections. Then tell the adapter when to call this again.
         """
 

@@ -21,6 +21,7 @@ __all__ = ["Loop", "LoopEngine", "close", "current", "loop_engine", "task_and_en
 _running_loop = asyncio._get_running_loop
 _NAME: Final = "_redbolt"  # attribute of the event loop, so that both are freed together
 _loops: weakref.WeakSet[Loop] = weakref.WeakSet()
+_is_patched = False
 
 
 def current() -> Loop:
@@ -93,12 +94,20 @@ def _close() -> None:
             loop.close()
 
 
+def _after_patch() -> None:
+    """Once threads are greenlets, loops reconnect with the pure engine."""
+    global _is_patched
+    if process.patched_by() and not _is_patched:
+        _is_patched = True  # first: creating connections runs this hook again
+        _close()
+
+
 def _run_all_timers() -> None:
     for loop in list(_loops):
         loop.soon(loop.run_timers)
 
 
 on_close(_close)
-process.on_patch(_close)  # the new connections are those of the pure engine
+process.on_patch(_after_patch)
 on_wake_sleepers(_run_all_timers)
 process.on_fork(_loops.clear)

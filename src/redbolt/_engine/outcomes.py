@@ -93,7 +93,7 @@ def combined(first: Votes, others: Votes) -> CombinedVotes:
     )
 
 
-# ---- keys that are no locks of this kind ----
+# ---- keys that are not locks of this kind ----
 
 _KINDS: Final = {
     "hash": "a ReentrantLock, or Redisson's, has this name",
@@ -108,7 +108,7 @@ def other_kind(found: str) -> str:
 
 
 def foreign_type(engine: Sender, spec: LockSpec) -> Generator[Step, Any, str]:
-    """Ask for the type of the key. Returns its name if this lock makes no such keys, else an empty string."""
+    """Ask for the type of the key. Returns its name if it is not this lock's type, else an empty string."""
     votes = engine.votes()
     yield Round(votes, TYPE, spec.key, (), spec.quorum, spec.node_timeout_ns)
     types = {text for vote, text in votes.outcomes() if vote == YES}

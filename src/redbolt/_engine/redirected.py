@@ -1,6 +1,6 @@
 """Commands that went along with a request, and that a cluster has redirected.
 
-``ASKING`` is no remedy for them: on the new server, data that has not moved yet reads as missing. They are
+``ASKING`` does not help them: on the new server, data that has not moved yet reads as missing. They are
 repeated under the lock until one server has all of their keys, at the latest when the slot has moved.
 """
 

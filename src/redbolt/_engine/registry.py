@@ -42,7 +42,7 @@ def engines() -> list[Engine]:
 
 
 def is_in_use(node: Node) -> bool:
-    """Whether an engine with this node was made or used since all engines were closed."""
+    """Whether an engine with this node was created or used since all engines were closed."""
     return any(engine.in_use and node in engine.nodes for engine in engines())
 
 

@@ -220,7 +220,7 @@ class _Board:
                 for event in tracker.wait(NEVER):
                     self._members.notify(event)
         except BaseException:
-            _log.exception("nobody listens for those who wait; they poll")
+            _log.exception("the shared key tracker failed; its waiters fall back to polling")
             with self._lock:
                 if self._tracker is tracker:
                     self._tracker = None

@@ -1,7 +1,7 @@
 """Engines for a cluster: each key has a slot, and each slot belongs to one of the cluster's primaries.
 
 Locks with the same slot share a `SlotEngine`. It has no connections of its own, but uses the engine of the
-primary, which all slots of that primary share. When a slot moves, the `SlotEngine` goes on with another one.
+primary, which all slots of that primary share. When a slot moves, the `SlotEngine` switches to another one.
 It repeats what a server has refused with MOVED, ASK, TRYAGAIN or CLUSTERDOWN, within the time limit of the
 request. A round, unlike an attempt, has no caller that repeats it, so it waits longer for a moving slot.
 """
@@ -43,7 +43,7 @@ __all__ = ["UNDO_PAUSE_NS", "SlotEngine", "awaits_undo", "patience_ns"]
 _PAUSE_NS: Final = 20_000_000  # between two tries while the cluster cannot serve a slot
 UNDO_PAUSE_NS: Final = 2_000_000
 _FRESH_NS: Final = 100_000_000  # faults do not make it ask for the slots more often
-_UNDO_NS: Final = 1_000_000_000  # how long a server may take to delete a token whose slot is on its way
+_UNDO_NS: Final = 1_000_000_000  # how long a server may take to delete a token whose slot is migrating
 
 
 def awaits_undo(engine: Engine, attempt: tuple[Any, ...]) -> bool:
@@ -220,9 +220,9 @@ class SlotEngine:
     ) -> None:
         command = IN_CLUSTER.get(command.index, command)
         self.inner.undo(key, token, maybe_written, command, extra)
-        self.undo_on_its_way(key, token, maybe_written, command, extra)
+        self.undo_on_target(key, token, maybe_written, command, extra)
 
-    def undo_on_its_way(
+    def undo_on_target(
         self,
         key: bytes,
         token: bytes,
@@ -230,7 +230,7 @@ class SlotEngine:
         command: Command = RELEASE,
         extra: tuple[bytes, ...] = (),
     ) -> None:
-        """Undo an attempt also on the server to which the slot is on its way. The undo of an engine cannot
+        """Undo an attempt also on the server to which the slot is migrating. The undo of an engine cannot
         follow redirections, so a thread sends it.
         """
         target = self._target
@@ -293,4 +293,4 @@ class SlotEngine:
         return self.inner.loop_connections(adapter, tracking)
 
     def close(self) -> None:
-        """Do nothing: the engines of the servers are closed by themselves."""
+        """Do nothing: the engines of the servers are closed separately."""

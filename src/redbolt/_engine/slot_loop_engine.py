@@ -106,7 +106,7 @@ class SlotLoopEngine:
         """As `redbolt._engine.Engine.undo`."""
         command = IN_CLUSTER.get(command.index, command)
         self._there().undo(key, token, maybe_written, command, extra)
-        self.engine.undo_on_its_way(key, token, maybe_written, command, extra)
+        self.engine.undo_on_target(key, token, maybe_written, command, extra)
 
     def post(self, command: Command, *others: Any) -> None:
         """As `redbolt._engine.Engine.post`."""
@@ -121,6 +121,6 @@ class SlotLoopEngine:
         return _LoopTracker(self, lambda engine: self._of_loop(engine).tracker(tracking, wake_event))  # type: ignore[arg-type]
 
     def close(self) -> None:
-        """Do nothing: the loop closes its connections to the servers by themselves."""
+        """Do nothing: the loop closes its connections to the servers separately."""
 
     end = close

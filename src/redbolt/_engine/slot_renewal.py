@@ -49,7 +49,7 @@ class SlotRenewal:
         self._failures = 0
 
     def follow(self) -> None:
-        """Go on with another server, which has the key by now."""
+        """Switch to another server, which has the key by now."""
         before = self._inner
         if self.is_stopped or before.lost:
             return

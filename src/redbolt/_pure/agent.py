@@ -197,7 +197,7 @@ class Agent:
                     return
                 self._sleep(reader)
             except BaseException:
-                _log.exception("the agent goes on after an error")
+                _log.exception("the agent continues after an error")
                 time.sleep(_PAUSE_S)
 
     def _check_pipe(self) -> int:
@@ -218,7 +218,7 @@ class Agent:
                 try:
                     job.do_work()
                 except BaseException:
-                    _log.exception("the agent goes on after an error")
+                    _log.exception("the agent continues after an error")
                     job.due_ns = min(job.due_ns, clock.now_ns() + int(_PAUSE_S * 1e9))
             if _is_quiet(job):  # it may be so since before its first run
                 self._jobs.pop(job, None)

@@ -226,7 +226,7 @@ class Connection(Opening):
         """
         now = now_ns()
         node = self.node
-        if error.startswith(b"ASK "):  # the key is on its way: a new connection would lead here again
+        if error.startswith(b"ASK "):  # the key is migrating: a new connection would lead here again
             return False
         if not self.wrong:
             asked_ns = request.begun_ns or request.due_ns - request.node_timeout_ns
@@ -278,7 +278,7 @@ class Connection(Opening):
             self.conn_set.register(self)
 
     def ask_first(self, request: Request) -> None:
-        """Queue the command that goes before one for a slot which is on its way to the node."""
+        """Queue the command that goes before one for a slot that is migrating to the node."""
         ignored = Ignored(PREPARED[TTL.index], request.key, (), request.node_timeout_ns, 0, 0)
         ignored.begun_ns, ignored.due_ns = request.begun_ns, request.due_ns
         self.unanswered.append((ignored, 0, 0))

@@ -1,4 +1,4 @@
-"""Connections that only a client's own class can make: helper threads make them and hand them over.
+"""Connections that only a client's own class can open: helper threads open them and hand them over.
 
 The class does the whole setup (name, TLS, credentials, HELLO, SELECT) with blocking calls, so it runs in
 daemon threads that are never joined. Afterwards its socket is read and written like any other; the connection
@@ -49,7 +49,7 @@ class Dial:
         self.cause = ""
         self.connection: Any = None  # kept as long as its socket is used
         self.socket: Any = None
-        self.thread = 0  # the thread that makes it
+        self.thread = 0  # the thread that opens it
         self._unwanted = False
 
     @property
@@ -102,7 +102,7 @@ class Dialing:
         """The running threads, each with the dial that it is making."""
 
     def begin(self) -> Dial:
-        """Have a connection made, as soon as fewer than four others are being made."""
+        """Open a connection as soon as fewer than four others are being opened."""
         dial, workers = Dial(), self.workers
         self._queue.append(dial)
         if len(workers) < _MOST_AT_ONCE:
@@ -234,7 +234,7 @@ class Dialing:
 
 
 class _Unfit(Exception):
-    """The connection class makes no usable connection."""
+    """The connection class does not create a usable connection."""
 
 
 def _names(error: BaseException) -> set[str]:

@@ -162,7 +162,7 @@ class Engine:
         With ``tracker``, the command uses that key tracker's connection set, and a TTL query follows it.
         """
         if TYPE_CHECKING:
-            assert isinstance(votes, Votes)  # it was made by `votes`
+            assert isinstance(votes, Votes)  # it was created by `votes`
         process.check_process()
         if AGENT.refusal:
             raise SetupError(AGENT.refusal)
@@ -531,7 +531,7 @@ class Engine:
         request.waiting.discard(node.index)
 
     def _finish(self, votes: Votes, conn_set: ConnectionSet, request: Request, quorum: int) -> None:
-        """Count votes until they decide the request or its time is over."""
+        """Count votes until they decide the request or it times out."""
         size, node_timeout_ns = request.asked, request.node_timeout_ns
         found = verdict(request.yes, request.no, request.open, size, quorum)
         ended = votes.started_ns

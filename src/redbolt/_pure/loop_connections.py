@@ -204,7 +204,7 @@ class LoopConnections:
         """Have nodes report the next change of a key."""
         conn_set = self._use()
         if conn_set.tracking is None:
-            raise ValueError("the connections of the loop are no key tracker")
+            raise ValueError("the connections of the loop are not a key tracker")
         _check_name(key, channel)
         try:
             now = now_ns()

@@ -153,7 +153,7 @@ class NodeState:
         return True
 
     def look_up(self) -> None:
-        """Find the server again. Its connections go on unless it has another address."""
+        """Find the server again. Its connections are kept unless it has another address."""
         if self.dialing is None:
             self.resolver.refresh()
         else:

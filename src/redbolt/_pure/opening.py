@@ -102,7 +102,7 @@ class Opening:
         self._addresses: list[Address] = []
         self._next = 0  # how many addresses were tried
         self._switch_ns = 0  # if not 0: the next address is tried then
-        self._dial: Dial | None = None  # makes the socket, if the node has a dialer
+        self._dial: Dial | None = None  # creates the socket, if the node has a dialer
         self._look_up = node.resolver.addresses() if node.dialing is None else LookUp()
 
     def open_up(self, now: int, events: int) -> None:

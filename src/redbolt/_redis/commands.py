@@ -131,7 +131,7 @@ REENTRANT_ACQUIRE = Command(
 REENTRANT_SET_COUNT = Command(
     10, "reentrant set count", Decoder.FLAG, script("reentrant_set_count", 1, 2, 3), native=0, writes=True
 )
-# Arguments: 1 owner, 2 channel, 3 latch, 4 TTL of the latch in ms.
+# Arguments: 1 owner, 2 channel, 3 receipt key, 4 TTL of the receipt in ms.
 REENTRANT_RELEASE = Command(
     11,
     "reentrant release",
@@ -159,7 +159,7 @@ REENTRANT_IS_OWNER = Command(13, "reentrant is owner", Decoder.FLAG, ((b"HEXISTS
 REENTRANT_FORCE_UNLOCK = Command(
     14, "reentrant force unlock", Decoder.FLAG, script("reentrant_force_unlock", keys=(1,)), native=0
 )
-# The key is a latch, or what COUNT_ACQUIRE leaves behind.
+# The key is the receipt of a release, or what COUNT_ACQUIRE leaves behind.
 DELETE_LATCH = Command(15, "delete latch", Decoder.FLAG, ((b"DEL", KEY),))
 
 # ---- for waiters ----

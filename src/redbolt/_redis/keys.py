@@ -14,7 +14,7 @@ def related_key(purpose: str, key: bytes) -> bytes:
 
 
 def has_stray_braces(key: bytes) -> bool:
-    """Whether a key has braces that are no hash tag, so that a `related_key` is in another slot after all."""
+    """Whether a key has braces that are not a hash tag, which puts a `related_key` in another slot."""
     start = key.find(b"{")
     return b"}" in key if start < 0 else key.find(b"}", start) <= start + 1
 

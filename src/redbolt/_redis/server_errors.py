@@ -64,7 +64,7 @@ TABLE: Final[tuple[tuple[bool, bytes, Meaning], ...]] = (
     *_code(b"masterdown", Meaning.OTHER_SERVER),
     *_code(b"noreplicas", Meaning.OTHER_SERVER),  # a disconnected primary may have been replaced
     *_code(b"moved", Meaning.OTHER_SERVER),  # its slot is on another server of the cluster
-    *_code(b"ask", Meaning.OTHER_SERVER),  # it is on its way there; the connection stays all the same
+    *_code(b"ask", Meaning.OTHER_SERVER),  # the slot is migrating there; the connection is kept
     (True, b"noauth", Meaning.OTHER_SERVER),  # this connection has logged in; a proxy uses another one
     *_code(b"loading", Meaning.PASSING),
     *_code(b"busy", Meaning.PASSING),
@@ -88,7 +88,7 @@ lower case; the meaning. The first row that matches is used. Case is ignored.
 REDIRECTION: Final = r"(?:^|[ -])(MOVED|ASK|TRYAGAIN|CLUSTERDOWN)\b(?: (\d+) (\S+))?"
 """How a cluster says that a slot is elsewhere: the code, the slot and the address."""
 MOVE_NS: Final = 10_000_000_000
-"""How long a holder waits for the move of a slot. The servers answer meanwhile, so it is no node timeout."""
+"""How long a holder waits for the move of a slot. The servers answer meanwhile, so no node times out."""
 
 
 def meaning_of(error: bytes) -> Meaning:

@@ -1,6 +1,6 @@
 """Adaptive node timeouts: without a ``node_timeout``, the limit follows the measured duration of rounds.
 
-A timeout is one integer on its way to an engine. A fixed one is a whole number of milliseconds, in
+A timeout is passed to an engine as one integer. A fixed one is a whole number of milliseconds, in
 nanoseconds. An adaptive one is its lower bound, plus one nanosecond for each millisecond by which it may
 grow. The engine turns it into a fixed one when a round begins. `_core/timeouts.pxi` is the native twin.
 """

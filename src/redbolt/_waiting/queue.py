@@ -79,7 +79,7 @@ class Waiter:
         wake_event: where it waits.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
         reader: what it reads with the lock, if it is a transaction.
-        label: what its tokens tell of it; empty if they have no label.
+        label: identifies it in its tokens; empty if they have no label.
         dismissed: whether it has to leave the queue, although its time is not over.
         handed: the lease that was handed to it, if any.
         accepted: whether it has accepted that lease.
@@ -379,7 +379,7 @@ class Queue:
             self._swept_ns = now_ns()
 
     def check_for_stall(self, waiter: Waiter, now: int) -> int:
-        """One waiter behind the first sees to it that the queue goes on. Returns when it looks again."""
+        """One waiter behind the first checks that the queue advances. Returns the time of its next check."""
         if self.stall_checker is None:
             self.stall_checker = waiter
         if self.stall_checker is not waiter:

@@ -15,7 +15,7 @@ __all__ = ["ReaderQueue"]
 
 
 class ReaderQueue(SharedQueue):
-    """A group consists of those who wait when its first reader enters."""
+    """A group consists of the readers that are waiting when its first reader enters."""
 
     __slots__ = ("_behind", "_group", "_left")
     registers = True

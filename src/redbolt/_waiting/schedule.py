@@ -6,7 +6,7 @@ It has three reasons to try:
     lock.
     The change may as well be a renewal, so the lock need not be free.
 -   **The end of a lease.** A key that nobody releases ends with its lease, and servers report that up to
-    100 ms late. A key without an end is looked at from time to time.
+    100 ms late. A key that never expires is checked periodically.
 -   **The end of a pause**: after a fault or a split vote, with a limited number of tries, and where no server
     reports changes.
 
@@ -29,7 +29,7 @@ SHORT_NS: Final = 2_000_000
 _CHECK_NS: Final = 50_000_000
 _LONGEST_CHECK_NS: Final = 5_000_000_000
 _SPLIT_ROUNDS: Final = 4  # bound of the first pause after a split vote, in measured rounds; doubles with each
-_MOST_SPLITS: Final = 3  # more in a row are no race: some nodes are held by somebody
+_MOST_SPLITS: Final = 3  # more in a row are not a race: some nodes are held by somebody
 _ENDLESS_SPLITS: Final = 20
 _LONGEST_SPLIT_S: Final = 5.0
 _FAULT_S: Final = 0.01  # bound of the first pause after a fault; doubles with each
@@ -164,11 +164,11 @@ class Schedule:
             self.reacts = True  # or nothing would ever come
         elif now >= self.pause_until_ns or not self.counts_tries:
             self.pause(now)
-        else:  # a change came in between: the pause goes on
+        else:  # a change came in between: the pause continues
             self.retry_at_ns = self.pause_until_ns
 
     def after_split(self, now: int, took_ns: int, listens: bool) -> bool:
-        """Nobody has got a quorum: somebody else tries at the same moment.
+        """No client reached a quorum: another one is trying at the same moment.
 
         Args:
             now: the clock.
@@ -176,7 +176,7 @@ class Schedule:
             listens: whether servers report changes.
 
         Returns:
-            Whether this happens so often that it is no race. Then all nodes are to be listened to.
+            Whether this happens so often that it is not a race. All nodes must then be tracked.
         """
         if self._splits == _ENDLESS_SPLITS:
             self.after_refusal(now, listens)
@@ -229,5 +229,5 @@ class Schedule:
         self._checks = 0
 
     def check_after_first(self, ended_ns: int) -> None:
-        """Only the first node has said no: it may keep the token of somebody who died."""
+        """Only the first node has said no: it may keep the token of a client that died."""
         self.check_at_ns = ended_ns + _CHECK_NS

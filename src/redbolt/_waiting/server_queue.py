@@ -81,7 +81,7 @@ def why_no_queue(queue: Queue, key: bytes) -> str:
     if len(key) > MAX_KEY // 8:
         return "the name is too long"
     if is_of_slot(queue.engine) and has_stray_braces(key):
-        return "the braces in the name are no hash tag"
+        return "the braces in the name are not a hash tag"
     reason, until_ns = _refusals.get(queue.engine, ("", 0))
     return reason if reason and now_ns() < until_ns else ""
 

@@ -6,7 +6,7 @@ servers report meanwhile.
 
 On many nodes, simultaneous tries of several processes split the votes: each gets two nodes, and none gets
 three. So while the lock is contended, only the first node in an order common to all is asked, and the others
-after it has said yes. That node may keep the token of somebody who died in the middle of a try while the
+after it has said yes. That node may keep the token of a client that died in the middle of a try while the
 others are free. So if it has said no and nothing happens for a moment, all nodes are asked.
 """
 
@@ -311,7 +311,7 @@ class _Turn:
         holder_is_here = queue.is_busy or queue.is_held_here() or now < queue.handed_off_ns + PATIENCE_NS
         if holder_is_here and not (counts and now >= schedule.pause_until_ns):
             trusts_until_ns = max(queue.handed_off_ns, self.first_since_ns) + PATIENCE_NS
-            if now >= trusts_until_ns and schedule.retry_at_ns == 0:  # a first try would be in vain
+            if now >= trusts_until_ns and schedule.retry_at_ns == 0:  # a first try would be futile
                 schedule.wait_for_change(now, self.notifications.listens())
         if now >= trusts_until_ns and self.releases_seen != queue.releases:
             self.releases_seen = queue.releases
@@ -425,7 +425,7 @@ class _Turn:
             raise
 
     def _conclude(self, votes: Votes, first: int, counts: bool) -> Generator[Step, Any, bool | None]:
-        """Go on after a try on the ``first`` node, or on all (below 0). True if the lock was granted."""
+        """Continue after a try on the ``first`` node, or on all (below 0). True if the lock was granted."""
         engine, spec, schedule = self.engine, self.spec, self.schedule
         both: Votes | CombinedVotes = votes
         others: Votes | None = None
