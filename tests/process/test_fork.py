@@ -103,9 +103,11 @@ def test_a_fork_by_a_signal_handler_between_two_rounds(engine_kind: str, urls: l
     with program("forks", "in_a_handler", urls=urls, engine_kind=engine_kind, waiting=True) as process:
         expect(process, "ready")
         for url in urls:
-            raw(url, "SET", "name", "somebody else's", "PX", 200)
+            raw(url, "SET", "name", "somebody else's", "PX", 60_000)
         tell(process)
         expect(process, "forked")
+        for url in urls:
+            raw(url, "PEXPIRE", "name", 150)
         finish(process)
     gone(urls)
 

@@ -226,7 +226,8 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
     own = lock.lease.started_ns > max(born, default=0)
     lock.release()
     if os.getpid() != parent:
-        os._exit(0 if own else 1)  # the child may have acquired it later, with its own request
+        # Unlike os._exit, this lets the agent give up the child's place in the queue on the server.
+        sys.exit(0 if own else 1)  # the child may have acquired it later, with its own request
     (pid,) = children
     assert os.waitpid(pid, 0)[1] == 0
 
