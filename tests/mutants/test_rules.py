@@ -141,7 +141,7 @@ def test_an_interrupt_after_both_steps_of_an_attempt_frees_all_nodes(engine_kind
 
 def test_the_lease_of_a_thread_that_has_ended_is_not_renewed(one, clock):
     def acquire(name):
-        lock = redbolt.Lock(one.urls[0], name, engine=one.kind)
+        lock = redbolt.Lock(one.urls[0], name, engine=one.engine_kind)
         assert lock.acquire()
         one.renew(10_000, name)
         return lock, lock.lease
@@ -156,7 +156,7 @@ def test_the_lease_of_a_thread_that_has_ended_is_not_renewed(one, clock):
 
 
 def test_a_release_reports_a_loss_even_if_the_token_is_back(one, clock):
-    lock = redbolt.Lock(one.urls[0], NAME, engine=one.kind)
+    lock = redbolt.Lock(one.urls[0], NAME, engine=one.engine_kind)
     assert lock.acquire()
     token = token_on(one.servers[0])
     one.free()
