@@ -102,14 +102,15 @@ def test_gunicorn_with_a_scheduler(recipe, valkey, tmp_path, statement, setup):
     assert runs(valkey) == REQUESTS
 
 
-@pytest.mark.parametrize("preload", [False, True])
-def test_prometheus_counts_the_locks_of_all_workers(recipe, tmp_path, monkeypatch, preload):
+@pytest.mark.parametrize(
+    "config", ["", f"preload_app = True; max_requests = {REQUESTS // WORKERS}"], ids=["default", "recycled"]
+)
+def test_prometheus_counts_the_locks_of_all_workers(recipe, tmp_path, monkeypatch, config):
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
     shop = recipe('return JsonResponse({"paid"') + DJANGO
     metrics = recipe("return HttpResponse", "pass").replace("urlpatterns =", "urlpatterns +=")
     (tmp_path / "shop.py").write_text(shop + metrics)
-    # No worker lives to serve all requests, and at least one exits.
-    with gunicorn(tmp_path, f"preload_app = {preload}; max_requests = {REQUESTS // WORKERS}") as url:
+    with gunicorn(tmp_path, config) as url:
         asyncio.run(pay_all(url))
         scraped = httpx.get(f"{url}/metrics", timeout=LIMIT, trust_env=False).text
     assert f'redbolt_hold_seconds_count{{lock="order:*",type="Lock"}} {REQUESTS}.0' in scraped
