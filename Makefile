@@ -99,7 +99,7 @@ lint: setup
 
 # The documentation as a site, in build/site. `make docs ARGS=serve` shows it while you write.
 docs: $(VENV)/.docs
-	$(BIN)/python -m mkdocs $(or $(ARGS),build --quiet)
+	$(BIN)/python -m mkdocs $(or $(ARGS),build)
 
 $(VENV)/.docs: $(VENV)/.deps
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --group docs

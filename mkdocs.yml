@@ -32,7 +32,7 @@ plugins:
           options:
             allow_inspection: false  # only the source is read: no need to compile or install the package
             extensions: [docs/docstrings.py]
-            docstring_options: {warn_unknown_params: false, warn_missing_types: false, returns_multiple_items: false, returns_named_value: false}
+            docstring_options: {warnings: false, returns_multiple_items: false, returns_named_value: false}
             docstring_section_style: list
             filters: ["!^_"]
             inherited_members: true
