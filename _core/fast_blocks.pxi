@@ -33,7 +33,7 @@ cdef class FastBlocks:
     """Begins the fast blocks of one profile; see `redbolt._holders.fast_blocks.FastBlocks`."""
 
     cdef object shared, terms, thread_kind, wake_event, context, of_thread
-    cdef object profile_settings, delete, delete_latch
+    cdef object profile_settings, delete, delete_receipt
     cdef int renew_index, restore_index, delete_index
     cdef Settings settings
     cdef type kind
@@ -52,7 +52,7 @@ cdef class FastBlocks:
         self.renewed = self.terms.renewed
         self.profile_settings = settings = profile.settings
         self.settings = read_settings(settings)
-        self.delete, self.delete_latch = layout.delete, layout.delete_latch
+        self.delete, self.delete_receipt = layout.delete, layout.delete_receipt
         self.delete_index = self.delete.index
         if self.renewed:
             self.renew_index, self.restore_index = renew_index(settings.renew), restore_index(settings.restore)
@@ -277,7 +277,7 @@ cdef class FastBlock:
         if self.release_votes.verdict != GRANTED or not self.release_votes.deleted or self.key in self.blocks.names:
             return False
         if self.latch:
-            sender.post(self.blocks.delete_latch, self.latch, ())
+            sender.post(self.blocks.delete_receipt, self.latch, ())
         return True
 
     def exit(self, lock):

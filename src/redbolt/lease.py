@@ -7,11 +7,11 @@ import weakref
 from collections.abc import Callable, Iterator
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, as_seconds
-from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
+from redbolt._base.clock import NEVER, now_ns, sleep_until, wake_sleepers
 from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Renewal
 from redbolt.errors import LockError
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 __all__ = ["NEVER", "Anchor", "Hold", "Lease", "Loss", "Lost", "RenewalGuard", "Terms"]
 
-NEVER: Final = 1 << 62
 
 _REASONS = {
     GONE: "its token is gone from the servers",

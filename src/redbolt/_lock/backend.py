@@ -124,7 +124,7 @@ class LockState:
 
     def fast_path(self) -> FastPath:
         """Return the fast path: the acquire and the release of an uncontended lock."""
-        return self.engine.fast_path(self.spec, self.layout.delete, self.layout.delete_latch)
+        return self.engine.fast_path(self.spec, self.layout.delete, self.layout.delete_receipt)
 
     # ---- acquire ----
 

@@ -26,7 +26,7 @@ class Layout:
         delete: deletes the token; see `release`.
         hand_off: exchanges the holder's token for that of the next holder; None: it is never handed off.
         renew: sets the TTL of the key. Arguments: the token, the lease in milliseconds.
-        delete_latch: deletes what ``delete`` leaves behind under its third argument; None if that is nothing.
+        delete_receipt: deletes what ``delete`` leaves behind under its third argument; None if nothing.
         restore: sets the lock again on a node that has lost it; None for a lock on one node only.
         redis_type: the reply of ``TYPE`` for the key.
         is_reentrant: whether the holder may acquire the lock again.
@@ -57,7 +57,7 @@ class Layout:
     delete: ClassVar[Command]
     hand_off: ClassVar[Command | None]
     renew: ClassVar[Command]
-    delete_latch: ClassVar[Command | None] = None
+    delete_receipt: ClassVar[Command | None] = None
     restore: ClassVar[Command | None] = None
     redis_type: ClassVar[str]
     is_reentrant: ClassVar[bool] = False

@@ -178,7 +178,7 @@ class PythonBlock:
         if votes is None or votes.verdict != GRANTED or not votes.deleted or self.is_wanted():
             return False
         if self.latch:
-            sender.post(self._kind.delete_latch, self.latch, ())
+            sender.post(self._kind.delete_receipt, self.latch, ())
         return True
 
     def exit(self, lock: Any) -> bool:

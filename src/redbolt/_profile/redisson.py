@@ -107,7 +107,7 @@ class RedissonLayout(_OwnersLayout):
 
     acquire = REENTRANT_ACQUIRE
     delete = REENTRANT_RELEASE
-    delete_latch: ClassVar[Command | None] = DELETE_LATCH
+    delete_receipt: ClassVar[Command | None] = DELETE_LATCH
     hand_off: ClassVar[Command | None] = REENTRANT_HAND_OFF
     renew = REENTRANT_RENEW
     restore: ClassVar[Command | None] = REENTRANT_RESTORE
@@ -151,7 +151,7 @@ class FairLayout(RedissonLayout):
 
     acquire = FAIR_ACQUIRE
     delete = FAIR_RELEASE
-    delete_latch = None
+    delete_receipt = None
     hand_off = None
     restore = None
     has_queue = False  # it has Redisson's
