@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 from redbolt._clients.urls import several_servers
-from redbolt._lock.once import OnceLayout, OnceState, Schedule
+from redbolt._operations.once import OnceLayout, OnceState, Schedule
 from redbolt._profile.layout import Layout
 from redbolt.node import Node
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from redbolt._engine.drivers import run
-from redbolt._lock.reenter import force_unlock, hold_count
 from redbolt._lock.sync import SyncLock
+from redbolt._operations.reenter import force_unlock, hold_count
 from redbolt._profile.redisson import ReadLayout, WriteLayout
 from redbolt.node import NodeLike
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from redbolt._engine.drivers import run
 from redbolt._lock.redlock import QuorumLock
-from redbolt._lock.reenter import force_unlock, hold_count
 from redbolt._lock.sync import SyncLock
+from redbolt._operations.reenter import force_unlock, hold_count
 from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout
 
 __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]

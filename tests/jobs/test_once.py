@@ -275,7 +275,7 @@ def test_hosts_that_begin_at_the_same_moment(
     job_of, engine_kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If each of them gets some of the servers, and nobody a quorum, they try again."""
-    monkeypatch.setattr("redbolt._lock.once._PAUSES", (2 * SLACK, 2 * SLACK))
+    monkeypatch.setattr("redbolt._operations.once._PAUSES", (2 * SLACK, 2 * SLACK))
     for at, node in enumerate(valkeys):
         raw(node, "CONFIG", "RESETSTAT")
         raw(node, "SET", "report", f"host {at % 3}", "PX", 60_000)
@@ -291,7 +291,7 @@ def test_hosts_that_begin_at_the_same_moment(
     job = job_of(redbolt.once([node.url for node in valkeys], "report", "24h", engine=engine_kind), runs)
     assert job() == 1
     others.join()
-    monkeypatch.setattr("redbolt._lock.once._PAUSES", (60 * SLACK,))
+    monkeypatch.setattr("redbolt._operations.once._PAUSES", (60 * SLACK,))
     begun = time.monotonic()
     assert job() is None  # at once, since a quorum remembers the run
     assert time.monotonic() - begun < 5 * SLACK

@@ -27,7 +27,8 @@ COMMANDS = "src/redbolt/_redis/commands.py"
 ARGUMENTS = "src/redbolt/_base/arguments.py"
 AGENT = "_core/agent.pxi"
 ASYNC_LOCK = "src/redbolt/_lock/asyncio.py"
-BACKEND = "src/redbolt/_lock/backend.py"
+LOCK_STATE = "src/redbolt/_operations/state.py"
+RELEASING = "src/redbolt/_operations/release.py"
 RENEWAL = "_core/renewal.pxi"
 RENEWAL_REQUESTS = "_core/renewal_requests.pxi"
 LEASE = "src/redbolt/lease.py"
@@ -267,7 +268,7 @@ MUTANTS = (
     ),
     _both(
         "an exchange without a quorum counts as done",
-        Change(BACKEND, "                if done is True:", "                if done:"),
+        Change(RELEASING, "            if done is True:", "            if done:"),
         tests=(f"{RULES}::test_a_hand_off_does_not_overwrite_the_token_of_another_client",),
     ),
     _both(
@@ -314,7 +315,7 @@ MUTANTS = (
     ),
     _both(
         "handed on without an end, while others starve",
-        Change(BACKEND, "queue.handoffs < self.options.max_handoffs", "queue.handoffs >= 0"),
+        Change(RELEASING, "queue.handoffs < lock_state.options.max_handoffs", "queue.handoffs >= 0"),
         tests=(f"{HAND_ON}::test_so_many_in_a_row_and_then_a_real_release",),
     ),
     _both(
@@ -404,8 +405,8 @@ MUTANTS = (
     ),
     _both(
         "a release says nothing of the loss",
-        Change(BACKEND, '        lost = "" if begun else lease.found_lost\n', '        lost = ""\n'),
-        Change(BACKEND, " or lease.is_troubled()", ""),
+        Change(RELEASING, '    lost = "" if begun else lease.found_lost\n', '    lost = ""\n'),
+        Change(LOCK_STATE, " or lease.is_troubled()", ""),
         tests=(f"{RULES}::test_a_release_reports_a_loss_even_if_the_token_is_back",),
     ),
     _both(

@@ -24,7 +24,7 @@ from redbolt._engine.drivers import Sleep
 from redbolt._engine.slot_engine import SlotEngine
 from redbolt._local.clients import ask
 from redbolt._local.cluster import info
-from redbolt._lock.backend import LockState
+from redbolt._operations.state import LockState
 from redbolt._pure.node_state import NodeState
 from redbolt.local import LocalCluster, LocalNode
 from tests.support.clients import SLACK, eventually, raw

@@ -9,7 +9,7 @@ from typing import Any
 import redis
 
 from redbolt._cli.servers import server_for
-from redbolt._lock.once import record_key
+from redbolt._operations.once import record_key
 
 __all__ = ["read_record", "reset_job", "times_of"]
 

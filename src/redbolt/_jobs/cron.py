@@ -8,7 +8,7 @@ from itertools import islice, pairwise
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from redbolt._lock.once import Period
+from redbolt._operations.once import Period
 
 try:
     from cronsim import CronSim, CronSimError

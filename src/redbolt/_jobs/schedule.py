@@ -6,7 +6,7 @@ from datetime import tzinfo
 
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.durations import duration
-from redbolt._lock.once import Period, Schedule
+from redbolt._operations.once import Period, Schedule
 
 __all__ = ["schedule_of"]
 

@@ -22,16 +22,18 @@ from redbolt._engine.event_loop import LoopEngine, loop_engine, task_and_engine
 from redbolt._holders.blocks import Block, anchor_of_block, release_block
 from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import Guard
-from redbolt._holders.labels import Holder, find_holder
+from redbolt._holders.labels import Holder
 from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
 from redbolt._holders.states import Holders, HolderState
 from redbolt._holders.tasks import Lost, TaskState, holders_of_name, holders_of_object
 from redbolt._lock.attributes import UnsupportedMethod
-from redbolt._lock.backend import LockState
 from redbolt._lock.base import LockBase
-from redbolt._lock.extend import extend, reacquire
-from redbolt._lock.hand_over import adopt
 from redbolt._lock.promotion import continue_release, interrupt_release, withdraw
+from redbolt._operations.acquire import acquire, agree_on_fence, raise_timeout
+from redbolt._operations.extend import extend, reacquire
+from redbolt._operations.queries import find_holder, is_locked, is_owner
+from redbolt._operations.release import release
+from redbolt._operations.transfer import adopt
 from redbolt._profile.layout import Layout
 from redbolt._profile.options import LockOptions
 from redbolt._redis.quorum import GRANTED
@@ -148,11 +150,11 @@ class AsyncLock(LockBase):
                 if granted:
                     lock_state.granted(state, owner, made, votes)
                     if lock_state.options.fence and not made[0].fence_agreed:
-                        await run_async(lock_state.agree(engine, made[0]), engine)
+                        await run_async(agree_on_fence(lock_state, engine, made[0]), engine)
                     if report is not None:
                         report.returned(True)
                     return True
-            steps = lock_state.acquire(engine, engine.tracker, state, owner, options, votes, made)
+            steps = acquire(lock_state, engine, engine.tracker, state, owner, options, votes, made)
             acquired = await run_async(steps, engine)
             if report is not None:
                 report.returned(acquired)
@@ -239,7 +241,7 @@ class AsyncLock(LockBase):
                 if report is not None:
                     report.ended()
                 return
-        steps = lock_state.release(engine, state, lease, votes, terms)
+        steps = release(lock_state, engine, state, lease, votes, terms)
         await run_async(steps if report is None else report.after(steps), engine, self._client_error)
 
     def _do(self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any) -> Coroutine[Any, Any, T]:
@@ -300,7 +302,7 @@ class AsyncLock(LockBase):
         """
         self._check_named()
         engine = loop_engine(self._engine)
-        return await run_async(self._lock_state.is_locked(engine), engine, self._client_error)
+        return await run_async(is_locked(self._lock_state, engine), engine, self._client_error)
 
     async def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; see `redbolt.Lock.holder`.
@@ -319,7 +321,7 @@ class AsyncLock(LockBase):
         Raises:
             NodesUnavailable: too few nodes answered to decide.
         """
-        return self._do(LockState.is_owner)
+        return self._do(is_owner)
 
     def guard(self) -> Guard:
         """Return a context manager that cancels its block when the lease is lost.
@@ -417,8 +419,8 @@ class AsyncLock(LockBase):
         report = AcquireReport(self, state, first.started_ns) if events.observers else None
         made: list[Lease] = []
         try:
-            steps = lock_state.acquire(
-                engine, engine.tracker, state, owner, self._acquire_options(), first, made
+            steps = acquire(
+                lock_state, engine, engine.tracker, state, owner, self._acquire_options(), first, made
             )
             acquired = await run_async(steps, engine)
             if report is not None:
@@ -443,7 +445,7 @@ class AsyncLock(LockBase):
             acquired = await _result(self.acquire())
         if not acquired:
             self._refused_by_mock(self.acquire)
-            await run_async(lock_state.raise_timeout(engine), engine, self._client_error)
+            await run_async(raise_timeout(lock_state, engine), engine, self._client_error)
         lease = state.lease
         if lease is None:
             self._leaseless.append(owner)

@@ -18,9 +18,9 @@ from redbolt._holders.fast_blocks import FastBlock, FastBlocks
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._holders.states import Holders
 from redbolt._lock.attributes import LAZY, Lazy, reduced, set_attribute, unexpected
-from redbolt._lock.backend import LockState
-from redbolt._lock.hand_over import hand_over
 from redbolt._lock.promotion import state_of
+from redbolt._operations.state import LockState
+from redbolt._operations.transfer import hand_over
 from redbolt._profile import fast
 from redbolt._profile.layout import Layout, StringLayout
 from redbolt._profile.options import (

@@ -9,10 +9,11 @@ from typing import Any
 from redbolt._base.arguments import Seconds, whole
 from redbolt._engine.drivers import OpenTracker, Sender, Step
 from redbolt._holders.states import HolderState
-from redbolt._lock.backend import LockState
 from redbolt._lock.base import LockBase
 from redbolt._lock.permits import check_permits
-from redbolt._operations.numbers import ask_number
+from redbolt._operations.acquire import acquire
+from redbolt._operations.queries import ask_number
+from redbolt._operations.state import LockState
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_LATCH, LATCH_COUNT
@@ -56,7 +57,7 @@ def wait_until_open(
 ) -> Generator[Step, Any, bool]:
     """Wait until the count is zero. Returns whether it is."""
     state = HolderState(0)  # for this call alone: nothing is held afterwards
-    return (yield from latch.acquire(engine, open_tracker, state, latch.holders.number(), options, None, []))
+    return (yield from acquire(latch, engine, open_tracker, state, latch.holders.number(), options, None, []))
 
 
 def set_count(latch: LockState, engine: Sender, count: int) -> Generator[Step, Any, bool]:
@@ -90,7 +91,7 @@ def take_permits(
     state = HolderState(0)  # for this call alone: nobody knows afterwards who has them
     owner = semaphore.holders.number()
     try:
-        acquired = yield from taking.acquire(engine, open_tracker, state, owner, options, None, made)
+        acquired = yield from acquire(taking, engine, open_tracker, state, owner, options, None, made)
     except BaseException:
         for lease in made:  # interrupted behind the grant
             taking.spec.undo(engine, lease.value, lease.maybe_written)

@@ -23,9 +23,10 @@ from redbolt._holders.multi import Group, Operations, acquire_all, release_all
 from redbolt._holders.reports import AcquireReport, ReleaseReport
 from redbolt._holders.states import HolderState
 from redbolt._holders.together import MultiLockBase
-from redbolt._lock.backend import LockState
 from redbolt._lock.base import LockBase
-from redbolt._lock.extend import reacquire
+from redbolt._operations.extend import reacquire
+from redbolt._operations.queries import is_owner
+from redbolt._operations.state import LockState
 from redbolt._profile.layout import StringLayout
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.packing import pack_command
@@ -53,7 +54,7 @@ class Member(NamedTuple):
     @property
     def lock(self) -> LockBase:
         """The lock object."""
-        lock = self.lock_state.lock()
+        lock: LockBase | None = self.lock_state.lock()
         assert lock is not None  # the MultiLock refers to it
         return lock
 
@@ -190,7 +191,7 @@ def refresh(engine: Sender, member: Member, age_ns: int) -> Generator[Step, Any,
     if lease is None or age_ns < min(_FRESH_NS, lease_ms * 10_000):
         return member.is_kept()
     if lease.renewed or lease.left() * 1000 > lease_ms:  # an outer hold may have a longer lease
-        return (yield from lock_state.is_owner(engine, state))
+        return (yield from is_owner(lock_state, engine, state))
     try:
         return (yield from reacquire(lock_state, engine, state))
     except LockLost:

@@ -12,9 +12,9 @@ from redbolt._base.arguments import Seconds, check_bool, whole
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Sender, Step
 from redbolt._holders.states import HolderState
-from redbolt._lock.backend import LockState
 from redbolt._lock.base import LockBase
-from redbolt._operations.numbers import ask_number
+from redbolt._operations.queries import ask_number
+from redbolt._operations.state import LockState
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import PermitLayout
 from redbolt._redis.command import DERIVES_KEYS

@@ -11,7 +11,8 @@ from redbolt._engine.drivers import Sender, Step
 from redbolt._holders import fast_blocks
 from redbolt._holders.fast_blocks import FastBlock, holders, lease_of
 from redbolt._holders.states import HolderState
-from redbolt._lock.backend import LockState
+from redbolt._operations.release import release
+from redbolt._operations.state import LockState
 from redbolt.lease import Lease
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ def continue_release(
     lock_state: LockState, engine: Sender, state: HolderState, block: FastBlock
 ) -> Generator[Step, Any, None]:
     """Evaluate the delete of a fast block, repeat it if need be, and wake the waiters."""
-    return lock_state.release(engine, state, _released_lease(lock_state, block), block.release_votes)
+    return release(lock_state, engine, state, _released_lease(lock_state, block), block.release_votes)
 
 
 def interrupt_release(lock_state: LockState, state: HolderState, block: FastBlock) -> None:

@@ -17,15 +17,18 @@ from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.blocks import Block, anchor_of_block, enter_context, leave_context, release_block
 from redbolt._holders.calls import make_calls
 from redbolt._holders.fast_blocks import FastBlock
-from redbolt._holders.labels import Holder, find_holder, label_of
+from redbolt._holders.labels import Holder, label_of
 from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
 from redbolt._holders.states import Holders, HolderState
 from redbolt._holders.threads import holders_of_name, holders_of_object
 from redbolt._lock.attributes import Lazy, UnsupportedMethod
 from redbolt._lock.base import LockBase
-from redbolt._lock.extend import extend, reacquire
-from redbolt._lock.hand_over import adopt
 from redbolt._lock.promotion import continue_release, interrupt_release, withdraw
+from redbolt._operations.acquire import acquire, agree_on_fence, raise_timeout
+from redbolt._operations.extend import extend, reacquire
+from redbolt._operations.queries import find_holder, is_locked, is_owner
+from redbolt._operations.release import release
+from redbolt._operations.transfer import adopt
 from redbolt._profile.hot_blocks import enter_hot
 from redbolt._profile.layout import Layout
 from redbolt._profile.options import LockOptions
@@ -129,7 +132,7 @@ class SyncLock(LockBase):
                 if granted:
                     lock_state.granted(state, owner, made, votes)
                     if sends_extra_commands and lock_state.options.fence and not made[0].fence_agreed:
-                        run(lock_state.agree(engine, made[0]), engine)
+                        run(agree_on_fence(lock_state, engine, made[0]), engine)
                     if report is not None:
                         report.returned(True)
                     return True
@@ -137,8 +140,8 @@ class SyncLock(LockBase):
                     votes = None
             if options is None:
                 options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
-            steps = lock_state.acquire(
-                engine, partial(tracker_for, engine), state, owner, options, votes, made
+            steps = acquire(
+                lock_state, engine, partial(tracker_for, engine), state, owner, options, votes, made
             )
             acquired = run(steps, engine)
             if report is not None:
@@ -215,7 +218,7 @@ class SyncLock(LockBase):
             if begun and votes is None:
                 lock_state.cancel_release(state, lease)
         engine = self._engine
-        steps = lock_state.release(engine, state, lease, None if votes is True else votes, terms)
+        steps = release(lock_state, engine, state, lease, None if votes is True else votes, terms)
         run(steps if report is None else report.after(steps), engine, self._client_error)
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
@@ -264,7 +267,7 @@ class SyncLock(LockBase):
         """
         self._check_named()
         engine = self._engine
-        return run(self._lock_state.is_locked(engine), engine, self._client_error)
+        return run(is_locked(self._lock_state, engine), engine, self._client_error)
 
     def holder(self) -> Holder | None:
         """Ask the servers who holds the lock: which process on which host, where in its code, since when and
@@ -285,7 +288,7 @@ class SyncLock(LockBase):
             NodesUnavailable: too few nodes answered to decide.
         """
         engine = self._engine
-        return run(self._lock_state.is_owner(engine, self._current()), engine, self._client_error)
+        return run(is_owner(self._lock_state, engine, self._current()), engine, self._client_error)
 
     def transaction(
         self,
@@ -383,13 +386,13 @@ class SyncLock(LockBase):
                 report = AcquireReport(self, state, began_ns) if began_ns else None
                 options, tracker = self._acquire_options(), partial(tracker_for, engine)
                 acquired = run(
-                    lock_state.acquire(engine, tracker, state, owner, options, begun[0].votes, made), engine
+                    acquire(lock_state, engine, tracker, state, owner, options, begun[0].votes, made), engine
                 )
             else:
                 acquired = self.acquire()
             if not acquired:
                 self._refused_by_mock(self.acquire)
-                run(lock_state.raise_timeout(engine), engine)
+                run(raise_timeout(lock_state, engine), engine)
             if report is not None:
                 report.returned(True)
             lease = state.lease

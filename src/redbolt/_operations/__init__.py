@@ -1,1 +1,1 @@
-"""Release, hand-off and extension of a lease, as steps that send what they yield."""
+"""The state of a lock, and its operations: generators that yield requests and waits to a driver."""

@@ -12,7 +12,7 @@ from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, run
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.shared_tracker import tracker_for
-from redbolt._operations.release import release
+from redbolt._operations.release import repeat_delete
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
 from redbolt._waiting.queue import Queue, Waiter
@@ -121,7 +121,7 @@ class ByKey:
         votes = sender.votes()
         yield Round(votes, RELEASE, key, (token,), self._quorum, self._limit_ns)
         if votes.verdict != GRANTED:
-            yield from release(sender, target, (RELEASE, (token,)), -1, votes, votes.started_ns)
+            yield from repeat_delete(sender, target, (RELEASE, (token,)), -1, votes, votes.started_ns)
             return True  # an earlier delete may have removed the token
         return votes.deleted > 0
 

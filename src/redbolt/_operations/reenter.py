@@ -7,32 +7,32 @@ earlier command was lost or executed twice.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import TypeAlias
+from operator import itemgetter
+from typing import Any
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import unavailable_error
+from redbolt._holders.states import HolderState
+from redbolt._operations.state import LockObject, LockState
 from redbolt._operations.wait_for_renewal import wait_for_renewal
-from redbolt._redis.commands import Command
-from redbolt._redis.quorum import GRANTED, UNDECIDED, drift_ns, validity_end_ns
+from redbolt._profile.options import NEVER, AcquireOptions
+from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED, drift_ns, validity_end_ns
 from redbolt._redis.timeouts import longest_ns
-from redbolt.errors import SetupError
-from redbolt.lease import Lease
+from redbolt.errors import LockLost, SetupError
+from redbolt.lease import Hold, Lease, Terms
 from redbolt.retry import Retry
 
-__all__ = ["Extend", "reenter", "set_count"]
-
-Extend: TypeAlias = Callable[[Lease, int], tuple[Command, tuple[bytes, ...]]]
-"""`redbolt._profile.layout.Layout.extend`"""
+__all__ = ["acquire_again", "force_unlock", "hold_count", "release_once"]
 
 
-def set_count(
-    engine: Sender, target: LockSpec, lease: Lease, extend: Extend, start_renewal: Callable[[], object]
+def _set_count(
+    lock_state: LockState, engine: Sender, target: LockSpec, lease: Lease, start_renewal: Callable[[], object]
 ) -> Generator[Step, None, Votes]:
     """Set the hold count and the TTL on the server to the count of the lease and the lease length of
-    ``target``. The TTL is not set shorter than a remaining hold has extended it to. Then ``engage()`` has the
-    agent renew the lease accordingly.
+    ``target``. The TTL is not set shorter than a remaining hold has extended it to. Then ``start_renewal``
+    has the agent renew the lease accordingly.
     """
     renewal = lease.renewal
     extended_ns = max([hold.extended_ns for hold in lease.holds or ()], default=0)
@@ -46,7 +46,7 @@ def set_count(
             yield from wait_for_renewal(lease, now_ns() + longest_ns(target.node_timeout_ns))
         lease.shorten(validity_end_ns(now_ns(), target.lease_ms, target.drift_ns))
         votes = engine.votes()
-        command, args = extend(lease, target.lease_ms)
+        command, args = lock_state.layout.extend(lease, target.lease_ms)
         yield Round(votes, command, target.key, args, target.quorum, target.node_timeout_ns)
         valid_until_ns = validity_end_ns(votes.started_ns, target.lease_ms, target.drift_ns)
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
@@ -60,13 +60,13 @@ def set_count(
             renewal.resume()
 
 
-def reenter(
+def _reenter(
+    lock_state: LockState,
     engine: Sender,
     target: LockSpec,
     lease: Lease,
     retry: Retry,
     deadline_ns: int | None,
-    extend: Extend,
     start_renewal: Callable[[], object],
 ) -> Generator[Step, None, bool]:
     """Add one hold. If that fails, the caller restores the count.
@@ -82,7 +82,7 @@ def reenter(
     tries = 0
     lease.count += 1
     while lease.held:
-        votes = yield from set_count(engine, target, lease, extend, start_renewal)
+        votes = yield from _set_count(lock_state, engine, target, lease, start_renewal)
         if votes.verdict == GRANTED and lease.held:
             return True
         if votes.verdict != UNDECIDED:  # refused, or too late: no validity is left
@@ -95,3 +95,115 @@ def reenter(
             raise error
         yield Sleep(wake_ns)
     return False
+
+
+def _hold_count(lock: LockObject) -> int:
+    """How many times the caller holds the lock, according to the local clock; 0 if it does not."""
+    lease = lock.lease
+    return lease.count if lease is not None and lease.held else 0
+
+
+hold_count = property(_hold_count)
+
+
+def acquire_again(
+    lock_state: LockState, engine: Sender, state: HolderState, lease: Lease, options: AcquireOptions
+) -> Generator[Step, Any, bool]:
+    """The holder acquires the lock again. False means that the lock was not held any more."""
+    retry, blocking, timeout, token = options
+    if token is not None and token != lease.value:
+        raise ValueError("this caller holds the lock already, and not as the owner that token= names")
+    deadline_ns = now_ns() if not blocking else None if timeout is None else now_ns() + int(timeout * 1e9)
+    count, before = lease.count, lease.holds
+    lease.special = True
+    hold = _hold(lock_state, lease)
+    lease.holds = [*(before or ()), hold]
+    try:
+        spec, start_renewal = _wanted(lock_state, state, lease)
+        if (
+            yield from _reenter(
+                lock_state, engine, spec, lease, retry, deadline_ns=deadline_ns, start_renewal=start_renewal
+            )
+        ):
+            if hold.on_lost is not None:
+                lock_state.report_loss(lease)
+            return True
+    except BaseException:
+        lease.count, lease.holds = count, before  # an interrupt may also come after the hold was counted
+        raise
+    lease.count, lease.holds = count, before
+    _lose(lock_state, engine, state, lease)
+    return False
+
+
+def _hold(lock_state: LockState, lease: Lease) -> Hold:
+    """A further hold of the lease, with the ``on_lost`` of its lock unless that is called anyway."""
+    hold, on_lost = Hold.of(lock_state.options.terms), lock_state.options.on_lost
+    if on_lost is None or lease.is_of(lock_state.lock):
+        return hold
+    if any(other.terms is hold.terms and other.on_lost is not None for other in lease.holds or ()):
+        return hold
+    return hold._replace(on_lost=lock_state.holders.listener(on_lost))
+
+
+def release_once(
+    lock_state: LockState, engine: Sender, state: HolderState, lease: Lease, terms: Terms
+) -> Generator[Step, Any, None]:
+    """Release one of several holds: the one that was acquired on these terms.
+
+    The server receives the total count, not a decrement, so it does not matter if this command is lost.
+    """
+    lease.count -= 1
+    holds = lease.holds or []
+    ended = next((at for at in reversed(range(len(holds))) if holds[at].terms is terms), len(holds) - 1)
+    lease.holds = [hold for at, hold in enumerate(holds) if at != ended]
+    if lease.held:
+        spec, start_renewal = _wanted(lock_state, state, lease)
+        votes = yield from _set_count(lock_state, engine, spec, lease, start_renewal)
+        if votes.verdict != REFUSED:
+            return
+    _lose(lock_state, engine, state, lease)
+    raise LockLost(f"lock {lock_state.key!r} was lost before it was released", lock_state.key)
+
+
+def force_unlock(lock_state: LockState, engine: Sender, state: HolderState) -> Generator[Step, Any, bool]:
+    """Release the lock, whoever holds it. Returns whether it was held."""
+    spec, lease = lock_state.spec, state.lease
+    votes = engine.votes()
+    command, args = lock_state.layout.force_unlock()
+    yield Round(votes, command, lock_state.key, args, spec.quorum, spec.node_timeout_ns)
+    if votes.verdict not in (GRANTED, REFUSED):
+        raise unavailable_error(engine, votes, spec, "cannot free")
+    if lease is not None:
+        lease.end()
+        lock_state.forget(state, lease)
+    return votes.verdict == GRANTED
+
+
+def _wanted(lock_state: LockState, state: HolderState, lease: Lease) -> tuple[LockSpec, Callable[[], None]]:
+    """The settings that satisfy all open holds: the longest lease of them, renewed if one of them is renewed.
+    Also returns a function that has the agent renew the lease accordingly.
+    """
+    holds = lease.holds or [Hold.of(lock_state.options.terms)]
+    longest = max([hold.terms for hold in holds], key=itemgetter(0))
+    renewed = [hold.until_ns for hold in holds if hold.terms.renewed]
+    wanted = longest._replace(renewed=bool(renewed))
+
+    def start_renewal() -> None:
+        engaged = lease.engaged
+        if engaged is None or engaged[:3] != wanted[:3]:
+            lease.disengage()
+            if renewed or lease.listeners:
+                lock_state.start_renewal(lease, wanted, max(renewed, default=NEVER))
+                state.guard_renewal(lease)
+        elif renewed and lease.renewal is not None:
+            lease.renewal.bound(max(renewed))
+
+    return lock_state.spec._replace(lease_ms=wanted.lease_ms, drift_ns=wanted.drift_ns), start_renewal
+
+
+def _lose(lock_state: LockState, engine: Sender, state: HolderState, lease: Lease) -> None:
+    """Note that the caller has lost the lock."""
+    lease.lose()
+    lock_state.forget(state, lease)
+    lock_state.spec.undo(engine, lease.value, lease.maybe_written)

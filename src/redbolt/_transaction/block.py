@@ -12,6 +12,7 @@ from redbolt._engine.drivers import LockSpec, OpenTracker, Sender, Step
 from redbolt._holders.fast_blocks import FastBlocks, lease_of
 from redbolt._holders.reports import AcquireReport, ReleaseReport
 from redbolt._holders.states import HolderState
+from redbolt._operations.acquire import raise_timeout
 from redbolt._profile.hot_blocks import HotBlock
 from redbolt._profile.layout import related_key
 from redbolt._redis.quorum import GRANTED
@@ -100,7 +101,7 @@ class BlockTransaction(Transaction):
             options = call.options or self._lock._acquire_options()
             try:
                 if not (yield from first.acquire(engine, open_tracker, options, reader, 0, first.votes)):
-                    yield from first.lock_state.raise_timeout(engine)
+                    yield from raise_timeout(first.lock_state, engine)
             except LockError as error:
                 if report is not None:
                     report.raised(error)

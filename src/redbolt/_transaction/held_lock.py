@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
@@ -11,6 +11,9 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import Attempt, OpenTracker, Sender, Step
 from redbolt._holders.blocks import Block, enter_context
 from redbolt._holders.states import HolderState
+from redbolt._operations.acquire import acquire, agree_on_fence
+from redbolt._operations.release import release
+from redbolt._operations.state import LockState
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COMMANDS
 from redbolt._redis.quorum import validity_end_ns
@@ -18,9 +21,6 @@ from redbolt._transaction.commands import Words
 from redbolt._waiting.queue import Reader, Waiter
 from redbolt.errors import LockError
 from redbolt.lease import Lease
-
-if TYPE_CHECKING:
-    from redbolt._lock.backend import LockState
 
 __all__ = ["HeldLock"]
 
@@ -102,10 +102,10 @@ class HeldLock:
                     queue.wake_first()
         if self.made:
             if lock_state.options.fence and not self.lease.fence_agreed:
-                yield from lock_state.agree(engine, self.lease)
+                yield from agree_on_fence(lock_state, engine, self.lease)
             return True
-        steps = lock_state.acquire(
-            engine, open_tracker, state, self.owner, options, first, self.made, started_ns, reader
+        steps = acquire(
+            lock_state, engine, open_tracker, state, self.owner, options, first, self.made, started_ns, reader
         )
         return (yield from steps)
 
@@ -191,7 +191,7 @@ class HeldLock:
         """Release the lock as a plain block does."""
         lease = self.lease
         lease.in_transaction, lease.count = False, 1
-        yield from self.lock_state.release(engine, self.state, lease)
+        yield from release(self.lock_state, engine, self.state, lease)
         self._is_over = True
 
     def abort(self, engine: Sender) -> None:

@@ -28,6 +28,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import OpenTracker, Sender, Step
 from redbolt._holders.reports import AcquireReport, outcome_of_release
 from redbolt._holders.states import leases_of
+from redbolt._operations.acquire import raise_timeout
 from redbolt._transaction.call import Call, QueueEntry
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS, Data, Item
@@ -208,7 +209,7 @@ class Update(ABC):
             elif not first.made:
                 if report is not None:
                     report.returned(False)
-                yield from first.lock_state.raise_timeout(engine)
+                yield from raise_timeout(first.lock_state, engine)
         locks.begin()
         if report is not None:
             report.returned(True)

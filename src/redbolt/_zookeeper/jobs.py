@@ -10,7 +10,7 @@ from typing import ClassVar
 from kazoo.exceptions import NodeExistsError, NoNodeError
 from kazoo.protocol.serialization import CheckVersion, Create, GetData, SetData, Transaction
 
-from redbolt._lock.once import Period, Schedule
+from redbolt._operations.once import Period, Schedule
 from redbolt._zookeeper.connection import Unavailable
 from redbolt._zookeeper.holding import SessionLock
 from redbolt._zookeeper.recipe import Contender, Waiter

@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.reenter import force_unlock, hold_count
+from redbolt._operations.reenter import force_unlock, hold_count
 from redbolt._profile.redisson import ReadLayout, WriteLayout
 from redbolt.node import NodeLike
 

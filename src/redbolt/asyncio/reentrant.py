@@ -7,7 +7,7 @@ from typing import Any
 
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.redlock import QuorumLock
-from redbolt._lock.reenter import force_unlock, hold_count
+from redbolt._operations.reenter import force_unlock, hold_count
 from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout
 
 __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]

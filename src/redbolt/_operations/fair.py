@@ -13,12 +13,13 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Generator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import MAX_KEY, Engine, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, Wait
+from redbolt._operations.state import LockState
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
@@ -26,9 +27,6 @@ from redbolt._waiting.queue import Queue, Waiter
 from redbolt._waiting.schedule import Schedule
 from redbolt._waiting.turn import wait_for_turn
 from redbolt.lease import Lease
-
-if TYPE_CHECKING:
-    from redbolt._lock.backend import LockState
 
 __all__ = ["wait_in_server_queue"]
 
@@ -140,7 +138,7 @@ process.on_fork(_crowds.clear)
 
 
 def wait_in_server_queue(
-    lock: LockState,
+    lock_state: LockState,
     engine: Sender,
     open_tracker: OpenTracker,
     owner: int,
@@ -153,17 +151,17 @@ def wait_in_server_queue(
     """Wait where the server keeps the order, after a ``first`` attempt that was not granted. Each waiter asks
     for itself, always with the same token, and has a channel of its own on which it is told of its turn.
     """
-    token = options.token or lock.layout.new_token()
-    spec = lock.spec._replace(
-        extra=(b"%d" % lock.layout.patience_ms,),
-        channel=b"%b:%b" % (lock.spec.channel, token),
+    token = options.token or lock_state.layout.new_token()
+    spec = lock_state.spec._replace(
+        extra=(b"%d" % lock_state.layout.patience_ms,),
+        channel=b"%b:%b" % (lock_state.spec.channel, token),
         methods=("channel", "polling"),
     )
-    queue = Queue(lock.engine)
+    queue = Queue(lock_state.engine)
     queue.last_votes = first  # they count if no time is left for another attempt
     member = Waiter(spec, engine, owner, accepts_handoff=False)
     name = weakref.ref(engine), spec.key
-    crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock.engine))
+    crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock_state.engine))
     retry, until_ns = options.retry, NEVER if deadline_ns is None else deadline_ns
     votes: Votes | None = None
     schedule = Schedule(retry)
@@ -173,7 +171,7 @@ def wait_in_server_queue(
     acquired = may_have_place = False
     try:
         while True:
-            if engine is lock.engine:
+            if engine is lock_state.engine:
                 yield from crowd.arrive(member, until_ns)
             crowd.tokens.add(token)
             crowd.sleeping.join(member)
@@ -212,7 +210,7 @@ def wait_in_server_queue(
             deadline_ns=deadline_ns,
             first=votes,
             token=token,
-            waiting=lock.options.waiting,
+            waiting=lock_state.options.waiting,
         )
         return acquired
     finally:
@@ -222,6 +220,6 @@ def wait_in_server_queue(
             crowd.leave(member, token)
             raise
         finally:
-            lock.queue.method = queue.method
+            lock_state.queue.method = queue.method
             if not acquired and (may_have_place or queue.tries):
                 spec.undo(engine, token, -1)  # that also leaves the queue

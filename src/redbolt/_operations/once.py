@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import Any, Final, NamedTuple, Protocol
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import OpenTracker, Round, Sender, Sleep, Step
+from redbolt._engine.drivers import Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.states import HolderState
-from redbolt._lock.backend import LockState
+from redbolt._operations.state import LockState
 from redbolt._profile.layout import CommandCall, StringLayout, related_key
-from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
 from redbolt._redis.quorum import GRANTED, YES
-from redbolt._waiting.queue import Reader
 from redbolt.errors import NodesUnavailable
 from redbolt.lease import Lease
 from redbolt.node import Node
@@ -121,24 +119,19 @@ class OnceState(LockState):
         super().granted(state, owner, made, votes)
         made[-1].touch((1 << len(self.engine.nodes)) - 1)  # all remember the run, also if they were not asked
 
-    def acquire(
+    def acquire_run(
         self,
         engine: Sender,
-        open_tracker: OpenTracker,
-        state: HolderState,
-        owner: int,
-        options: AcquireOptions,
+        acquire: Callable[[Votes | None], Generator[Step, Any, bool]],
         first: Votes | None,
-        made: list[Lease],
-        started_ns: int = 0,
-        reader: Reader | None = None,
     ) -> Generator[Step, Any, bool]:
+        """Acquire the lock for one run. ``acquire`` takes the votes of an earlier attempt, if any."""
         if self._needs_time:
             yield from self._choose_run(engine)
         memory, rest = self.layout.extra[0], self.layout.extra[1:]
         for pause in _PAUSES if self.options.quorum > 1 else ():
             try:
-                if (yield from super().acquire(engine, open_tracker, state, owner, options, first, made)):
+                if (yield from acquire(first)):
                     return True
             except NodesUnavailable:
                 pass
@@ -148,4 +141,4 @@ class OnceState(LockState):
                 return False
             yield Sleep(now_ns() + int(random.uniform(0.2, 1) * pause * 1e9))
             first = None
-        return (yield from super().acquire(engine, open_tracker, state, owner, options, first, made))
+        return (yield from acquire(first))

@@ -1,62 +1,52 @@
-"""The server operations of a lock: acquire, release and queries, for both threads and tasks.
-
-The algorithms are generators that yield requests and waits to a driver; see `redbolt._engine.drivers`.
-"""
+"""What a lock object records about its leases, holders and waiters, for both threads and tasks."""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Generator
 from contextlib import ExitStack
-from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine import Engine, FastPath, Votes, is_of_slot
-from redbolt._engine.drivers import Arguments, Attempt, LockSpec, OpenTracker, Round, Sender, Step
-from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
+from redbolt._engine import Engine, FastPath, Votes
+from redbolt._engine.drivers import Arguments, LockSpec, Sender
 from redbolt._holders.blocks import Blocks
-from redbolt._holders.labels import find_holder, label_of
+from redbolt._holders.labels import label_of
 from redbolt._holders.loss_notifier import losses_of
 from redbolt._holders.states import (
     Holders,
     HolderState,
-    leases_of,
     note_lone,
     note_side,
 )
-from redbolt._lock.fair import wait_in_server_queue
-from redbolt._lock.reenter import acquire_again, release_once
-from redbolt._lock.sides import beside_other_side
-from redbolt._operations.fence import agree, count_again, counting, number_of
-from redbolt._operations.hand_off import hand_off
-from redbolt._operations.release import conclude, release
-from redbolt._operations.wait_for_renewal import wait_for_renewal
+from redbolt._operations.fence import counting, number_of
 from redbolt._profile.layout import Layout, related_key, settings_for
-from redbolt._profile.options import NEVER, AcquireOptions, LockOptions
+from redbolt._profile.options import NEVER, LockOptions
 from redbolt._redis.commands import DELETE_LATCH
-from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._redis.timeouts import longest_ns, shortened_ns
+from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.names import queue_for
-from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting
+from redbolt._waiting.queue import Queue, SharedQueue, Waiting
 from redbolt._waiting.readers import ReaderQueue
-from redbolt._waiting.turn import wait_for_turn
-from redbolt.errors import LockError, LockLost, LockNotOwned, LockTimeout, ReleaseUnconfirmed
+from redbolt.errors import LockError, LockLost, LockNotOwned, ReleaseUnconfirmed
 from redbolt.lease import Hold, Lease, Terms
 
-if TYPE_CHECKING:
-    from redbolt._lock.base import LockBase
-
-__all__ = ["LockState"]
+__all__ = ["LockObject", "LockState"]
 
 _MOST_OVERRUN = 64
-_SOON = 0.5  # a holder may wait for its own lease if it ends within this many seconds
+
+
+class LockObject(Protocol):
+    """What the operations need of an API class."""
+
+    _key: bytes
+
+    @property
+    def lease(self) -> Lease | None: ...
 
 
 class LockState:
-    """The server operations of one lock object. Only `holders` distinguishes threads and tasks.
+    """The state of one lock object. Only `holders` distinguishes threads and tasks.
 
     Attributes:
         lock: the lock object that it belongs to.
@@ -72,10 +62,10 @@ class LockState:
     """
 
     def __init__(
-        self, lock: LockBase, options: LockOptions, engine: Engine, layout: Layout, holders: Holders
+        self, lock: LockObject, options: LockOptions, engine: Engine, layout: Layout, holders: Holders
     ) -> None:
         terms, key = options.terms, lock._key
-        self.lock = weakref.ref(lock)
+        self.lock: weakref.ref[Any] = weakref.ref(lock)
         self.options = options
         self.key = key
         self.engine = engine
@@ -132,137 +122,6 @@ class LockState:
         """The arguments of an attempt by this caller."""
         made = new_token(state.label or label_of(state)) if self.layout.labels_tokens else None
         return self.spec.arguments(made)
-
-    def acquire(
-        self,
-        engine: Sender,
-        open_tracker: OpenTracker,
-        state: HolderState,
-        owner: int,
-        options: AcquireOptions,
-        first: Votes | None,
-        made: list[Lease],
-        started_ns: int = 0,
-        reader: Reader | None = None,
-    ) -> Generator[Step, Any, bool]:
-        """Acquire the lock: immediately if it is free, else after waiting in the queue. A quorum also agrees
-        on the fence.
-
-        Args:
-            engine: sends the commands: an engine, or that of an event loop.
-            open_tracker: opens a tracker that reports changes of the key.
-            state, owner: the holder state and the number of the caller.
-            options: the options of this acquire.
-            first: the votes of an earlier attempt; None if there was none.
-            made: the lease is appended to this list before it is used, so that an interrupt can undo it.
-            started_ns: when the caller began to wait. Default: with the first attempt.
-            reader: what a transaction reads if the lock is handed to it.
-
-        Returns:
-            True if the lock was acquired, False if another client still holds it.
-        """
-        steps = self._acquire(engine, open_tracker, state, owner, options, first, made, started_ns, reader)
-        return self._with_fence(engine, steps, made) if self.options.fence else steps
-
-    def _with_fence(
-        self, engine: Sender, steps: Generator[Step, Any, bool], made: list[Lease]
-    ) -> Generator[Step, Any, bool]:
-        acquired = yield from steps
-        if acquired and made and not made[-1].fence_agreed:
-            yield from self.agree(engine, made[-1])
-        return acquired
-
-    def agree(self, engine: Sender, lease: Lease) -> Generator[Step, Any, None]:
-        """Let a quorum know the fence of a new lease; see `redbolt._operations.fence.agree`."""
-        if is_of_slot(self.engine):
-            yield from count_again(engine, self.spec, lease, self.layout.is_owner(lease))
-        if not lease.fence_agreed:
-            yield from agree(engine, self.spec, lease.fence or 0)
-
-    def _acquire(
-        self,
-        engine: Sender,
-        open_tracker: OpenTracker,
-        state: HolderState,
-        owner: int,
-        options: AcquireOptions,
-        first: Votes | None,
-        made: list[Lease],
-        started_ns: int,
-        reader: Reader | None,
-    ) -> Generator[Step, Any, bool]:
-        if first is not None and first.verdict == GRANTED:
-            self.take(state, owner, made, first)
-            return True
-        retry, blocking, timeout, token = options
-        started_ns = started_ns or (now_ns() if first is None else first.started_ns)
-        before, spec = state.lease, self.spec
-        if self.layout.other_side is not None:
-            spec, first = beside_other_side(self, owner, options, first)
-        if first is None and before is not None and self.is_held_by(owner, before):
-            if not self.layout.is_reentrant:
-                return self._refuse_holder(options)
-            if (yield from acquire_again(self, engine, state, before, options)):
-                return True
-        goes_first = spec is not self.spec  # the others wait for this caller to write no longer
-        label = state.label or label_of(state) if self.layout.labels_tokens else b""
-        if first is None and (goes_first or self._may_try_at_once(engine, options)):
-            first = spec.votes(engine)
-            try:
-                if (
-                    yield Attempt(
-                        first, spec.arguments(new_token(label) if label and token is None else token)
-                    )
-                ):
-                    self.take(state, owner, made, first)
-                    return True
-            except BaseException:
-                if first.verdict == GRANTED and not made:
-                    self.spec.undo(engine, first.token, first.maybe_written)
-                raise
-        if not blocking:
-            if first is not None and first.verdict == REFUSED:
-                return False
-            raise unavailable_error(engine, first, self.spec, "cannot acquire")
-        if timeout is None and retry.count is None:
-            self._refuse_wait_for_itself(owner)
-        deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
-        if self.layout.patience_ms:
-            got = partial(self.take, state, owner, made)
-            steps = wait_in_server_queue(
-                self, engine, open_tracker, owner, options, first, started_ns, deadline_ns, got
-            )
-            return (yield from steps)
-        accepts_handoff = (
-            token is None and not self.sends_extra_commands
-        )  # neither fence nor replicas come with it
-        queue = self.queue if self.options.local_queue and not goes_first else self._new_queue(alone=True)
-        while True:
-            waiter = Waiter(spec, engine, owner, accepts_handoff, reader, label)
-            acquired = yield from wait_for_turn(
-                engine,
-                queue,
-                waiter,
-                retry,
-                partial(self.take, state, owner, made),
-                open_tracker,
-                started_ns=started_ns,
-                deadline_ns=deadline_ns,
-                first=first,
-                token=token,
-                waiting=self.options.waiting,
-            )
-            if acquired or not waiter.dismissed or (reader is not None and reader.run is not None):
-                return acquired
-            first = None
-
-    def _may_try_at_once(self, engine: Sender, options: AcquireOptions) -> bool:
-        """Whether to try before waiting. Earlier waiters have priority, unless the caller does not wait."""
-        _, blocking, timeout, token = options
-        queue = self.queue
-        if (queue.waiters or queue.is_busy or queue.is_hot()) and blocking and timeout != 0:
-            return False
-        return token is None or not engine.pending(token)
 
     def granted(self, state: HolderState, owner: int, made: list[Lease], votes: Votes) -> None:
         """Record that the caller holds the lock after a granted attempt."""
@@ -340,65 +199,6 @@ class LockState:
             if state.lease is lease:
                 state.lease = state.renewal_guard = None
             self.queue.note_release(lease)
-
-    def raise_timeout(self, engine: Sender) -> Generator[Step, Any, NoReturn]:
-        """Raise the LockTimeout of a ``with`` statement that did not acquire the lock, with the reason."""
-        if not getattr(self.lock(), "_explains_timeout", True):
-            raise LockTimeout(f"lock {self.key!r} was not acquired in the time given", self.key)
-        found = yield from foreign_type(engine, self.spec)
-        why = other_kind(found) if found else "somebody else holds it"
-        if not found and self.layout.holder_query is not None:
-            try:
-                holder = yield from find_holder(self, engine)
-            except LockError:
-                holder = None
-            if holder is not None:
-                why += f": {holder}"
-        raise LockTimeout(f"lock {self.key!r} was not acquired in the time given: {why}", self.key)
-
-    # ---- acquire by the current holder ----
-
-    def _refuse_holder(self, options: AcquireOptions) -> bool:
-        """Refuse an acquire by the current holder, because the lock is not reentrant.
-
-        Raises:
-            LockError: the acquire would wait, and the holder would wait for itself.
-        """
-        if not options.blocking or options.timeout == 0:
-            return False
-        if self.layout.is_shared:
-            raise LockError(
-                f"this caller holds a permit of {self.key!r} through this object already: take another one"
-                " through another object",
-                self.key,
-            )
-        raise LockError(
-            f"lock {self.key!r} is held by this caller already, and is not reentrant: it would wait for"
-            " itself",
-            self.key,
-        )
-
-    def _refuse_wait_for_itself(self, owner: int) -> None:
-        """Check that a caller that waits without a limit does not hold the lock through another object. A
-        lease that is not renewed and ends within `_SOON` seconds is permitted.
-
-        Raises:
-            LockError: the caller holds the lock, and would wait for itself.
-        """
-        if self.layout.is_shared:
-            return
-        for lease in leases_of(self.engine, self.key, self.layout.acquire):
-            if lease.owner != owner or self.holders.number() != owner:  # a task may wait for another
-                continue
-            lock = lease.lock
-            if lease.left() <= _SOON and not lease.renewed:
-                continue
-            if lock is not None and lock.thread_local and lock._lock_state.is_held_by(owner, lease):
-                raise LockError(
-                    f"lock {self.key!r} is held by this caller already, by another lock object: it would"
-                    " wait for itself",
-                    self.key,
-                )
 
     # ---- renewal and loss notifications ----
 
@@ -500,86 +300,6 @@ class LockState:
 
     # ---- release ----
 
-    def release(
-        self,
-        engine: Sender,
-        state: HolderState,
-        given: Lease | None,
-        votes: Votes | None = None,
-        terms: Terms | None = None,
-    ) -> Generator[Step, Any, None]:
-        """Release a lease: hand it off to the next waiter of this process, or delete its token. The lease is
-        no longer claimed as soon as the release begins.
-
-        Args:
-            engine: sends the commands.
-            state: the holder state of the caller.
-            given: the lease.
-            votes: the votes of the delete, if it was sent after `begin_release`. Default None.
-            terms: the terms of the acquire, if the lease is held more than once. Default: those of the lock.
-        """
-        begun = votes is not None
-        lease = given if begun and given is not None else self.required(given, "release")
-        if lease.ended and lease.found_lost:
-            if self.queue.ticket and self.queue.lease is lease:
-                self.queue.ticket.leave(engine, self.queue)
-            self.blocks.expired_holders.pop(lease.owner, None)
-            raise LockLost(f"lock {self.key!r} was lost before it was released: {lease.found_lost}", self.key)
-        if lease.count > 1:
-            yield from release_once(self, engine, state, lease, terms or self.options.terms)
-            return
-        queue, node_timeout_ns, begun_ns = self.queue, self.options.node_timeout_ns, 0
-        hands_off = queue.waiters and queue.handoffs < self.options.max_handoffs and lease.held
-        lost = "" if begun else lease.found_lost
-        first = begun or not lease.release_unknown
-        lease.release_unknown = lease.special = True  # until the result is known
-        call = self.layout.release(lease)
-        try:
-            if votes is None:
-                self.forget(state, lease)
-            if hands_off and votes is None:
-                begun_ns = now_ns()
-                done = yield from hand_off(engine, self.spec, queue, lease)
-                if done is True:
-                    return
-                if done:  # the handoff failed; some nodes may have replaced the token before the undo
-                    first = done.verdict == REFUSED and not done.yes
-                    node_timeout_ns = shortened_ns(node_timeout_ns, now_ns() - begun_ns)
-            if votes is None:
-                lease.abandon()
-                if lease.renewal is not None and lease.renewal.awaits_quorum:
-                    begun_ns = begun_ns or now_ns()
-                    until_ns = begun_ns + longest_ns(self.options.node_timeout_ns)
-                    yield from wait_for_renewal(lease, until_ns)
-                    node_timeout_ns = shortened_ns(self.options.node_timeout_ns, now_ns() - begun_ns)
-                ticket = queue.ticket
-                leaving = None if ticket is None else ticket.leaving()
-                votes = engine.votes() if leaving is None else engine.votes(leaving.commands, 1)
-                command, args = call
-                yield Round(
-                    votes, command, self.key, args, self.options.quorum, node_timeout_ns, lease.maybe_written
-                )
-                if ticket is not None:
-                    ticket.leave(engine, queue, votes)
-            if votes.verdict != GRANTED:
-                begun_ns = begun_ns or votes.started_ns
-                votes = yield from release(engine, self.spec, call, lease.maybe_written, votes, begun_ns)
-                first = False
-        except ReleaseUnconfirmed as error:
-            if not lost:
-                self._keep_for_retry(state, lease)
-                raise
-            if queue.waiters:
-                queue.note_release(lease)
-            self._raise_lost(lease, lost, error)
-        except BaseException:
-            self.interrupt_release(state, lease)
-            raise
-        finally:
-            if (queue.waiters or queue.ticket) and not lease.ended:
-                queue.note_release(lease)
-        self.finish_release(engine, lease, votes, first, lost)
-
     def begin_release(self, state: HolderState, lease: Lease) -> bool:
         """Begin a release that only has to delete the token. Return False if `release` is needed: there are
         waiters, or the lease is held more than once, was lost or inherited, has an unfinished release, or is
@@ -622,9 +342,9 @@ class LockState:
         """Restore the holder's lease after an interrupted release, so that the release can be retried."""
         lease.abandon()
         if not lease.ended:
-            self._keep_for_retry(state, lease)
+            self.keep_for_retry(state, lease)
 
-    def _keep_for_retry(self, state: HolderState, lease: Lease) -> None:
+    def keep_for_retry(self, state: HolderState, lease: Lease) -> None:
         """Have the next release by the holder of this lease repeat the one that has failed."""
         if state.lease is None:
             state.lease = lease
@@ -643,11 +363,11 @@ class LockState:
         if lease.latch:
             engine.post(DELETE_LATCH, lease.latch, ())
         if lost:
-            self._raise_lost(lease, lost)
+            self.raise_lost(lease, lost)
         if isinstance(votes, bool):
             lease.end()
         else:
-            conclude(lease, votes, first)
+            _conclude(lease, votes, first)
         self.forget_loss(lease)
 
     def forget_loss(self, lease: Lease) -> None:
@@ -655,34 +375,10 @@ class LockState:
         if self.options.on_lost is not None:
             losses_of(self.engine).forget(lease)
 
-    def _raise_lost(self, lease: Lease, reason: str, error: ReleaseUnconfirmed | None = None) -> NoReturn:
+    def raise_lost(self, lease: Lease, reason: str, error: ReleaseUnconfirmed | None = None) -> NoReturn:
         self.forget_loss(lease)
         lease.end()
         raise LockLost(f"lock {self.key!r} was lost before it was released: {reason}", self.key) from error
-
-    # ---- queries ----
-
-    def is_locked(self, engine: Sender) -> Generator[Step, Any, bool]:
-        """Query the nodes whether the lock is held by any client."""
-        votes = engine.votes()
-        enough = len(engine.nodes) - self.options.quorum + 1
-        command, args = self.layout.is_locked
-        yield Round(votes, command, self.key, args, enough, self.options.node_timeout_ns)
-        if votes.verdict in (GRANTED, REFUSED):
-            return votes.verdict == GRANTED
-        raise unavailable_error(engine, votes, self.spec, "cannot tell who holds")
-
-    def is_owner(self, engine: Sender, state: HolderState) -> Generator[Step, Any, bool]:
-        """Query the nodes whether a quorum has the token of the caller's lease."""
-        lease = self.lease_of_caller(state)
-        if lease is None or not lease.held:
-            return False
-        votes = engine.votes()
-        command, args = self.layout.is_owner(lease)
-        yield Round(votes, command, self.key, args, self.options.quorum, self.options.node_timeout_ns)
-        if votes.verdict in (GRANTED, REFUSED):
-            return votes.verdict == GRANTED and lease.held
-        raise unavailable_error(engine, votes, self.spec, "cannot tell who holds")
 
 
 def _notify(lease: Lease, reason: str) -> None:
@@ -690,3 +386,23 @@ def _notify(lease: Lease, reason: str) -> None:
     with ExitStack() as calls:
         for on_lost in reversed(lease.listeners):
             calls.callback(on_lost, lease, reason)
+
+
+def _conclude(lease: Lease, votes: Votes, first: bool) -> None:
+    """Evaluate a confirmed release: a quorum does not have the token.
+
+    Args:
+        lease: the lease that ends.
+        votes: the votes of the delete.
+        first: whether this is the first release of the lease. An earlier one may have deleted the token.
+
+    Raises:
+        LockLost: there was nothing to delete, so the lease had ended before.
+    """
+    was_valid = votes.started_ns < lease.valid_until_ns
+    lease.end()
+    if votes.deleted or (was_valid and not first):
+        return
+    raise LockLost(
+        f"lock {lease.key!r} was lost before it was released: its token is gone from the servers", lease.key
+    )

@@ -1,0 +1,107 @@
+"""Queries the servers: whether a lock is held, by whom, and the value of a counter."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Generator
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from redbolt._base.tokens import read_label
+from redbolt._engine.drivers import LockSpec, Round, Sender, Step
+from redbolt._engine.outcomes import unavailable_error
+from redbolt._engine.redirected import ask_until_served
+from redbolt._holders.labels import Holder
+from redbolt._holders.states import HolderState
+from redbolt._operations.state import LockState
+from redbolt._redis.commands import EXISTS, Command
+from redbolt._redis.packing import pack_command
+from redbolt._redis.quorum import GRANTED, REFUSED, YES
+from redbolt.errors import SetupError, quoted
+
+__all__ = ["ask_number", "find_holder", "is_locked", "is_owner"]
+
+_NO_KEY = -2  # the reply of PTTL
+
+
+def ask_number(
+    engine: Sender, spec: LockSpec, command: Command, *arguments: bytes
+) -> Generator[Step, Any, int]:
+    """Send a command to the one node of a lock, and return the number that it replies.
+
+    Raises:
+        NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
+    """
+    votes = engine.votes()
+    yield Round(votes, command, spec.key, arguments, 1, spec.node_timeout_ns)
+    if votes.verdict != GRANTED:
+        raise unavailable_error(engine, votes, spec, "cannot count")
+    [(_, text)] = votes.outcomes()
+    try:
+        return int(text)
+    except ValueError:
+        raise SetupError(f"cannot count {quoted(spec.key)}: its key holds no number", spec.key) from None
+
+
+def is_locked(lock_state: LockState, engine: Sender) -> Generator[Step, Any, bool]:
+    """Query the nodes whether the lock is held by any client."""
+    votes = engine.votes()
+    enough = len(engine.nodes) - lock_state.options.quorum + 1
+    command, args = lock_state.layout.is_locked
+    yield Round(votes, command, lock_state.key, args, enough, lock_state.options.node_timeout_ns)
+    if votes.verdict in (GRANTED, REFUSED):
+        return votes.verdict == GRANTED
+    raise unavailable_error(engine, votes, lock_state.spec, "cannot tell who holds")
+
+
+def is_owner(lock_state: LockState, engine: Sender, state: HolderState) -> Generator[Step, Any, bool]:
+    """Query the nodes whether a quorum has the token of the caller's lease."""
+    lease = lock_state.lease_of_caller(state)
+    if lease is None or not lease.held:
+        return False
+    votes = engine.votes()
+    command, args = lock_state.layout.is_owner(lease)
+    yield Round(
+        votes, command, lock_state.key, args, lock_state.options.quorum, lock_state.options.node_timeout_ns
+    )
+    if votes.verdict in (GRANTED, REFUSED):
+        return votes.verdict == GRANTED and lease.held
+    raise unavailable_error(engine, votes, lock_state.spec, "cannot tell who holds")
+
+
+def find_holder(lock_state: LockState, engine: Sender) -> Generator[Step, Any, Holder | None]:
+    """Ask the servers who holds a lock.
+
+    Returns:
+        The holder; None if the lock is free.
+
+    Raises:
+        NodesUnavailable, SetupError: too few nodes answered to decide.
+        TypeError: several may hold this lock at once, and the servers do not know them.
+    """
+    query = lock_state.layout.holder_query
+    if query is None:
+        raise TypeError(f"the servers do not know who holds {lock_state.key!r}")
+    words = tuple(lock_state.key if word is None else word for word in query)
+    reads = partial(engine.votes, pack_command(words) + pack_command((b"PTTL", lock_state.key)), 2)
+    votes = yield from ask_until_served(engine, lock_state.spec, (EXISTS, ()), reads)
+    if votes.verdict == REFUSED:
+        return None
+    if votes.verdict != GRANTED:
+        raise unavailable_error(engine, votes, lock_state.spec, "cannot tell who holds")
+    found: list[tuple[bytes, int]] = []
+    for (vote, _), replies in zip(votes.outcomes(), votes.replies(), strict=True):
+        if vote == YES and len(replies) == 2 and isinstance(replies[1], int) and replies[1] != _NO_KEY:
+            found.append((replies[0] if isinstance(replies[0], bytes) else b"", replies[1]))
+    if not found:  # it was released between the two commands
+        return None
+    token = Counter(token for token, _ in found).most_common(1)[0][0]
+    left_ms = min(left for other, left in found if other == token)
+    left = None if left_ms < 0 else left_ms / 1000
+    label = read_label(token)
+    if label is None:
+        host, pid = lock_state.layout.owner_of(token) or (None, None)
+        return Holder(token, host, pid, left=left)
+    since = datetime.fromtimestamp(label.since, UTC)
+    return Holder(token, label.host, label.pid, label.caller or None, label.place, since, left)
