@@ -105,6 +105,23 @@ def test_many_at_once_in_an_event_loop(engine_kind: str, valkey: Any) -> None:
     asyncio.run(main())
 
 
+def test_a_release_reports_its_delete_if_an_attempt_follows_at_once(engine_kind: str, node: Any) -> None:
+    """The first release on a connection may be sent twice, and then only one of the two finds the token."""
+
+    async def main() -> None:
+        engine = loop_engine(engine_of(engine_kind, node.url))
+        settings = Settings(10_000, 1, 0, 5 * SECOND)
+        assert await engine.attempt(engine.votes(), KEY, b"token", settings)
+        votes = engine.votes(*get(b"data"))
+        await asyncio.gather(
+            engine.round(votes, RELEASE, KEY, (b"token",), 1, 5 * SECOND),
+            engine.attempt(engine.votes(), b"other", None, settings),
+        )
+        assert (votes.verdict, votes.deleted, votes.replies()) == (GRANTED, 1, [[None]])
+
+    asyncio.run(main())
+
+
 def test_an_attempt_whose_further_replies_are_missing_is_undone(engine_kind: str, valkey: Any) -> None:
     """The connection ends right behind the first reply."""
     client = client_of(valkey)

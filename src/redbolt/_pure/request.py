@@ -212,7 +212,8 @@ class Companions:
         """Whether a yes does not count yet, because replies to the companions are missing."""
         if answer[0] != YES or self.latest[index] is None or len(self.replies[index]) >= self.count:
             return False
-        self.answers[index] = answer
+        if self.answers[index] is None:  # a delete that was sent twice finds the token only the first time
+            self.answers[index] = answer
         return True
 
 
