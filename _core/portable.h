@@ -98,7 +98,18 @@ static int rb_is_ours(int fd) {
     return fd >= 0 && rb_what_is(fd) == __atomic_load_n(&rb_fd_is[fd], __ATOMIC_RELAXED);
 }
 
+static inline int rb_is_recorded(int fd) {
+    return fd >= 0 && fd < RB_MOST_FDS && (__atomic_load_n(&rb_open_fds[fd / 64], __ATOMIC_RELAXED) >> (fd % 64) & 1);
+}
+
+/* Record a new descriptor and return it. It gets another number if its own is still recorded: the program has closed
+ * the earlier descriptor, whose owner would mistake the new one for it. */
 static inline int rb_mark(int fd) {
+    while (rb_is_recorded(fd)) {
+        int moved = fcntl(fd, F_DUPFD_CLOEXEC, fd + 1);
+        close(fd);
+        fd = moved;
+    }
     if (fd < 0) return fd;
     if (fd >= RB_MOST_FDS) {
         close(fd);
@@ -192,9 +203,12 @@ static int rb_pipe(int *ends) {
     if (pipe(ends)) return -1;
     for (int i = 0; i < 2; i++) {
         rb_prepare_fd(ends[i]);
-        rb_mark(ends[i]);
+        ends[i] = rb_mark(ends[i]);
     }
-    return 0;
+    if (ends[0] >= 0 && ends[1] >= 0) return 0;
+    rb_close(ends[0]);
+    rb_close(ends[1]);
+    return ends[0] = ends[1] = -1;
 }
 
 static inline void rb_wake(int end) {

@@ -13,10 +13,13 @@ from tests.support.clients import SLACK, eventually, raw
 
 @pytest.mark.slow
 @pytest.mark.timing
+@pytest.mark.parametrize("at_once", [2, 20])
 def test_a_lock_stays_held_after_the_program_closes_all_descriptors(
-    engine_kind: str, valkey: LocalNode
+    engine_kind: str, valkey: LocalNode, at_once: int
 ) -> None:
-    with program("daemons", "closed_descriptors", url=valkey.url, engine_kind=engine_kind) as process:
+    with program(
+        "daemons", "closed_descriptors", url=valkey.url, engine_kind=engine_kind, at_once=at_once
+    ) as process:
         found = json.loads(finish(process))
     assert found.pop("used") < 0.5 * SLACK, "the agent keeps a core busy"
     assert found == {"held": True, "intact": True, "read": ["mine"]}

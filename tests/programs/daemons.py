@@ -19,9 +19,9 @@ from tests.support.clients import eventually, raw, thread_count
 MOST = 1024
 
 
-def closed_descriptors(url: str, engine_kind: str) -> dict[str, Any]:
+def closed_descriptors(url: str, engine_kind: str, at_once: int) -> dict[str, Any]:
     """Close all descriptors, as a program does that becomes a daemon without a fork. Its own files then reuse
-    the descriptor numbers.
+    the descriptor numbers: it opens ``at_once`` pipes before the next renewal, and the others after it.
     """
     lock = redbolt.Lock(url, "held", 1.5, renew=True, engine=engine_kind)
     assert lock.acquire()
@@ -30,7 +30,10 @@ def closed_descriptors(url: str, engine_kind: str) -> dict[str, Any]:
     with redbolt.Lock(url, "fixed", 10, engine=engine_kind):
         pass
     os.closerange(3, MOST)
-    pairs = [os.pipe() for _ in range(20)]
+    pairs = [os.pipe() for _ in range(at_once)]
+    renewed = lease.renewal.renewed
+    eventually(lambda: lease.renewal.renewed > renewed or not lock.held)
+    pairs += [os.pipe() for _ in range(20 - at_once)]
     files = [end for pair in pairs for end in pair]
     before = {fd: os.fstat(fd).st_ino for fd in files}
     renewed = lease.renewal.renewed
