@@ -106,7 +106,8 @@ def test_who_does_not_listen_for_long_blames_no_node(watching, valkey: LocalNode
         assert engine.unavailable() == 0
 
 
-def test_nor_who_has_much_to_read_first(watching) -> None:
+@pytest.mark.timing
+def test_a_long_backlog_of_notifications_is_not_a_timeout(watching) -> None:
     many = b"".join(push("invalidate", [b"%d" % i]) for i in range(3000))
     with listening(PTTL=send(many, b":-2\r\n")) as node:
         engine, watch = watching(node.url)

@@ -99,6 +99,7 @@ def test_a_fork_by_a_signal_handler_in_the_middle_of_a_round(
     gone(urls)
 
 
+@pytest.mark.timing  # the first rounds must end before the signal, 50 ms later
 def test_a_fork_by_a_signal_handler_between_two_rounds(engine_kind: str, urls: list[str]) -> None:
     with program("forks", "in_a_handler", urls=urls, engine_kind=engine_kind, waiting=True) as process:
         expect(process, "ready")

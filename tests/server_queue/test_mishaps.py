@@ -110,3 +110,12 @@ def test_a_roll_call_that_arrives_after_the_release_leaves_no_ticket(rivals):
     lock = redbolt.Lock(rivals.url, "name", engine=rivals.engine_kind)
     lock._engine.undo(b"name", b"has left", 1, QUEUE_CALL, (TICKETS, SLEEPERS))
     rivals.listed(0)
+
+
+@pytest.mark.parametrize(("rivals", "engine_kind"), [("threads", "pure")], indirect=["rivals"])
+def test_a_redlock_leaves_the_queue_without_the_agent(rivals, monkeypatch):
+    """A process that ends by os._exit gives the agent no time to send an undo."""
+    rivals.lock_type = "RedLock"
+    holder = rivals.holder()
+    monkeypatch.setattr(type(holder.lock._engine), "undo", lambda *arguments: None)
+    rivals.serve(holder)
