@@ -131,7 +131,7 @@ cdef class FastBlock:
     cdef readonly Votes votes, release_votes
     cdef readonly object renewal, terms, layout, process_generation
     cdef readonly bint in_transaction, has_ended
-    cdef public object anchor, caller, outer, owner, state, lease, lock_state, latch
+    cdef public object anchor, caller, outer, owner, state, lease, lock_state, receipt_key
 
     def __dealloc__(self):
         if self.is_open and self.blocks.holders is not None:  # its lock object is gone
@@ -276,8 +276,8 @@ cdef class FastBlock:
         """Whether the delete was confirmed, and nobody in the process has come for the lock meanwhile."""
         if self.release_votes.verdict != GRANTED or not self.release_votes.deleted or self.key in self.blocks.names:
             return False
-        if self.latch:
-            sender.post(self.blocks.delete_receipt, self.latch, ())
+        if self.receipt_key:
+            sender.post(self.blocks.delete_receipt, self.receipt_key, ())
         return True
 
     def exit(self, lock):

@@ -6,8 +6,9 @@ import atexit
 import weakref
 from collections.abc import Callable, Iterator
 from copy import copy
+from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, as_seconds
@@ -15,10 +16,7 @@ from redbolt._base.clock import NEVER, now_ns, sleep_until, wake_sleepers
 from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Renewal
 from redbolt.errors import LockError
 
-if TYPE_CHECKING:
-    from redbolt._lock.base import LockBase
-
-__all__ = ["NEVER", "Anchor", "Hold", "Lease", "Loss", "Lost", "RenewalGuard", "Terms"]
+__all__ = ["NEVER", "Anchor", "Hold", "Lease", "Loss", "Lost", "RenewalGuard", "State", "Terms"]
 
 
 _REASONS = {
@@ -29,6 +27,20 @@ _REASONS = {
 }
 _CHECK_NS = 100_000_000
 _INHERITED = "it belongs to the parent of this process"
+
+
+class State(Enum):
+    """The states of a lease."""
+
+    HELD = "held"
+    OFFERED = "offered"
+    """Handed over, and not yet adopted."""
+    RELEASING = "releasing"
+    """The servers have not confirmed its release."""
+    RELEASED = "released"
+    HANDED_OFF = "handed off"
+    """Released by passing the lock to a waiter of this process."""
+    LOST = "lost"
 
 
 class Terms(NamedTuple):
@@ -71,6 +83,10 @@ class Granted(Protocol):
     def maybe_written(self) -> int: ...
 
 
+def _alias(name: str) -> Any:
+    return property(lambda lease: getattr(lease, name), lambda lease, value: setattr(lease, name, value))
+
+
 class Lease:
     """One acquisition of one lock. Its validity is computed from the local clock, without a request.
 
@@ -82,19 +98,19 @@ class Lease:
         blocks: the number of open ``with`` blocks that began with this lease.
         acquired_ns: when the hold began, for observers.
         value: the token, for internal use.
-        was_read: whether `token` was read.
+        token_exposed: whether `token` was read.
         fence: the fencing number, if the lock was made with ``fence=True``; else None.
         fence_agreed: whether a quorum has this number. Not set without a fence.
         in_transaction: whether a transaction releases it at its end.
         on_lost: called with the lease and the reason when the lease is lost; None for no callback.
-        latch: the key under which the server stores the reply to the release; empty if there is none.
+        receipt_key: the key under which the server stores the reply to the release; empty if there is none.
         renewal: the renewal or monitoring by the agent; None if there is none.
         engaged: the terms of that renewal; None if there is none.
         generation: the generation of the process that acquired the lease.
         first_written: a bit for each node that may have stored the token on acquire; see `maybe_written`.
         special: whether the release has to check more than the validity: the lease was held more than once,
             renewed, lost, released before, or belongs to a ``with`` block.
-        surely_ns: the maximum validity in nanoseconds that a renewal gives while an earlier, unanswered
+        max_validity_ns: the maximum validity in nanoseconds that a renewal gives while an earlier, unanswered
             renewal may still be executed; None if there is none.
     """
 
@@ -103,6 +119,7 @@ class Lease:
         "_abandoned",
         "_awaited",
         "_handed",
+        "_is_handed_off",
         "_length_ms",
         "_lock",
         "_lost",
@@ -119,16 +136,16 @@ class Lease:
         "holds",
         "in_transaction",
         "key",
-        "latch",
+        "max_validity_ns",
         "name_entry",
         "on_lost",
         "owner",
+        "receipt_key",
         "release_unknown",
         "renewal",
         "special",
-        "surely_ns",
+        "token_exposed",
         "value",
-        "was_read",
     )  # fmt: skip
 
     fence_agreed: bool
@@ -140,24 +157,24 @@ class Lease:
         length_ms: int,
         votes: Granted,
         owner: int,
-        lock: weakref.ref[LockBase] | None = None,
+        lock: weakref.ref[Any] | None = None,
     ) -> None:
         self.key = key
         self.special = False
         self.value = votes.token
-        self.was_read = False
+        self.token_exposed = False
         self.in_transaction = False
         self.fence: int | None = None
         self._length_ms = length_ms
         self._started_ns = self.acquired_ns = votes.started_ns
         self._valid_until_ns = votes.valid_until_ns
-        self.surely_ns: int | None = None
+        self.max_validity_ns: int | None = None
         self.owner = owner
         self.count = 1
         self.holds: list[Hold] | None = None
         self.blocks = 0
         self.on_lost: Callable[[Lease, str], object] | None = None
-        self.latch = b""
+        self.receipt_key = b""
         self.first_written = votes.maybe_written
         self.release_unknown = False  # a release has begun, and its result is unknown
         self.generation = process.generation
@@ -166,6 +183,7 @@ class Lease:
         self._lock = lock  # the lock object that the lease belongs to
         self._lost = 0  # the reason of a known loss
         self._handed: list[object] | None = None  # place of a handover; popped by the next owner
+        self._is_handed_off = False
         self._abandoned = False  # renewal has been stopped
         self._awaited = False  # a thread waits for the loss, and the agent does not notify it
 
@@ -175,8 +193,20 @@ class Lease:
     @property
     def token(self) -> bytes:
         """The unique value that identifies this acquisition on the servers."""
-        self.was_read = True
+        self.token_exposed = True
         return self.value
+
+    @property
+    def state(self) -> State:
+        """Whether the lease is held, on its way to another owner or to its release, or how it has ended."""
+        # Derived, not stored: the holder, the agent and the clock each change it, without a mutex.
+        if self.lost_reason:
+            return State.LOST
+        if self.ended:
+            return State.HANDED_OFF if self._is_handed_off else State.RELEASED
+        if self.release_unknown:
+            return State.RELEASING
+        return State.OFFERED if self._handed else State.HELD
 
     # ---- how long it is valid ----
 
@@ -265,20 +295,22 @@ class Lease:
         if renewal is not None:
             renewal.note(started_ns, length_ms, valid_until_ns)
             return
-        if self.surely_ns is not None:
-            valid_until_ns = min(valid_until_ns, started_ns + self.surely_ns)
+        if self.max_validity_ns is not None:
+            valid_until_ns = min(valid_until_ns, started_ns + self.max_validity_ns)
         self._started_ns = started_ns
         self._length_ms = length_ms
         self._valid_until_ns = valid_until_ns
 
-    def doubt(self, started_ns: int, valid_until_ns: int) -> None:
+    def note_unanswered(self, started_ns: int, valid_until_ns: int) -> None:
         """Record that a renewal was not answered. A server may still execute it at any time, even after a
         later and longer renewal, and the key then has the TTL of the unanswered one.
         """
-        renewal, surely_ns = self.renewal, valid_until_ns - started_ns
-        self.surely_ns = surely_ns if self.surely_ns is None else min(surely_ns, self.surely_ns)
+        renewal, max_validity_ns = self.renewal, valid_until_ns - started_ns
+        self.max_validity_ns = (
+            max_validity_ns if self.max_validity_ns is None else min(max_validity_ns, self.max_validity_ns)
+        )
         if renewal is not None:
-            renewal.note_unanswered(surely_ns)
+            renewal.note_unanswered(max_validity_ns)
 
     # ---- how it ends ----
 
@@ -293,8 +325,10 @@ class Lease:
         """Whether the lease has ended: it was released, handed off, or found lost."""
         return self._valid_until_ns == 0
 
-    def end(self) -> None:
+    def end(self, *, handed_off: bool = False) -> None:
         """Record that the lease was released or handed off, and stop its renewal."""
+        if handed_off:
+            self._is_handed_off = True
         self._valid_until_ns = 0
         if self.renewal is not None:
             self.abandon()
@@ -377,15 +411,15 @@ class Lease:
     # ---- change of owner ----
 
     @property
-    def lock(self) -> LockBase | None:
+    def lock(self) -> Any:
         """The lock object that the lease belongs to; None if it no longer exists."""
         return None if self._lock is None else self._lock()
 
-    def is_of(self, lock: weakref.ref[LockBase]) -> bool:
+    def is_of(self, lock: weakref.ref[Any]) -> bool:
         """Whether the lease belongs to the given lock object."""
         return self._lock is lock
 
-    def belong(self, lock: weakref.ref[LockBase]) -> None:
+    def belong(self, lock: weakref.ref[Any]) -> None:
         """Assign the lease to the given lock object."""
         self._lock = lock
 
@@ -436,6 +470,10 @@ class Lease:
             )
         lock._hand_over(self)
         return self
+
+    # The names in earlier releases.
+    doubt = note_unanswered
+    latch, surely_ns, was_read = _alias("receipt_key"), _alias("max_validity_ns"), _alias("token_exposed")
 
 
 class Loss:

@@ -252,7 +252,7 @@ MUTANTS = (
     ),
     _both(
         "a lease that was handed on does not end",
-        Change(HANDING_ON, "    lease.end()\n    return Lease(", "    return Lease("),
+        Change(HANDING_ON, "    lease.end(handed_off=True)\n    return Lease(", "    return Lease("),
         tests=(f"{HAND_ON}::test_it_is_one_write",),
     ),
     _both(

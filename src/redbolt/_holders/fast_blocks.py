@@ -63,7 +63,7 @@ class FastBlock(Protocol):
     release_votes: Votes | None
     renewal: Renewal | None
     terms: Terms
-    latch: bytes | None
+    receipt_key: bytes | None
     process_generation: int
     in_transaction: bool
     has_ended: bool
@@ -118,7 +118,7 @@ def lease_of(block: FastBlock, owner: int, lock: weakref.ref[Any]) -> Lease:
     """The lease of a fast block; created if it has none."""
     if block.lease is None:
         lease = Lease(block.key, block.terms.lease_ms, block.votes, owner, lock)
-        lease.generation, lease.latch = block.process_generation, block.latch or b""
+        lease.generation, lease.receipt_key = block.process_generation, block.receipt_key or b""
         lease.special, lease.in_transaction = True, block.in_transaction
         if block.renewal is not None:
             lease.renewal, lease.engaged = block.renewal, block.terms

@@ -84,7 +84,7 @@ def _set_ttl(
     try:
         yield Round(votes, command, lock_state.key, args, options.quorum, options.node_timeout_ns)
     except BaseException:
-        lease.doubt(now, validity_end_ns(now, length_ms, drift))
+        lease.note_unanswered(now, validity_end_ns(now, length_ms, drift))
         raise
     valid_until_ns = validity_end_ns(votes.started_ns, length_ms, drift)
     if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
@@ -95,5 +95,5 @@ def _set_ttl(
         lock_state.spec.undo(engine, lease.value, lease.maybe_written)
         raise LockLost(f"lock {lock_state.key!r} is lost: its token is gone from the servers", lock_state.key)
     if votes.maybe_written:
-        lease.doubt(votes.started_ns, valid_until_ns)
+        lease.note_unanswered(votes.started_ns, valid_until_ns)
     raise unavailable_error(engine, votes, lock_state.spec, "cannot extend")

@@ -79,7 +79,7 @@ def hand_off(
 
 
 def _successor(votes: Votes, waiter: Waiter, lease: Lease) -> Lease:
-    lease.end()
+    lease.end(handed_off=True)
     return Lease(waiter.target.key, waiter.target.lease_ms, votes, waiter.owner)
 
 

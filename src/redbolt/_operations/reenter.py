@@ -53,7 +53,7 @@ def _set_count(
             lease.renew(votes.started_ns, target.lease_ms, valid_until_ns)
             start_renewal()
         elif votes.verdict == UNDECIDED and votes.maybe_written:
-            lease.doubt(votes.started_ns, valid_until_ns)
+            lease.note_unanswered(votes.started_ns, valid_until_ns)
         return votes
     finally:
         if renewal is not None and lease.renewal is renewal:

@@ -152,7 +152,7 @@ class LockState:
         if self.layout.is_reentrant:
             lease.holds = [Hold.of(terms)]
         if self.options.replicas and terms.renewed:  # the last renewal may not have reached the replicas yet
-            lease.surely_ns = terms.lease_ms * 1_000_000 * 2 // 3 - terms.drift_ns
+            lease.max_validity_ns = terms.lease_ms * 1_000_000 * 2 // 3 - terms.drift_ns
         if self.watches:
             self.watch(state, lease, terms)
         before = queue.lease
@@ -232,8 +232,8 @@ class LockState:
         lease.engaged = terms
         if length_ms != terms.lease_ms:  # the lease came from another lock, or was extended
             lease.renewal.note(started_ns, length_ms, valid_until_ns)
-        if lease.surely_ns is not None:
-            lease.renewal.note_unanswered(lease.surely_ns)
+        if lease.max_validity_ns is not None:
+            lease.renewal.note_unanswered(lease.max_validity_ns)
 
     # ---- ownership ----
 
@@ -360,8 +360,8 @@ class LockState:
         Raises:
             LockLost: the token was missing before the release.
         """
-        if lease.latch:
-            engine.post(DELETE_LATCH, lease.latch, ())
+        if lease.receipt_key:
+            engine.post(DELETE_LATCH, lease.receipt_key, ())
         if lost:
             self.raise_lost(lease, lost)
         if isinstance(votes, bool):

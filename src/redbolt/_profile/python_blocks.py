@@ -71,7 +71,7 @@ class PythonBlock:
     layout: Any = None
     outer: Any = None
     caller: Any
-    latch = owner = state = lock_state = _kept_lock = None
+    receipt_key = owner = state = lock_state = _kept_lock = None
     has_ended = _is_open = False
 
     def __init__(self, lock: Any, task: Any, anchor: object, in_transaction: bool) -> None:
@@ -177,8 +177,8 @@ class PythonBlock:
         votes = self.release_votes
         if votes is None or votes.verdict != GRANTED or not votes.deleted or self.is_wanted():
             return False
-        if self.latch:
-            sender.post(self._kind.delete_receipt, self.latch, ())
+        if self.receipt_key:
+            sender.post(self._kind.delete_receipt, self.receipt_key, ())
         return True
 
     def exit(self, lock: Any) -> bool:

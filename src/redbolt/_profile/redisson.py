@@ -126,9 +126,9 @@ class RedissonLayout(_OwnersLayout):
 
     def release(self, lease: Lease) -> CommandCall:
         channel = self.channel
-        if not lease.latch:  # created once and reused when the release is repeated
-            lease.latch = _forms(self._nodes)[1] % (channel[_NAME_AT:], process.number())
-        return REENTRANT_RELEASE, (lease.value, channel, lease.latch, _LATCH_MS)
+        if not lease.receipt_key:  # created once and reused when the release is repeated
+            lease.receipt_key = _forms(self._nodes)[1] % (channel[_NAME_AT:], process.number())
+        return REENTRANT_RELEASE, (lease.value, channel, lease.receipt_key, _LATCH_MS)
 
     def extend(self, lease: Lease, length_ms: int) -> CommandCall:
         return REENTRANT_SET_COUNT, (lease.value, b"%d" % length_ms, b"%d" % lease.count)

@@ -220,7 +220,7 @@ class HeldLock:
     def _finish(self) -> None:
         """End the lease, and let the next waiter of the process go on."""
         lease, queue = self.lease, self.lock_state.queue
-        lease.end()
+        lease.end(handed_off=self._next_lease is not None)
         self.lock_state.forget_loss(lease)
         queue.is_busy = False
         if self._next_lease is not None:

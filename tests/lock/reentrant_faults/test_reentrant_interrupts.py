@@ -254,7 +254,7 @@ def fork_while_holding(url: str, engine_kind: str) -> dict[str, Any]:
             assert lock.hold_count == 2
             assert lock.owned()
         lock.release()
-        return lease.token.decode(), lease.latch.decode()
+        return lease.token.decode(), lease.receipt_key.decode()
 
     def child() -> list[tuple[str, str]]:
         assert (lock.held, lock.hold_count, lock.left(), lock.owned()) == (False, 0, 0.0, False)

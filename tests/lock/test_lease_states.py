@@ -1,0 +1,58 @@
+"""The named states of a lease."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import redbolt
+from redbolt.lease import State
+from tests.support.clients import eventually
+
+
+@pytest.fixture
+def lock(engine_kind, valkey):
+    return redbolt.Lock(valkey.url, "name", 30, engine=engine_kind)
+
+
+def test_from_the_acquire_to_the_release(lock):
+    lock.acquire()
+    lease = lock.lease
+    assert lease.state is State.HELD
+    assert lease.hand_over().state is State.OFFERED
+    lock.adopt(lease)
+    assert lease.state is State.HELD
+    lock.release()
+    assert lease.state is State.RELEASED
+
+
+def test_an_expired_lease_is_lost(lock, clock):
+    lock.acquire()
+    lease = lock.lease
+    clock(31)
+    assert lease.state is State.LOST
+
+
+@pytest.mark.slow
+def test_an_unconfirmed_release(lock, valkey):
+    lock.acquire()
+    lease = lock.lease
+    valkey.kill()
+    with pytest.raises(redbolt.ReleaseUnconfirmed):
+        lock.release()
+    assert lease.state is State.RELEASING
+
+
+def test_a_release_to_a_waiter(lock):
+    with ThreadPoolExecutor(1) as waiter, lock:
+        lease = lock.lease
+        waiter.submit(lambda: lock.acquire() and lock.release())
+        eventually(lambda: lock._queue.waiters)
+    assert lease.state is State.HANDED_OFF
+
+
+def test_the_earlier_names_of_attributes(lock):
+    with lock:
+        lease = lock.lease
+        lease.surely_ns = 10**10
+        assert lease.token
+        assert (lease.max_validity_ns, lease.was_read, lease.latch) == (10**10, True, b"")
