@@ -659,13 +659,13 @@ async def test_the_next_ttl_query_detects_a_half_open_connection(engine_of, valk
         asker.track(limit=SHORT)
         assert await asker.host.told() == [(TRACKING_LOST, 0, 0, 0)]
         proxy.heal()
-        for _ in range(4):  # a connection that was opened before the proxy healed may be lost, too
-            await soon(lambda: engine.unavailable() == 0)
-            asker.host.events.clear()
+
+        def is_tracked() -> bool:
+            # The agent may reach the node before the loop has read the reset, which is another loss.
             asker.track()
-            if life(engine, -1) in await asker.host.told():
-                return
-        pytest.fail("the key is not tracked again")
+            return life(engine, -1) in asker.host.events
+
+        await soon(is_tracked)
 
 
 # ---- limits ----

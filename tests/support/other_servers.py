@@ -11,6 +11,7 @@ import redbolt
 from redbolt.local import LocalSentinels
 
 from .clients import eventually, raw
+from .peers import environment
 from .twemproxy import HOST, listens, sharding_proxy
 
 
@@ -30,7 +31,7 @@ def kvrocks(tmp_path_factory):
     with socket.create_server((HOST, 0)) as unused:
         port = unused.getsockname()[1]
     command = ["kvrocks", "--bind", HOST, "--port", str(port), "--dir", tmp_path_factory.mktemp("kvrocks")]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environment()) as server:
         try:
             eventually(lambda: listens(port), 30, what="Kvrocks listens")
             yield f"redis://{HOST}:{port}"
