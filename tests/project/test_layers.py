@@ -1,14 +1,23 @@
-"""Modules import only from their own layer and from lower ones, and there are no import cycles."""
+"""Modules import only from their own layer and from lower ones, and there are no import cycles.
+
+Imports inside functions and under ``TYPE_CHECKING`` count. The one exception: the parts of the pure engine
+may name one another in annotations.
+"""
 
 from __future__ import annotations
 
 import ast
+import graphlib
 from collections.abc import Iterator
+from importlib.util import resolve_name
 from pathlib import Path
+
+import pytest
 
 import redbolt
 
 SOURCES = Path(redbolt.__file__).parent
+PURE = "redbolt._pure"
 LAYERS = [
     "_base",
     "_redis",
@@ -38,22 +47,23 @@ MODULES = {
 }
 
 
-def imports(node: ast.AST) -> Iterator[str]:
-    """The modules that are imported when this one is; not those for type checkers or inside functions."""
+def imports(node: ast.AST, package: str) -> Iterator[str]:
+    """The modules that ``node``, a part of a module of ``package``, imports."""
+    if isinstance(node, ast.Import):
+        yield from (alias.name for alias in node.names)
+    elif isinstance(node, ast.ImportFrom):
+        module = resolve_name("." * node.level + (node.module or ""), package)
+        inner = (f"{module}.{alias.name}" for alias in node.names)
+        yield from (name if name in MODULES else module for name in inner)
+    exempt = package == PURE and isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
     for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.If) and "TYPE_CHECKING" in ast.dump(child.test):
-            continue
-        if isinstance(child, ast.ImportFrom) and child.module is not None:
-            inner = [f"{child.module}.{alias.name}" for alias in child.names]
-            yield from (name if name in MODULES else child.module for name in inner)
-        elif isinstance(child, ast.Import):
-            yield from (alias.name for alias in child.names)
-        elif not isinstance(child, (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)):
-            yield from imports(child)
+        for name in imports(child, package):
+            if not (exempt and child in node.body and name.startswith(PURE)):
+                yield name
 
 
 GRAPH = {
-    name: {other for other in imports(ast.parse(path.read_text())) if other in MODULES and other != name}
+    name: sorted((MODULES.keys() - {name}) & set(imports(ast.parse(path.read_text()), name_of(path.parent))))
     for name, path in MODULES.items()
 }
 
@@ -70,19 +80,27 @@ def test_imports_go_downward() -> None:
         for other in others
         if (here := layer_of(name)) is not None and (there := layer_of(other)) is not None and there > here
     ]
-    assert not upward
+    assert not upward, "\n".join(upward)
     assert {layer_of(name) for name in GRAPH} >= set(range(len(LAYERS)))
 
 
-def test_no_import_is_a_circle() -> None:
-    done: set[str] = set()
+def test_there_is_no_import_cycle() -> None:
+    try:
+        graphlib.TopologicalSorter(GRAPH).prepare()
+    except graphlib.CycleError as error:
+        pytest.fail(" imports ".join(reversed(error.args[1])), pytrace=False)
 
-    def visit(name: str, path: tuple[str, ...]) -> None:
-        assert name not in path, " imports ".join([*path[path.index(name) :], name])
-        if name not in done:
-            for other in GRAPH[name]:
-                visit(other, (*path, name))
-            done.add(name)
 
-    for name in GRAPH:
-        visit(name, ())
+@pytest.mark.parametrize(
+    ("package", "source", "expected"),
+    [
+        ("redbolt", "def f():\n    import redbolt.lock", ["redbolt.lock"]),
+        ("redbolt", "from . import lock", ["redbolt.lock"]),
+        ("redbolt", "if TYPE_CHECKING:\n    from redbolt._pure import pool", ["redbolt._pure.pool"]),
+        (PURE, "if TYPE_CHECKING:\n    from redbolt._pure import pool", []),
+        (PURE, "if TYPE_CHECKING:\n    from redbolt.lock import Lock", ["redbolt.lock"]),
+        (PURE, "def f():\n    from redbolt._pure import pool", ["redbolt._pure.pool"]),
+    ],
+)
+def test_which_imports_count(package, source, expected) -> None:
+    assert list(imports(ast.parse(source), package)) == expected

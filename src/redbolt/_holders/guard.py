@@ -6,16 +6,12 @@ import asyncio
 from abc import ABC, abstractmethod
 from asyncio import CancelledError, Task
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from redbolt._holders.tasks import running_task
-from redbolt.errors import LockError, LockLost
-from redbolt.lease import Lease
+from redbolt.errors import LockLost
 
-if TYPE_CHECKING:
-    from redbolt._lock.asyncio import AsyncLock
-
-__all__ = ["BlockGuard", "Guard"]
+__all__ = ["BlockGuard", "Loss"]
 
 T = TypeVar("T")
 
@@ -107,40 +103,3 @@ class BlockGuard(ABC, Generic[T]):
             await self._exit(error)
         elif error is None and reason:
             raise self._error(reason)
-
-
-class Guard(BlockGuard[Lease]):
-    """The context manager of `AsyncLock.guard`."""
-
-    def __init__(self, lock: AsyncLock) -> None:
-        super().__init__()
-        self._lock = lock
-        self._anchor = object()  # not the guard itself, which would keep its task alive
-
-    def _holds(self) -> bool:
-        lease = self._lock.lease
-        return lease is not None and lease.is_claimed()
-
-    async def _acquire(self) -> None:
-        await self._lock._enter(self._anchor, self._lock._caller())
-
-    def _held(self) -> tuple[Lease, Loss]:
-        lease = self._lock.lease
-        assert lease is not None
-        return lease, self._lock._loss_of(lease)
-
-    async def _exit(self, error: BaseException | None) -> None:
-        await self._lock._exit(self._anchor, self._lock._caller(), error)
-
-    async def _release_lost(self) -> None:
-        lock = self._lock
-        state, owner, engine = lock._awaiting()
-        block = lock._lock_state.blocks.end(self._anchor, owner, state)
-        try:
-            if block is not None:
-                await lock._end(engine, block)
-        except LockError:
-            pass
-
-    def _error(self, reason: str) -> LockLost:
-        return self._lock._lost_meanwhile(reason)

@@ -21,7 +21,7 @@ from redbolt._engine.drivers import Step, run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine, task_and_engine
 from redbolt._holders.blocks import Block, anchor_of_block, release_block
 from redbolt._holders.calls import await_calls
-from redbolt._holders.guard import Guard
+from redbolt._holders.guard import BlockGuard, Loss
 from redbolt._holders.labels import Holder
 from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
 from redbolt._holders.states import Holders, HolderState
@@ -33,11 +33,12 @@ from redbolt._operations.acquire import acquire, agree_on_fence, raise_timeout
 from redbolt._operations.extend import extend, reacquire
 from redbolt._operations.queries import find_holder, is_locked, is_owner
 from redbolt._operations.release import release
+from redbolt._operations.state import Acquisition
 from redbolt._operations.transfer import adopt
 from redbolt._profile.layout import Layout
 from redbolt._profile.options import LockOptions
 from redbolt._redis.quorum import GRANTED
-from redbolt.errors import LockError
+from redbolt.errors import LockError, LockLost
 from redbolt.lease import Lease, Terms
 
 if TYPE_CHECKING:
@@ -134,33 +135,32 @@ class AsyncLock(LockBase):
         state, owner, engine = caller or self._awaiting()
         options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
         lock_state = self._lock_state
-        votes: Votes | None = None
-        made: list[Lease] = []
+        acquisition = Acquisition(lock_state, state, owner)
         report = AcquireReport(self, state) if events.observers else None
         try:
             # The lock is probably free.
             is_wanted = lock_state.queue.waiters or lock_state.queue.hot_until_ns
             if state.lease is None and token is None and not is_wanted and lock_state.has_fast_path:
-                votes = lock_state.spec.votes(engine)
+                votes = acquisition.votes = lock_state.spec.votes(engine)
                 try:
                     granted = await engine.attempt(votes, *lock_state.arguments(state))
                 except BaseException:
                     engine.cancel(votes)
                     raise
                 if granted:
-                    lock_state.granted(state, owner, made, votes)
-                    if lock_state.options.fence and not made[0].fence_agreed:
-                        await run_async(agree_on_fence(lock_state, engine, made[0]), engine)
+                    lock_state.granted(acquisition, votes)
+                    if lock_state.options.fence and not acquisition.leases[0].fence_agreed:
+                        await run_async(agree_on_fence(lock_state, engine, acquisition.leases[0]), engine)
                     if report is not None:
                         report.returned(True)
                     return True
-            steps = acquire(lock_state, engine, engine.tracker, state, owner, options, votes, made)
+            steps = acquire(acquisition, engine, engine.tracker, options)
             acquired = await run_async(steps, engine)
             if report is not None:
                 report.returned(acquired)
             return acquired
         except BaseException as error:
-            lock_state.undo(engine, state, votes, made)
+            acquisition.undo(engine)
             if report is not None:
                 report.raised(error)
             self._client_error(error)
@@ -417,17 +417,15 @@ class AsyncLock(LockBase):
         """Go on after the attempt of a block that could not be fast."""
         (state, owner, engine), lock_state = caller, self._lock_state
         report = AcquireReport(self, state, first.started_ns) if events.observers else None
-        made: list[Lease] = []
+        acquisition = Acquisition(lock_state, state, owner, first)
         try:
-            steps = acquire(
-                lock_state, engine, engine.tracker, state, owner, self._acquire_options(), first, made
-            )
+            steps = acquire(acquisition, engine, engine.tracker, self._acquire_options())
             acquired = await run_async(steps, engine)
             if report is not None:
                 report.returned(acquired)
             return acquired
         except BaseException as error:
-            lock_state.undo(engine, state, first, made)
+            acquisition.undo(engine)
             if report is not None:
                 report.raised(error)
             self._client_error(error)
@@ -531,3 +529,40 @@ async def _result(returned: Any) -> Any:
 def _transactions() -> Any:
     """The module is loaded when it is first needed, since most programs do not need it."""
     return import_module("redbolt._transaction.asyncio")
+
+
+class Guard(BlockGuard[Lease]):
+    """The context manager of `AsyncLock.guard`."""
+
+    def __init__(self, lock: AsyncLock) -> None:
+        super().__init__()
+        self._lock = lock
+        self._anchor = object()  # not the guard itself, which would keep its task alive
+
+    def _holds(self) -> bool:
+        lease = self._lock.lease
+        return lease is not None and lease.is_claimed()
+
+    async def _acquire(self) -> None:
+        await self._lock._enter(self._anchor, self._lock._caller())
+
+    def _held(self) -> tuple[Lease, Loss]:
+        lease = self._lock.lease
+        assert lease is not None
+        return lease, self._lock._loss_of(lease)
+
+    async def _exit(self, error: BaseException | None) -> None:
+        await self._lock._exit(self._anchor, self._lock._caller(), error)
+
+    async def _release_lost(self) -> None:
+        lock = self._lock
+        state, owner, engine = lock._awaiting()
+        block = lock._lock_state.blocks.end(self._anchor, owner, state)
+        try:
+            if block is not None:
+                await lock._end(engine, block)
+        except LockError:
+            pass
+
+    def _error(self, reason: str) -> LockLost:
+        return self._lock._lost_meanwhile(reason)

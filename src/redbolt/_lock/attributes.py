@@ -5,13 +5,11 @@ be changed, and pickling.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
+from typing import Any, ClassVar, Final, Generic, NoReturn, Protocol, TypeVar
 
 from redbolt._base.arguments import check_bool, seconds
+from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import retry_of
-
-if TYPE_CHECKING:
-    from redbolt._lock.base import LockBase
 
 __all__ = ["COMPAT", "LAZY", "Lazy", "UnsupportedMethod", "reduced", "remade", "set_attribute", "unexpected"]
 
@@ -70,7 +68,14 @@ class Lazy(Generic[T]):
         return value
 
 
-def set_attribute(lock: LockBase, name: str, value: object) -> None:
+class _Configurable(RedisLock, Protocol):
+    sleep: float
+    _construct: ClassVar[Callable[..., None]]
+
+    def _arguments(self) -> dict[str, Any]: ...
+
+
+def set_attribute(lock: _Configurable, name: str, value: object) -> None:
     """Set an attribute of a lock from outside. It may be one of the user's own.
 
     Raises:
@@ -90,7 +95,7 @@ def set_attribute(lock: LockBase, name: str, value: object) -> None:
     object.__setattr__(lock, name, value)
 
 
-def _checked(lock: LockBase, name: str, value: Any) -> object:
+def _checked(lock: _Configurable, name: str, value: Any) -> object:
     """The value of an attribute that may be changed, in the form that the constructor gives it."""
     if name == "retry":
         return retry_of(value, lock.sleep)
@@ -118,7 +123,7 @@ class UnsupportedMethod:
 # ---- pickling ----
 
 
-def reduced(lock: LockBase) -> tuple[Any, ...]:
+def reduced(lock: _Configurable) -> tuple[Any, ...]:
     """The pickled or copied form of a lock: its constructor arguments and changed attributes.
 
     Raises:
@@ -135,7 +140,7 @@ def reduced(lock: LockBase) -> tuple[Any, ...]:
     return remade, (type(lock), given, changed)
 
 
-def remade(kind: type[LockBase], given: Mapping[str, Any], changed: dict[str, Any]) -> LockBase:
+def remade(kind: type[_Configurable], given: Mapping[str, Any], changed: dict[str, Any]) -> _Configurable:
     """A lock created with these arguments and changed attributes."""
     lock = kind.__new__(kind)
     lock._construct(**given)

@@ -13,11 +13,10 @@ from redbolt._lock.base import LockBase
 from redbolt._lock.permits import check_permits
 from redbolt._operations.acquire import acquire
 from redbolt._operations.queries import ask_number
-from redbolt._operations.state import LockState
+from redbolt._operations.state import Acquisition, LockState
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_LATCH, LATCH_COUNT
-from redbolt.lease import Lease
 from redbolt.node import NodeLike
 
 __all__ = [
@@ -57,7 +56,9 @@ def wait_until_open(
 ) -> Generator[Step, Any, bool]:
     """Wait until the count is zero. Returns whether it is."""
     state = HolderState(0)  # for this call alone: nothing is held afterwards
-    return (yield from acquire(latch, engine, open_tracker, state, latch.holders.number(), options, None, []))
+    return (
+        yield from acquire(Acquisition(latch, state, latch.holders.number()), engine, open_tracker, options)
+    )
 
 
 def set_count(latch: LockState, engine: Sender, count: int) -> Generator[Step, Any, bool]:
@@ -82,21 +83,20 @@ def take_permits(
     semaphore: LockState, engine: Sender, open_tracker: OpenTracker, options: AcquireOptions, count: int
 ) -> Generator[Step, Any, bool]:
     """Take some permits, and wait until there are so many. Returns whether the caller has them."""
-    made: list[Lease] = []
     taking = semaphore
     if count != 1:
         taking = copy(semaphore)
         # In the queue on the server it would hold up those for whom there are enough.
         taking.spec = semaphore.spec._replace(extra=(b"%d" % check_permits(count),), has_queue=False)
     state = HolderState(0)  # for this call alone: nobody knows afterwards who has them
-    owner = semaphore.holders.number()
+    acquisition = Acquisition(taking, state, semaphore.holders.number())
     try:
-        acquired = yield from acquire(taking, engine, open_tracker, state, owner, options, None, made)
+        acquired = yield from acquire(acquisition, engine, open_tracker, options)
     except BaseException:
-        for lease in made:  # interrupted behind the grant
+        for lease in acquisition.leases:  # interrupted behind the grant
             taking.spec.undo(engine, lease.value, lease.maybe_written)
         raise
-    for lease in made:  # nobody undoes it any more
+    for lease in acquisition.leases:  # nobody undoes it any more
         engine.post(DELETE_LATCH, related_key("redbolt_taken", semaphore.key) + b":" + lease.value, ())
     return acquired
 

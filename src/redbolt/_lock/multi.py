@@ -26,7 +26,7 @@ from redbolt._holders.together import MultiLockBase
 from redbolt._lock.base import LockBase
 from redbolt._operations.extend import reacquire
 from redbolt._operations.queries import is_owner
-from redbolt._operations.state import LockState
+from redbolt._operations.state import Acquisition, LockState
 from redbolt._profile.layout import StringLayout
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.packing import pack_command
@@ -140,7 +140,7 @@ class MultiBase(MultiLockBase[L]):
 
     def _call(
         self, keys: Sequence[object], decode: bool | None, limits: tuple[bool, float | None]
-    ) -> Call[L]:
+    ) -> Call[Any]:
         """The checked arguments of a transaction.
 
         Raises:
@@ -231,7 +231,7 @@ def take_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step, A
     unsure = () if is_of_slot(first.engine) else members[1:]
     reads = [pack_command((b"GETRANGE", member.lock_state.key, b"0", _TOKEN_END)) for member in unsure]
     votes = spec.votes(engine, b"".join(reads), len(reads))
-    made: list[list[Lease]] = [[] for _ in members]
+    acquisitions = [Acquisition(*member) for member in members]
     reports = [AcquireReport(member.lock, member.state) for member in members] if events.observers else ()
     try:
         if not (yield Attempt(votes, spec.arguments(None))):
@@ -240,17 +240,23 @@ def take_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step, A
             _sharded.add(first.engine)
             undone, arguments = engine.votes(), (votes.token, *spec.extra)
             yield Round(
-                undone, MULTI_RELEASE, spec.key, arguments, 1, spec.node_timeout_ns, votes.maybe_written
+                undone,
+                MULTI_RELEASE,
+                spec.key,
+                arguments,
+                quorum=1,
+                node_timeout_ns=spec.node_timeout_ns,
+                maybe_written=votes.maybe_written,
             )
             return False
-        for (lock_state, state, owner), lease in zip(members, made, strict=True):
-            lock_state.granted(state, owner, lease, votes)
+        for acquisition in acquisitions:
+            acquisition.lock_state.granted(acquisition, votes)
         for report in reports:
             report.returned(True)
         return True
     except BaseException:
-        for (lock_state, state, _), lease in zip(members, made, strict=True):
-            lock_state.undo(engine, state, None, lease)
+        for acquisition in acquisitions:
+            acquisition.undo(engine)
         if votes.verdict == GRANTED:
             spec.undo(engine, votes.token, votes.maybe_written)
         raise
@@ -283,7 +289,15 @@ def release_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step
             return False
         votes, spec = engine.votes(), members[0].lock_state.spec
         arguments = (first.value, *_others(members))
-        yield Round(votes, MULTI_RELEASE, spec.key, arguments, 1, spec.node_timeout_ns, first.maybe_written)
+        yield Round(
+            votes,
+            MULTI_RELEASE,
+            spec.key,
+            arguments,
+            quorum=1,
+            node_timeout_ns=spec.node_timeout_ns,
+            maybe_written=first.maybe_written,
+        )
     except BaseException:
         for member, lease in begun:
             member.lock_state.interrupt_release(member.state, lease)

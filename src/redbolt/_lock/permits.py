@@ -14,7 +14,7 @@ from redbolt._engine.drivers import LockSpec, Sender, Step
 from redbolt._holders.states import HolderState
 from redbolt._lock.base import LockBase
 from redbolt._operations.queries import ask_number
-from redbolt._operations.state import LockState
+from redbolt._operations.state import Acquisition, LockState
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import PermitLayout
 from redbolt._redis.command import DERIVES_KEYS
@@ -70,8 +70,8 @@ class _PermitState(LockState):
         if not self._totals:
             self.spec, self.sends_extra_commands = _SpecWithTotal(*self.spec), True
 
-    def granted(self, state: HolderState, owner: int, made: list[Lease], votes: Votes) -> None:
-        super().granted(state, owner, made, votes)
+    def granted(self, acquisition: Acquisition, votes: Votes) -> None:
+        super().granted(acquisition, votes)
         if type(self.spec) is _SpecWithTotal:
             self.spec, self.sends_extra_commands = self._usual
             for replies in votes.replies():

@@ -5,23 +5,27 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from redbolt._engine.drivers import Sender, Step
 from redbolt._holders import fast_blocks
 from redbolt._holders.fast_blocks import FastBlock, holders, lease_of
 from redbolt._holders.states import HolderState
+from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.release import release
 from redbolt._operations.state import LockState
 from redbolt.lease import Lease
 
-if TYPE_CHECKING:
-    from redbolt._lock.base import LockBase
-
 __all__ = ["continue_release", "interrupt_release", "state_of", "withdraw"]
 
 
-def state_of(lock: LockBase) -> LockState:
+class _Promotable(RedisLock, Protocol):
+    _fast_block: FastBlock | None
+
+    def _new_lock_state(self) -> LockState: ...
+
+
+def state_of(lock: _Promotable) -> LockState:
     """Create the lock state of a lock, unless another thread is faster."""
     lock_state = lock._new_lock_state()  # first: with its queue, no further fast block begins
     with fast_blocks.mutex:
@@ -58,7 +62,7 @@ def _promote(block: Any, lock_state: LockState) -> None:
         lock_state.blocks.begin(block)
 
 
-def withdraw(lock: LockBase, engine: Sender, block: Any) -> None:
+def withdraw(lock: RedisLock, engine: Sender, block: Any) -> None:
     """Undo the attempt of a fast block, and the block if it has begun, after an interrupt at any point."""
     lock_state = lock._lock_state
     if block.lease is not None:

@@ -28,6 +28,7 @@ from redbolt._operations.acquire import acquire, agree_on_fence, raise_timeout
 from redbolt._operations.extend import extend, reacquire
 from redbolt._operations.queries import find_holder, is_locked, is_owner
 from redbolt._operations.release import release
+from redbolt._operations.state import Acquisition
 from redbolt._operations.transfer import adopt
 from redbolt._profile.hot_blocks import enter_hot
 from redbolt._profile.layout import Layout
@@ -116,39 +117,38 @@ class SyncLock(LockBase):
         lock_state, engine = self._lock_state, self._engine
         state = lock_state.holders.current()
         owner = state.owner or process.owner()
-        votes: Votes | None = None
-        made: list[Lease] = []
+        acquisition = Acquisition(lock_state, state, owner)
         report = AcquireReport(self, state) if events.observers else None
         try:
             # The lock is probably free.
             is_wanted = lock_state.queue.waiters or lock_state.queue.hot_until_ns
             if state.lease is None and token is None and not is_wanted and lock_state.has_fast_path:
                 sends_extra_commands, make = lock_state.sends_extra_commands, lock_state.spec.new_token
-                votes = lock_state.spec.votes(engine) if sends_extra_commands else engine.votes()
+                votes = acquisition.votes = (
+                    lock_state.spec.votes(engine) if sends_extra_commands else engine.votes()
+                )
                 if lock_state.layout.labels_tokens:
                     granted = self._fast_path.acquire(votes, None, state.label or label_of(state))
                 else:
                     granted = self._fast_path.acquire(votes, None if make is None else make())
                 if granted:
-                    lock_state.granted(state, owner, made, votes)
-                    if sends_extra_commands and lock_state.options.fence and not made[0].fence_agreed:
-                        run(agree_on_fence(lock_state, engine, made[0]), engine)
+                    lock_state.granted(acquisition, votes)
+                    if lock_state.options.fence and not acquisition.leases[0].fence_agreed:
+                        run(agree_on_fence(lock_state, engine, acquisition.leases[0]), engine)
                     if report is not None:
                         report.returned(True)
                     return True
                 if granted is None:
-                    votes = None
+                    acquisition.votes = None
             if options is None:
                 options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
-            steps = acquire(
-                lock_state, engine, partial(tracker_for, engine), state, owner, options, votes, made
-            )
+            steps = acquire(acquisition, engine, partial(tracker_for, engine), options)
             acquired = run(steps, engine)
             if report is not None:
                 report.returned(acquired)
             return acquired
         except BaseException as error:
-            lock_state.undo(engine, state, votes, made)
+            acquisition.undo(engine)
             if report is not None:
                 report.raised(error)
             self._client_error(error)
@@ -369,7 +369,7 @@ class SyncLock(LockBase):
     def __enter__(self) -> Self:
         fast, engine = self._fast_blocks, self._engine
         begun: list[FastBlock] = []
-        made: list[Lease] = []
+        leases: list[Lease] = []
         state = before = block = report = None
         began_ns = now_ns() if events.observers else 0
         try:
@@ -384,10 +384,10 @@ class SyncLock(LockBase):
             state = current
             if begun:
                 report = AcquireReport(self, state, began_ns) if began_ns else None
+                acquisition = Acquisition(lock_state, state, owner, begun[0].votes)
+                leases = acquisition.leases
                 options, tracker = self._acquire_options(), partial(tracker_for, engine)
-                acquired = run(
-                    acquire(lock_state, engine, tracker, state, owner, options, begun[0].votes, made), engine
-                )
+                acquired = run(acquire(acquisition, engine, tracker, options), engine)
             else:
                 acquired = self.acquire()
             if not acquired:
@@ -411,9 +411,9 @@ class SyncLock(LockBase):
                 if before is not None and lease is before:
                     before.count = count
                 elif lease is not None and lease.owner == owner:
-                    made = [lease]
-                lock_state.undo(engine, state, None, made)
-            if begun and not made:
+                    leases = [lease]
+                lock_state.undo(engine, state, None, leases)
+            if begun and not leases:
                 withdraw(self, engine, begun[0])
             if report is not None:
                 report.raised(error)

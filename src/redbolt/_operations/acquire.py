@@ -12,13 +12,13 @@ from redbolt._engine import Votes, is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Sender, Step
 from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
 from redbolt._holders.labels import label_of
-from redbolt._holders.states import HolderState, lease_of_side, leases_of
+from redbolt._holders.states import lease_of_side, leases_of
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
 from redbolt._operations.once import OnceState
 from redbolt._operations.queries import find_holder
 from redbolt._operations.reenter import acquire_again
-from redbolt._operations.state import LockState
+from redbolt._operations.state import Acquisition, LockState
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Reader, Waiter
@@ -32,14 +32,11 @@ _SOON = 0.5  # a holder may wait for its own lease if it ends within this many s
 
 
 def acquire(
-    lock_state: LockState,
+    acquisition: Acquisition,
     engine: Sender,
     open_tracker: OpenTracker,
-    state: HolderState,
-    owner: int,
     options: AcquireOptions,
-    first: Votes | None,
-    made: list[Lease],
+    *,
     started_ns: int = 0,
     reader: Reader | None = None,
 ) -> Generator[Step, Any, bool]:
@@ -47,34 +44,34 @@ def acquire(
     on the fence.
 
     Args:
+        acquisition: the lock, the caller, and its earlier attempt.
         engine: sends the commands: an engine, or that of an event loop.
         open_tracker: opens a tracker that reports changes of the key.
-        state, owner: the holder state and the number of the caller.
         options: the options of this acquire.
-        first: the votes of an earlier attempt; None if there was none.
-        made: the lease is appended to this list before it is used, so that an interrupt can undo it.
         started_ns: when the caller began to wait. Default: with the first attempt.
         reader: what a transaction reads if the lock is handed to it.
 
     Returns:
         True if the lock was acquired, False if another client still holds it.
     """
+    lock_state, first = acquisition.lock_state, acquisition.votes
 
     def after(first: Votes | None) -> Generator[Step, Any, bool]:
         steps = _acquire(
-            lock_state, engine, open_tracker, state, owner, options, first, made, started_ns, reader
+            acquisition, engine, open_tracker, options, first, started_ns=started_ns, reader=reader
         )
-        return _with_fence(lock_state, engine, steps, made) if lock_state.options.fence else steps
+        return _with_fence(acquisition, engine, steps) if lock_state.options.fence else steps
 
     return lock_state.acquire_run(engine, after, first) if isinstance(lock_state, OnceState) else after(first)
 
 
 def _with_fence(
-    lock_state: LockState, engine: Sender, steps: Generator[Step, Any, bool], made: list[Lease]
+    acquisition: Acquisition, engine: Sender, steps: Generator[Step, Any, bool]
 ) -> Generator[Step, Any, bool]:
     acquired = yield from steps
-    if acquired and made and not made[-1].fence_agreed:
-        yield from agree_on_fence(lock_state, engine, made[-1])
+    leases = acquisition.leases
+    if acquired and leases and not leases[-1].fence_agreed:
+        yield from agree_on_fence(acquisition.lock_state, engine, leases[-1])
     return acquired
 
 
@@ -87,20 +84,19 @@ def agree_on_fence(lock_state: LockState, engine: Sender, lease: Lease) -> Gener
 
 
 def _acquire(
-    lock_state: LockState,
+    acquisition: Acquisition,
     engine: Sender,
     open_tracker: OpenTracker,
-    state: HolderState,
-    owner: int,
     options: AcquireOptions,
     first: Votes | None,
-    made: list[Lease],
+    *,
     started_ns: int,
     reader: Reader | None,
 ) -> Generator[Step, Any, bool]:
     if first is not None and first.verdict == GRANTED:
-        lock_state.take(state, owner, made, first)
+        acquisition.take(first)
         return True
+    lock_state, state, owner = acquisition.lock_state, acquisition.state, acquisition.owner
     retry, blocking, timeout, token = options
     started_ns = started_ns or (now_ns() if first is None else first.started_ns)
     before, spec = state.lease, lock_state.spec
@@ -117,10 +113,10 @@ def _acquire(
         first = spec.votes(engine)
         try:
             if (yield Attempt(first, spec.arguments(new_token(label) if label and token is None else token))):
-                lock_state.take(state, owner, made, first)
+                acquisition.take(first)
                 return True
         except BaseException:
-            if first.verdict == GRANTED and not made:
+            if first.verdict == GRANTED and not acquisition.leases:
                 lock_state.spec.undo(engine, first.token, first.maybe_written)
             raise
     if not blocking:
@@ -131,9 +127,16 @@ def _acquire(
         _refuse_wait_for_itself(lock_state, owner)
     deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
     if lock_state.layout.patience_ms:
-        got = partial(lock_state.take, state, owner, made)
         steps = wait_in_server_queue(
-            lock_state, engine, open_tracker, owner, options, first, started_ns, deadline_ns, got
+            lock_state,
+            engine,
+            open_tracker,
+            owner,
+            options,
+            first,
+            started_ns=started_ns,
+            deadline_ns=deadline_ns,
+            got=acquisition.take,
         )
         return (yield from steps)
     accepts_handoff = (
@@ -151,7 +154,7 @@ def _acquire(
             queue,
             waiter,
             retry,
-            partial(lock_state.take, state, owner, made),
+            acquisition.take,
             open_tracker,
             started_ns=started_ns,
             deadline_ns=deadline_ns,

@@ -144,6 +144,7 @@ def wait_in_server_queue(
     owner: int,
     options: AcquireOptions,
     first: Votes | None,
+    *,
     started_ns: int,
     deadline_ns: int | None,
     got: Callable[[Votes | Lease], None],

@@ -10,8 +10,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._holders.states import HolderState
-from redbolt._operations.state import LockState
+from redbolt._operations.state import Acquisition, LockState
 from redbolt._profile.layout import CommandCall, StringLayout, related_key
 from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
 from redbolt._redis.quorum import GRANTED, YES
@@ -115,9 +114,10 @@ class OnceState(LockState):
         layout.set_period(layout.schedule.period_at(now_ms), b"%d" % now_ms)
         self.spec = self.spec._replace(extra=layout.extra)
 
-    def granted(self, state: HolderState, owner: int, made: list[Lease], votes: Votes) -> None:
-        super().granted(state, owner, made, votes)
-        made[-1].touch((1 << len(self.engine.nodes)) - 1)  # all remember the run, also if they were not asked
+    def granted(self, acquisition: Acquisition, votes: Votes) -> None:
+        super().granted(acquisition, votes)
+        # All nodes record the run, even those that were not asked.
+        acquisition.leases[-1].touch((1 << len(self.engine.nodes)) - 1)
 
     def acquire_run(
         self,

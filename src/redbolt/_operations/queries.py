@@ -104,4 +104,12 @@ def find_holder(lock_state: LockState, engine: Sender) -> Generator[Step, Any, H
         host, pid = lock_state.layout.owner_of(token) or (None, None)
         return Holder(token, host, pid, left=left)
     since = datetime.fromtimestamp(label.since, UTC)
-    return Holder(token, label.host, label.pid, label.caller or None, label.place, since, left)
+    return Holder(
+        token=token,
+        host=label.host,
+        pid=label.pid,
+        caller=label.caller or None,
+        place=label.place,
+        since=since,
+        left=left,
+    )

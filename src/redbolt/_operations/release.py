@@ -76,7 +76,15 @@ def repeat_delete(
         votes = engine.votes()
         command, args = drop
         timeout_ns = shortened_ns(target.node_timeout_ns, spent_ns)
-        yield Round(votes, command, target.key, args, target.quorum, timeout_ns, maybe_written)
+        yield Round(
+            votes,
+            command,
+            target.key,
+            args,
+            quorum=target.quorum,
+            node_timeout_ns=timeout_ns,
+            maybe_written=maybe_written,
+        )
         if votes.verdict == GRANTED:
             return votes
 
@@ -144,9 +152,9 @@ def release(
                 command,
                 lock_state.key,
                 args,
-                lock_state.options.quorum,
-                node_timeout_ns,
-                lease.maybe_written,
+                quorum=lock_state.options.quorum,
+                node_timeout_ns=node_timeout_ns,
+                maybe_written=lease.maybe_written,
             )
             if ticket is not None:
                 ticket.leave(engine, queue, votes)

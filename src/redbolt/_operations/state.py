@@ -31,7 +31,7 @@ from redbolt._waiting.readers import ReaderQueue
 from redbolt.errors import LockError, LockLost, LockNotOwned, ReleaseUnconfirmed
 from redbolt.lease import Hold, Lease, Terms
 
-__all__ = ["LockObject", "LockState"]
+__all__ = ["Acquisition", "LockObject", "LockState"]
 
 _MOST_OVERRUN = 64
 
@@ -43,6 +43,43 @@ class LockObject(Protocol):
 
     @property
     def lease(self) -> Lease | None: ...
+
+
+class Acquisition:
+    """One call that acquires a lock, and what it has obtained so far.
+
+    Attributes:
+        state, owner: the holder state and the number of the caller.
+        votes: those of its first attempt; None if there was none.
+        leases: receives the lease before it is used, so that an interrupt can undo it.
+    """
+
+    __slots__ = ("leases", "lock_state", "owner", "state", "votes")
+
+    def __init__(
+        self, lock_state: LockState, state: HolderState, owner: int, votes: Votes | None = None
+    ) -> None:
+        self.lock_state = lock_state
+        self.state = state
+        self.owner = owner
+        self.votes = votes
+        self.leases: list[Lease] = []
+
+    def take(self, got: Votes | Lease) -> None:
+        """Record that the caller holds the lock, by a granted attempt or a handed-off lease."""
+        lock_state, state = self.lock_state, self.state
+        if state.lease is not None:
+            lock_state.note_overrun(state.lease, self.owner)
+        if not isinstance(got, Lease):
+            lock_state.granted(self, got)
+            return
+        got.belong(lock_state.lock)
+        self.leases.append(got)
+        lock_state.hold(state, self.owner, got)
+
+    def undo(self, engine: Sender) -> None:
+        """Give up what it has obtained, after an error or an interrupt at any point."""
+        self.lock_state.undo(engine, self.state, self.votes, self.leases)
 
 
 class LockState:
@@ -123,10 +160,11 @@ class LockState:
         made = new_token(state.label or label_of(state)) if self.layout.labels_tokens else None
         return self.spec.arguments(made)
 
-    def granted(self, state: HolderState, owner: int, made: list[Lease], votes: Votes) -> None:
+    def granted(self, acquisition: Acquisition, votes: Votes) -> None:
         """Record that the caller holds the lock after a granted attempt."""
+        state, owner = acquisition.state, acquisition.owner
         lease = Lease(self.key, self.spec.lease_ms, votes, owner, self.lock)
-        made.append(lease)
+        acquisition.leases.append(lease)
         if self.is_unmonitored and self.queue.lease is None and not self.blocks.expired_holders:
             lease.holds, lease.name_entry = self.first_hold, self.name_entry
             state.lease = self.queue.lease = lease
@@ -134,17 +172,6 @@ class LockState:
             if self.options.fence:
                 lease.fence, lease.fence_agreed = number_of(votes, self.options.quorum)
             self.hold(state, owner, lease)
-
-    def take(self, state: HolderState, owner: int, made: list[Lease], got: Votes | Lease) -> None:
-        """Record that the caller holds the lock, by a granted attempt or a handed-off lease."""
-        if state.lease is not None:
-            self.note_overrun(state.lease, owner)
-        if not isinstance(got, Lease):
-            self.granted(state, owner, made, got)
-            return
-        got.belong(self.lock)
-        made.append(got)
-        self.hold(state, owner, got)
 
     def hold(self, state: HolderState, owner: int, lease: Lease) -> None:
         """Make the lease the caller's, and apply the settings of the lock to it."""
@@ -188,13 +215,13 @@ class LockState:
             expired_holders[before.owner] = before
             before.special = True
 
-    def undo(self, engine: Sender, state: HolderState, votes: Votes | None, made: list[Lease]) -> None:
+    def undo(self, engine: Sender, state: HolderState, votes: Votes | None, leases: list[Lease]) -> None:
         """Undo an acquire that was interrupted at any point, including between the grant and the return."""
-        for lease in made:
+        for lease in leases:
             lease.end()  # first, so that it is not renewed during the undo
         if votes is not None and votes.verdict == GRANTED:
             self.spec.undo(engine, votes.token, votes.maybe_written)
-        for lease in made:
+        for lease in leases:
             self.spec.undo(engine, lease.value, lease.maybe_written)
             if state.lease is lease:
                 state.lease = state.renewal_guard = None

@@ -232,15 +232,15 @@ class LockOptions(NamedTuple):
         if replicas is not None:
             node_timeout_ns += replicas.limit_ms * 1_000_000
         return cls(
-            Terms(length_ms, drift_ns(length_ms, drift_factor), renewed, hold_ns),
-            drift_factor,
-            quorum,
-            node_timeout_ns,
-            check_bool(given["thread_local"], "thread_local"),
-            check_bool(given["local_queue"], "local_queue"),
-            0 if fence or replicas else handoffs,  # the servers number each holder, or confirm each token
-            waiting,
-            None,
-            fence,
-            replicas,
+            terms=Terms(length_ms, drift_ns(length_ms, drift_factor), renewed, hold_ns),
+            drift_factor=drift_factor,
+            quorum=quorum,
+            node_timeout_ns=node_timeout_ns,
+            thread_local=check_bool(given["thread_local"], "thread_local"),
+            local_queue=check_bool(given["local_queue"], "local_queue"),
+            max_handoffs=0 if fence or replicas else handoffs,  # the servers number or confirm each token
+            waiting=waiting,
+            on_lost=None,
+            fence=fence,
+            replicas=replicas,
         )

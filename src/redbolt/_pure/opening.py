@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._pure import descriptors
 from redbolt._pure.descriptors import NOBODY
-from redbolt._pure.node_state import NodeState
 from redbolt._pure.resolve import Address, LookUp
 
 if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
     from redbolt._pure.dial import Dial, Dialing
+    from redbolt._pure.node_state import NodeState
 
 __all__ = [
     "BROKEN", "CLOSED", "CONNECTING", "DEAD", "HANDSHAKE", "READY", "RESOLVING", "RETIRED",

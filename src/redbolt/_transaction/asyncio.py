@@ -6,13 +6,15 @@ from asyncio import _get_running_loop, sleep
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
 from redbolt._base import events
 from redbolt._engine.drivers import Sender, Step, run_async
-from redbolt._engine.event_loop import loop_engine
+from redbolt._engine.event_loop import LoopEngine, loop_engine
 from redbolt._holders.labels import place_label
+from redbolt._holders.states import HolderState
 from redbolt._holders.tasks import number_of, running_task
+from redbolt._operations.lock_object import RedisLock
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call
 from redbolt._transaction.held_lock import HeldLock
@@ -22,20 +24,23 @@ from redbolt._transaction.transaction import Transaction
 from redbolt._transaction.update import Update
 from redbolt.errors import LockError
 
-if TYPE_CHECKING:
-    from redbolt._lock.asyncio import AsyncLock
-
 __all__ = ["AsyncTransaction", "Call", "update"]
 
 T = TypeVar("T")
 
 
-async def _perform(call: Call[AsyncLock], steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
+class TaskLock(RedisLock, Protocol):
+    """A lock for tasks."""
+
+    def _awaiting(self) -> tuple[HolderState, int, LoopEngine]: ...
+
+
+async def _perform(call: Call[TaskLock], steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
     of_loop = loop_engine(call.locks[0]._engine)
     return await run_async(steps(of_loop), of_loop, call.client_error)
 
 
-def _of_caller(call: Call[AsyncLock]) -> HeldLocks:
+def _of_caller(call: Call[TaskLock]) -> HeldLocks:
     locks = []
     for lock in call.locks:
         state, owner, _ = lock._awaiting()
@@ -47,7 +52,7 @@ def _of_caller(call: Call[AsyncLock]) -> HeldLocks:
 class AsyncTransaction(BlockTransaction):
     """The ``async with`` block of a transaction in a task; see `redbolt.Transaction`."""
 
-    _lock: AsyncLock
+    _lock: TaskLock
 
     def _of_caller(self) -> HeldLocks:
         return _of_caller(self._call)
@@ -124,7 +129,7 @@ class _Update(Update):
         return _of_caller(self.call)
 
 
-def update(function: Callable[[Transaction], T], call: Call[AsyncLock]) -> Coroutine[Any, Any, T]:
+def update(function: Callable[[Transaction], T], call: Call[TaskLock]) -> Coroutine[Any, Any, T]:
     """Run a function under the lock, and return its result; see `redbolt.asyncio.Lock.update`."""
     return _update(_Update(function, call))
 

@@ -69,7 +69,7 @@ class BlockTransaction(Transaction):
         lock_state, fast = self._lock._lock_state, self._begun[0] if self._begun else None
         if fast is not None and (fast.has_ended or fast.lease is not None):
             lock = HeldLock(lock_state, fast.state or HolderState(0), fast.owner or 0)
-            lock.made.append(lease_of(fast, lock.owner, lock_state.lock))
+            lock.leases.append(lease_of(fast, lock.owner, lock_state.lock))
             locks, lock.block = HeldLocks([lock]), fast
             locks.begin()
         else:
@@ -97,7 +97,7 @@ class BlockTransaction(Transaction):
         call, first = self._call, locks.first
         reader = QueueEntry(call) if call.items else None  # without one it never begins on a reservation
         report = AcquireReport(self._lock, first.state, self._began_ns) if self._began_ns else None
-        if not first.made:
+        if not first.leases:
             options = call.options or self._lock._acquire_options()
             try:
                 if not (yield from first.acquire(engine, open_tracker, options, reader, 0, first.votes)):

@@ -5,24 +5,21 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from redbolt._base.arguments import check_bool
 from redbolt._engine.drivers import LockSpec
+from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions
 from redbolt._transaction.commands import Item
 from redbolt._transaction.keys import DataKeys, reading
 from redbolt._waiting.names import names, queues_of
 from redbolt._waiting.queue import Queue, Reader
 
-if TYPE_CHECKING:
-    from redbolt._lock.base import LockBase
-    from redbolt._transaction.update import Update
-
 __all__ = ["Call", "QueueEntry", "for_clients_of"]
 
 
-L = TypeVar("L", bound="LockBase")
+L = TypeVar("L", bound=RedisLock, covariant=True)
 _STRINGS = frozenset((str, bytes))
 
 
@@ -93,7 +90,7 @@ class Call(Generic[L]):
         """See `for_clients_of`."""
         return for_clients_of(self.locks, error)
 
-    def _find_queue(self, lock: L) -> None:
+    def _find_queue(self, lock: RedisLock) -> None:
         """Note where the last waiter waits, if that is a transaction on an equal lock."""
         for queue in queues_of(lock._key, lock._layout.acquire):
             if not queue.waiters:
@@ -117,13 +114,13 @@ class QueueEntry(Reader):
 
     __slots__ = ("call", "update")
 
-    def __init__(self, call: Call[Any], update: Update | None = None) -> None:
+    def __init__(self, call: Call[Any], update: Any = None) -> None:
         Reader.__init__(self, call.commands, len(call.items))
         self.call = call
         self.update = update
 
 
-def for_clients_of(locks: Sequence[LockBase], error: BaseException) -> BaseException:
+def for_clients_of(locks: Sequence[RedisLock], error: BaseException) -> BaseException:
     """Give an error the classes that the client of each lock expects, and return it."""
     for lock in locks:
         lock._client_error(error)

@@ -13,7 +13,7 @@ from redbolt._holders.blocks import Block, enter_context
 from redbolt._holders.states import HolderState
 from redbolt._operations.acquire import acquire, agree_on_fence
 from redbolt._operations.release import release
-from redbolt._operations.state import LockState
+from redbolt._operations.state import Acquisition, LockState
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COMMANDS
 from redbolt._redis.quorum import validity_end_ns
@@ -34,34 +34,27 @@ class _Grant(NamedTuple):
     maybe_written: int = 1
 
 
-class HeldLock:
+class HeldLock(Acquisition):
     """See the module. Each step is recorded before it has an effect, so that `abort` can follow at any point.
 
     Attributes:
-        backend, state, owner: the lock, and the holder state and number of the caller.
-        made: the lease, as soon as there is one.
-        votes: those of the first attempt.
         block: that of the ``with`` statement.
     """
 
-    votes: Votes | None = None
     block: Block | None = None
     _next_token = b""  # which the commit gives to the successor
     _next_lease: Lease | None = None
     _is_over = False
 
     def __init__(self, lock_state: LockState, state: HolderState, owner: int) -> None:
-        self.lock_state = lock_state
-        self.state = state
-        self.owner = owner
+        super().__init__(lock_state, state, owner)
         self._lease_before = state.lease
-        self.made: list[Lease] = []
         self._successor: list[Waiter] = []
 
     @property
     def lease(self) -> Lease:
         """The lease of the transaction."""
-        return self.made[-1]
+        return self.leases[-1]
 
     # ---- acquire ----
 
@@ -94,31 +87,30 @@ class HeldLock:
             try:
                 queue.is_busy = True
                 if (yield Attempt(first, lock_state.arguments(state))):
-                    lock_state.take(state, self.owner, self.made, first)
+                    self.take(first)
                     reads.receive(first.token, first)
             finally:
                 queue.is_busy = False
-                if not self.made:
+                if not self.leases:
                     queue.wake_first()
-        if self.made:
+        if self.leases:
             if lock_state.options.fence and not self.lease.fence_agreed:
                 yield from agree_on_fence(lock_state, engine, self.lease)
             return True
-        steps = acquire(
-            lock_state, engine, open_tracker, state, self.owner, options, first, self.made, started_ns, reader
-        )
+        self.votes = first
+        steps = acquire(self, engine, open_tracker, options, started_ns=started_ns, reader=reader)
         return (yield from steps)
 
     def take_over(self) -> None:
         """Take the lease that a `MultiLock` has acquired for the caller, if there is one."""
         lease = self.state.lease
         if (
-            not self.made
+            not self.leases
             and lease is not None
             and lease is not self._lease_before
             and lease.owner == self.owner
         ):
-            self.made.append(lease)
+            self.leases.append(lease)
 
     def begin_block(self) -> None:
         """Record that a ``with`` block owns the lease, in whatever thread or task it goes on."""
@@ -198,8 +190,8 @@ class HeldLock:
         """Let go of the lock without waiting for a reply. May be called again, and at any point."""
         lock_state = self.lock_state
         self.take_over()
-        if not self.made:
-            lock_state.undo(engine, self.state, self.votes, self.made)
+        if not self.leases:
+            self.undo(engine)
             return
         lease, spec = self.lease, lock_state.spec
         if self._is_over or lease.generation != process.generation:

@@ -6,12 +6,13 @@ from collections.abc import Callable, Generator
 from functools import partial
 from threading import current_thread
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from redbolt._base import events, process
 from redbolt._engine.drivers import Sender, Step, run
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.labels import place_label
+from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.hot_blocks import enter_hot
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call
@@ -23,15 +24,12 @@ from redbolt._transaction.update import Update
 from redbolt._waiting.queue import Reader
 from redbolt.errors import LockError
 
-if TYPE_CHECKING:
-    from redbolt._lock.sync import SyncLock
-
 __all__ = ["Call", "SyncTransaction", "update"]
 
 T = TypeVar("T")
 
 
-def _of_caller(call: Call[SyncLock]) -> HeldLocks:
+def _of_caller(call: Call[RedisLock]) -> HeldLocks:
     locks = []
     for lock in call.locks:
         lock_state = lock._lock_state
@@ -44,7 +42,7 @@ def _of_caller(call: Call[SyncLock]) -> HeldLocks:
 class SyncTransaction(BlockTransaction):
     """The ``with`` block of a transaction in a thread; see `redbolt.Transaction`."""
 
-    _lock: SyncLock
+    _lock: RedisLock
 
     def _of_caller(self) -> HeldLocks:
         return _of_caller(self._call)
@@ -108,13 +106,13 @@ class _Update(Update):
         return _of_caller(self.call)
 
 
-def _owner(lock: SyncLock) -> int:
+def _owner(lock: RedisLock) -> int:
     """The number of the calling thread. A holder state from before a fork keeps the one that it had."""
     has_state = "_lock_state" in vars(lock) or lock._layout.is_reentrant
     return lock._lock_state.holders.number() if has_state else process.owner()
 
 
-def update(function: Callable[[Transaction], T], call: Call[SyncLock]) -> T:
+def update(function: Callable[[Transaction], T], call: Call[RedisLock]) -> T:
     """Run a function under the lock, and return its result; see `redbolt.Lock.update`."""
     lock, pending, problem = call.locks[0], _Update(function, call), None
     engine = lock._engine

@@ -169,8 +169,7 @@ class Update(ABC):
         )
 
     def _take(self, got: Votes | Lease) -> None:
-        first = self.held().first
-        first.lock_state.take(first.state, first.owner, first.made, got)
+        self.held().first.take(got)
 
     def is_done(self) -> bool:
         """Whether a holder has written the function, and the caller has nothing to release."""
@@ -189,7 +188,7 @@ class Update(ABC):
         has_waited = waiter is not None and (not waiter.dismissed or place.run is not None)
         is_reported = events.observers and self.call.acquire_all is None  # a MultiLock reports its own
         report = AcquireReport(self.call.locks[0], first.state, started_ns) if is_reported else None
-        while has_waited or not first.made:
+        while has_waited or not first.leases:
             if not has_waited:
                 try:
                     yield from first.acquire(engine, open_tracker, options, place, started_ns)
@@ -197,7 +196,7 @@ class Update(ABC):
                     problem = error
             has_waited = False
             if (yield from self._was_served(engine, place)):
-                if first.made or problem is not None:  # its own attempt was under way when it was served
+                if first.leases or problem is not None:  # its own attempt was under way when it was served
                     locks.abort(engine)
                 return
             if problem is not None:
@@ -206,7 +205,7 @@ class Update(ABC):
                 raise problem
             if place.run is not None:
                 place = self._place = QueueEntry(self.call, self)
-            elif not first.made:
+            elif not first.leases:
                 if report is not None:
                     report.returned(False)
                 yield from raise_timeout(first.lock_state, engine)
