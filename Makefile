@@ -20,15 +20,14 @@ PYTEST := $(BIN)/python -m pytest
 # Without cached bytecode, each process that a test starts would compile the library and the tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# The first redis-py and click that pyproject.toml allows, and the tests of what depends on them. Those that compare our
-# locks with redis-py's own are for the newest.
+# The tests that depend on redis-py or on an extra. Those that compare our locks with redis-py's own need the newest.
 OLDEST := 5.0.0
-OLDEST_CLICK := 8.1.0
 OLDEST_TESTS ?= $(addsuffix .py,$(addprefix tests/lock/test_,errors node adoption client_errors client_keys) \
 	$(addprefix tests/compat/test_compat_,own_lock valkey_py) $(addprefix tests/engine/test_,dialing tls_port)) \
-	tests/cli/test_cli.py
+	tests/cli/test_cli.py tests/jobs/test_cron.py tests/zookeeper/test_zookeeper_leader.py \
+	$(addprefix tests/monitoring/test_monitoring.py::test_,prometheus opentelemetry)
 
-.PHONY: setup bench bench-micro test test-rest test-all test-oldest lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
+.PHONY: setup bench bench-micro test test-rest test-all test-oldest test-types lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
 .DEFAULT_GOAL := setup
 
 setup: $(VENV)/.core
@@ -64,16 +63,26 @@ else
 	$(PYTEST) $(CASES) $(ARGS)
 endif
 
-# The old redis-py takes the place of the usual one by PYTHONPATH.
-build/redis-$(OLDEST): | setup
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade --target $@ redis==$(OLDEST)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade --no-deps --target $@ \
-		click==$(OLDEST_CLICK)
+# The oldest versions that pyproject.toml allows take the place of the usual ones through PYTHONPATH.
+build/redis-$(OLDEST): pyproject.toml | setup
+	rm -rf $@
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-warn-conflicts --target $@ \
+		redis==$(OLDEST) $$($(BIN)/python -m tests.oldest)
 
 test-oldest: export PYTHONPATH = $(CURDIR)/build/redis-$(OLDEST)
 test-oldest: build/redis-$(OLDEST)
 	$(BIN)/python -c 'import redis; assert redis.__version__ == "$(OLDEST)", redis.__file__'
 	$(PYTEST) $(or $(ARGS),$(SHARED) $(OLDEST_TESTS))
+
+build/pyright/node_modules: tests/type_checks/package.json tests/type_checks/package-lock.json
+	mkdir -p $(@D)
+	cp $^ $(@D)
+	cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund --no-update-notifier
+	@touch $@
+
+test-types: setup build/pyright/node_modules
+	$(BIN)/mypy tests/type_checks/uses.py
+	build/pyright/node_modules/.bin/pyright --project tests/type_checks --pythonpath $(BIN)/python
 
 mutants: setup
 	$(BIN)/python -m tests.mutants $(ARGS)

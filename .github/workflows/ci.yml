@@ -24,6 +24,7 @@ jobs:
         with:
           python-version: "3.13"
       - run: make lint
+      - run: make test-types
 
   test: # each run covers both engines: the suite goes through them by itself
     runs-on: ubuntu-latest
@@ -45,7 +46,7 @@ jobs:
       - run: make test
       - run: make test-rest
 
-  oldest: # the first redis-py that is allowed
+  oldest: # the oldest allowed versions of redis-py and of each extra
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
@@ -55,6 +56,7 @@ jobs:
       - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
         with:
           python-version: "3.11"
+      - run: sudo apt-get update && sudo apt-get install -y zookeeper
       - run: make test-oldest
 
   servers: # the suite above runs on the newest Valkey and on the Redis of Ubuntu

@@ -1,5 +1,10 @@
 """Distributed locks on Redis and Valkey."""
 
+import sys
+
+if sys.platform == "win32":
+    raise ImportError("redbolt runs on Linux and macOS, not on Windows: use WSL or a Linux container")
+
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -110,8 +115,14 @@ _LATER = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    """What most programs do not need is loaded when it is first needed."""
-    if name in _LATER:
-        return getattr(import_module(_LATER[name]), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+def __dir__() -> list[str]:
+    return sorted({*globals(), *_LATER})
+
+
+if not TYPE_CHECKING:  # a type checker that sees this function accepts any misspelled name
+
+    def __getattr__(name: str) -> Any:
+        """Import the less common names on first use."""
+        if name in _LATER:
+            return getattr(import_module(_LATER[name]), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

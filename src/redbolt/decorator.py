@@ -5,29 +5,73 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import Any, Literal, ParamSpec, TypeVar
+from typing import Any, Literal, ParamSpec, TypeAlias, TypeVar, Unpack, overload
 
 from redbolt._backends import Backend, backend_of, lock_types_for
 from redbolt._base.arguments import Seconds
+from redbolt._base.signatures import lists_options
 from redbolt._jobs.decorated import Servers, ServerSource, check_function, guarded
 from redbolt._jobs.naming import LockName
+from redbolt._jobs.skipping import SkippingDecorator
+from redbolt._lock.base import LockBase
+from redbolt._lock.redlock import QuorumLock
+from redbolt._profile.keywords import LockedKeywords
 
 __all__ = ["locked"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Busy: TypeAlias = Literal["wait", "raise", "skip"]
 
 
+# A lock_class may have options of its own, so each form appears with and without one.
+@overload
+def locked(
+    client: Servers, name: LockName, timeout: Seconds | None = None, *,
+    busy: Literal["wait", "raise"] = "wait", otherwise: object = None,
+    lock_class: None = None, **options: Unpack[LockedKeywords],
+) -> Callable[[Callable[P, T]], Callable[P, T]]: ...  # fmt: skip
+@overload
+def locked(
+    client: Servers, name: LockName, timeout: Seconds | None = None, *,
+    busy: Busy, otherwise: None = None,
+    lock_class: None = None, **options: Unpack[LockedKeywords],
+) -> SkippingDecorator[None]: ...  # fmt: skip
+@overload
+def locked(
+    client: Servers, name: LockName, timeout: Seconds | None = None, *,
+    busy: Busy, otherwise: T,
+    lock_class: None = None, **options: Unpack[LockedKeywords],
+) -> SkippingDecorator[T]: ...  # fmt: skip
+@overload
+def locked(
+    client: Servers, name: LockName, timeout: Seconds | None = None, *,
+    busy: Literal["wait", "raise"] = "wait", otherwise: object = None,
+    lock_class: type[Any], **options: Any,
+) -> Callable[[Callable[P, T]], Callable[P, T]]: ...  # fmt: skip
+@overload
+def locked(
+    client: Servers, name: LockName, timeout: Seconds | None = None, *,
+    busy: Busy, otherwise: None = None,
+    lock_class: type[Any], **options: Any,
+) -> SkippingDecorator[None]: ...  # fmt: skip
+@overload
+def locked(
+    client: Servers, name: LockName, timeout: Seconds | None = None, *,
+    busy: Busy, otherwise: T,
+    lock_class: type[Any], **options: Any,
+) -> SkippingDecorator[T]: ...  # fmt: skip
+@lists_options(LockBase, QuorumLock)  # type: ignore[misc]
 def locked(
     client: Servers,
     name: LockName,
     timeout: Seconds | None = None,
     *,
-    busy: Literal["wait", "raise", "skip"] = "wait",
+    busy: Busy = "wait",
     otherwise: Any = None,
     lock_class: type[Any] | None = None,
-    **options: Any,
-) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    **options: Unpack[LockedKeywords],
+) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Decorator: hold a lock while the function runs. The function may be ``async``.
 
         @redbolt.locked("redis://localhost:6379", "order:{order_id}")
@@ -56,11 +100,11 @@ def locked(
     """
     if busy not in ("wait", "raise", "skip"):
         raise ValueError(f"busy must be 'wait', 'raise' or 'skip', not {busy!r}")
-    source = ServerSource(client)
+    source, settings = ServerSource(client), dict(options)
     if busy != "wait" and "blocking_timeout" not in options:
-        options["blocking"] = False
+        settings["blocking"] = False
     if timeout is not None:
-        options["timeout"] = timeout
+        settings["timeout"] = timeout
 
     def prepare(function: Callable[..., Any], servers: Any, plain: str) -> Callable[[str | bytes], Any]:
         make = (
@@ -68,8 +112,8 @@ def locked(
             if lock_class is None
             else _type_for(function, lock_class, servers)
         )
-        make(servers, "name", **options)  # wrong arguments are an error now, not with the first call
-        return partial(make, servers, **options)
+        make(servers, "name", **settings)  # wrong arguments are an error now, not with the first call
+        return partial(make, servers, **settings)
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         check_function(function, "redbolt.locked")

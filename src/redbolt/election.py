@@ -6,11 +6,16 @@ import logging
 import threading
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Final, Self, Unpack
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
+from redbolt._base.signatures import lists_options
+from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
+from redbolt._lock.base import LockBase
+from redbolt._lock.redlock import QuorumLock
+from redbolt._profile.keywords import LeaderKeywords
 from redbolt.errors import LockError, quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
@@ -25,12 +30,13 @@ _PAUSE: Final = 1.0  # seconds after a fault
 class Leader(LeaderBase):
     """A candidate for the lead among all processes that use the same name; see `leader`."""
 
+    @lists_options(LockBase, QuorumLock)
     def __init__(
         self,
-        client: NodeLike | Iterable[NodeLike],
+        client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
         name: str | bytes,
         on_change: Callable[[bool], object] | None = None,
-        **options: Any,
+        **options: Unpack[LeaderKeywords],
     ) -> None:
         self._on_lost = options.get("on_lost")
         super().__init__(client, name, on_change, {**options, "on_lost": self._lost})
@@ -54,9 +60,9 @@ class Leader(LeaderBase):
         limit = None if timeout is None else duration(timeout, "timeout", zero=True)
         if self._thread.is_alive():  # it does not exist in a child process
             with self._leading:
-                self._leading.wait_for(lambda: self.leads or self._closed or self._setup_error, limit)
+                self._leading.wait_for(lambda: self.leads or self._closed or self._failure, limit)
             if not self._closed:
-                self._check_setup()
+                self._raise_failure()
         return self.leads
 
     def step_down(self, pause: Seconds | str | None = None) -> None:
@@ -110,12 +116,12 @@ class Leader(LeaderBase):
         while not self._closed:
             self._pause = 0.0
             try:
-                won = self.lock.acquire(blocking=False) if self._setup_error else self._stand()
-            except LockError as error:
+                won = self.lock.acquire(blocking=False) if self._failure else self._stand()
+            except Exception as error:
                 self._note_failure(error)
                 self._pause = _PAUSE
             else:
-                self._setup_error = None
+                self._failure = None
                 if won:
                     self._holds = self._state.lease
                     self._lead()
@@ -128,7 +134,7 @@ class Leader(LeaderBase):
         """Wait for the lead for a while. Pauses of polling may be longer than that, and `close` ends them."""
         if self.lock.acquire(blocking_timeout=_TURN):
             return True
-        if not self._lock_state.has_leases:
+        if not self._backend.has_leases:
             return False
         retry, tries = self.lock.retry, 0
         while self.lock.waiting == "polling":
@@ -186,11 +192,12 @@ class Leader(LeaderBase):
         return True
 
 
+@lists_options(LockBase, QuorumLock)
 def leader(
-    client: NodeLike | Iterable[NodeLike],
+    client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
     name: str | bytes,
     on_change: Callable[[bool], object] | None = None,
-    **options: Any,
+    **options: Unpack[LeaderKeywords],
 ) -> Leader:
     """Stand for the lead among all processes that use the same name. One of them leads at a time.
 

@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial, wraps
 from inspect import iscoroutinefunction
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, Unpack
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
+from redbolt._base.signatures import lists_options
 from redbolt._idempotent.fingerprints import Fingerprint, fingerprint_maker
 from redbolt._idempotent.records import Codec, RecordFormat, record_key
 from redbolt._idempotent.runs import Server, lock_maker, read, read_async, run_once, run_once_async
 from redbolt._jobs.decorated import check_function, run_plain
 from redbolt._jobs.naming import LockName, name_maker
+from redbolt._lock.base import LockBase
+from redbolt._profile.keywords import IdempotentKeywords
 from redbolt.errors import LockError
 
 __all__ = ["Codec", "Fingerprint", "forget_result", "idempotent"]
@@ -22,6 +25,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
+@lists_options(LockBase)
 def idempotent(
     client: Server,
     name: LockName,
@@ -29,7 +33,7 @@ def idempotent(
     keep: Seconds | str = "24h",
     fingerprint: Fingerprint = None,
     codec: Codec | None = None,
-    **options: Any,
+    **options: Unpack[IdempotentKeywords],
 ) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Decorator: one caller runs the function, and all with the same name get its result. It may be async.
 
@@ -96,7 +100,8 @@ def idempotent(
     return decorate
 
 
-def forget_result(client: Server, name: str | bytes, **options: Any) -> bool:
+@lists_options(LockBase)
+def forget_result(client: Server, name: str | bytes, **options: Unpack[IdempotentKeywords]) -> bool:
     """Delete the result of an `idempotent` function, so that the next call runs it. If it is running, wait
     and delete that result.
 

@@ -6,15 +6,19 @@ import logging
 from collections.abc import Callable
 from datetime import tzinfo
 from functools import partial
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, TypeVar, Unpack, overload
 
 from redbolt._backends import backend_of, lock_types_for
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
+from redbolt._base.signatures import lists_options
 from redbolt._jobs.decorated import Servers, ServerSource, check_function, guarded
 from redbolt._jobs.naming import LockName
 from redbolt._jobs.schedule import schedule_of
 from redbolt._jobs.skipping import SkippingDecorator
+from redbolt._lock.base import LockBase
+from redbolt._lock.redlock import QuorumLock
+from redbolt._profile.keywords import OnceKeywords
 from redbolt.election import Leader, leader
 from redbolt.errors import quoted
 
@@ -36,7 +40,7 @@ def once(
     at_least: Seconds | str = 0,
     at_most: Seconds | str | None = None,
     otherwise: None = None,
-    **options: Any,
+    **options: Unpack[OnceKeywords],
 ) -> SkippingDecorator[None]: ...
 @overload
 def once(
@@ -49,8 +53,9 @@ def once(
     at_least: Seconds | str = 0,
     at_most: Seconds | str | None = None,
     otherwise: T,
-    **options: Any,
+    **options: Unpack[OnceKeywords],
 ) -> SkippingDecorator[T]: ...
+@lists_options(LockBase, QuorumLock)
 def once(
     client: Servers,
     name: LockName,
@@ -61,7 +66,7 @@ def once(
     at_least: Seconds | str = 0,
     at_most: Seconds | str | None = None,
     otherwise: Any = None,
-    **options: Any,
+    **options: Unpack[OnceKeywords],
 ) -> SkippingDecorator[Any]:
     """Decorator: run a job once per scheduled time or period, on however many hosts. It may be ``async``.
 
@@ -96,14 +101,21 @@ def once(
         NodesUnavailable, SetupError: by the call: the job was not run.
         ValueError, TypeError: when the function is decorated: an argument cannot work.
     """
+    if options.get("fence"):
+        raise ValueError(
+            "once() does not support fence=True, since a job has no access to its lock: for a fencing number,"
+            " use Lock(..., fence=True) inside the job"
+        )
     schedule, source = schedule_of(every, cron, tz, at_least), ServerSource(client)
     longest = None if at_most is None else duration(at_most, "at_most")
 
     def prepare(function: Callable[..., Any], servers: Any, plain: str) -> Callable[[str | bytes], Any]:
-        backend, settings = backend_of(servers), options | {"blocking": False}
+        backend, settings = backend_of(servers), {**options, "blocking": False}
         if longest is not None:
             settings["timeout" if backend.has_leases and longest < _SHORT_HOLD else "max_hold"] = longest
-        make = backend.once_type(lock_types_for(function, servers)[plain], schedule)
+        base = lock_types_for(function, servers)[plain]
+        base(servers, "name", **settings)  # its errors name a public class
+        make = backend.once_type(base, schedule)
         make(servers, "name", **settings)  # wrong arguments are an error now, not with the first call
         return partial(make, servers, **settings)  # each run has its own lock
 

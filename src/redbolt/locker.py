@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
-from typing import Any
+from typing import Any, cast
 
 from redbolt._base import process
 from redbolt._base.arguments import (
+    Seconds,
     check_quorum,
     check_tries,
     key_bytes,
@@ -15,16 +16,20 @@ from redbolt._base.arguments import (
     token_bytes,
 )
 from redbolt._base.redirects import redirect, redirects
+from redbolt._base.signatures import constructor_of
 from redbolt._clients.urls import several_servers
 from redbolt._clients.valkey_errors import client_error_for
 from redbolt._engine import Votes, chosen
 from redbolt._engine.drivers import Sender, Step, run
 from redbolt._operations.by_key import ByKey
+from redbolt._profile.keywords import EngineName
 from redbolt._profile.options import DRIFT_FACTOR, REDLOCK_LIMIT, check_node_timeout, node_limit
 from redbolt.node import Node, NodeLike, as_node, as_nodes, check_key, with_grace, with_own_names
 from redbolt.retry import Retry
 
 __all__ = ["Keys", "Locker", "token_of"]
+
+_DERIVED = ("_by_key", "_client_error", "_engine", "_odd_nodes", "engine_choice")  # rebuilt after unpickling
 
 
 def token_of(votes: Votes | None) -> str | None:
@@ -36,34 +41,46 @@ class Keys:
 
     _blocks_threads = True
 
+    @constructor_of("Locker")
     def __init__(
         self,
         client: NodeLike | Iterable[NodeLike],
         *,
         prefix: str | bytes = "",
-        node_timeout: float | None = None,
-        engine: str | None = None,
-        restart_grace: float | None = None,
+        node_timeout: Seconds | None = None,
+        engine: EngineName | None = None,
+        restart_grace: Seconds | None = None,
     ) -> None:
         if (several := several_servers(client)) is not None:
             nodes = as_nodes(several, self._blocks_threads)
             limit: float = REDLOCK_LIMIT
         else:
-            nodes = (as_node(client, self._blocks_threads),)
+            nodes = (as_node(cast(NodeLike, client), self._blocks_threads),)
             limit = node_limit(nodes[0])
         node_timeout_ns = check_node_timeout(limit if node_timeout is None else node_timeout, nodes)
         self._prefix = prefix
+        self._given = nodes[0] if several is None else nodes, node_timeout, engine, restart_grace
         key_bytes(prefix, "key")
         self._odd_nodes = with_own_names(nodes)
         self._client_error = client_error_for(nodes)
         if restart_grace is not None:
-            nodes = with_grace(nodes, restart_grace)
+            nodes = with_grace(nodes, seconds(restart_grace, "restart_grace"))
         self._engine, self.engine_choice = chosen(nodes, engine)
         self._by_key = ByKey(
             self._engine, check_quorum(None, len(nodes)), node_timeout_ns, DRIFT_FACTOR, self._client_error
         )
         if redirects:
             redirect(self)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name not in _DERIVED}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        client, limit, engine, grace = self._given
+        Keys.__init__(
+            self, client, prefix=self._prefix, node_timeout=limit, engine=engine, restart_grace=grace
+        )
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} on {', '.join(node.address for node in self.nodes)}>"
@@ -80,7 +97,7 @@ class Keys:
         return name
 
     def _acquire_arguments(
-        self, key: str | bytes, timeout: float, retry_times: int, retry_delay: float
+        self, key: str | bytes, timeout: Seconds, retry_times: int, retry_delay: Seconds
     ) -> tuple[bytes, int, Retry]:
         """Check the arguments of an acquire. Return the key, the lease in ms and the retry policy."""
         process.check_process()
@@ -92,7 +109,7 @@ class Keys:
         return self._by_key.release(means, self._name(key), token_bytes(token))
 
     def _extend(
-        self, means: Sender, key: str | bytes, token: str | bytes, seconds: float
+        self, means: Sender, key: str | bytes, token: str | bytes, seconds: Seconds
     ) -> Generator[Step, Any, bool]:
         length_ms = lease_ms(seconds, DRIFT_FACTOR, "seconds")
         return self._by_key.extend(means, self._name(key), token_bytes(token), length_ms)
@@ -118,7 +135,7 @@ class Locker(Keys):
     """
 
     def acquire(
-        self, key: str | bytes, timeout: float = 30, retry_times: int = 3, retry_delay: float = 0.1
+        self, key: str | bytes, timeout: Seconds = 30, retry_times: int = 3, retry_delay: Seconds = 0.1
     ) -> str | None:
         """Acquire the lock on a key.
 
@@ -155,7 +172,7 @@ class Locker(Keys):
         engine = self._engine
         return run(self._release(engine, key, token), engine, self._client_error)
 
-    def extend(self, key: str | bytes, token: str | bytes, seconds: float) -> bool:
+    def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
         """Set the remaining TTL of the lock on a key.
 
         Args:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar, overload
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds
@@ -116,6 +116,21 @@ class MultiLock(MultiBase[SyncLock]):
         """Ask the servers whether one of the locks is held, so that an attempt to acquire all would fail."""
         return any(lock.locked() for lock in self.locks)
 
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[False] | None = None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> SyncTransaction[bytes]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[True],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> SyncTransaction[str]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: bool | None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> SyncTransaction[bytes | str]: ...  # fmt: skip
     def transaction(
         self,
         *keys: Key | Iterable[Key],
@@ -130,6 +145,22 @@ class MultiLock(MultiBase[SyncLock]):
         """
         return SyncTransaction(self._call(keys, decode, self._limits(blocking, blocking_timeout)))
 
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+        decode: Literal[False] | None = None,
+    ) -> T: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
+    ) -> T: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
+    ) -> T: ...  # fmt: skip
     def update(
         self,
         function: Callable[[Transaction], T],

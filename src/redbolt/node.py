@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeAlias, Union
 
-from redbolt._clients.client_types import gives_settings, is_cluster, refusal
+from redbolt._clients.client_types import GlideConfiguration, RedisClient, gives_settings, is_cluster, refusal
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
 from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, is_stock
@@ -17,11 +17,11 @@ from redbolt._clients.settings import settings_of_client, settings_of_url
 from redbolt._clients.urls import several_servers
 
 if TYPE_CHECKING:
-    from redis.client import Redis
+    pass
 
 __all__ = ["Node", "NodeLike", "as_node", "as_nodes", "check_key", "with_grace", "with_own_names"]
 
-NodeLike: TypeAlias = Union[str, "Node", "Redis", Any]
+NodeLike: TypeAlias = Union[str, "Node", RedisClient, GlideConfiguration]
 """A URL, a `Node`, or a ``redis.Redis`` or ``valkey.Valkey``, also one for asyncio."""
 
 # A script, because the reply of INFO itself is long.

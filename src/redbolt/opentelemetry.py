@@ -8,6 +8,8 @@ redbolt.opentelemetry.export()
 from __future__ import annotations
 
 from collections.abc import Callable
+from inspect import signature
+from typing import Any
 
 from opentelemetry.metrics import MeterProvider, get_meter_provider
 
@@ -22,6 +24,8 @@ def export(
 ) -> Callable[[], None]:
     """Count what all locks of this process do from now on.
 
+    Before OpenTelemetry 1.30 a library cannot suggest histogram buckets: set them with a view there.
+
     Args:
         provider: the meter provider. None (the default): the global one.
         group: makes the attribute ``lock`` from the name of a lock. Keep the number of its values small.
@@ -32,7 +36,9 @@ def export(
         A function that ends this.
     """
     meter = (provider or get_meter_provider()).get_meter("redbolt", redbolt.__version__)
-    bounds = list(BOUNDS)
+    buckets: dict[str, Any] = {"explicit_bucket_boundaries_advisory": list(BOUNDS)}
+    if not buckets.keys() <= signature(meter.create_histogram).parameters.keys():
+        buckets = {}
     counters = {
         "refused": meter.create_counter(
             "redbolt.refused", "1", "Locks that somebody else had for as long as the caller has waited"
@@ -43,12 +49,9 @@ def export(
     renewed = meter.create_counter("redbolt.renewed", "1", "Renewals of leases that have ended")
     faults = meter.create_counter("redbolt.node.faults", "1", "How often a server could not answer")
     waited = meter.create_histogram(
-        "redbolt.wait", "s", "How long callers have waited for a lock that they got",
-        explicit_bucket_boundaries_advisory=bounds,
-    )  # fmt: skip
-    held = meter.create_histogram(
-        "redbolt.hold", "s", "How long locks were held", explicit_bucket_boundaries_advisory=bounds
+        "redbolt.wait", "s", "How long callers have waited for a lock that they got", **buckets
     )
+    held = meter.create_histogram("redbolt.hold", "s", "How long locks were held", **buckets)
     seen: set[tuple[str, str]] = set()
     label = label_for(group)
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from redbolt._base.arguments import check_tries, seconds
+from redbolt._base.arguments import Seconds, check_tries, seconds
 
 __all__ = ["Retry"]
 
@@ -33,6 +34,16 @@ class Retry:
     delay: float = 0.1
     backoff: float | None = None
     max_delay: float = 5.0
+
+    if TYPE_CHECKING:  # the constructor also takes timedeltas, which it stores as numbers
+
+        def __init__(
+            self,
+            count: int | None = None,
+            delay: Seconds = 0.1,
+            backoff: float | None = None,
+            max_delay: Seconds = 5.0,
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         if self.count is not None:

@@ -13,16 +13,18 @@ not heard from the process for the session timeout. Waiters get it in order of a
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from types import TracebackType
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
+from redbolt._base.signatures import lists_options
 from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
 from redbolt._holders.threads import holders_of_name, holders_of_object
+from redbolt._profile.keywords import ZooKeeperConnectKeywords, ZooKeeperKeywords, ZooKeeperMemberKeywords
 from redbolt._profile.options import waiting_of_several, with_timeout
 from redbolt._zookeeper.address import ServersLike, read_address
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase
@@ -237,44 +239,61 @@ class Servers:
 
     _types: ClassVar[dict[str, Any]] = {}
 
-    def __init__(self, url: ServersLike, options: dict[str, Any]) -> None:
+    def __init__(self, url: ServersLike, options: Mapping[str, Any]) -> None:
         self._url, self._options = url, options
 
     def __repr__(self) -> str:
         return f"<Servers {read_address(self._url).hosts}>"
 
-    def _make(self, type_name: str, timeout: Seconds | None, options: dict[str, Any], *arguments: Any) -> Any:
+    def _make(
+        self, type_name: str, timeout: Seconds | None, options: Mapping[str, Any], *arguments: Any
+    ) -> Any:
         options = with_timeout(self._options, timeout, options)
         return self._types[type_name](self._url, *arguments, **options)
 
-    def lock(self, name: str | bytes, timeout: Seconds | None = None, **options: Any) -> Any:
+    @lists_options(Lock)
+    def lock(
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ZooKeeperKeywords]
+    ) -> Any:
         """A `Lock`."""
         return self._make("Lock", timeout, options, name)
 
     fair_lock = lock
     """A `Lock`, which is fair on ZooKeeper."""
 
-    def reentrant_lock(self, name: str | bytes, timeout: Seconds | None = None, **options: Any) -> Any:
+    @lists_options(Lock)
+    def reentrant_lock(
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ZooKeeperKeywords]
+    ) -> Any:
         """A `ReentrantLock`."""
         return self._make("ReentrantLock", timeout, options, name)
 
-    def read_write_lock(self, name: str | bytes, timeout: Seconds | None = None, **options: Any) -> Any:
+    @lists_options(Lock)
+    def read_write_lock(
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ZooKeeperKeywords]
+    ) -> Any:
         """A `ReadWriteLock`."""
         return self._make("ReadWriteLock", timeout, options, name)
 
+    @lists_options(Lock)
     def semaphore(
-        self, name: str | bytes, permits: int, timeout: Seconds | None = None, **options: Any
+        self,
+        name: str | bytes,
+        permits: int,
+        timeout: Seconds | None = None,
+        **options: Unpack[ZooKeeperKeywords],
     ) -> Any:
         """A `Semaphore`."""
         return self._make("Semaphore", timeout, options, name, permits)
 
+    @lists_options(Lock)
     def multi_lock(
         self,
         *names: str | bytes,
         timeout: Seconds | None = None,
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
-        **options: Any,
+        **options: Unpack[ZooKeeperMemberKeywords],
     ) -> Any:
         """A `MultiLock` of a `Lock` for each name."""
         locks = [self.lock(name, timeout, **options) for name in names]
@@ -303,7 +322,8 @@ Servers._types = {
 }
 
 
-def connect(url: ServersLike, **options: Any) -> Servers:
+@lists_options(Lock)
+def connect(url: ServersLike, **options: Unpack[ZooKeeperConnectKeywords]) -> Servers:
     """Return an object that creates all types of locks on these servers. `redbolt.connect` calls this for ``zk://``."""
     Lock(url, "name", **options)  # reject invalid arguments early
     return Servers(url, options)

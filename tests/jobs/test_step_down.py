@@ -171,7 +171,7 @@ def test_wait_reports_a_wrong_password_until_it_is_right(election, api, valkey, 
             with pytest.raises(redbolt.SetupError):
                 await call(me.wait, timeout)
         raw(valkey, "ACL", "SETUSER", user, "on", ">secret", "~*", "&*", "+@all")
-        await soon(lambda: me._setup_error is None)
+        await soon(lambda: me._failure is None)
         assert not await call(me.wait, 0)
         await call(first.close)
         assert await call(me.wait, LIMIT)
@@ -180,3 +180,21 @@ def test_wait_reports_a_wrong_password_until_it_is_right(election, api, valkey, 
         election(scenario)
     finally:
         raw(valkey, "ACL", "DELUSER", user)
+
+
+def test_wait_reports_an_unexpected_error_and_the_candidate_recovers(election, api, monkeypatch):
+    monkeypatch.setattr(f"{api.__name__}.election._PAUSE", 0.05)
+
+    def fail(*arguments, **options):
+        raise OSError("too many open files")
+
+    async def scenario(stand):
+        with monkeypatch.context() as patch:
+            patch.setattr(api.Lock, "acquire", fail)
+            me = await stand()
+            with pytest.raises(OSError, match="too many open files"):
+                await call(me.wait, LIMIT)
+        await soon(lambda: me.leads)
+        assert await call(me.wait, LIMIT)
+
+    election(scenario)

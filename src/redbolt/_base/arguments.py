@@ -9,7 +9,7 @@ from typing import Any, SupportsFloat, TypeAlias
 
 __all__ = [
     "MAX_KEY", "Seconds", "as_seconds", "check_bool", "check_drift", "check_handoffs", "check_quorum",
-    "check_tries", "key_bytes", "lease_ms", "milliseconds", "seconds", "token_bytes", "whole",
+    "check_tries", "key_bytes", "lease_ms", "milliseconds", "seconds", "seconds_text", "token_bytes", "whole",
 ]  # fmt: skip
 
 Seconds: TypeAlias = SupportsFloat | timedelta
@@ -43,7 +43,13 @@ def as_seconds(value: Any, what: str) -> float:
     number = value.total_seconds() if isinstance(value, timedelta) else _number(value)
     if number is not None:
         return number
-    hint = "; to try without waiting, say blocking=False" if value is False and what == "sleep" else ""
+    hint = ""
+    if isinstance(value, bool) and what == "sleep":  # the order of threading.Lock.acquire
+        hint = (
+            "; to wait, say blocking=True, blocking_timeout=..."
+            if value
+            else "; to try without waiting, say blocking=False"
+        )
     raise TypeError(f"{what} must be a number of seconds or a timedelta, not {type(value).__name__}{hint}")
 
 
@@ -57,6 +63,11 @@ def seconds(value: Seconds, what: str, *, zero: bool = False) -> float:
             f"{what} must be a finite number of seconds {'from' if zero else 'above'} 0, not {value!r}"
         )
     return value
+
+
+def seconds_text(value: float) -> str:
+    """Format a remaining time for a message, without an exponent: "28.3 s", "3600 s"."""
+    return f"{value:.0f} s" if value >= 100 else f"{round(value, 3):.3g} s"
 
 
 def milliseconds(value: Seconds, what: str) -> int:

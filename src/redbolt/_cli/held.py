@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any
 
+from redbolt._base.arguments import seconds_text
 from redbolt._base.tokens import read_client_id, read_label
 from redbolt.errors import quoted
 
@@ -75,7 +76,7 @@ class Held:
         parts += [f"{self.others} more"] if self.others else []
         parts += [f"since {self.since}"] if self.since else []
         parts += [f"{self.holds} times"] if self.holds and self.holds > 1 else []
-        parts += ["never expires" if self.left is None else f"{self.left:.3g} s left"]
+        parts += ["never expires" if self.left is None else f"{seconds_text(self.left)} left"]
         parts += [f"{self.waiting} waiting"] if self.waiting else []
         parts += ["a guess: it may be data"] if self.guess else []
         return ", ".join(parts)

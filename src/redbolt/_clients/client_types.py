@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, Protocol
 
 import redis.asyncio.client
 import redis.asyncio.connection
@@ -11,6 +11,9 @@ import redis.connection
 from redis.client import Pipeline, Redis
 
 __all__ = [
+    "GlideConfiguration",
+    "RedisClient",
+    "ZooKeeperClient",
     "connection_modules",
     "gives_settings",
     "is_client",
@@ -24,6 +27,25 @@ __all__ = [
 _LIBRARIES = ((redis.connection, redis.asyncio.connection),)
 _CLIENTS = (Redis, redis.asyncio.client.Redis)
 _PIPELINES = (Pipeline, redis.asyncio.client.Pipeline)
+
+
+class RedisClient(Protocol):
+    """A client of redis-py or valkey-py: sync or asyncio, for one server or a cluster."""
+
+    def execute_command(self, *args: Any, **options: Any) -> Any: ...
+
+
+class GlideConfiguration(Protocol):
+    """The configuration of a valkey-glide client."""
+
+    addresses: Any
+    use_tls: Any
+
+
+class ZooKeeperClient(Protocol):
+    """A ``KazooClient``."""
+
+    def ensure_path(self, *args: Any, **options: Any) -> Any: ...
 
 
 def connection_modules() -> tuple[tuple[Any, Any], ...]:

@@ -9,6 +9,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
+from redbolt._base.arguments import seconds_text
 from redbolt._base.tokens import clean
 from redbolt._holders.states import HolderState
 
@@ -74,7 +75,11 @@ class Holder:
     left: float | None = None
 
     def __str__(self) -> str:
-        ends = "without an end" if self.left is None else f"for {self.left:.3g} s more unless it is renewed"
+        ends = (
+            "without an end"
+            if self.left is None
+            else f"for {seconds_text(self.left)} more unless it is renewed"
+        )
         if not self.token:
             return f"a key of another type, {ends}"
         if self.host is None:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any, Generic, TypeVar
 
 from redbolt._base.arguments import Seconds, check_bool, seconds
+from redbolt._base.signatures import constructor_of
 from redbolt.errors import LockTimeout, quoted
 
 __all__ = ["MultiLockBase", "waiting_limits"]
@@ -28,6 +29,7 @@ class MultiLockBase(Generic[L]):
 
     _of: type[L]
 
+    @constructor_of("MultiLock")
     def __init__(
         self,
         *locks: L | Iterable[L],
@@ -36,10 +38,15 @@ class MultiLockBase(Generic[L]):
     ) -> None:
         given: list[L] = []
         for one in locks:
-            given += one if isinstance(one, Iterable) else [one]
+            given += one if isinstance(one, Iterable) and not isinstance(one, (str, bytes)) else [one]
         if not given:
             raise ValueError("a MultiLock needs at least one lock")
         for lock in given:
+            if isinstance(lock, (str, bytes)):  # not quoted: a URL may contain a password
+                raise TypeError(
+                    "MultiLock takes the lock objects of its module, not URLs or names: for names, use"
+                    ' connect(url).multi_lock("a", "b")'
+                )
             if not isinstance(lock, self._of):
                 raise TypeError(f"a lock of the module of this MultiLock is wanted, not {lock!r}")
         by_place = {self._place(lock): lock for lock in given}

@@ -7,7 +7,7 @@ send results by pub/sub, and a function could begin on a short reservation inste
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -32,7 +32,9 @@ __all__ = ["Server", "lock_maker", "read", "read_async", "run_once", "run_once_a
 Server: TypeAlias = NodeLike | Callable[[], NodeLike]
 
 
-def lock_maker(client: Server, options: dict[str, Any], *, for_tasks: bool) -> Callable[[str | bytes], Any]:
+def lock_maker(
+    client: Server, options: Mapping[str, Any], *, for_tasks: bool
+) -> Callable[[str | bytes], Any]:
     """Return what makes the lock of a name."""
 
     def prepare(server: Any, plain: str) -> Callable[[str | bytes], Any]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from redbolt._backends import backend_of, servers_of
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
+from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._holders.labels import place_label
 from redbolt.errors import LockError, SetupError, quoted
 from redbolt.lease import Lease
@@ -37,27 +38,27 @@ class LeaderBase:
 
     def __init__(
         self,
-        client: NodeLike | Iterable[NodeLike],
+        client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
         name: str | bytes,
         on_change: Callable[[bool], Any] | None,
-        options: dict[str, Any],
+        options: Mapping[str, Any],
     ) -> None:
         if on_change is not None and not callable(on_change):
             raise TypeError(f"on_change must be callable or None, not {type(on_change).__name__}")
         # Any thread or task may ask the lock for its fence. A candidate waits for as long as it takes.
         options = {**options, "thread_local": False, "blocking": True, "blocking_timeout": None}
-        self._lock_state = backend_of(client)
-        if self._lock_state.has_leases and "sleep" not in options and options.get("retry") is None:
+        self._backend = backend_of(client)
+        if self._backend.has_leases and "sleep" not in options and options.get("retry") is None:
             options["retry"] = _STANDBY
         servers, plain = servers_of(client)
-        self.lock: Any = self._lock_state.lock_types(self._for_tasks)[plain](servers, name, **options)
-        self._state = self._lock_state.holder_state(self.lock)
+        self.lock: Any = self._backend.lock_types(self._for_tasks)[plain](servers, name, **options)
+        self._state = self._backend.holder_state(self.lock)
         # `holder` shows this call, and not a line of redbolt's thread or task.
         self._state.label = place_label("leader")
         self._on_change = on_change
         self._lease: Lease | None = None
         self._pause = 0.0  # seconds between the end of this lead and the next attempt
-        self._setup_error: SetupError | None = None  # of the latest attempt
+        self._failure: Exception | None = None  # of the latest attempt, if `wait` is to raise it
 
     def __repr__(self) -> str:
         return f"<Leader {quoted(self.lock.name)}, {'leads' if self.leads else 'does not lead'}>"
@@ -78,14 +79,16 @@ class LeaderBase:
 
     def _default_pause(self) -> float:
         """Long enough for a candidate that polls, with the default settings or with those of this one."""
-        retry: Retry = self.lock.retry if self._lock_state.has_leases else _STANDBY
+        retry: Retry = self.lock.retry if self._backend.has_leases else _STANDBY
         longest = retry.delay if retry.backoff is None else retry.max_delay
         return max(longest, _STANDBY.max_delay) + _HEAD_START
 
-    def _note_failure(self, error: LockError) -> None:
-        _log.warning("cannot stand for the lead: %s", error)
-        self._setup_error = error if isinstance(error, SetupError) else None
+    def _note_failure(self, error: Exception) -> None:
+        """Log a failed attempt. `wait` reports it, unless it is an outage, which waiting may outlast."""
+        is_unexpected = not isinstance(error, LockError)
+        _log.warning("cannot stand for the lead: %s", error, exc_info=is_unexpected and self._failure is None)
+        self._failure = error if is_unexpected or isinstance(error, SetupError) else None
 
-    def _check_setup(self) -> None:
-        if (error := self._setup_error) is not None:
+    def _raise_failure(self) -> None:
+        if (error := self._failure) is not None:
             raise error.with_traceback(None)

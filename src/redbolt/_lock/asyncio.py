@@ -11,11 +11,12 @@ from functools import cache, partial
 from importlib import import_module
 from inspect import isawaitable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, Unpack, overload
 
 from redbolt._base import events, process
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
+from redbolt._base.signatures import NoOptions
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Step, run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine, task_and_engine
@@ -97,7 +98,7 @@ class AsyncLock(LockBase):
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
         token: str | bytes | None = None,
-        **unknown: Any,
+        **unknown: Unpack[NoOptions],
     ) -> Coroutine[Any, Any, bool]:
         """Acquire the lock for the calling task; to be awaited.
 
@@ -130,7 +131,7 @@ class AsyncLock(LockBase):
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
         token: str | bytes | None = None,
-        **unknown: Any,
+        **unknown: Unpack[NoOptions],
     ) -> bool:
         state, owner, engine = caller or self._awaiting()
         options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
@@ -335,6 +336,21 @@ class AsyncLock(LockBase):
         """
         return Guard(self)
 
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[False] | None = None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> AsyncTransaction[bytes]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[True],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> AsyncTransaction[str]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: bool | None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> AsyncTransaction[bytes | str]: ...  # fmt: skip
     def transaction(
         self,
         *keys: Key | Iterable[Key],
@@ -373,6 +389,22 @@ class AsyncLock(LockBase):
         made: AsyncTransaction = module.AsyncTransaction(module.Call((self,), keys, options, decode))
         return made
 
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+        decode: Literal[False] | None = None,
+    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
+    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
+    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
     def update(
         self,
         function: Callable[[Transaction], T],

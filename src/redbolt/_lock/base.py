@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from asyncio import _get_running_loop, current_task
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Unpack
 
 from redbolt._base import process
 from redbolt._base.arguments import MAX_KEY, Seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._base.redirects import redirect, redirects
+from redbolt._base.signatures import NoOptions, constructor_of
 from redbolt._clients.valkey_errors import ClientError, unchanged
 from redbolt._engine import Engine, EngineChoice, is_of_slot
 from redbolt._holders.fast_blocks import FastBlock, FastBlocks
@@ -22,6 +23,7 @@ from redbolt._lock.promotion import state_of
 from redbolt._operations.state import LockState
 from redbolt._operations.transfer import hand_over
 from redbolt._profile import fast
+from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import Layout, StringLayout
 from redbolt._profile.options import (
     MAX_HANDOFFS,
@@ -81,6 +83,7 @@ class LockBase(ABC):
     _fast_blocks: FastBlocks | None = None
     _fast_block: FastBlock | None = None
 
+    @constructor_of("Lock")
     def __init__(
         self,
         client: NodeLike,
@@ -95,10 +98,10 @@ class LockBase(ABC):
         prefix: str | bytes = "",
         retry: Retry | None = None,
         node_timeout: Seconds | None = None,
-        engine: str | None = None,
+        engine: EngineName | None = None,
         max_handoffs: int = MAX_HANDOFFS,
         local_queue: bool = True,
-        waiting: str | None = None,
+        waiting: WaitingMethod | None = None,
         renew: bool | None = None,
         max_hold: Seconds | None = None,
         on_lost: OnLost | None = None,
@@ -107,7 +110,7 @@ class LockBase(ABC):
         replicas: int = 0,
         replica_timeout: Seconds | None = None,
         replica_fsync: bool = False,
-        **unknown: Any,
+        **unknown: Unpack[NoOptions],
     ) -> None:
         if unknown:
             raise unexpected(f"{type(self).__name__}()", unknown)
@@ -314,7 +317,7 @@ class LockBase(ABC):
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
         token: str | bytes | None = None,
-        unknown: dict[str, Any] | None = None,
+        unknown: Mapping[str, object] | None = None,
     ) -> AcquireOptions:
         """Check the arguments of one acquire. The settings of the lock replace omitted ones."""
         if unknown:

@@ -7,6 +7,7 @@ from copy import copy
 from typing import Any
 
 from redbolt._base.arguments import Seconds, whole
+from redbolt._base.signatures import constructor_of
 from redbolt._engine.drivers import OpenTracker, Sender, Step
 from redbolt._holders.states import HolderState
 from redbolt._lock.base import LockBase
@@ -14,6 +15,7 @@ from redbolt._lock.permits import check_permits
 from redbolt._operations.acquire import acquire
 from redbolt._operations.queries import ask_number
 from redbolt._operations.state import Acquisition, LockState
+from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_LATCH, LATCH_COUNT
@@ -33,6 +35,7 @@ class CounterBase:
 
     _lock_type: type[LockBase]
 
+    @constructor_of("PlainSemaphore/CountDownLatch")
     def __init__(
         self,
         client: NodeLike,
@@ -41,11 +44,19 @@ class CounterBase:
         sleep: Seconds = 0.1,
         prefix: str | bytes = "",
         node_timeout: Seconds | None = None,
-        engine: str | None = None,
-        waiting: str | None = None,
+        engine: EngineName | None = None,
+        waiting: WaitingMethod | None = None,
     ) -> None:
-        options = {"prefix": prefix, "node_timeout": node_timeout, "engine": engine, "waiting": waiting}
-        self._lock: Any = self._lock_type(client, name, _LEASE, sleep, **options)  # type: ignore[arg-type]
+        self._lock: Any = self._lock_type(
+            client,
+            name,
+            _LEASE,
+            sleep,
+            prefix=prefix,
+            node_timeout=node_timeout,
+            engine=engine,
+            waiting=waiting,
+        )
 
     def __repr__(self) -> str:
         return repr(self._lock).replace(type(self._lock).__name__, type(self).__name__, 1)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
+from redbolt._base.signatures import constructor_of
 from redbolt._engine import Engine, is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step
 from redbolt._holders.blocks import Blocks
@@ -90,6 +91,7 @@ class MultiBase(MultiLockBase[L]):
     _run: Callable[..., Any]  # `run` or `run_async`
     _acquire_or_raise: Callable[..., Any]
 
+    @constructor_of("MultiLock")
     def __init__(
         self,
         *locks: L | Iterable[L],

@@ -6,15 +6,17 @@ import logging
 import re
 from collections.abc import Generator
 from functools import lru_cache
-from typing import Any
+from typing import Any, Unpack
 
 from redbolt._base.arguments import Seconds, check_bool, whole
+from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Sender, Step
 from redbolt._holders.states import HolderState
 from redbolt._lock.base import LockBase
 from redbolt._operations.queries import ask_number
 from redbolt._operations.state import Acquisition, LockState
+from redbolt._profile.keywords import UnfencedKeywords
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import PermitLayout
 from redbolt._redis.command import DERIVES_KEYS
@@ -106,6 +108,8 @@ class PermitLock(LockBase):
     _layout = PermitLayout
     _lock_state_type = _PermitState
 
+    @lists_options(LockBase)
+    @constructor_of("Semaphore")
     def __init__(
         self,
         client: NodeLike,
@@ -114,7 +118,7 @@ class PermitLock(LockBase):
         timeout: Seconds | None = None,
         *,
         expire_idle: bool = False,
-        **options: Any,
+        **options: Unpack[UnfencedKeywords],
     ) -> None:
         object.__setattr__(self, "permits", check_permits(permits))
         super().__init__(client, name, timeout, **options)

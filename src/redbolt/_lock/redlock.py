@@ -5,10 +5,11 @@ the lock.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Unpack
 
 from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, token_bytes, whole
 from redbolt._base.clock import now_ns
+from redbolt._base.signatures import NoOptions, constructor_of
 from redbolt._clients.valkey_errors import client_error_for
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Sender, Step
@@ -17,6 +18,7 @@ from redbolt._lock.attributes import unexpected
 from redbolt._lock.base import OPTIONS, LockBase
 from redbolt._operations.by_key import ByKey
 from redbolt._profile import fast
+from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_LIMIT
 from redbolt._profile.profile import Profile, known
 from redbolt.node import Node, NodeLike, as_nodes, check_key, with_own_names
@@ -54,6 +56,7 @@ class QuorumLock(LockBase):
     _odd_nodes: Any  # nodes whose client may change the names of keys
     _by_key: ByKey
 
+    @constructor_of("RedLock")
     def __init__(
         self,
         clients: Iterable[NodeLike],
@@ -68,14 +71,14 @@ class QuorumLock(LockBase):
         prefix: str | bytes = "",
         retry: Retry | None = None,
         node_timeout: Seconds = REDLOCK_LIMIT,
-        engine: str | None = None,
+        engine: EngineName | None = None,
         quorum: int | None = None,
         retry_count: int = 3,
         retry_delay: Seconds = 0.2,
         clock_drift_factor: float = DRIFT_FACTOR,
         max_handoffs: int = MAX_HANDOFFS,
         local_queue: bool = True,
-        waiting: str | None = None,
+        waiting: WaitingMethod | None = None,
         renew: bool | None = None,
         max_hold: Seconds | None = None,
         on_lost: OnLost | None = None,
@@ -84,7 +87,7 @@ class QuorumLock(LockBase):
         replicas: int = 0,
         replica_timeout: Seconds | None = None,
         replica_fsync: bool = False,
-        **unknown: Any,
+        **unknown: Unpack[NoOptions],
     ) -> None:
         if unknown:
             raise unexpected(f"{type(self).__name__}()", unknown)

@@ -6,11 +6,12 @@ from collections.abc import Callable, Iterable
 from functools import cache, partial
 from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, overload
 
 from redbolt._base import events, process
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
+from redbolt._base.signatures import NoOptions
 from redbolt._engine import Engine, FastPath, Votes
 from redbolt._engine.drivers import run
 from redbolt._engine.shared_tracker import tracker_for
@@ -84,7 +85,7 @@ class SyncLock(LockBase):
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
         token: str | bytes | None = None,
-        **unknown: Any,
+        **unknown: Unpack[NoOptions],
     ) -> bool:
         """Acquire the lock.
 
@@ -290,6 +291,21 @@ class SyncLock(LockBase):
         engine = self._engine
         return run(is_owner(self._lock_state, engine, self._current()), engine, self._client_error)
 
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[False] | None = None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> SyncTransaction[bytes]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[True],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> SyncTransaction[str]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: bool | None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> SyncTransaction[bytes | str]: ...  # fmt: skip
     def transaction(
         self,
         *keys: Key | Iterable[Key],
@@ -328,6 +344,22 @@ class SyncLock(LockBase):
         made: SyncTransaction = module.SyncTransaction(module.Call((self,), keys, options, decode))
         return made
 
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+        decode: Literal[False] | None = None,
+    ) -> T: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
+    ) -> T: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
+    ) -> T: ...  # fmt: skip
     def update(
         self,
         function: Callable[[Transaction], T],

@@ -97,14 +97,16 @@ def _check_agent() -> None:
         )
 
 
-def with_timeout(common: dict[str, Any], timeout: Seconds | None, options: dict[str, Any]) -> dict[str, Any]:
+def with_timeout(
+    common: Mapping[str, Any], timeout: Seconds | None, options: Mapping[str, Any]
+) -> dict[str, Any]:
     """The options of one lock: those that all have in common, unless it has others."""
     own = {} if timeout is None else {"timeout": timeout}
     return {**common, **own, **options}
 
 
 def waiting_of_several(
-    common: dict[str, Any], blocking: bool | None, blocking_timeout: Seconds | None
+    common: Mapping[str, Any], blocking: bool | None, blocking_timeout: Seconds | None
 ) -> dict[str, Any]:
     """How several locks wait together: as given, else as all locks have in common."""
     options = {name: common[name] for name in ("blocking", "blocking_timeout") if name in common}
@@ -112,7 +114,7 @@ def waiting_of_several(
     return options | {name: value for name, value in given.items() if value is not None}
 
 
-def without_lease(common: dict[str, Any]) -> dict[str, Any]:
+def without_lease(common: Mapping[str, Any]) -> dict[str, Any]:
     """The options that all locks have in common, for an object that nobody holds: a latch or a plain
     semaphore.
     """
@@ -217,7 +219,7 @@ class LockOptions(NamedTuple):
         drift_factor = check_drift(drift_factor)
         length_ms = lease_ms(_DEFAULT_LEASE if timeout is None else timeout, drift_factor)
         if hold_ns < length_ms * 1_000_000:
-            raise ValueError(f"max_hold must not be shorter than a lease, {length_ms / 1000:g} s")
+            raise ValueError(f"max_hold must not be shorter than a lease, {length_ms / 1000:.13g} s")
         quorum = check_quorum(given.get("quorum"), len(nodes))
         node_timeout = given["node_timeout"]
         if node_timeout is None and "quorum" not in given:
@@ -225,7 +227,7 @@ class LockOptions(NamedTuple):
         node_timeout_ns = check_node_timeout(node_timeout, nodes, length_ms)
         grace = given["restart_grace"]
         if grace is not None and seconds(grace, "restart_grace") * 1000 < length_ms:
-            raise ValueError(f"restart_grace must not be shorter than a lease, {length_ms / 1000:g} s")
+            raise ValueError(f"restart_grace must not be shorter than a lease, {length_ms / 1000:.13g} s")
         fence = check_bool(given["fence"], "fence")
         handoffs = check_handoffs(given["max_handoffs"])
         replicas = ReplicaOptions.check(given)

@@ -6,7 +6,7 @@ from asyncio import _get_running_loop, sleep
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar, overload
 
 from redbolt._base import events
 from redbolt._engine.drivers import Sender, Step, run_async
@@ -18,9 +18,9 @@ from redbolt._operations.lock_object import RedisLock
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call
 from redbolt._transaction.held_lock import HeldLock
-from redbolt._transaction.keys import Key
+from redbolt._transaction.keys import Field, Key, Member
 from redbolt._transaction.lifecycle import HeldLocks
-from redbolt._transaction.transaction import Transaction
+from redbolt._transaction.transaction import Text_co, Transaction
 from redbolt._transaction.update import Update
 from redbolt.errors import LockError
 
@@ -49,7 +49,7 @@ def _of_caller(call: Call[TaskLock]) -> HeldLocks:
     return HeldLocks(locks)
 
 
-class AsyncTransaction(BlockTransaction):
+class AsyncTransaction(BlockTransaction[Text_co]):
     """The ``async with`` block of a transaction in a task; see `redbolt.Transaction`."""
 
     _lock: TaskLock
@@ -57,6 +57,12 @@ class AsyncTransaction(BlockTransaction):
     def _of_caller(self) -> HeldLocks:
         return _of_caller(self._call)
 
+    @overload
+    async def fetch(self, key: Member) -> bool: ...
+    @overload
+    async def fetch(self, key: str | bytes | Field) -> Text_co | None: ...
+    @overload
+    async def fetch(self, key: Key, second: Key, /, *more: Key) -> list[Any]: ...
     async def fetch(self, key: Key, *more: Key) -> Any:
         """Read further keys in one round trip. From then on, ``tx[key]`` has them, too.
 

@@ -22,7 +22,7 @@ from redbolt._transaction.held_lock import HeldLock
 from redbolt._transaction.keys import Key
 from redbolt._transaction.lifecycle import HeldLocks, data_of, receipt_names, unused_receipt_name
 from redbolt._transaction.script import Script
-from redbolt._transaction.transaction import Transaction
+from redbolt._transaction.transaction import Text_co, Transaction
 from redbolt._waiting.names import names
 from redbolt.errors import LockError
 from redbolt.lease import Lease
@@ -30,7 +30,7 @@ from redbolt.lease import Lease
 __all__ = ["BlockTransaction"]
 
 
-class BlockTransaction(Transaction):
+class BlockTransaction(Transaction[Text_co]):
     """The steps of a block, for threads and tasks. After an error in any of them, `_abort` has to follow.
 
     On a free lock it is a fast block, and has no `HeldLocks` until something unusual needs them.

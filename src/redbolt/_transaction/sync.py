@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from threading import current_thread
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, overload
 
 from redbolt._base import events, process
 from redbolt._engine.drivers import Sender, Step, run
@@ -17,9 +17,9 @@ from redbolt._profile.hot_blocks import enter_hot
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call
 from redbolt._transaction.held_lock import HeldLock
-from redbolt._transaction.keys import Key
+from redbolt._transaction.keys import Field, Key, Member
 from redbolt._transaction.lifecycle import HeldLocks
-from redbolt._transaction.transaction import Transaction
+from redbolt._transaction.transaction import Text_co, Transaction
 from redbolt._transaction.update import Update
 from redbolt._waiting.queue import Reader
 from redbolt.errors import LockError
@@ -39,7 +39,7 @@ def _of_caller(call: Call[RedisLock]) -> HeldLocks:
     return HeldLocks(locks)
 
 
-class SyncTransaction(BlockTransaction):
+class SyncTransaction(BlockTransaction[Text_co]):
     """The ``with`` block of a transaction in a thread; see `redbolt.Transaction`."""
 
     _lock: RedisLock
@@ -47,6 +47,12 @@ class SyncTransaction(BlockTransaction):
     def _of_caller(self) -> HeldLocks:
         return _of_caller(self._call)
 
+    @overload
+    def fetch(self, key: Member) -> bool: ...
+    @overload
+    def fetch(self, key: str | bytes | Field) -> Text_co | None: ...
+    @overload
+    def fetch(self, key: Key, second: Key, /, *more: Key) -> list[Any]: ...
     def fetch(self, key: Key, *more: Key) -> Any:
         """Read further keys in one round trip. From then on, ``tx[key]`` has them, too.
 

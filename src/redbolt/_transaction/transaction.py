@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, Generic, overload
 
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._transaction.changes import UNCHANGED, UNKNOWN, Changes, combined
@@ -19,14 +19,23 @@ from redbolt._transaction.commands import (
     check_command,
     keys_of,
 )
-from redbolt._transaction.keys import DataKeys, Key, Member, Value, described, encoded
+from redbolt._transaction.keys import DataKeys, Field, Key, Member, Value, described, encoded
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 
-__all__ = ["Transaction"]
+__all__ = ["Text_co", "Transaction"]
+
+if TYPE_CHECKING:  # type checkers bundle typing_extensions; `typing` has defaults only since Python 3.13
+    from typing_extensions import TypeVar
+
+    Text_co = TypeVar("Text_co", bound=bytes | str, covariant=True, default=Any)
+else:
+    from typing import TypeVar
+
+    Text_co = TypeVar("Text_co", bound=bytes | str, covariant=True)
 
 
-class Transaction(ABC):
+class Transaction(ABC, Generic[Text_co]):
     """Reads and writes the data that a lock guards, in ``with lock.transaction(...)`` and in the function of
     ``lock.update(...)``.
 
@@ -34,6 +43,8 @@ class Transaction(ABC):
     key. It can be read if the key was named at the start. A `Field` or a `Member` can stand in place of a
     key. ``tx[key] = value`` and ``del tx[key]`` are carried out at the end, together with the release of the
     lock: all of them, or none if the lock was lost. After an exception, nothing is written.
+
+    In annotations, write ``Transaction[bytes]``, or ``Transaction[str]`` with ``decode=True``.
 
     Attributes:
         results: after the commit, the replies to the commands of `run`, in order: bytes, an int, None, or a
@@ -74,7 +85,7 @@ class Transaction(ABC):
     @overload
     def __getitem__(self, key: Member) -> bool: ...
     @overload
-    def __getitem__(self, key: Key) -> Any: ...
+    def __getitem__(self, key: str | bytes | Field) -> Text_co | None: ...
     def __getitem__(self, key: Key) -> Any:
         data, item = self._data or self._running(), self._keys.item(key)
         value = self._changes.effect_on(item) if self._changes.size else UNCHANGED

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar, Unpack
 from urllib.parse import unquote_to_bytes
 
 from kazoo.client import KazooClient
@@ -14,11 +14,13 @@ from kazoo.protocol.serialization import Exists
 
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds
 from redbolt._base.clock import now_ns
+from redbolt._base.signatures import NoOptions, constructor_of, lists_options
 from redbolt._base.tokens import read_label
 from redbolt._holders.blocks import Blocks
 from redbolt._holders.labels import Holder
 from redbolt._holders.together import waiting_limits
 from redbolt._lock.permits import check_permits
+from redbolt._profile.keywords import ZooKeeperKeywords
 from redbolt._zookeeper.address import Settings, read_address
 from redbolt._zookeeper.claims import Claim
 from redbolt._zookeeper.connection import Unavailable
@@ -65,6 +67,7 @@ class ZooKeeperBase:
     _max_hold: float | None = None
     _on_lost: Callable[[Any, str], object] | None = None
 
+    @constructor_of("Lock")
     def __init__(
         self,
         servers: str | KazooClient,
@@ -78,7 +81,7 @@ class ZooKeeperBase:
         thread_local: bool = True,
         max_hold: Seconds | None = None,
         on_lost: Callable[[Any, str], object] | None = None,
-        **unknown: Any,
+        **unknown: Unpack[NoOptions],
     ) -> None:
         if unknown:
             raise TypeError(
@@ -260,13 +263,15 @@ class PermitsBase(ZooKeeperBase):
         permits: how many there are.
     """
 
+    @lists_options(ZooKeeperBase)
+    @constructor_of("Semaphore")
     def __init__(
         self,
         servers: str | KazooClient,
         name: str | bytes,
         permits: int,
         timeout: Seconds | None = None,
-        **options: Any,
+        **options: Unpack[ZooKeeperKeywords],
     ) -> None:
         super().__init__(servers, name, timeout, **options)
         self.permits = check_permits(permits)
@@ -282,8 +287,14 @@ class ReadWriteBase(Generic[L]):
 
     _side: type[L]
 
+    @lists_options(ZooKeeperBase)
+    @constructor_of("ReadWriteLock")
     def __init__(
-        self, servers: str | KazooClient, name: str | bytes, timeout: Seconds | None = None, **options: Any
+        self,
+        servers: str | KazooClient,
+        name: str | bytes,
+        timeout: Seconds | None = None,
+        **options: Unpack[ZooKeeperKeywords],
     ) -> None:
         self.read = self._side(servers, name, timeout, **options)
         self.write = self._side(servers, name, timeout, **options)

@@ -8,11 +8,16 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, Unpack
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
+from redbolt._base.signatures import lists_options
+from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
+from redbolt._lock.base import LockBase
+from redbolt._lock.redlock import QuorumLock
+from redbolt._profile.keywords import LeaderKeywords
 from redbolt.errors import LockError, quoted
 from redbolt.node import NodeLike
 
@@ -27,12 +32,13 @@ class Leader(LeaderBase):
 
     _for_tasks = True
 
+    @lists_options(LockBase, QuorumLock)
     def __init__(
         self,
-        client: NodeLike | Iterable[NodeLike],
+        client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
         name: str | bytes,
         on_change: Callable[[bool], Any] | None = None,
-        **options: Any,
+        **options: Unpack[LeaderKeywords],
     ) -> None:
         super().__init__(client, name, on_change, options)
         self._changed = asyncio.Event()
@@ -55,7 +61,7 @@ class Leader(LeaderBase):
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 while not self.leads and self._task is not None:
-                    self._check_setup()
+                    self._raise_failure()
                     await self._changed.wait()
         return self.leads
 
@@ -116,11 +122,11 @@ class Leader(LeaderBase):
     async def _stand(self) -> bool:
         """Wait for the lead; after a `SetupError`, only find out whether its cause is gone."""
         try:
-            won = await self.lock.acquire(blocking=self._setup_error is None)
-            self._setup_error = None
+            won = await self.lock.acquire(blocking=self._failure is None)
+            self._failure = None
             if won:
                 return True
-        except LockError as error:
+        except Exception as error:
             self._note_failure(error)
             self._wake_waiters()
         self._pause = _PAUSE
@@ -190,11 +196,12 @@ async def _wait_for_release(released: asyncio.Event) -> None:
             await released.wait()
 
 
+@lists_options(LockBase, QuorumLock)
 def leader(
-    client: NodeLike | Iterable[NodeLike],
+    client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
     name: str | bytes,
     on_change: Callable[[bool], Any] | None = None,
-    **options: Any,
+    **options: Unpack[LeaderKeywords],
 ) -> Leader:
     """Stand for the lead among all processes that use the same name, in an ``async with`` statement.
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Unpack
 
+from redbolt._base.signatures import lists_options
 from redbolt._idempotent.records import record_key
 from redbolt._idempotent.runs import Server, lock_maker
+from redbolt._lock.base import LockBase
+from redbolt._profile.keywords import IdempotentKeywords
 
 __all__ = ["forget_result"]
 
 
-async def forget_result(client: Server, name: str | bytes, **options: Any) -> bool:
+@lists_options(LockBase)
+async def forget_result(client: Server, name: str | bytes, **options: Unpack[IdempotentKeywords]) -> bool:
     """Delete the result of an idempotent function; see `redbolt.forget_result`."""
     lock = lock_maker(client, options, for_tasks=True)(name)
     async with lock.transaction(decode=False) as tx:

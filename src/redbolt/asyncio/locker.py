@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt.asyncio._by_key import acquire_by_key
@@ -26,7 +27,7 @@ class Locker(Keys):
     _blocks_threads = False
 
     async def acquire(
-        self, key: str | bytes, timeout: float = 30, retry_times: int = 3, retry_delay: float = 0.1
+        self, key: str | bytes, timeout: Seconds = 30, retry_times: int = 3, retry_delay: Seconds = 0.1
     ) -> str | None:
         """Acquire the lock on a key.
 
@@ -63,7 +64,7 @@ class Locker(Keys):
         engine = loop_engine(self._engine)
         return await run_async(self._release(engine, key, token), engine, self._client_error)
 
-    async def extend(self, key: str | bytes, token: str | bytes, seconds: float) -> bool:
+    async def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
         """Set the remaining time of the lease on a key.
 
         Args:

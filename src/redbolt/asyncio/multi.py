@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar, overload
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
@@ -107,6 +107,21 @@ class MultiLock(MultiBase[AsyncLock]):
         """Ask the servers whether one of the locks is held, so that an attempt to acquire all would fail."""
         return any([await lock.locked() for lock in self.locks])
 
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[False] | None = None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> AsyncTransaction[bytes]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[True],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> AsyncTransaction[str]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: bool | None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> AsyncTransaction[bytes | str]: ...  # fmt: skip
     def transaction(
         self,
         *keys: Key | Iterable[Key],
@@ -121,6 +136,22 @@ class MultiLock(MultiBase[AsyncLock]):
         """
         return AsyncTransaction(self._call(keys, decode, self._limits(blocking, blocking_timeout)))
 
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+        decode: Literal[False] | None = None,
+    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
+    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
+    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
     def update(
         self,
         function: Callable[[Transaction], T],

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, Never, Unpack
 
+from redbolt._base.arguments import Seconds
+from redbolt._base.signatures import lists_options
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._operations.reenter import force_unlock, hold_count
+from redbolt._profile.keywords import LeaseKeywords
 from redbolt._profile.redisson import ReadLayout, WriteLayout
 from redbolt.node import NodeLike
 
@@ -59,9 +62,34 @@ class ReadWriteLock:
 
     __slots__ = ("__weakref__", "read", "write")
 
-    def __init__(self, client: NodeLike, name: str | bytes, *arguments: Any, **options: Any) -> None:
-        self.read = ReadLock(client, name, *arguments, **options)
-        self.write = WriteLock(client, name, *arguments, **options)
+    @lists_options(ReadLock)
+    def __init__(
+        self,
+        client: NodeLike,
+        name: str | bytes,
+        timeout: Seconds | None = None,
+        sleep: Seconds = 0.1,
+        blocking: bool = True,
+        blocking_timeout: Seconds | None = None,
+        thread_local: bool = True,
+        raise_on_release_error: bool = True,
+        *extra: Never,
+        **options: Unpack[LeaseKeywords],
+    ) -> None:
+        if extra:
+            raise TypeError("ReadWriteLock() takes at most 8 positional arguments: pass the rest by keyword")
+        arguments = (
+            client,
+            name,
+            timeout,
+            sleep,
+            blocking,
+            blocking_timeout,
+            thread_local,
+            raise_on_release_error,
+        )
+        self.read = ReadLock(*arguments, **options)
+        self.write = WriteLock(*arguments, **options)
 
     def __repr__(self) -> str:
         return repr(self.read).replace("ReadLock", type(self).__name__, 1)

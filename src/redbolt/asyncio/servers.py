@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Unpack, cast
 
 from redbolt._backends import is_zookeeper
+from redbolt._base.arguments import Seconds
+from redbolt._base.signatures import lists_options
+from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._clients.urls import several_servers
+from redbolt._profile.keywords import (
+    ConnectKeywords,
+    CounterKeywords,
+    LockKeywords,
+    MemberKeywords,
+    RedLockKeywords,
+    ReentrantRedLockKeywords,
+    SemaphoreKeywords,
+    UnfencedKeywords,
+)
 from redbolt._profile.options import waiting_of_several, with_timeout, without_lease
 from redbolt.asyncio.latch import CountDownLatch
 from redbolt.asyncio.lock import Lock, RedLock
@@ -25,7 +38,7 @@ class Servers:
 
     __slots__ = ("_nodes", "_options")
 
-    def __init__(self, nodes: tuple[NodeLike, ...], options: dict[str, Any]) -> None:
+    def __init__(self, nodes: tuple[NodeLike, ...], options: Mapping[str, Any]) -> None:
         self._nodes = nodes
         self._options = options
 
@@ -39,72 +52,101 @@ class Servers:
             )
         return self._nodes[0]
 
-    def lock(self, name: str | bytes, timeout: float | None = None, **options: Any) -> Lock:
+    @lists_options(Lock)
+    def lock(
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[LockKeywords]
+    ) -> Lock:
         """A `Lock`."""
         if not (options or self._options) and len(self._nodes) == 1:
             return Lock(self._nodes[0], name, timeout)
         return Lock(self._one(), name, **with_timeout(self._options, timeout, options))
 
+    @lists_options(RedLock)
     def red_lock(
-        self, name: str | bytes | None = None, timeout: float | None = None, **options: Any
+        self,
+        name: str | bytes | None = None,
+        timeout: Seconds | None = None,
+        **options: Unpack[RedLockKeywords],
     ) -> RedLock:
         """A `RedLock` on all of the servers."""
         return RedLock(self._nodes, name, **with_timeout(self._options, timeout, options))
 
+    @lists_options(ReentrantLock)
     def reentrant_lock(
-        self, name: str | bytes, timeout: float | None = None, **options: Any
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReentrantLock:
         """A `ReentrantLock`."""
         return ReentrantLock(self._one(), name, **with_timeout(self._options, timeout, options))
 
+    @lists_options(ReentrantRedLock)
     def reentrant_red_lock(
-        self, name: str | bytes, timeout: float | None = None, **options: Any
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ReentrantRedLockKeywords]
     ) -> ReentrantRedLock:
         """A `ReentrantRedLock` on all of the servers."""
         return ReentrantRedLock(self._nodes, name, **with_timeout(self._options, timeout, options))
 
-    def fair_lock(self, name: str | bytes, timeout: float | None = None, **options: Any) -> FairLock:
+    @lists_options(FairLock)
+    def fair_lock(
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
+    ) -> FairLock:
         """A `FairLock`."""
         return FairLock(self._one(), name, **with_timeout(self._options, timeout, options))
 
-    def fenced_lock(self, name: str | bytes, timeout: float | None = None, **options: Any) -> FencedLock:
+    @lists_options(FencedLock)
+    def fenced_lock(
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[LockKeywords]
+    ) -> FencedLock:
         """A `FencedLock`."""
         return FencedLock(self._one(), name, **with_timeout(self._options, timeout, options))
 
+    @lists_options(ReadWriteLock)
     def read_write_lock(
-        self, name: str | bytes, timeout: float | None = None, **options: Any
+        self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReadWriteLock:
         """A `ReadWriteLock`."""
         return ReadWriteLock(self._one(), name, **with_timeout(self._options, timeout, options))
 
+    @lists_options(Semaphore)
     def semaphore(
-        self, name: str | bytes, permits: int, timeout: float | None = None, **options: Any
+        self,
+        name: str | bytes,
+        permits: int,
+        timeout: Seconds | None = None,
+        **options: Unpack[SemaphoreKeywords],
     ) -> Semaphore:
         """A `Semaphore`."""
         return Semaphore(self._one(), name, permits, **with_timeout(self._options, timeout, options))
 
-    def plain_semaphore(self, name: str | bytes, **options: Any) -> PlainSemaphore:
+    @lists_options(PlainSemaphore)
+    def plain_semaphore(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> PlainSemaphore:
         """A `PlainSemaphore`. What `connect` was given for locks with a lease does not count."""
-        return PlainSemaphore(self._one(), name, **without_lease(self._options) | options)
+        merged: dict[str, Any] = {**without_lease(self._options), **options}
+        return PlainSemaphore(self._one(), name, **merged)
 
-    def count_down_latch(self, name: str | bytes, **options: Any) -> CountDownLatch:
+    @lists_options(CountDownLatch)
+    def count_down_latch(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> CountDownLatch:
         """A `CountDownLatch`. What `connect` was given for locks with a lease does not count."""
-        return CountDownLatch(self._one(), name, **without_lease(self._options) | options)
+        merged: dict[str, Any] = {**without_lease(self._options), **options}
+        return CountDownLatch(self._one(), name, **merged)
 
+    @lists_options(Lock)
     def multi_lock(
         self,
         *names: str | bytes,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         blocking: bool | None = None,
-        blocking_timeout: float | None = None,
-        **options: Any,
+        blocking_timeout: Seconds | None = None,
+        **options: Unpack[MemberKeywords],
     ) -> MultiLock:
         """A `MultiLock` of a `Lock` for each name."""
         locks = [self.lock(name, timeout, **options) for name in names]
         return MultiLock(*locks, **waiting_of_several(self._options, blocking, blocking_timeout))
 
 
-def connect(servers: NodeLike | Iterable[NodeLike], **options: Any) -> Servers:
+@lists_options(Lock, RedLock, Semaphore)
+def connect(
+    servers: NodeLike | Iterable[NodeLike] | ZooKeeperClient, **options: Unpack[ConnectKeywords]
+) -> Servers:
     """Return an object that makes all types of locks on these servers. Sends nothing.
 
         r = redbolt.asyncio.connect("redis://localhost:6379")
@@ -119,6 +161,8 @@ def connect(servers: NodeLike | Iterable[NodeLike], **options: Any) -> Servers:
     if is_zookeeper(servers):
         from redbolt.asyncio import zookeeper
 
-        return zookeeper.connect(servers, **options)  # type: ignore[return-value]
+        on_zookeeper: Callable[..., Any] = zookeeper.connect  # it checks the options itself
+        return cast(Servers, on_zookeeper(servers, **options))
     several = several_servers(servers)
-    return Servers((servers,) if several is None else several, options)
+    nodes: tuple[Any, ...] = (servers,) if several is None else several
+    return Servers(nodes, options)

@@ -14,14 +14,16 @@ from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
-from typing import Any, ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self, TypeVar, Unpack
 
 from redbolt._base.arguments import Seconds
+from redbolt._base.signatures import lists_options
 from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.calls import Calls, await_calls
 from redbolt._holders.guard import BlockGuard
 from redbolt._holders.labels import Holder
 from redbolt._holders.tasks import holders_of_name, holders_of_object, running_task
+from redbolt._profile.keywords import ZooKeeperConnectKeywords
 from redbolt._zookeeper.address import ServersLike
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase
 from redbolt._zookeeper.holding import SessionLock
@@ -288,7 +290,8 @@ class Servers(ThreadServers):
     }
 
 
-def connect(url: ServersLike, **options: Any) -> Servers:
+@lists_options(Lock)
+def connect(url: ServersLike, **options: Unpack[ZooKeeperConnectKeywords]) -> Servers:
     """Return an object that creates all types of locks on these servers."""
     Lock(url, "name", **options)  # reject invalid arguments early
     return Servers(url, options)

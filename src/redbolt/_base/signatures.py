@@ -1,0 +1,53 @@
+"""Decorators that make `help` and Python's own errors show a call as users write it.
+
+They only set attributes of the function, so they add nothing to the cost of a call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from inspect import Parameter, signature
+from typing import Any, TypedDict, TypeVar
+
+__all__ = ["NoOptions", "constructor_of", "lists_options"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class NoOptions(TypedDict):
+    """The type of ``**unknown``, which exists only so that the error can suggest the right keyword."""
+
+
+def constructor_of(public_name: str) -> Callable[[F], F]:
+    """Name a public class instead of its private base in errors such as "missing 1 required argument"."""
+
+    def rename(constructor: F) -> F:
+        constructor.__qualname__ = f"{public_name}.__init__"
+        return constructor
+
+    return rename
+
+
+def lists_options(*receivers: Callable[..., Any]) -> Callable[[F], F]:
+    """Add the keys of ``**options: Unpack[...]`` to the signature that `help` and `inspect` show.
+
+    Args:
+        *receivers: the classes to which the options are passed. The first that has an option gives its
+            default.
+    """
+    known = {
+        name: one.default for each in receivers[::-1] for name, one in signature(each).parameters.items()
+    }
+
+    def expand(function: Any) -> Any:
+        declared = signature(function)
+        *named, rest = declared.parameters.values()
+        options = function.__globals__[rest.annotation.removeprefix("Unpack[").removesuffix("]")]
+        named += [
+            Parameter(name, rest.KEYWORD_ONLY, default=known.get(name), annotation=hint.__forward_arg__)
+            for name, hint in options.__annotations__.items()
+        ]
+        function.__signature__ = declared.replace(parameters=[*named, rest.replace(annotation=rest.empty)])
+        return function
+
+    return expand
