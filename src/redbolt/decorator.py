@@ -83,20 +83,22 @@ def locked(
         name: the name of the lock. ``{order_id}`` stands for the argument of that name, ``{order.id}`` for
             its attribute. Or a function that gets the arguments and returns the name.
         timeout: the length of the lease, as for `redbolt.Lock`. None (the default): it is renewed.
-        busy: what happens while somebody else has the lock. "wait" (the default): the call waits, with
+        busy: what happens while another caller holds the lock. "wait" (the default): the call waits, with
             ``blocking_timeout`` no longer than that, and then raises `LockTimeout`. "raise": `LockTimeout` at
             once. "skip": the function is not called.
         otherwise: what the call returns if the function was skipped. Default None.
         lock_class: another type of lock from `redbolt`, such as `redbolt.ReentrantLock`, or
             `redbolt.Semaphore` with ``permits``. Or a class of your own that is derived from one, for an
             ``async`` function from one of `redbolt.asyncio`.
-        options: further arguments of the lock. With ``blocking_timeout``, "raise" and "skip" wait as well.
+        **options: further options of `redbolt.Lock` or `redbolt.RedLock`. With ``blocking_timeout``, "raise"
+            and "skip" wait as well.
 
     Raises:
-        LockTimeout, LockLost, NodesUnavailable: by the call, as by a ``with`` statement on the lock.
-        ValueError: by the call: an argument would put a memory address into the name.
+        LockTimeout, LockLost, NodesUnavailable: from the decorated function, as from a ``with`` statement on
+            the lock.
+        ValueError: from the decorated function: an argument would put a memory address into the name.
         ValueError, TypeError: when the function is decorated: the name has an unknown parameter, or an
-            argument cannot work.
+            argument is invalid.
     """
     if busy not in ("wait", "raise", "skip"):
         raise ValueError(f"busy must be 'wait', 'raise' or 'skip', not {busy!r}")
@@ -112,7 +114,7 @@ def locked(
             if lock_class is None
             else _type_for(function, lock_class, servers)
         )
-        make(servers, "name", **settings)  # wrong arguments are an error now, not with the first call
+        make(servers, "name", **settings)  # reject invalid options before the first call
         return partial(make, servers, **settings)
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:

@@ -28,7 +28,7 @@ _PAUSE: Final = 1.0  # seconds after a fault
 
 
 class Leader(LeaderBase):
-    """A candidate for the lead among all processes that use the same name; see `leader`."""
+    """A candidate in a leader election among all processes that use the same name; see `leader`."""
 
     @lists_options(LockBase, QuorumLock)
     def __init__(
@@ -52,10 +52,11 @@ class Leader(LeaderBase):
         """Wait until this process leads. Returns whether it does.
 
         Args:
-            timeout: the longest waiting time in seconds. None (the default): no limit.
+            timeout: the maximum wait in seconds. None (the default): no limit.
 
         Raises:
             SetupError: the latest attempt was refused, as for a wrong password. The candidate keeps trying.
+            Exception: the latest attempt raised this unexpected error. The candidate keeps trying.
         """
         limit = None if timeout is None else duration(timeout, "timeout", zero=True)
         if self._thread.is_alive():  # it does not exist in a child process
@@ -66,7 +67,7 @@ class Leader(LeaderBase):
         return self.leads
 
     def step_down(self, pause: Seconds | str | None = None) -> None:
-        """Give the lead to another candidate, and stand again after a pause. Does nothing on a standby.
+        """Yield leadership to another candidate, and rejoin after a pause. Does nothing on a standby.
 
         `leads` is false at once. The lock is released after ``on_change(False)``; outside of that callback,
         the call waits for the release, for two seconds at most.
@@ -85,7 +86,7 @@ class Leader(LeaderBase):
                     self._leading.wait_for(lambda: self._holds is not lease, HAND_OVER)
 
     def close(self) -> None:
-        """Give up the lead, and do not try again. Another process leads at once."""
+        """Give up leadership and leave the election. Another candidate can take over at once."""
         self._closed = True
         self._changed.set()
         with self._leading:
@@ -131,7 +132,7 @@ class Leader(LeaderBase):
                 self._leading.wait_for(lambda: self._closed, self._pause)
 
     def _stand(self) -> bool:
-        """Wait for the lead for a while. Pauses of polling may be longer than that, and `close` ends them."""
+        """Wait for the lead for a while. Polling pauses may be longer than that, and `close` ends them."""
         if self.lock.acquire(blocking_timeout=_TURN):
             return True
         if not self._backend.has_leases:
@@ -199,29 +200,29 @@ def leader(
     on_change: Callable[[bool], object] | None = None,
     **options: Unpack[LeaderKeywords],
 ) -> Leader:
-    """Stand for the lead among all processes that use the same name. One of them leads at a time.
+    """Join a leader election among all processes that use the same name. One of them leads at a time.
 
         with redbolt.leader("redis://localhost:6379", "worker") as me:
             while me.wait():
                 ...  # a short step of the leader's work
 
-    A thread waits for the lead, and again after it was lost. If the leader dies, another process leads after
-    30 seconds at most.
+    A background thread campaigns for leadership, and does so again after losing it. If the leader dies,
+    another process leads after 30 seconds at most.
 
     Args:
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum.
-        name: what is led.
+        name: the name of the election, which is the name of its lock.
         on_change: called as ``on_change(True)`` when this process begins to lead, and as ``on_change(False)``
-            when it has stopped, before another one can lead if it was closed. In a thread of its own.
+            when it has stopped, before another one can lead if it was closed. It runs in a background thread.
             If ``on_change(True)`` is still running then, ``on_change(False)`` is called in a second thread,
             and again when both have returned. If ``on_change(True)`` raises, the process steps down.
-        options: further arguments of the lock, such as ``prefix`` or ``timeout`` with ``renew=True`` for
-            another length of the lease.
+        **options: further options of `redbolt.Lock` or `redbolt.RedLock`, such as ``prefix`` or ``timeout``
+            with ``renew=True`` for a different lease length.
 
     Returns:
         A `Leader`; close it at the end, or use it in a ``with`` statement.
 
     Raises:
-        ValueError, TypeError: an argument cannot work.
+        ValueError, TypeError: an argument is invalid.
     """
     return Leader(client, name, on_change, **options)

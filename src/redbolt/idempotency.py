@@ -52,13 +52,14 @@ def idempotent(
             default): nothing is compared.
         codec: an object with ``dumps`` and ``loads``, or a pair of such functions. None (the default): JSON.
             The caller that runs the function gets the decoded value too, such as a list for a tuple.
-        options: further arguments of `redbolt.Lock`, such as ``blocking_timeout`` and ``prefix``.
+        **options: further arguments of `redbolt.Lock`, such as ``blocking_timeout`` and ``prefix``.
 
     Raises:
-        FingerprintMismatch: by the call: the name has run with other arguments.
-        ResultUnavailable: by the call: the function has run, but its result is too large or fails the codec.
-        LockError: by the call: any error of `redbolt.Lock.transaction`.
-        ValueError, TypeError: an argument cannot work; the function has not run.
+        FingerprintMismatch: from the decorated function: the name has run with other arguments.
+        ResultUnavailable: from the decorated function: the function has run, but its result is too large or
+            fails the codec.
+        LockError: from the decorated function: any error of `redbolt.Lock.transaction`.
+        ValueError, TypeError: an argument is invalid; the function has not run.
     """
     keep_seconds, records = duration(keep, "keep"), RecordFormat(codec)
 
@@ -108,7 +109,7 @@ def forget_result(client: Server, name: str | bytes, **options: Unpack[Idempoten
     Args:
         client: the server, as for `idempotent`.
         name: the name with its arguments filled in, such as ``"pay:17"``.
-        options: further arguments of `redbolt.Lock`; ``prefix`` must be that of the decorator.
+        **options: further arguments of `redbolt.Lock`; ``prefix`` must be that of the decorator.
 
     Returns:
         Whether there was a result.

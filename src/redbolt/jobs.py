@@ -68,7 +68,8 @@ def once(
     otherwise: Any = None,
     **options: Unpack[OnceKeywords],
 ) -> SkippingDecorator[Any]:
-    """Decorator: run a job once per scheduled time or period, on however many hosts. It may be ``async``.
+    """Decorator: run a job once per scheduled time or period, across any number of hosts. It may be
+    ``async``.
 
         @redbolt.once("redis://localhost:6379", "report", cron="0 2 * * 1-5", tz="Asia/Shanghai")
         def report(): ...
@@ -93,13 +94,15 @@ def once(
         at_most: after this time others may run the job, even if this run has not ended; that is then
             reported by `LockLost`. None (the default): no limit while the process lives.
         otherwise: what the call returns if the job was not run. Default None.
-        options: further arguments of the lock, such as ``prefix``.
+        **options: further options of `redbolt.Lock` or `redbolt.RedLock`, such as ``prefix``.
 
     Raises:
-        LockLost: by the call: the job has run, but the lock was lost meanwhile, so it may run once more.
-        ReleaseUnconfirmed: by the call: the job has run, but it is not known whether the servers remember it.
-        NodesUnavailable, SetupError: by the call: the job was not run.
-        ValueError, TypeError: when the function is decorated: an argument cannot work.
+        LockLost: from the decorated function: the job has run, but the lock was lost meanwhile, so it may run
+            once more.
+        ReleaseUnconfirmed: from the decorated function: the job has run, but it is not known whether the
+            servers remember it.
+        NodesUnavailable, SetupError: from the decorated function: the job was not run.
+        ValueError, TypeError: when the function is decorated: an argument is invalid.
     """
     if options.get("fence"):
         raise ValueError(
@@ -116,7 +119,7 @@ def once(
         base = lock_types_for(function, servers)[plain]
         base(servers, "name", **settings)  # its errors name a public class
         make = backend.once_type(base, schedule)
-        make(servers, "name", **settings)  # wrong arguments are an error now, not with the first call
+        make(servers, "name", **settings)  # reject invalid options before the first call
         return partial(make, servers, **settings)  # each run has its own lock
 
     def skipped(lock: Any) -> Any:

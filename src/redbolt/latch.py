@@ -31,17 +31,17 @@ class CountDownLatch(CounterBase):
         client, name, sleep, prefix, node_timeout, engine, waiting: as for `Lock`.
 
     Raises:
-        ValueError, TypeError: an argument is not valid; no command is sent.
+        ValueError, TypeError: an argument is invalid; no command is sent.
         ImportError: the requested engine is not installed.
     """
 
     _lock_type = _CountLock
 
     def set_count(self, count: int) -> bool:
-        """Close the latch until it was counted down so often.
+        """Close the latch until it has been counted down ``count`` times.
 
         Returns:
-            Whether the count was set. False: the latch has a count already, which stays.
+            Whether the count was set. False: the latch already has a count, which is kept.
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
@@ -51,11 +51,11 @@ class CountDownLatch(CounterBase):
         return run(set_count(lock._lock_state, lock._engine, count), lock._engine, lock._client_error)
 
     def count_down(self) -> int:
-        """Lower the count by one, and return what is left. At zero, all who wait go on.
+        """Decrement the count and return the new value. At zero, all waiters wake up.
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type. It is not
-                known whether the count was lowered.
+                known whether the count was decremented.
         """
         lock = self._lock
         return run(count_down(lock._lock_state, lock._engine), lock._engine, lock._client_error)
@@ -73,13 +73,13 @@ class CountDownLatch(CounterBase):
         """Wait until the count is zero.
 
         Args:
-            timeout: the longest waiting time in seconds. None (the default): no limit; 0: only look.
+            timeout: the maximum wait in seconds. None (the default): no limit; 0: do not wait.
 
         Returns:
             Whether the count is zero.
 
         Raises:
-            NodesUnavailable, SetupError: as by `Lock.acquire`.
+            NodesUnavailable, SetupError: as for `Lock.acquire`.
             ValueError, TypeError: the timeout is not valid; nothing was sent.
         """
         lock = self._lock

@@ -27,19 +27,19 @@ class Lock(SyncLock):
         sleep: longest pause in seconds between two attempts of a waiting `acquire`, if the server cannot
             report a release. Default 0.1.
         blocking: whether `acquire` waits while the lock is taken. Default True.
-        blocking_timeout: longest waiting time in seconds. None (the default): no limit; 0: one attempt. After
+        blocking_timeout: maximum wait in seconds. None (the default): no limit; 0: one attempt. After
             that time `acquire` returns False, and a ``with`` statement raises `LockTimeout`.
         thread_local: True (the default): a lease belongs to the thread that acquired it, and no other thread
             can release it. False: the object has one current lease, which any thread may release.
         raise_on_release_error: False: the end of a ``with`` block logs a failed release instead of raising
             the error. Default True.
-        prefix: put before the name to form the key, to keep locks apart from data. Default none.
+        prefix: prepended to the name to form the key, to keep locks apart from data. Default none.
         retry: a `Retry` with the pauses between attempts and their number; replaces ``sleep``.
         node_timeout: seconds that a node may take to answer. Default: the client's socket timeout, at most 1;
             up to 3 for a TLS connection that is new or distant.
         engine: ``"native"`` or ``"pure"`` forces an engine. None (the default): the best one installed.
-        max_handoffs: how often in a row the lock is handed off from one waiter of this process to the next.
-            Then it is released, so that other processes can acquire it. Default 16; 0: never hand off.
+        max_handoffs: how many times in a row the lock is handed off from one waiter of this process to the
+            next. Then it is released, so that other processes can acquire it. Default 16; 0: never hand off.
         local_queue: True (the default): the waiters of this process form one queue, and only the first of
             them contacts the servers. False: each waiter tries for itself, and the lock is not handed off.
         waiting: ``"queue"``, ``"tracking"``, ``"channel"`` or ``"polling"`` forces a way of waiting. None
@@ -55,7 +55,7 @@ class Lock(SyncLock):
             start, a server can refuse a lock but not grant one. Choose at least the longest lease that any
             client uses on these servers. Costs one query on each new connection. None (the default): a
             restarted server can grant locks at once.
-        fence: whether `fence` gives each holder a number that is higher than those of all holders before.
+        fence: whether `fence` gives each holder a number that is higher than those of all earlier holders.
             The lock is then not handed off. Default False.
         replicas: how many replicas of the server have to confirm that the lock is taken, so that it outlives
             a failover to one of them. If fewer do, it is not acquired. They also confirm the data of a
@@ -64,7 +64,7 @@ class Lock(SyncLock):
         replica_fsync: whether they must have it on disk, too. Needs Redis or Valkey 7.2. Default False.
 
     Raises:
-        ValueError, TypeError: an argument cannot work; nothing is sent.
+        ValueError, TypeError: an argument is invalid; nothing is sent.
         ImportError: the forced engine is not installed.
     """
 
@@ -94,7 +94,7 @@ class RedLock(QuorumLock, Lock):
         clock_drift_factor: how far the clocks may drift apart, as a fraction of the lease. Default 0.01.
 
     Raises:
-        ValueError, TypeError: an argument cannot work; nothing is sent.
+        ValueError, TypeError: an argument is invalid; nothing is sent.
         ImportError: the forced engine is not installed.
     """
 
@@ -110,7 +110,7 @@ class RedLock(QuorumLock, Lock):
 
         Raises:
             NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
-            ValueError, TypeError: an argument cannot work; nothing was sent.
+            ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         key, length_ms = self._resource(resource), self._ttl(ttl_ms)
         return self._by_key.acquire(self._engine, key, length_ms, self._manager_retry, grant)
@@ -127,7 +127,7 @@ class RedLock(QuorumLock, Lock):
 
         Raises:
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time. Call `unlock` again.
-            ValueError, TypeError: an argument cannot work; nothing was sent.
+            ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = self._engine
         return run(self._unlock(engine, resource, token), engine, self._client_error)
@@ -153,7 +153,7 @@ class RedLock(QuorumLock, Lock):
         Raises:
             NodesUnavailable, SetupError: too few nodes answered.
             LockNotOwned, LockLost: as for `Lock.extend`; never in the manager style.
-            ValueError, TypeError: an argument cannot work; nothing was sent.
+            ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = self._engine
         if is_resource(args, kwargs):

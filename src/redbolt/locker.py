@@ -118,7 +118,8 @@ class Keys:
 class Locker(Keys):
     """Acquires and releases locks by key. It stores no state: the token is the proof of ownership.
 
-    The keys are those of `Lock` and `RedLock`. A token that another library has set works too.
+    The keys are those of `Lock` and `RedLock`. A token that another library has set works too. A locker can
+    be pickled.
 
     Args:
         client: the node (a URL, a ``redis.Redis``, a `Node`), or a sequence of nodes of which a majority
@@ -130,7 +131,7 @@ class Locker(Keys):
         restart_grace: as for `Lock`; at least the longest ``timeout`` that any client uses for these locks.
 
     Raises:
-        ValueError, TypeError: an argument is not valid; no command is sent.
+        ValueError, TypeError: an argument is invalid; no command is sent.
         ImportError: the requested engine is not installed.
     """
 
@@ -150,7 +151,7 @@ class Locker(Keys):
 
         Raises:
             NodesUnavailable, SetupError: the last try could not reach a quorum of nodes.
-            ValueError, TypeError: an argument is not valid; no command was sent.
+            ValueError, TypeError: an argument is invalid; no command was sent.
         """
         arguments = self._acquire_arguments(key, timeout, retry_times, retry_delay)
         return self._by_key.acquire(self._engine, *arguments, token_of)
@@ -167,7 +168,7 @@ class Locker(Keys):
 
         Raises:
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time; it can be retried.
-            ValueError, TypeError: an argument is not valid; no command was sent.
+            ValueError, TypeError: an argument is invalid; no command was sent.
         """
         engine = self._engine
         return run(self._release(engine, key, token), engine, self._client_error)
@@ -185,7 +186,7 @@ class Locker(Keys):
 
         Raises:
             NodesUnavailable, SetupError: no quorum of nodes replied.
-            ValueError, TypeError: an argument is not valid; no command was sent.
+            ValueError, TypeError: an argument is invalid; no command was sent.
         """
         engine = self._engine
         return run(self._extend(engine, key, token, seconds), engine, self._client_error)

@@ -23,7 +23,7 @@ BOUNDS: Final = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60,
     300,
 )  # fmt: skip
-"""Upper bounds of the ranges in seconds in which times are counted. Longer ones have a range of their own."""
+"""Upper bounds of the histogram buckets in seconds. Longer durations go into an overflow bucket."""
 _MOST_GROUPS: Final = 200
 _DIGITS_AS_ZERO: Final = bytes.maketrans(b"123456789", b"0" * 9)
 _LONGEST_CACHED: Final = 256
@@ -48,7 +48,7 @@ def _without_numbers(name: str) -> str:
 
 def label_for(group: Callable[[str], str]) -> Callable[[str], str]:
     """The function, as exporters use it for a label. After `_MOST_GROUPS` values, `group_of` gives "..." for
-    all others: names may contain what users type, and each value takes memory for good.
+    all others: names may contain what users type, and each value takes memory forever.
     """
     if group is not group_of:
         return group
@@ -71,13 +71,13 @@ _changing = threading.RLock()
 
 
 def observe(observer: Observer) -> Callable[[], None]:
-    """Have an observer called with each `Event` of all locks in this process, for threads and tasks.
+    """Call an observer with each `Event` of all locks in this process, for threads and tasks.
 
-    It is called in the thread of the lock's caller, who waits for it. What it raises is logged; what a
-    signal handler raises meanwhile is for the caller. It may use locks, whose events are not reported.
+    It runs synchronously in the thread that uses the lock. Its exceptions are logged; those of a signal
+    handler propagate to the caller. It may use locks, whose events are not reported.
 
     Returns:
-        A function that ends this.
+        A function that stops the reporting.
     """
     if not callable(observer):
         raise TypeError(f"the observer must be callable, not {type(observer).__name__}")
@@ -99,13 +99,12 @@ def _change(change: Callable[[tuple[Observer, ...]], tuple[Observer, ...]]) -> N
 
 @dataclass
 class Histogram:
-    """How often times were how long.
+    """A histogram of durations.
 
     Attributes:
-        count: how many there were.
-        sum: all of them together, in seconds.
-        ranges: how many were up to each of the `BOUNDS` and above the one before; the last number is for
-            longer ones.
+        count: the number of samples.
+        sum: their total in seconds.
+        ranges: the number of samples in each bucket of `BOUNDS` (not cumulative), then the overflow bucket.
     """
 
     count: int = 0
@@ -113,13 +112,13 @@ class Histogram:
     ranges: list[int] = field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
 
     def add(self, seconds: float) -> None:
-        """Count one."""
+        """Record one duration."""
         self.count += 1
         self.sum += seconds
         self.ranges[bisect_left(BOUNDS, seconds)] += 1
 
     def quantile(self, share: float) -> float:
-        """The time in seconds that this share of them has not exceeded, rounded up to one of the `BOUNDS`;
+        """The duration in seconds at this quantile (0 to 1), rounded up to one of the `BOUNDS`;
         infinite beyond the last.
         """
         wanted, seen = share * self.count, 0

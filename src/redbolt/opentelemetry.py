@@ -22,18 +22,18 @@ __all__ = ["export"]
 def export(
     provider: MeterProvider | None = None, group: Callable[[str], str] = group_of
 ) -> Callable[[], None]:
-    """Count what all locks of this process do from now on.
+    """Start exporting metrics for all locks of this process.
 
     Before OpenTelemetry 1.30 a library cannot suggest histogram buckets: set them with a view there.
 
     Args:
         provider: the meter provider. None (the default): the global one.
-        group: makes the attribute ``lock`` from the name of a lock. Keep the number of its values small.
-            Default: `redbolt.monitoring.group_of`, which makes ``order:*`` from ``order:17``, with "..." for
+        group: derives the attribute ``lock`` from the name of a lock. Keep the number of its values small.
+            Default: `redbolt.monitoring.group_of`, which maps ``order:17`` to ``order:*``, with "..." for
             all others after the first 200 values.
 
     Returns:
-        A function that ends this.
+        A function that stops the reporting.
     """
     meter = (provider or get_meter_provider()).get_meter("redbolt", redbolt.__version__)
     buckets: dict[str, Any] = {"explicit_bucket_boundaries_advisory": list(BOUNDS)}

@@ -30,18 +30,18 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
         client, name, sleep, prefix, node_timeout, engine, waiting: as for `Lock`.
 
     Raises:
-        ValueError, TypeError: an argument is not valid; no command is sent.
+        ValueError, TypeError: an argument is invalid; no command is sent.
         ImportError: the requested engine is not installed.
     """
 
     _lock_type = _CountLock
 
     def set_permits(self, permits: int) -> bool:
-        """Say how many permits there are, if nobody has. Returns whether the number was set.
+        """Set the number of permits unless it is already set. Returns whether this call set it.
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
-            ValueError, TypeError: there must be at least one; nothing was sent.
+            ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
         return run(set_permits(lock._lock_state, engine, permits), engine, lock._client_error)
@@ -52,13 +52,13 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
         """Take permits: all of them or none. Returns whether the caller has them.
 
         Args:
-            count: how many. Default 1.
+            count: the number of permits. Default 1.
             blocking, blocking_timeout: as for `Lock.acquire`.
 
         Raises:
-            NodesUnavailable, SetupError: as by `Lock.acquire`. What was taken without a reply is given back
+            NodesUnavailable, SetupError: as for `Lock.acquire`. What was taken without a reply is given back
                 as soon as the node can be reached, if that is within 30 seconds.
-            ValueError, TypeError: an argument is not valid; nothing was sent.
+            ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
@@ -73,7 +73,7 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type. It is not
-                known whether it has the permits.
+                known whether the permits were returned.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine

@@ -21,16 +21,16 @@ __all__ = ["export"]
 def export(
     registry: CollectorRegistry = REGISTRY, group: Callable[[str], str] = group_of
 ) -> Callable[[], None]:
-    """Count what all locks of this process do from now on.
+    """Start exporting metrics for all locks of this process.
 
     Args:
-        registry: where the metrics are registered. Default: the usual one.
-        group: makes the label ``lock`` from the name of a lock. Keep the number of its values small. Default:
-            `redbolt.monitoring.group_of`, which makes ``order:*`` from ``order:17``, with "..." for all
+        registry: where the metrics are registered. Default: the global registry.
+        group: derives the label ``lock`` from the name of a lock. Keep the number of its values small.
+            Default: `redbolt.monitoring.group_of`, which maps ``order:17`` to ``order:*``, with "..." for all
             others after the first 200 values.
 
     Returns:
-        A function that ends this and removes the metrics.
+        A function that stops the export and removes the metrics.
     """
     labels = ("lock", "type")
 

@@ -17,7 +17,7 @@ __all__ = ["ReadLock", "ReadWriteLock", "WriteLock"]
 
 
 class _Side(SyncLock):
-    """What both sides of a read-write lock have."""
+    """The base of both sides of a read-write lock."""
 
     hold_count = hold_count
 
@@ -56,17 +56,21 @@ class ReadWriteLock:
             ...
 
     `read` and `write` are locks with all methods of `ReentrantLock`. Each can be acquired again by the thread
-    that holds it. A thread that writes may also read, and goes on reading when it has released `write`. A
-    thread that reads cannot begin to write. While somebody waits to write, readers that come later wait too.
+    that holds it. A thread that writes may also read, and keeps its read lock after releasing `write`. A read
+    lock cannot be upgraded. While a writer waits, new readers wait too.
 
-    The data on the server is that of Redisson's RReadWriteLock, so Java services that use Redisson take part.
+    The data on the server is that of Redisson's RReadWriteLock, so Java services that use Redisson can share
+    the lock.
 
     Args:
         client, name: as for `Lock`.
-        arguments, options: all others of `ReentrantLock`, for both sides.
+        timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: as for
+            `ReentrantLock`.
+        *extra: not accepted.
+        **options: the keyword-only options of `ReentrantLock`. All options apply to both sides.
 
     Raises:
-        ValueError, TypeError: an argument is not valid; no command is sent.
+        ValueError, TypeError: an argument is invalid; no command is sent.
         ImportError: the requested engine is not installed.
     """
 

@@ -21,15 +21,15 @@ class ReentrantLock(SyncLock):
 
     Args:
         client, name, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,
-            engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace: as for
-            `Lock`.
+            engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, replicas,
+            replica_timeout, replica_fsync: as for `Lock`.
         timeout: length of the lease in seconds, rounded up to whole milliseconds. The lease restarts whenever
             the count changes. None (the default) for 30 seconds, renewed every 10 seconds while the thread
             that holds the lock is alive (in Redisson, while the client is).
         thread_local: must be True; a reentrant lock always belongs to a thread.
 
     Raises:
-        ValueError, TypeError: an argument is not valid; no command is sent.
+        ValueError, TypeError: an argument is invalid; no command is sent.
         ImportError: the requested engine is not installed.
     """
 
@@ -54,8 +54,8 @@ class FencedLock(ReentrantLock):
     """A `ReentrantLock` whose property `fence` gives each holder a higher number than all holders before it.
 
     Pass the number on with each write, and have the recipient refuse a lower one than it has seen. So a
-    holder that was paused for longer than its lease cannot write behind the next one. A lock that its holder
-    acquires again keeps its number. The data on the server is that of Redisson's RFencedLock.
+    holder that was paused for longer than its lease cannot overwrite the next holder's data. A lock that its
+    holder acquires again keeps its number. The data on the server is that of Redisson's RFencedLock.
 
     The arguments and errors are those of `ReentrantLock`.
     """
@@ -66,8 +66,8 @@ class FencedLock(ReentrantLock):
 class FairLock(ReentrantLock):
     """A `ReentrantLock` that threads and processes get in the order in which they asked for it.
 
-    The queue is on the server. A waiter that dies costs the others 3 seconds at most. The data is that of
-    Redisson's RFairLock. All who use a name must use a fair lock, or there is no order.
+    The queue is on the server. A waiter that dies delays the others by 3 seconds at most. The data is that of
+    Redisson's RFairLock. The order holds only if all clients of the name use a fair lock.
 
     The arguments and errors are those of `ReentrantLock`. The lock is never handed off within the process, so
     ``max_handoffs`` and ``local_queue`` have no effect.
@@ -85,9 +85,9 @@ class ReentrantRedLock(QuorumLock, ReentrantLock):
         name: name of the lock.
         timeout, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,
             engine, quorum, clock_drift_factor, max_handoffs, local_queue, waiting, renew, max_hold, on_lost,
-            restart_grace: as for `RedLock`.
+            restart_grace, replicas, replica_timeout, replica_fsync: as for `RedLock`.
 
     Raises:
-        ValueError, TypeError: an argument is not valid; no command is sent.
+        ValueError, TypeError: an argument is invalid; no command is sent.
         ImportError: the requested engine is not installed.
     """

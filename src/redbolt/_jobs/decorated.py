@@ -56,7 +56,7 @@ class ServerSource:
 
 
 def check_function(function: Callable[..., Any], decorator: str) -> None:
-    """Refuse what is no function, or runs only after the call has returned."""
+    """Reject anything that is not a function, or that runs only after the call has returned."""
     if isinstance(function, classmethod):
         raise TypeError(f"@classmethod has to stand above @{decorator}, not below it")
     if not callable(function):

@@ -28,7 +28,7 @@ _STANDBY: Final = Retry(backoff=1.5, max_delay=3.0)  # where it has to poll, a s
 
 
 class LeaderBase:
-    """A candidate for the lead among all processes that use the same name.
+    """A candidate in a leader election among all processes that use the same name.
 
     Attributes:
         lock: the lock that the leader holds.

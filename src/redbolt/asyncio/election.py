@@ -28,7 +28,7 @@ _PAUSE: Final = 1.0  # seconds after a fault
 
 
 class Leader(LeaderBase):
-    """A candidate for the lead among all processes that use the same name; see `leader`."""
+    """A candidate in a leader election among all processes that use the same name; see `leader`."""
 
     _for_tasks = True
 
@@ -52,10 +52,11 @@ class Leader(LeaderBase):
         """Wait until this process leads. Returns whether it does.
 
         Args:
-            timeout: the longest waiting time in seconds. None (the default): no limit.
+            timeout: the maximum wait in seconds. None (the default): no limit.
 
         Raises:
             SetupError: the latest attempt was refused, as for a wrong password. The candidate keeps trying.
+            Exception: the latest attempt raised this unexpected error. The candidate keeps trying.
         """
         limit = None if timeout is None else duration(timeout, "timeout", zero=True)
         with suppress(TimeoutError):
@@ -66,7 +67,7 @@ class Leader(LeaderBase):
         return self.leads
 
     def step_down(self, pause: Seconds | str | None = None) -> Awaitable[None]:
-        """Give the lead to another candidate; see `redbolt.election.Leader.step_down`.
+        """Yield leadership to another candidate; see `redbolt.election.Leader.step_down`.
 
         The call itself ends the lead, so a plain callback can make it. Await the result to wait for the
         release, for two seconds at most.
@@ -81,7 +82,7 @@ class Leader(LeaderBase):
         return done
 
     async def close(self) -> None:
-        """Give up the lead, and do not try again. Another process leads at once."""
+        """Give up leadership and leave the election. Another candidate can take over at once."""
         task, self._task = self._task, None
         self._wake_waiters()
         if task is not None:
@@ -203,7 +204,7 @@ def leader(
     on_change: Callable[[bool], Any] | None = None,
     **options: Unpack[LeaderKeywords],
 ) -> Leader:
-    """Stand for the lead among all processes that use the same name, in an ``async with`` statement.
+    """Join a leader election among all processes that use the same name, in an ``async with`` statement.
 
         async with redbolt.asyncio.leader("redis://localhost:6379", "worker") as me:
             while await me.wait():

@@ -30,10 +30,10 @@ class CountDownLatch(CounterBase):
     _lock_type = _CountLock
 
     async def set_count(self, count: int) -> bool:
-        """Close the latch until it was counted down so often.
+        """Close the latch until it has been counted down ``count`` times.
 
         Returns:
-            Whether the count was set. False: the latch has a count already, which stays.
+            Whether the count was set. False: the latch already has a count, which is kept.
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
@@ -43,11 +43,11 @@ class CountDownLatch(CounterBase):
         return await run_async(set_count(lock._lock_state, engine, count), engine, lock._client_error)
 
     async def count_down(self) -> int:
-        """Lower the count by one, and return what is left. At zero, all who wait go on.
+        """Decrement the count and return the new value. At zero, all waiters wake up.
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type. It is not
-                known whether the count was lowered.
+                known whether the count was decremented.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
         return await run_async(count_down(lock._lock_state, engine), engine, lock._client_error)
@@ -65,13 +65,13 @@ class CountDownLatch(CounterBase):
         """Wait until the count is zero.
 
         Args:
-            timeout: the longest waiting time in seconds. None (the default): no limit; 0: only look.
+            timeout: the maximum wait in seconds. None (the default): no limit; 0: do not wait.
 
         Returns:
             Whether the count is zero.
 
         Raises:
-            NodesUnavailable, SetupError: as by `Lock.acquire`.
+            NodesUnavailable, SetupError: as for `Lock.acquire`.
             ValueError, TypeError: the timeout is invalid; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)

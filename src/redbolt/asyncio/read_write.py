@@ -17,7 +17,7 @@ __all__ = ["ReadLock", "ReadWriteLock", "WriteLock"]
 
 
 class _Side(AsyncLock):
-    """What both sides of a read-write lock have."""
+    """The base of both sides of a read-write lock."""
 
     hold_count = hold_count
 
@@ -53,7 +53,10 @@ class ReadWriteLock:
 
     Args:
         client, name: as for `Lock`.
-        arguments, options: all others of `ReentrantLock`, for both sides.
+        timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error: as for
+            `ReentrantLock`.
+        *extra: not accepted.
+        **options: the keyword-only options of `ReentrantLock`. All options apply to both sides.
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.

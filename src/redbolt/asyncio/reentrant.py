@@ -19,8 +19,8 @@ class ReentrantLock(AsyncLock):
 
     Args:
         client, name, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,
-            engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace: as for
-            `Lock`.
+            engine, max_handoffs, local_queue, waiting, renew, max_hold, on_lost, restart_grace, replicas,
+            replica_timeout, replica_fsync: as for `Lock`.
         timeout: length of the lease in seconds, which restarts whenever the hold count changes; rounded up to
             whole milliseconds. None (the default) for 30 seconds, renewed every third of that while the
             task that holds it lives.
@@ -73,9 +73,9 @@ class ReentrantRedLock(QuorumLock, ReentrantLock):
         name: name of the lock.
         timeout, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,
             engine, quorum, clock_drift_factor, max_handoffs, local_queue, waiting, renew, max_hold, on_lost,
-            restart_grace: as for `RedLock`.
+            restart_grace, replicas, replica_timeout, replica_fsync: as for `RedLock`.
 
     Raises:
-        ValueError, TypeError: an argument is not valid; no command is sent.
+        ValueError, TypeError: an argument is invalid; no command is sent.
         ImportError: the requested engine is not installed.
     """

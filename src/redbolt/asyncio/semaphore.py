@@ -17,17 +17,18 @@ class Semaphore(PermitLock, AsyncLock):
 
     Args:
         client, name, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,
-            engine, local_queue, waiting, renew, max_hold, on_lost, restart_grace: as for `Lock`.
-        permits: how many may hold it at once, if nobody has set that for this name before; see
+            engine, local_queue, waiting, renew, max_hold, on_lost, restart_grace, replicas, replica_timeout,
+            replica_fsync: as for `Lock`.
+        permits: the maximum number of holders, unless the server already has a limit for this name; see
             `set_permits`.
         timeout: length of the lease of a permit in seconds. None (the default) for 30 seconds, renewed every
-            10 seconds while its holder lives. Then somebody else can have the permit.
+            10 seconds while its holder lives. A permit whose lease has expired is free again.
         expire_idle: whether the counter on the server expires when the last permit is released. Default
             False. Not for a semaphore that is shared with Redisson.
         thread_local: must be True; a permit always belongs to a task.
 
     Raises:
-        ValueError, TypeError: an argument is not valid; no command is sent.
+        ValueError, TypeError: an argument is invalid; no command is sent.
         ImportError: the requested engine is not installed.
     """
 
@@ -40,13 +41,13 @@ class Semaphore(PermitLock, AsyncLock):
         return self._do(count_permits)
 
     def set_permits(self, permits: int) -> Coroutine[Any, Any, int]:
-        """Change how many permits there are; to be awaited. Those that are held stay held.
+        """Change the number of permits; to be awaited. Current holders keep theirs.
 
         Returns:
-            How many are free now; below 0 if more are held than there are.
+            The number of free permits; negative if more are held than the new limit allows.
 
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
-            ValueError, TypeError: there must be at least one; nothing was sent.
+            ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         return self._do(count_permits, permits)

@@ -34,7 +34,7 @@ __all__ = ["Servers", "connect"]
 
 
 class Servers:
-    """Makes locks on the same servers; see `connect`. Each method takes the arguments of its class."""
+    """Creates locks on the same servers; see `connect`. Each method takes the arguments of its class."""
 
     __slots__ = ("_nodes", "_options")
 
@@ -56,7 +56,7 @@ class Servers:
     def lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[LockKeywords]
     ) -> Lock:
-        """A `Lock`."""
+        """Create a `Lock`."""
         if not (options or self._options) and len(self._nodes) == 1:
             return Lock(self._nodes[0], name, timeout)
         return Lock(self._one(), name, **with_timeout(self._options, timeout, options))
@@ -68,42 +68,42 @@ class Servers:
         timeout: Seconds | None = None,
         **options: Unpack[RedLockKeywords],
     ) -> RedLock:
-        """A `RedLock` on all of the servers."""
+        """Create a `RedLock` on all of the servers."""
         return RedLock(self._nodes, name, **with_timeout(self._options, timeout, options))
 
     @lists_options(ReentrantLock)
     def reentrant_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReentrantLock:
-        """A `ReentrantLock`."""
+        """Create a `ReentrantLock`."""
         return ReentrantLock(self._one(), name, **with_timeout(self._options, timeout, options))
 
     @lists_options(ReentrantRedLock)
     def reentrant_red_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ReentrantRedLockKeywords]
     ) -> ReentrantRedLock:
-        """A `ReentrantRedLock` on all of the servers."""
+        """Create a `ReentrantRedLock` on all of the servers."""
         return ReentrantRedLock(self._nodes, name, **with_timeout(self._options, timeout, options))
 
     @lists_options(FairLock)
     def fair_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> FairLock:
-        """A `FairLock`."""
+        """Create a `FairLock`."""
         return FairLock(self._one(), name, **with_timeout(self._options, timeout, options))
 
     @lists_options(FencedLock)
     def fenced_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[LockKeywords]
     ) -> FencedLock:
-        """A `FencedLock`."""
+        """Create a `FencedLock`."""
         return FencedLock(self._one(), name, **with_timeout(self._options, timeout, options))
 
     @lists_options(ReadWriteLock)
     def read_write_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReadWriteLock:
-        """A `ReadWriteLock`."""
+        """Create a `ReadWriteLock`."""
         return ReadWriteLock(self._one(), name, **with_timeout(self._options, timeout, options))
 
     @lists_options(Semaphore)
@@ -114,18 +114,18 @@ class Servers:
         timeout: Seconds | None = None,
         **options: Unpack[SemaphoreKeywords],
     ) -> Semaphore:
-        """A `Semaphore`."""
+        """Create a `Semaphore`."""
         return Semaphore(self._one(), name, permits, **with_timeout(self._options, timeout, options))
 
     @lists_options(PlainSemaphore)
     def plain_semaphore(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> PlainSemaphore:
-        """A `PlainSemaphore`. What `connect` was given for locks with a lease does not count."""
+        """Create a `PlainSemaphore`. Lease options given to `connect` are ignored."""
         merged: dict[str, Any] = {**without_lease(self._options), **options}
         return PlainSemaphore(self._one(), name, **merged)
 
     @lists_options(CountDownLatch)
     def count_down_latch(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> CountDownLatch:
-        """A `CountDownLatch`. What `connect` was given for locks with a lease does not count."""
+        """Create a `CountDownLatch`. Lease options given to `connect` are ignored."""
         merged: dict[str, Any] = {**without_lease(self._options), **options}
         return CountDownLatch(self._one(), name, **merged)
 
@@ -138,7 +138,7 @@ class Servers:
         blocking_timeout: Seconds | None = None,
         **options: Unpack[MemberKeywords],
     ) -> MultiLock:
-        """A `MultiLock` of a `Lock` for each name."""
+        """Create a `MultiLock` of a `Lock` for each name."""
         locks = [self.lock(name, timeout, **options) for name in names]
         return MultiLock(*locks, **waiting_of_several(self._options, blocking, blocking_timeout))
 
@@ -147,7 +147,7 @@ class Servers:
 def connect(
     servers: NodeLike | Iterable[NodeLike] | ZooKeeperClient, **options: Unpack[ConnectKeywords]
 ) -> Servers:
-    """Return an object that makes all types of locks on these servers. Sends nothing.
+    """Return an object that creates all types of locks on these servers. Sends nothing.
 
         r = redbolt.asyncio.connect("redis://localhost:6379")
         async with r.lock("order:17"):
@@ -156,7 +156,7 @@ def connect(
     Args:
         servers: a URL, a client or a `Node`, as for `Lock`; or several of them, for `Servers.red_lock`. For
             ``zk://host:2181`` the locks are those of `redbolt.asyncio.zookeeper`.
-        options: arguments for each lock that is made, for example ``prefix="shop:"``.
+        **options: default options of each lock, for example ``prefix="shop:"``.
     """
     if is_zookeeper(servers):
         from redbolt.asyncio import zookeeper
