@@ -63,7 +63,7 @@ def test_each_factory_accepts_the_options_that_it_shows(api):
         (lambda api: api.Locker(URL, tries=3), r"^Locker\..*'tries'"),
         (lambda api: api.PlainSemaphore(URL, "a", size=3), r"^PlainSemaphore.*'size'"),
         (lambda api: api.ReadWriteLock(URL, "a", 1, 1, True, 1, True, True, ""), "at most 8"),
-        (lambda api: api.MultiLock(URL, "a", "b"), r"not URLs or names.*multi_lock"),
+        (lambda api: api.MultiLock(URL, "a", "b"), r"not a string.*multi_lock"),
         (lambda api: api.once(URL, "a", "1h", ttl=3)(defaults), r"^Lock\(\).*'ttl'"),
         (lambda api: api.once(URL, "a", "1h", fence=True), r"^once\(\) does not support fence"),
     ],

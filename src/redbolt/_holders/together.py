@@ -44,7 +44,7 @@ class MultiLockBase(Generic[L]):
         for lock in given:
             if isinstance(lock, (str, bytes)):  # not quoted: a URL may contain a password
                 raise TypeError(
-                    "MultiLock takes the lock objects of its module, not URLs or names: for names, use"
+                    "each member must be a lock of the module of this MultiLock, not a string: for names, use"
                     ' connect(url).multi_lock("a", "b")'
                 )
             if not isinstance(lock, self._of):
