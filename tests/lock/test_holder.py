@@ -71,7 +71,7 @@ def test_a_holder_from_another_library(actors: Actors) -> None:
     actors.ask("SET", "name", "somebody's\ntoken")
     found = actor.do(lock.holder)
     assert (found.token, found.host, found.left) == (b"somebody's\ntoken", None, None)
-    assert str(found) == '"somebody\'s\\ntoken", without an end'
+    assert str(found) == '"somebody\'s\\ntoken", never expires'
 
 
 @pytest.mark.parametrize(("mine", "other"), [("Lock", "ReentrantLock"), ("ReentrantLock", "Lock")])

@@ -70,7 +70,7 @@ async def test_a_later_command_that_fails_undoes_all(data: Data) -> None:
 async def test_commands_that_cannot_be_part(data: Data) -> None:
     async with data.block() as tx:
         for words in (("EVAL", "return 1", 0), ("BLPOP", "x", 1), ("flushall",), ("MULTI",), ("",)):
-            with pytest.raises(ValueError, match="cannot be part of a transaction: it is no command on data"):
+            with pytest.raises(ValueError, match="cannot be part of a transaction: it is not a data command"):
                 tx.run(*words)
         for words in (("ZUNION", 1, "x"), ("XREAD", "STREAMS", "x", 0)):
             with pytest.raises(ValueError, match="its keys are not at a fixed place"):

@@ -76,7 +76,7 @@ class Holder:
 
     def __str__(self) -> str:
         ends = (
-            "without an end"
+            "never expires"
             if self.left is None
             else f"for {seconds_text(self.left)} more unless it is renewed"
         )

@@ -109,7 +109,7 @@ def _undo(taken: Iterable[int], release: Callable[[int], Any]) -> Calls:
 def release_all(
     groups: Sequence[Group], at_once: Callable[[Group], Any] | None, release: Callable[[int], Any]
 ) -> Calls:
-    """Release all locks, also if one of them was lost, or if the caller is interrupted. At the end, the
+    """Release all locks, even if one of them was lost, or if the caller is interrupted. At the end, the
     interrupt is raised, or else the first error.
     """
     problems: list[BaseException] = []

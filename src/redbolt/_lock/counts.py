@@ -104,7 +104,7 @@ def take_permits(
     try:
         acquired = yield from acquire(acquisition, engine, open_tracker, options)
     except BaseException:
-        for lease in acquisition.leases:  # interrupted behind the grant
+        for lease in acquisition.leases:  # interrupted after the grant
             taking.spec.undo(engine, lease.value, lease.maybe_written)
         raise
     for lease in acquisition.leases:  # nobody undoes it any more

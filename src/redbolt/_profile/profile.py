@@ -120,7 +120,7 @@ def profile_for(
     kind: type, nodes: tuple[Node, ...], options: tuple[Any, ...], make: Callable[[], Profile]
 ) -> Profile:
     """The profile of a class of locks with these nodes and options; ``make`` creates it if there is none."""
-    types = tuple(map(type, options))  # True equals 1, and is no timeout
+    types = tuple(map(type, options))  # True equals 1, but is not a timeout
     if not _IMMUTABLE.issuperset(types):
         return make()
     # Equal nodes may differ in their timeouts. The profile keeps its nodes alive, and so their ids.

@@ -53,7 +53,7 @@ def check_command(words: Sequence[bytes]) -> None:
     """Raise ValueError if a command cannot be part of a transaction."""
     name = words[0].upper() if words else b""
     if name in _REFUSED or name in (b"", ASSIGN, DELETE):
-        raise ValueError(f"{quoted(name)} cannot be part of a transaction: it is no command on data")
+        raise ValueError(f"{quoted(name)} cannot be part of a transaction: it is not a data command")
     if name in _NUMBERED:
         raise ValueError(f"{quoted(name)} cannot be part of a transaction: its keys are not at a fixed place")
     if len(words) < 2:

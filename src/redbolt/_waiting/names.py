@@ -27,7 +27,7 @@ class _Name(list[tuple[Command, weakref.ref[Queue]]]):
     last_read: Any = None
 
     def use(self) -> object:
-        """Return what a backend keeps, and a hold that outlives its backend."""
+        """Return what a lock state keeps, and a hold that outlives it."""
         with _lock:
             use = self.users() or _Use((self,))
             self.users = weakref.ref(use)

@@ -231,7 +231,7 @@ class Queue:
     Attributes:
         engine: the engine for the lock's nodes.
         name: keeps the entry of its key in `redbolt._waiting.names`.
-        last_spec: a profile, and the `LockSpec` of its locks with this key; for waiters without a backend.
+        last_spec: a profile, and the `LockSpec` of its locks with this key; for waiters without a state.
         waiters: in order of arrival. The first one asks the servers.
         lease: the valid lease held in this process, as far as is known.
         is_busy: whether a transaction waits for the reply to its first attempt or its commit. It wakes the
