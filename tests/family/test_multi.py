@@ -15,6 +15,7 @@ from redbolt.local import LocalNodes
 from tests.support.actors import Actors
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.twemproxy import sharding_proxy
+from tests.support.waiting import settled, ttl_queries
 
 
 def multi(actors: Actors, *locks: Any, **options: Any) -> Any:
@@ -195,8 +196,10 @@ def test_leases_are_fresh_after_a_wait(actors: Actors, clock: Any, lock_type: st
     first, second = (actors.lock(lock_type, 100, name) for name in "ab")
     other, actor = actors.new(), actors.new()
     other.do(second.acquire)
+    queries = ttl_queries(actors.server)
     waiting = actor.start(lock.acquire)
-    eventually(lambda: second._queue.waiters)
+    eventually(lambda: second._queue.waiters and ttl_queries(actors.server) > queries)
+    settled(lambda: ttl_queries(actors.server))  # the jump would time out a request that is under way
     clock(6 if fate in ("aged", "removed") else 11)
     actors.ask("PEXPIRE", "a", 4000 if fate == "aged" else 0)
     if fate == "taken":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import signal
 import time
 from collections.abc import Callable
@@ -153,6 +154,7 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
         took = time.monotonic() - started
         assert output == ""
         assert process.returncode == CODES[how]
+        errors = re.sub(r"(?m)^still waiting for lock .*\n", "", errors)  # after two seconds of the outage
         if how == "by an exception":
             assert errors.endswith("KeyError: 'the program itself'\n")
             assert errors.count("Traceback") == 1

@@ -44,7 +44,9 @@ def told(scenario: str, library: str, when: str, **arguments: Any) -> Any:
     """The result of a scenario of `tests.programs.greenlets`."""
     require(library)
     flags = before_all(library) if when == FIRST else ()
-    with program("greenlets", scenario, flags, library=library, when=when, **arguments) as process:
+    # greenlet copies the C stack. This option moves AddressSanitizer's guard zones from there to the heap.
+    asan = {"ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":detect_stack_use_after_return=1"}
+    with program("greenlets", scenario, flags, asan, library=library, when=when, **arguments) as process:
         return json.loads(finish(process))
 
 

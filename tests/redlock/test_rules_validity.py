@@ -253,11 +253,11 @@ def test_a_late_short_extension_is_reckoned_with(
 ) -> None:
     """It is delayed in the network while a longer one is confirmed on another connection."""
     with FaultProxy(valkey) as proxy:
-        lock = lock_class(proxy.url, NAME, 10, node_timeout=BRIEF, engine=engine_kind)
+        lock = lock_class(proxy.url, NAME, 10 * SLACK, node_timeout=BRIEF, engine=engine_kind)
         lock.acquire()
         proxy.delay(up=3600)
         with pytest.raises(NodesUnavailable):
-            lock.extend(3, replace_ttl=True)
+            lock.extend(3 * SLACK, replace_ttl=True)
         proxy.delay(up=0)
 
         def extended() -> bool:
@@ -268,7 +268,7 @@ def test_a_late_short_extension_is_reckoned_with(
 
         eventually(extended)
         assert raw(valkey, "PTTL", NAME) > 50_000
-        assert lock.left() <= 3
+        assert lock.left() <= 3 * SLACK
         assert lock.reacquire()
-        assert lock.left() <= 3
+        assert lock.left() <= 3 * SLACK
         raw(valkey, "DEL", NAME)

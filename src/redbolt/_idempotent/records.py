@@ -29,8 +29,7 @@ _JSON: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encod
 
 
 def record_key(key: bytes) -> bytes:
-    """The key of a lock's record, in its cluster slot. Unlike with `related_key`, ``a`` and ``{a}`` differ.
-    """
+    """The key of a lock's record, in its cluster slot. The locks ``a`` and ``{a}`` get different ones."""
     if len(key) > MAX_NAME:
         raise ValueError(f"the name of a result has at most {MAX_NAME:,} bytes, not {len(key):,}: hash it")
     return (b"%b:%b" if b"{" in key else b"%b{%b}") % (RESULT, key)

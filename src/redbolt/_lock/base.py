@@ -356,8 +356,7 @@ class LockBase(ABC):
             raise
 
     def _refused_by_mock(self, acquire: object) -> None:
-        """Raise LockTimeout if `acquire` is not a method of a class, so that no server is asked for a reason.
-        """
+        """Raise LockTimeout if `acquire` is a mock, so that no server is asked for a reason."""
         if not getattr(acquire, "__qualname__", "").endswith(".acquire"):
             key = self._key
             raise self._client_error(LockTimeout(f"lock {key!r} was not acquired in the time given", key))

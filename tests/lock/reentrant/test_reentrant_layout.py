@@ -277,4 +277,4 @@ def test_a_plain_lock_of_the_same_name_and_this_one_exclude_each_other(any_spot:
         with pytest.raises(LockTimeout, match="its key holds a hash"):
             with redbolt.Lock(any_spot.node.url, "name", 10, 0.01, True, 0.02, engine=any_spot.engine_kind):
                 pytest.fail("this block must not run")
-    assert any_spot.locks() == []
+    eventually(lambda: any_spot.locks() == [])  # the agent gives up the waiter's place in the queue
