@@ -40,13 +40,17 @@ def require(*packages: str) -> None:
         pytest.skip(f"not installed: {', '.join(missing)} (see the group `test` in pyproject.toml)")
 
 
+@pytest.fixture(autouse=True)
+def _no_guard_zones_on_the_stack(monkeypatch):
+    """greenlet copies the C stack. This option moves AddressSanitizer's guard zones to the heap."""
+    monkeypatch.setenv("ASAN_OPTIONS", "detect_stack_use_after_return=1", prepend=":")
+
+
 def told(scenario: str, library: str, when: str, **arguments: Any) -> Any:
     """The result of a scenario of `tests.programs.greenlets`."""
     require(library)
     flags = before_all(library) if when == FIRST else ()
-    # greenlet copies the C stack. This option moves AddressSanitizer's guard zones from there to the heap.
-    asan = {"ASAN_OPTIONS": os.environ.get("ASAN_OPTIONS", "") + ":detect_stack_use_after_return=1"}
-    with program("greenlets", scenario, flags, asan, library=library, when=when, **arguments) as process:
+    with program("greenlets", scenario, flags, library=library, when=when, **arguments) as process:
         return json.loads(finish(process))
 
 
