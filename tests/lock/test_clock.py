@@ -20,14 +20,14 @@ from tests.support.steps import ignore_rest
 
 Move = Callable[[float], None]
 HOUR = 3600.0
-CENTURIES = 8e18 / 1e9  # seconds: near the limit of a signed 64-bit number of nanoseconds
+LATE = 0.95 * _clock.NEVER / 1e9  # seconds: near the end of the range of the clock
 E = 0.15 * SLACK
 
 
 def test_both_engines_read_the_clock_of_the_library(engine_of, clock: Move) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
-        for jump in (0.0, HOUR, 100 * HOUR, CENTURIES):
+        for jump in (0.0, HOUR, 100 * HOUR, LATE):
             clock(jump)
             before = now_ns()
             votes = attempt(engine, token=None, lease=10.0)
@@ -36,7 +36,7 @@ def test_both_engines_read_the_clock_of_the_library(engine_of, clock: Move) -> N
             assert votes.valid_until_ns == votes.started_ns + 10_000_000_000 - 102_000_000
 
 
-@pytest.mark.parametrize("base", [0.0, HOUR, CENTURIES])
+@pytest.mark.parametrize("base", [0.0, HOUR, LATE])
 def test_validity_follows_the_clock(engine_kind: str, valkey, clock: Move, base: float) -> None:
     clock(base)
     lock = redbolt.Lock(valkey.url, "name", timeout=HOUR, engine=engine_kind)
@@ -58,7 +58,7 @@ def test_validity_follows_the_clock(engine_kind: str, valkey, clock: Move, base:
     assert raw(valkey, "EXISTS", "name") == 0
 
 
-@pytest.mark.parametrize("base", [0.0, HOUR, CENTURIES])
+@pytest.mark.parametrize("base", [0.0, HOUR, LATE])
 def test_a_waiting_acquire_is_woken_by_the_clock(engine_kind: str, valkey, clock: Move, base: float) -> None:
     clock(base)
     raw(valkey, "SET", "name", "somebody else")
@@ -81,7 +81,7 @@ def test_a_waiting_acquire_is_woken_by_the_clock(engine_kind: str, valkey, clock
     assert 2 <= tries(valkey) <= 6
 
 
-@pytest.mark.parametrize("base", [0.0, HOUR, CENTURIES])
+@pytest.mark.parametrize("base", [0.0, HOUR, LATE])
 def test_a_tracking_waiter_retries_when_the_lease_expires_by_the_local_clock(
     engine_kind: str, valkey, clock: Move, base: float
 ) -> None:
@@ -150,7 +150,7 @@ def test_a_round_that_waits_is_ended_by_the_clock(engine_of, clock: Move) -> Non
         engine.close()
 
 
-@pytest.mark.parametrize("base", [0.0, CENTURIES])
+@pytest.mark.parametrize("base", [0.0, LATE])
 def test_a_resumed_node_is_used_again_with_a_large_clock_value(
     engine_kind: str, valkeys, clock: Move, base: float
 ) -> None:
