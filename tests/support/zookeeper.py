@@ -22,6 +22,7 @@ __all__ = ["ZooKeepers", "missing", "require", "start_server"]
 
 JAR = Path("/usr/share/java/zookeeper.jar")
 TICK_MS = 200
+LONGEST_MS = round(20 * TICK_MS * SLACK)  # the longest session
 """A session lasts from 2 to 20 of these."""
 
 
@@ -77,7 +78,7 @@ class ZooKeepers:
         url: all of them, for `redbolt.zookeeper`.
     """
 
-    def __init__(self, count: int = 1, *, cuttable: bool = False, longest_ms: int = 20 * TICK_MS) -> None:
+    def __init__(self, count: int = 1, *, cuttable: bool = False, longest_ms: int = LONGEST_MS) -> None:
         self._longest_ms = longest_ms
         self._folder = tempfile.TemporaryDirectory()
         self._ports = [(free_port(), free_port(), free_port()) for _ in range(count)]
