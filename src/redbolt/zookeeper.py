@@ -108,7 +108,7 @@ class Lock(SessionLock, _WithBlocks):
         path: the lock's folder in place of ``/redbolt/<name>``, to share it with kazoo or Curator.
 
     Raises:
-        ValueError, TypeError: an argument cannot work; nothing is sent.
+        ValueError, TypeError: an argument is invalid; nothing is sent.
     """
 
     def _new_holders(self) -> Any:

@@ -30,7 +30,7 @@ _log = logging.getLogger("redbolt")
 
 
 class Losses:
-    """See the module.
+    """Reports the lost leases of one engine.
 
     Attributes:
         wake_event: the agent wakes it when it has found a lease lost.

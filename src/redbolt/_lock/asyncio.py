@@ -382,7 +382,7 @@ class AsyncLock(LockBase):
             TransactionError: the server refused the data; nothing was written.
             ReleaseUnconfirmed: the server does not answer, and it is not known whether the data was written;
                 or it was written, and fewer replicas than ``replicas`` have confirmed that.
-            ValueError, TypeError: an argument cannot work, or this type of lock has no transactions. Nothing
+            ValueError, TypeError: an argument is invalid, or this type of lock has no transactions. Nothing
                 was sent.
         """
         module, options = _transactions(), self._transaction_options(blocking, blocking_timeout)

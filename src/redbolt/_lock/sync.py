@@ -102,7 +102,7 @@ class SyncLock(LockBase):
             NodesUnavailable: no quorum of nodes could be reached. Raised at once without blocking, else at
                 the end of the waiting time; if that is unlimited, after one lease length.
             SetupError: waiting cannot help: wrong credentials, missing permissions, no such database.
-            ValueError, TypeError: an argument cannot work; nothing was sent.
+            ValueError, TypeError: an argument is invalid; nothing was sent.
 
         The source of the algorithm is https://redis.io/docs/latest/develop/use/patterns/distributed-locks/.
         """
@@ -239,7 +239,7 @@ class SyncLock(LockBase):
             LockLost: the lease has ended, and cannot be revived.
             NodesUnavailable: no quorum of nodes answered. The lease ends at the same time as before, or at
                 the requested time if that is sooner.
-            ValueError, TypeError: an argument cannot work; nothing was sent.
+            ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = self._engine
         return run(
@@ -337,7 +337,7 @@ class SyncLock(LockBase):
             TransactionError: the server refused the data; nothing was written.
             ReleaseUnconfirmed: the server does not answer, and it is not known whether the data was written;
                 or it was written, and fewer replicas than ``replicas`` have confirmed that.
-            ValueError, TypeError: an argument cannot work, or this type of lock has no transactions. Nothing
+            ValueError, TypeError: an argument is invalid, or this type of lock has no transactions. Nothing
                 was sent.
         """
         module, options = _transactions(), self._transaction_options(blocking, blocking_timeout)

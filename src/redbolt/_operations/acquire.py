@@ -107,7 +107,7 @@ def _acquire(
             return _refuse_holder(lock_state, options)
         if (yield from acquire_again(lock_state, engine, state, before, options)):
             return True
-    goes_first = spec is not lock_state.spec  # the others wait for this caller to write no longer
+    goes_first = spec is not lock_state.spec  # the others wait for this caller to stop writing
     label = state.label or label_of(state) if lock_state.layout.labels_tokens else b""
     if first is None and (goes_first or _may_try_at_once(lock_state, engine, options)):
         first = spec.votes(engine)
@@ -239,7 +239,7 @@ def _refuse_wait_for_itself(lock_state: LockState, owner: int) -> None:
 def _beside_other_side(
     lock_state: LockState, owner: int, options: AcquireOptions, first: Votes | None
 ) -> tuple[LockSpec, Votes | None]:
-    """What to acquire on this side of a read-write lock, if the caller has the other side: who writes may
+    """What to acquire on this side of a read-write lock, if the caller has the other side: a writer may
     read as well. Also returns the votes of the earlier attempt, if they still count.
 
     Raises:

@@ -31,7 +31,7 @@ __all__ = ["HotBlock", "enter_hot"]
 
 
 class HotBlock(PythonBlock):
-    """See the module."""
+    """A fast block that has waited in the queue on the server."""
 
     queue: Queue
     spec: LockSpec

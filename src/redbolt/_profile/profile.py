@@ -29,7 +29,7 @@ known: Final[dict[Hashable, Profile]] = {}
 
 
 class Profile:
-    """See the module. A profile refers to no client and no callback.
+    """What equal locks share. A profile refers to no client and no callback.
 
     Args:
         layout: how the locks are stored.

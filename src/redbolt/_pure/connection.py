@@ -103,7 +103,7 @@ PendingReply: TypeAlias = tuple[Request, int, int]
 
 
 class Connection(Opening):
-    """See the module."""
+    """A connection to one node."""
 
     __slots__ = (
         "_resent_up_to",

@@ -43,7 +43,7 @@ _MS = 1_000_000
 
 
 class Maintenance:
-    """See the module. Work that must not be interrupted is handed over by appending it to a queue."""
+    """Maintains connections. Work that must not be interrupted is handed over by appending it to a queue."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool

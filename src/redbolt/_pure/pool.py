@@ -47,7 +47,9 @@ _pools: weakref.WeakSet[Pool] = weakref.WeakSet()
 
 
 class Pool:
-    """See the module. ``maintenance`` is the agent's job for connections, ``renewals`` its job for leases."""
+    """The connections of an engine. ``maintenance`` is the agent's job for connections, ``renewals`` its job
+    for leases.
+    """
 
     def __init__(self, nodes: tuple[Node, ...]) -> None:
         self.maintenance = Maintenance(self)

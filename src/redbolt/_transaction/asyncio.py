@@ -124,7 +124,7 @@ class AsyncTransaction(BlockTransaction[Text_co]):
             self._call.client_error(problem)
             raise
         if self._locks is not None and self._locks.first.was_handed_off:
-            await sleep(0)  # the next holder runs first, and the code behind this block during its commit
+            await sleep(0)  # the next holder runs first, and the code after this block during its commit
 
 
 class _Update(Update):

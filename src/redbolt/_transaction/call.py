@@ -24,7 +24,7 @@ _STRINGS = frozenset((str, bytes))
 
 
 class Call(Generic[L]):
-    """See the module.
+    """The checked arguments of a transaction.
 
     Attributes:
         locks: one lock, or those of a `MultiLock`.

@@ -43,7 +43,7 @@ _FEW_REPLICAS: Final = SHORTFALL.partition("%")[0]
 
 
 class Commit:
-    """See the module.
+    """A commit that can be sent again until its outcome is known.
 
     Attributes:
         written: whether the server has written the data; None while that is not known.

@@ -35,7 +35,8 @@ class _Grant(NamedTuple):
 
 
 class HeldLock(Acquisition):
-    """See the module. Each step is recorded before it has an effect, so that `abort` can follow at any point.
+    """One lock of a transaction. Each step is recorded before it has an effect, so that `abort` can follow at
+    any point.
 
     Attributes:
         block: that of the ``with`` statement.
@@ -159,7 +160,7 @@ class HeldLock(Acquisition):
 
         Args:
             engine: sends an undo.
-            votes: of the request that has written it; None if only the receipt tells of that. It does not
+            votes: of the request that has written it; None if only the receipt confirms that. It does not
                 confirm the successor, whose token is then undone.
             reader: the one whose data is among the replies, if any.
         """

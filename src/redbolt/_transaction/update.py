@@ -96,7 +96,7 @@ class Update(ABC):
     """One call of ``update``. After an error in `follow` or `steps`, `abort` has to follow.
 
     Args:
-        function: the user's.
+        function: the function that the user passed.
         call: the other arguments.
     """
 

@@ -27,7 +27,7 @@ _unused_channels: list[bytes] = []  # a connection that waiters share never unsu
 
 
 class Mailbox:
-    """See the module.
+    """The channel on which a waiter is woken.
 
     Attributes:
         channel: its name.

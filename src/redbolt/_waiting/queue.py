@@ -226,7 +226,7 @@ _NOT_WAITED: Final = Waiting("tracking", "not waited yet")
 
 
 class Queue:
-    """See the module.
+    """The waiters of this process for one lock.
 
     Attributes:
         engine: the engine for the lock's nodes.

@@ -1,7 +1,7 @@
 -- include now.lua
 -- include fair_places.lua
--- Take a free reentrant lock for an owner, once, if he is the first in the queue of Redisson's RFairLock. Else he gets
--- a place there, which is his as long as he comes back.
+-- Take a free reentrant lock for an owner, once, if it is the first in the queue of Redisson's RFairLock. Else it gets
+-- a place there, which it keeps as long as it comes back.
 -- KEYS[1] the lock's key   ARGV[1] the owner   ARGV[2] for how many milliseconds the first one may stay away, or 0 for no
 -- place   ARGV[3] milliseconds   reply: 1 taken, 0 somebody holds it or goes first
 -- include same_server.lua
@@ -15,11 +15,11 @@ while first and first ~= owner do
   local ends = tonumber(redis.call('zscore', places, first) or now)
   if ends > now then
     if free and patience > 0 and ends > now + patience then
-      redis.call('zadd', places, now + patience, first)  -- it is his turn
+      redis.call('zadd', places, now + patience, first)  -- it is its turn
     end
     break
   end
-  redis.call('zrem', places, first)  -- he is gone
+  redis.call('zrem', places, first)  -- it is gone
   redis.call('lpop', queue)
   first = redis.call('lindex', queue, 0)
   if free and first and first ~= owner then

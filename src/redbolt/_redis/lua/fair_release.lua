@@ -18,7 +18,7 @@ end
 if redis.call('exists', KEYS[1]) == 0 then
   local queue, places = 'redisson_lock_queue:' .. name, 'redisson_lock_timeout:' .. name
   local first = redis.call('lindex', queue, 0)
-  while first and tonumber(redis.call('zscore', places, first) or now) <= now do  -- he is gone
+  while first and tonumber(redis.call('zscore', places, first) or now) <= now do  -- it is gone
     redis.call('zrem', places, first)
     redis.call('lpop', queue)
     first = redis.call('lindex', queue, 0)

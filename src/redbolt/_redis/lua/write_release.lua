@@ -1,5 +1,5 @@
--- Have an owner write no longer, and wake those who wait. If he reads as well, he goes on reading, and the lock lives as
--- long as he does.
+-- Release the write side, and wake those who wait. If it reads as well, it goes on reading, and the lock lives as
+-- long as it does.
 -- KEYS[1] the lock's key   ARGV[1] the owner   reply: 1 released, 0 absent or somebody else's
 -- What is written stays, also if this user may not publish: hence pcall.
 local key = KEYS[1]
