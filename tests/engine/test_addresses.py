@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import socket
 import subprocess
@@ -72,7 +73,7 @@ def resolver(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run(resolver: Path, tmp_path: Path, engine_kind: str) -> Run:
     """Run a scenario of `tests.programs.names`."""
     path = str(tmp_path / "ports")
-    environment = {"LD_PRELOAD": str(resolver), "SEVERAL_PORTS": path}
+    environment = {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {resolver}", "SEVERAL_PORTS": path}
 
     def call(scenario: str, **arguments: Any) -> Any:
         with program(
