@@ -118,8 +118,9 @@ def test_a_waiter_tracks_again_after_a_reset_in_the_handshake(rivals):
     with FaultProxy(rivals.server) as proxy:
         proxy.drop_reply("HELLO", then="reset")
         waiter = rivals.new(proxy.url).acquire()
+        eventually(lambda: waiter.lock.waiting == "polling")
+        eventually(lambda: waiter.lock.waiting == "tracking")
         eventually(lambda: any("t" in client["flags"] for client in rivals.ask("CLIENT LIST")))
-        assert waiter.lock.waiting == "tracking"
         rivals.serve(holder, waiter)
 
 
