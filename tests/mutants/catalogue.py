@@ -162,7 +162,7 @@ MUTANTS = (
         Change(
             COMMANDS,
             '((b"DELIFEQ", KEY, 1), (b"DELEX", KEY, b"IFEQ", 1), *script("release", 1)),\n    native=2,',
-            '((b"DEL", KEY),),\n    native=1,',
+            '((b"DEL", KEY), (b"DEL", KEY), *script("release", 1)),\n    native=2,',
         ),
         tests=(f"{RULES}::test_a_release_does_not_delete_the_token_of_another_client",),
     ),
