@@ -272,6 +272,8 @@ class Cell:
         }
         assert waiting <= {LoopAdapter, Board}, f"alarms that are left: {waiting}"
         assert asyncio.all_tasks() == {asyncio.current_task()}
+        while loop.idle_mailboxes:  # a split vote sends a waiter to the queue on the server
+            loop.idle_mailboxes.pop().close()
         boards = [board for each in loop.engines.values() for board in each._boards.values()]
         assert not [board for board in boards if board._members], "somebody still listens"
         for queue in list(queues._queues):
