@@ -7,6 +7,7 @@ import json
 import random
 import threading
 import time
+from contextlib import suppress
 from typing import Any
 
 import redis
@@ -14,6 +15,7 @@ import redis
 import redbolt
 from redbolt import Lock, ReentrantLock
 from redbolt._base import clock as _clock
+from redbolt._waiting import server_queue
 from tests.programs import main
 from tests.programs.forks import fork, result
 from tests.programs.interrupts import Bell, Servers, Strikes, shots
@@ -28,10 +30,10 @@ def a_lock(lock_type: str, urls: list[str], engine_kind: str, **options: Any) ->
     return lock_on(urls, engine_kind, timeout=10, sleep=60, **options)
 
 
-def work(lock_type: str, urls: list[str], engine_kind: str) -> None:
+def work(lock_type: str, urls: list[str], engine_kind: str, waiting: str | None = None) -> None:
     """Wait for the lock. For each input line print the CPU time so far, until the lock is acquired."""
     # A stall beyond RedLock's default of 50 ms counts as an outage, after which a waiter sends more.
-    lock = a_lock(lock_type, urls, engine_kind, node_timeout=2 * SLACK)
+    lock = a_lock(lock_type, urls, engine_kind, node_timeout=2 * SLACK, waiting=waiting)
     done = threading.Event()
 
     def wait() -> None:
@@ -143,9 +145,11 @@ def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
     waiting.join()
 
 
-def contend(urls: list[str], engine_kind: str, threads: int, seconds: float) -> dict[str, Any]:
+def contend(
+    urls: list[str], engine_kind: str, threads: int, seconds: float, waiting: str | None
+) -> dict[str, Any]:
     """Several threads increment a number on the first server repeatedly. Returns how often each one did."""
-    first = lock_on(urls, engine_kind, sleep=0.1)
+    queue = lock_on(urls, engine_kind)._queue
     served = [0] * threads
     client: Any = redis.Redis.from_url(urls[0])
     print("ready", flush=True)
@@ -153,7 +157,7 @@ def contend(urls: list[str], engine_kind: str, threads: int, seconds: float) -> 
     ends = time.monotonic() + seconds
 
     def add(number: int) -> None:
-        lock = lock_on(urls, engine_kind, sleep=0.1)
+        lock = lock_on(urls, engine_kind, sleep=0.1, waiting=waiting)
         while time.monotonic() < ends:
             with lock:
                 value = int(client.get("number") or 0)
@@ -166,7 +170,7 @@ def contend(urls: list[str], engine_kind: str, threads: int, seconds: float) -> 
     for worker in workers:
         worker.join()
     client.close()
-    return {"served": served, "tries": first._queue.tries, "grants": first._queue.grants}
+    return {"served": served, "tries": queue.tries, "grants": queue.grants}
 
 
 def crowd(
@@ -201,11 +205,13 @@ def crowd(
     for worker in workers:
         worker.start()
     eventually(lambda: len(outcomes[True]) == impatient, 20, "the impatient ones have gone")
-    _clock.set_offset_ns(31 * 10**9)  # connections that were idle for half a minute are closed
-    try:
-        eventually(lambda: fd_count() - before[0] <= few, 5)
-    except AssertionError:
-        pass  # the test reports it
+    server_queue._REFRESH_NS = 10**12  # or a jump of the clock would make all send a request at once
+    # Connections that were idle for half a minute are closed. Some may still be in use at the first jump.
+    for seconds in (31, 62):
+        _clock.set_offset_ns(seconds * 10**9)
+        with suppress(AssertionError):  # the test reports it
+            eventually(lambda: fd_count() - before[0] <= few, 5)
+            break
     tell(any(outcomes[True]), len(outcomes[False]))
     input()
     for worker in workers:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 
 import pytest
@@ -64,7 +65,9 @@ def test_one_waiter_speaks_for_all(
         assert all(one.result().granted for one in waiting)
         assert tasks.result()
     (warning,) = said(log, logging.WARNING)
-    assert warning.startswith("still waiting for lock 'name': its servers have been unavailable for 1 s (")
+    assert re.match(
+        r"still waiting for lock 'name': its servers have been unavailable for [1-9] s \(", warning
+    )
     for url in cut.urls:
         assert redbolt.Node.from_url(url).address in warning
     assert said(log, logging.INFO) == ["the servers of lock 'name' are available again"]

@@ -339,6 +339,7 @@ RENEWALS: dict[str, list[str | int]] = {
 @pytest.mark.slow
 @only("renewal", RENEWALS)
 def test_each_renewal_costs_at_most_one_ttl_query(deployment: Deployment, renewal: str) -> None:
+    """Without the queue on the server, every waiting process pays that."""
     deployment.take()
     if renewal != "life" and (
         deployment.lock_type == "ReentrantLock" or b"-" in deployment.stranger.ask(RENEWALS[renewal])[0][:1]
@@ -350,6 +351,7 @@ def test_each_renewal_costs_at_most_one_ttl_query(deployment: Deployment, renewa
         lock_type=deployment.lock_type,
         urls=deployment.urls,
         engine_kind=deployment.engine_kind,
+        waiting="tracking",
     ) as process:
         assert process.stdout is not None
         expect(process, "waiting")
@@ -393,7 +395,7 @@ def test_ttl_queries_are_rate_limited_during_frequent_renewals(deployment: Deplo
         pytest.skip("this lock has no such renewal")
     if b"-" in deployment.stranger.ask(RENEWALS[renewal])[0][:1]:
         pytest.skip("this server has no such renewal")
-    waiting = deployment.waiter()
+    waiting = deployment.waiter(deployment.lock(waiting="tracking"))
     time.sleep(0.1)
     deployment.stranger.ask(["CONFIG", "RESETSTAT"])
     started, count = time.monotonic(), 0
@@ -406,6 +408,42 @@ def test_ttl_queries_are_rate_limited_during_frequent_renewals(deployment: Deplo
         assert sent < took / 0.002 * 1.1 + 20
     freed = deployment.free()
     assert waiting.result().at - freed < SOON
+
+
+def attempts(deployment):
+    """How many attempts each server has received."""
+    names = ("EVALSHA", "EVAL") if deployment.lock_type == "ReentrantLock" else ("SET",)
+    return [calls(server, *names) for server in deployment.servers]
+
+
+def test_the_first_in_the_queue_answers_each_change_with_an_attempt(deployment):
+    """A query, or an attempt on one node, would always lose to a holder that acquires again at once."""
+    deployment.take()
+    waiting = deployment.waiter()
+    deployment.stranger.ask(["CONFIG", "RESETSTAT"])
+
+    def keeps_trying():
+        deployment.renew()
+        return min(attempts(deployment)) >= 10
+
+    try:
+        eventually(keeps_trying)
+    finally:
+        deployment.free()
+        assert waiting.result().granted
+
+
+def test_the_attempts_of_the_first_in_the_queue_are_rate_limited(deployment):
+    deployment.take()
+    waiting = deployment.waiter()
+    started = time.monotonic()
+    deployment.stranger.ask(["CONFIG", "RESETSTAT"])
+    for _ in range(1000):
+        deployment.renew()
+    sent, took = max(attempts(deployment)), time.monotonic() - started
+    deployment.free()
+    assert waiting.result().granted
+    assert sent < took / 0.002 + 10
 
 
 # ---- the arguments of `acquire`, and the deadline ----
@@ -578,12 +616,21 @@ def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> 
 
 
 @pytest.mark.slow
-def test_processes_with_threads_share_five_nodes(engine_kind: str, nodes: LocalNodes) -> None:
+@only("waiting", [None, "tracking"])
+def test_processes_with_threads_share_five_nodes(engine_kind, nodes, waiting):
     urls = [node.url for node in nodes]
     with ExitStack() as stack:
         processes: list[subprocess.Popen[str]] = [
             stack.enter_context(
-                program("waits", "contend", urls=urls, engine_kind=engine_kind, threads=5, seconds=2 * SLACK)
+                program(
+                    "waits",
+                    "contend",
+                    urls=urls,
+                    engine_kind=engine_kind,
+                    threads=5,
+                    seconds=2 * SLACK,
+                    waiting=waiting,
+                )
             )
             for _ in range(4)
         ]
@@ -596,7 +643,6 @@ def test_processes_with_threads_share_five_nodes(engine_kind: str, nodes: LocalN
     assert sum(served) == int(raw(nodes[0], "GET", "number"))
     assert min(served) > 0
     tries, grants = (sum(result[name] for result in results) for name in ("tries", "grants"))
-    print(f"{sum(served)} served, the least {min(served)}, {tries} tries for {grants} grants")
     assert tries / grants <= 10  # after a release, each process tries once or twice: usually 3 to 6 in all
 
 

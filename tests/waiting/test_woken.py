@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from asyncio import Future, Task
-from collections.abc import Callable, Iterator
+from asyncio import Task
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 from unittest import mock
@@ -18,7 +18,7 @@ from unittest import mock
 import pytest
 
 import redbolt
-from redbolt._engine import Engine, drivers, loop_tracker
+from redbolt._engine import Engine, drivers, event_loop, loop_tracker
 from redbolt._redis.quorum import GRANTED
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
@@ -40,24 +40,26 @@ async def take_and_release(lock: AnyLock, **arguments: Any) -> bool:
 
 
 @contextmanager
-def cancelled_when_granted(find: Callable[[], Task[Any]]) -> Iterator[list[bool]]:
+def cancelled_when_granted(victim, engine):
     """Cancel a task in the loop iteration in which its next attempt is answered, before it sees the reply."""
-    hit: list[bool] = []
-    attempt = loop_tracker.Tracker.attempt
+    hit = []
 
-    def watched(ears: loop_tracker.Tracker, *arguments: Any, **more: Any) -> Future[bool]:
-        future = attempt(ears, *arguments, **more)
-        victim = find()
-        if asyncio.current_task() is victim and not hit:
+    def strike(done):
+        hit.append(done.result())
+        victim.cancel()
 
-            def strike(done: Future[bool]) -> None:
-                hit.append(done.result())
-                victim.cancel()
+    def watch(sender):
+        attempt = sender.attempt
 
-            future.add_done_callback(strike)  # runs before the task's own callback
-        return future
+        def watched(*arguments):
+            future = attempt(*arguments)
+            if asyncio.current_task() is victim and not hit:
+                future.add_done_callback(strike)  # runs before the task's own callback
+            return future
 
-    with mock.patch.object(loop_tracker.Tracker, "attempt", watched):
+        return mock.patch.object(sender, "attempt", watched)
+
+    with watch(loop_tracker.Tracker), watch(event_loop.loop_engine(engine)):
         yield hit
 
 
@@ -68,13 +70,11 @@ async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
 ) -> None:
     deployment.take()
     waiting: list[Task[bool]] = []
-    with cancelled_when_granted(lambda: waiting[0]) as hit:
-        for _ in range(4):
-            looks = deployment.looks()
-            waiting.append(
-                asyncio.create_task(take_and_release(deployment.lock(timeout=LEASE, local_queue=line)))
-            )
-            await (deployment.hears(looks) if not line or len(waiting) == 1 else asyncio.sleep(0))
+    for _ in range(4):
+        looks, lock = deployment.looks(), deployment.lock(timeout=LEASE, local_queue=line)
+        waiting.append(asyncio.create_task(take_and_release(lock)))
+        await (deployment.hears(looks) if not line or len(waiting) == 1 else asyncio.sleep(0))
+    with cancelled_when_granted(waiting[0], lock._engine) as hit:
         deployment.free()
         _, late = await asyncio.wait(waiting, timeout=SOON)
     for task in late:

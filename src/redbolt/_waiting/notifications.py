@@ -6,6 +6,10 @@ renewal. The waiter answers the first notification with an attempt. If that is r
 with another PTTL, which tracks the key again and costs the holder's node one command per renewal. After a
 notification that did not lead to the lock there is a minimum gap, so that notifications cannot cause a storm
 of commands.
+
+The first in the queue on the server answers every notification with an attempt on all nodes. No other waiter
+competes with it, and a query would come too late against a holder that acquires again at once. After one
+refusal, such a holder joins the queue.
 """
 
 from __future__ import annotations
@@ -100,6 +104,7 @@ class Notifications:
         self._has_reported = False  # whether a node has reported anything by the current method
         self._absences = 0  # how often in a row there was no key, and an attempt was refused all the same
         self._was_undecided = False  # whether the last attempt found no quorum
+        self.leads_queue = False  # whether the waiter is the first in the queue on the server
         self.doubts_first_node = False  # whether all nodes should be checked
         self.may_have_missed = False  # whether a change may have been missed after the method failed
 
@@ -177,6 +182,10 @@ class Notifications:
             return -1
         unreachable |= self._without_method  # the first node must be one that reports changes
         return next((index for index in self._queue.order if not unreachable >> index & 1), -1)
+
+    def races_holder(self) -> bool:
+        """Whether the next attempt competes only with the last holder, which asks all nodes at once."""
+        return self.leads_queue and self._was_notified
 
     def skip(self, index: int) -> None:
         """The node gave no answer: ask the next one first."""
@@ -268,7 +277,7 @@ class Notifications:
         age_ns = now - queue.released_ns
         just = age_ns < JUST_NS
         pause = 0.0
-        if now < queue.raced_ns + RACE_NS or (just and queue.releases % _EVERY == 0):
+        if self._has_competitors(now) or (just and queue.releases % _EVERY == 0):
             pause = jitter(_EVEN_S)
             pause = _YIELD_S + pause if just else pause * min(1, _AGE_S * 1e9 / age_ns)
         gap_ns = _GAP_NS
@@ -281,6 +290,14 @@ class Notifications:
 
     # ---- notifications ----
 
+    def _has_competitors(self, now: int) -> bool:
+        return not self.leads_queue and now < self._queue.raced_ns + RACE_NS
+
+    def _expects_renewal(self, now: int) -> bool:
+        """Whether a change of the key is answered by a query, not by an attempt."""
+        queue = self._queue
+        return queue.is_held_here() or (not self.leads_queue and now < queue.renewing_ns + _RENEWS_NS)
+
     def answers_at_once(self) -> bool:
         """Whether a notification that arrives now is answered by an attempt without a pause."""
         queue, now = self._queue, now_ns()
@@ -289,9 +306,8 @@ class Notifications:
             and not self._target.retry_ns
             and not self._listens_to_all
             and self._losses == 0
-            and not queue.is_held_here()
-            and now >= queue.renewing_ns + _RENEWS_NS
-            and now >= queue.raced_ns + RACE_NS
+            and not self._expects_renewal(now)
+            and not self._has_competitors(now)
             and now >= queue.released_ns + JUST_NS
             and now >= self._in_vain_ns + _GAP_NS
         )
@@ -309,6 +325,8 @@ class Notifications:
         if missing & self._not_yet:
             until_ns = min(until_ns, self._track_again_ns)
             missing &= ~self._not_yet
+        if self.leads_queue and now < self._in_vain_ns + _GAP_NS:  # from then on it answers at once
+            until_ns = min(until_ns, self._in_vain_ns + _GAP_NS)
         if missing:
             self._requested |= missing
             self._lost_since_request &= ~missing
@@ -316,6 +334,7 @@ class Notifications:
         ttl_end_ns = self._ttl_end_ns(wanted)
         if now >= ttl_end_ns:
             self._ttl_ends_ns.clear()
+            self._was_notified = False  # the attempt has to use the tracker, to learn the next expiry
             return now
         if self._waiter.handed or self._waiter.dismissed:
             return NEVER
@@ -367,7 +386,7 @@ class Notifications:
             if key_id != self._channel_id or not key_id:
                 self._tracked &= ~bit
                 self._requested &= ~bit
-            if now < self._queue.renewing_ns + _RENEWS_NS or self._queue.is_held_here():
+            if self._expects_renewal(now):
                 self._checked |= bit
                 self._tracked &= ~bit
                 self._not_yet |= bit

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Generator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
@@ -48,14 +48,14 @@ from redbolt._waiting.queue_format import format_of, keys_of_queue, values_of
 from redbolt.lease import Lease
 from redbolt.retry import jitter
 
-__all__ = ["Outcome", "Ticket", "keys_of_queue", "why_no_queue"]
+__all__ = ["Granted", "Outcome", "Ticket", "keys_of_queue", "why_no_queue"]
+
+Granted: TypeAlias = Callable[[Votes | Lease], None]
 
 _RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
 _RESERVED_DRIFT_NS: Final = drift_ns(_RESERVED_MS, 0.01)
 _FRESH_NS: Final = 100_000_000  # a transaction begins on a reservation that is at most this old
-_NEAR_NS: Final = (
-    10_000_000  # and only with such a round trip: the agent may have to connect before it renews
-)
+_NEAR_NS: Final = 10_000_000  # and only with such a round trip: the agent may have to connect to renew
 _LONG_LEASE_MS: Final = 10_000  # and only if the engine tells its lease from the reservation
 _CHECK_NS: Final = 250_000_000
 _STAGGER_NS: Final = 4_000_000  # for each place, so that the next in line checks first
@@ -150,7 +150,7 @@ class Ticket:
 
     def wait(
         self, engine: Sender, queue: Queue, waiter: Waiter, open_tracker: OpenTracker, until_ns: int,
-        granted: Callable[[Votes | Lease], None],
+        granted: Granted,
     ) -> Generator[Step, Any, bool]:  # fmt: skip
         """Take one step behind others. True if the lock was acquired; else the caller looks again."""
         mailbox = self._mailbox = self._mailbox or idle_mailbox(engine)
@@ -173,7 +173,7 @@ class Ticket:
                 self._is_behind = False
                 if subject == b"reserved":
                     return self._begin(waiter, rest, granted) or (
-                        yield from self._take(engine, waiter, granted)
+                        yield from self._take(engine, queue, waiter, granted)
                     )
                 if subject == b"first":
                     return (
@@ -228,13 +228,13 @@ class Ticket:
         queue: Queue,
         waiter: Waiter,
         mailbox: Mailbox | None,
-        granted: Callable[[Votes | Lease], None],
+        granted: Granted,
     ) -> Generator[Step, Any, bool]:
         """Find out the place, and when to check it again. True if the lock was acquired."""
         is_due = self._check_ns != 0
         reply = yield from self._join(engine, queue, mailbox)
         if reply == ["reserved"]:  # the message is late or lost
-            return (yield from self._take(engine, waiter, granted))
+            return (yield from self._take(engine, queue, waiter, granted))
         if len(reply) != 4:
             self._do_without(engine, queue)
             return False
@@ -258,12 +258,12 @@ class Ticket:
             return False
         if left_ms == -2 or is_shared:
             arguments = self._spec.arguments(waiter.new_token())
-            return (yield from self._attempt(engine, waiter, arguments, granted))
+            return (yield from self._attempt(engine, queue, waiter, arguments, granted))
         self._busy_checks = self._busy_checks + 1 if now < self._tracked_ns + _BUSY_NS else 1
         self._tracked_ns = now
         if self._busy_checks > min(place, _MOST_BUSY):
             if (yield from self._join(engine, queue, None)) == ["reserved"]:
-                return (yield from self._take(engine, waiter, granted))
+                return (yield from self._take(engine, queue, waiter, granted))
             self._is_behind = True
             self._become_first(waiter, tries_now=True)
             return False
@@ -271,6 +271,12 @@ class Ticket:
         mailbox.tracker.track(self._spec.key, 1 << self._node, self._spec.node_timeout_ns)
         self._check_ns = now + stagger_ns + (_ENDLESS_NS if left_ms < 0 else left_ms * 1_000_000)
         return False
+
+    def leads(self, queue: Queue) -> bool:
+        """Whether it is the first in the queue of an exclusive lock."""
+        return (
+            self.is_first and self._is_listed and not self._is_behind and not isinstance(queue, SharedQueue)
+        )
 
     def refresh(self, engine: Sender, queue: Queue) -> Generator[Step, Any, None]:
         """Keep the place of the first from expiring while it watches the key."""
@@ -299,7 +305,7 @@ class Ticket:
 
     # ---- getting the lock ----
 
-    def _begin(self, waiter: Waiter, message: bytes, granted: Callable[[Votes | Lease], None]) -> bool:
+    def _begin(self, waiter: Waiter, message: bytes, granted: Granted) -> bool:
         """Begin a transaction on its reservation, if rule 4 permits that."""
         number, has_data, data = message.partition(b"=")
         # The reservation has followed the join that it names, so its lease counts from that request.
@@ -317,7 +323,7 @@ class Ticket:
 
     def _follow(
         self, engine: Sender, queue: Queue, waiter: Waiter, pause_ns: int, until_ns: int,
-        granted: Callable[[Votes | Lease], None],
+        granted: Granted,
     ) -> Generator[Step, Any, bool]:  # fmt: skip
         """Become the first without a reservation. If the lock is probably free, try before watching it."""
         self._become_first(waiter, tries_now=True)
@@ -327,32 +333,36 @@ class Ticket:
             return False
         if waiter.dismissed or not queue.is_first(waiter) or queue.outage or now_ns() >= until_ns:
             return False
-        return (yield from self._attempt(engine, waiter, self._spec.arguments(waiter.new_token()), granted))
+        return (
+            yield from self._attempt(engine, queue, waiter, self._spec.arguments(waiter.new_token()), granted)
+        )
 
     def _take(
-        self, engine: Sender, waiter: Waiter, granted: Callable[[Votes | Lease], None]
+        self, engine: Sender, queue: Queue, waiter: Waiter, granted: Granted
     ) -> Generator[Step, Any, bool]:
         """Exchange the reservation for a token with a full lease."""
         self._check_ns = 0  # if it has expired
         spec = self._spec
         exchange = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, spec.node_timeout_ns, HAND_OFF)
         return self._attempt(
-            engine, waiter, (spec.key, waiter.new_token(), exchange, (self._value,)), granted
+            engine, queue, waiter, (spec.key, waiter.new_token(), exchange, (self._value,)), granted
         )
 
     def _attempt(
-        self, engine: Sender, waiter: Waiter, arguments: Any, granted: Callable[[Votes | Lease], None]
+        self, engine: Sender, queue: Queue, waiter: Waiter, arguments: Any, granted: Granted
     ) -> Generator[Step, Any, bool]:
         spec, reader = self._spec, waiter.reader
         # Only once: data that is too long for a reply would fail every attempt.
         reader, self._has_tried = None if self._has_tried else reader, True
         votes = spec.votes(engine) if reader is None else spec.votes(engine, reader.commands, reader.count)
+        queue.tries += 1
         try:
             if not (yield Attempt(votes, arguments)):
                 return False
             if reader is not None:
                 reader.receive(votes.token, votes)
             granted(votes)
+            queue.grants += 1
             return True
         except BaseException:
             if votes.verdict == GRANTED:

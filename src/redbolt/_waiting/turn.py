@@ -7,14 +7,15 @@ servers report meanwhile.
 On many nodes, simultaneous tries of several processes split the votes: each gets two nodes, and none gets
 three. So while the lock is contended, only the first node in an order common to all is asked, and the others
 after it has said yes. That node may keep the token of a client that died in the middle of a try while the
-others are free. So if it has said no and nothing happens for a moment, all nodes are asked.
+others are free. So if it has said no and nothing happens for a moment, all nodes are asked. The first in
+the queue on the server has no such rivals, and asks all nodes when the key changes.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator
-from typing import Any, Final, TypeAlias
+from collections.abc import Generator
+from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
@@ -35,9 +36,8 @@ from redbolt._waiting.notifications import Notifications
 from redbolt._waiting.outage import one_line, outage_of
 from redbolt._waiting.queue import PATIENCE_NS, Queue, Waiter
 from redbolt._waiting.schedule import Facts, NextStep, Schedule, State, next_step
-from redbolt._waiting.server_queue import Ticket, why_no_queue
+from redbolt._waiting.server_queue import Granted, Ticket, why_no_queue
 from redbolt.errors import NodesUnavailable, SetupError, quoted
-from redbolt.lease import Lease
 from redbolt.retry import Retry, jitter
 
 __all__ = ["wait_for_turn"]
@@ -52,8 +52,6 @@ _LAST_TRY_NS: Final = (
     10_000_000  # so long before its deadline, a waiter tries whatever its place on the server
 )
 _TYPE_NS: Final = 60_000_000_000  # the type of the key is asked for no more often
-
-Granted: TypeAlias = Callable[[Votes | Lease], None]
 
 
 def wait_for_turn(
@@ -164,6 +162,7 @@ def wait_for_turn(
                     granted=granted,
                 )
                 turn.releases_seen = releases
+            turn.notifications.leads_queue = ticket is not None and ticket.leads(queue)
             outcome = yield from (turn.as_first() if is_first else turn.behind_others())
             if outcome and ticket is not None:
                 ticket.hold(queue)
@@ -410,7 +409,7 @@ class _Turn:
             self.queue.tries += 1
             schedule.tries += counts
             at_once = schedule.last_try_made or self.asks_all_at_once or not self.notifications.listens()
-            first = -1 if at_once else self.notifications.first_node()
+            first = -1 if at_once or self.notifications.races_holder() else self.notifications.first_node()
             if first < 0:
                 yield Attempt(votes, spec.arguments(self.token), -1, self.notifications.tracker(-1))
             else:

@@ -168,7 +168,7 @@ def first_of(deployment: Deployment) -> LocalNode:
 @only("how", ["pause", "kill"])
 def test_a_release_is_noticed_after_the_first_node_fails(five: Deployment, how: str) -> None:
     five.take()
-    waiting = five.waiter()
+    waiting = five.waiter(five.lock(node_timeout=T))  # one attempt may wait that long for the first node
     getattr(first_of(five), how)()
     with others(five) as stranger:
         stranger.ask(["DEL", NAME])
@@ -321,7 +321,7 @@ def test_a_node_with_a_stale_token_is_skipped_until_the_token_expires(five: Depl
             eventually(lambda: stranger.ask(["EXISTS", NAME]) == [b":0\r\n"] * 4)
             stranger.ask(["SET", NAME, f"token {number}", "PX", 20_000])
             queue.raced_ns = now_ns()  # as if other processes competed: otherwise all nodes are asked at once
-            waiting = five.waiter()
+            waiting = five.waiter(five.lock(waiting="tracking"))
             time.sleep(0.15)
             stranger.ask(["DEL", NAME])
             freed = time.monotonic()
