@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Never, Unpack
-
-from redbolt._base.arguments import Seconds
-from redbolt._base.signatures import lists_options
 from redbolt._engine.drivers import run
+from redbolt._lock.read_write import ReadWriteBase
 from redbolt._lock.sync import SyncLock
 from redbolt._operations.reenter import force_unlock, hold_count
-from redbolt._profile.keywords import LeaseKeywords
 from redbolt._profile.redisson import ReadLayout, WriteLayout
-from redbolt.node import NodeLike
 
 __all__ = ["ReadLock", "ReadWriteLock", "WriteLock"]
 
@@ -47,7 +42,7 @@ class WriteLock(_Side):
     _layout = WriteLayout
 
 
-class ReadWriteLock:
+class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
     """A lock on one Redis or Valkey server that many may hold to read, or one to write.
 
         with lock.read:
@@ -74,36 +69,5 @@ class ReadWriteLock:
         ImportError: the requested engine is not installed.
     """
 
-    __slots__ = ("__weakref__", "read", "write")
-
-    @lists_options(ReadLock)
-    def __init__(
-        self,
-        client: NodeLike,
-        name: str | bytes,
-        timeout: Seconds | None = None,
-        sleep: Seconds = 0.1,
-        blocking: bool = True,
-        blocking_timeout: Seconds | None = None,
-        thread_local: bool = True,
-        raise_on_release_error: bool = True,
-        *extra: Never,
-        **options: Unpack[LeaseKeywords],
-    ) -> None:
-        if extra:
-            raise TypeError("ReadWriteLock() takes at most 8 positional arguments: pass the rest by keyword")
-        arguments = (
-            client,
-            name,
-            timeout,
-            sleep,
-            blocking,
-            blocking_timeout,
-            thread_local,
-            raise_on_release_error,
-        )
-        self.read = ReadLock(*arguments, **options)
-        self.write = WriteLock(*arguments, **options)
-
-    def __repr__(self) -> str:
-        return repr(self.read).replace("ReadLock", type(self).__name__, 1)
+    __slots__ = ()
+    _sides = ReadLock, WriteLock

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any, Never, Unpack
+from typing import Any
 
-from redbolt._base.arguments import Seconds
-from redbolt._base.signatures import lists_options
 from redbolt._lock.asyncio import AsyncLock
+from redbolt._lock.read_write import ReadWriteBase
 from redbolt._operations.reenter import force_unlock, hold_count
-from redbolt._profile.keywords import LeaseKeywords
 from redbolt._profile.redisson import ReadLayout, WriteLayout
-from redbolt.node import NodeLike
 
 __all__ = ["ReadLock", "ReadWriteLock", "WriteLock"]
 
@@ -45,7 +42,7 @@ class WriteLock(_Side):
     _layout = WriteLayout
 
 
-class ReadWriteLock:
+class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
     """A lock on one server that many tasks may hold to read, or one to write; see `redbolt.ReadWriteLock`.
 
         async with lock.read:
@@ -63,36 +60,5 @@ class ReadWriteLock:
         ImportError: the forced engine is not installed.
     """
 
-    __slots__ = ("__weakref__", "read", "write")
-
-    @lists_options(ReadLock)
-    def __init__(
-        self,
-        client: NodeLike,
-        name: str | bytes,
-        timeout: Seconds | None = None,
-        sleep: Seconds = 0.1,
-        blocking: bool = True,
-        blocking_timeout: Seconds | None = None,
-        thread_local: bool = True,
-        raise_on_release_error: bool = True,
-        *extra: Never,
-        **options: Unpack[LeaseKeywords],
-    ) -> None:
-        if extra:
-            raise TypeError("ReadWriteLock() takes at most 8 positional arguments: pass the rest by keyword")
-        arguments = (
-            client,
-            name,
-            timeout,
-            sleep,
-            blocking,
-            blocking_timeout,
-            thread_local,
-            raise_on_release_error,
-        )
-        self.read = ReadLock(*arguments, **options)
-        self.write = WriteLock(*arguments, **options)
-
-    def __repr__(self) -> str:
-        return repr(self.read).replace("ReadLock", type(self).__name__, 1)
+    __slots__ = ()
+    _sides = ReadLock, WriteLock

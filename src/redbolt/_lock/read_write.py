@@ -1,0 +1,58 @@
+"""The base of the read-write locks for threads and for tasks."""
+
+from __future__ import annotations
+
+from typing import Generic, Never, TypeVar, Unpack
+
+from redbolt._base.arguments import Seconds
+from redbolt._base.signatures import constructor_of, lists_options
+from redbolt._lock.base import LockBase
+from redbolt._profile.keywords import LeaseKeywords
+from redbolt.node import NodeLike
+
+__all__ = ["ReadWriteBase"]
+
+R = TypeVar("R", bound=LockBase)
+W = TypeVar("W", bound=LockBase)
+
+
+class ReadWriteBase(Generic[R, W]):
+    """Creates both sides with the same arguments."""
+
+    __slots__ = ("__weakref__", "read", "write")
+
+    _sides: tuple[type[R], type[W]]
+
+    @lists_options(LockBase)
+    @constructor_of("ReadWriteLock")
+    def __init__(
+        self,
+        client: NodeLike,
+        name: str | bytes,
+        timeout: Seconds | None = None,
+        sleep: Seconds = 0.1,
+        blocking: bool = True,
+        blocking_timeout: Seconds | None = None,
+        thread_local: bool = True,
+        raise_on_release_error: bool = True,
+        *extra: Never,
+        **options: Unpack[LeaseKeywords],
+    ) -> None:
+        if extra:
+            raise TypeError("ReadWriteLock() takes at most 8 positional arguments: pass the rest by keyword")
+        arguments = (
+            client,
+            name,
+            timeout,
+            sleep,
+            blocking,
+            blocking_timeout,
+            thread_local,
+            raise_on_release_error,
+        )
+        read, write = self._sides
+        self.read: R = read(*arguments, **options)
+        self.write: W = write(*arguments, **options)
+
+    def __repr__(self) -> str:
+        return repr(self.read).replace("ReadLock", type(self).__name__, 1)
