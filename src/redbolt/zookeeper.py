@@ -15,7 +15,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from types import TracebackType
-from typing import Any, ClassVar, Self, Unpack
+from typing import Any, ClassVar, Generic, Self, TypeVar, Unpack, cast
 
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
@@ -234,10 +234,23 @@ class MultiLock(MultiBase[Lock], _WithBlocks):
         return any(lock.locked() for lock in self.locks)
 
 
-class Servers:
+_Lock = TypeVar("_Lock")
+_Reentrant = TypeVar("_Reentrant")
+_ReadWrite = TypeVar("_ReadWrite")
+_Semaphore = TypeVar("_Semaphore")
+_Multi = TypeVar("_Multi")
+
+
+class Servers(Generic[_Lock, _Reentrant, _ReadWrite, _Semaphore, _Multi]):
     """Creates locks on the same servers; see `redbolt.connect`. Methods take the arguments of their class."""
 
-    _types: ClassVar[dict[str, Any]] = {}
+    _types: ClassVar[dict[str, Any]] = {
+        "Lock": Lock,
+        "ReadWriteLock": ReadWriteLock,
+        "Semaphore": Semaphore,
+        "MultiLock": MultiLock,
+        "ReentrantLock": ReentrantLock,
+    }
 
     def __init__(self, url: ServersLike, options: Mapping[str, Any]) -> None:
         self._url, self._options = url, options
@@ -254,9 +267,9 @@ class Servers:
     @lists_options(Lock)
     def lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ZooKeeperKeywords]
-    ) -> Any:
+    ) -> _Lock:
         """A `Lock`."""
-        return self._make("Lock", timeout, options, name)
+        return cast(_Lock, self._make("Lock", timeout, options, name))
 
     fair_lock = lock
     """A `Lock`, which is fair on ZooKeeper."""
@@ -264,16 +277,16 @@ class Servers:
     @lists_options(Lock)
     def reentrant_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ZooKeeperKeywords]
-    ) -> Any:
+    ) -> _Reentrant:
         """A `ReentrantLock`."""
-        return self._make("ReentrantLock", timeout, options, name)
+        return cast(_Reentrant, self._make("ReentrantLock", timeout, options, name))
 
     @lists_options(Lock)
     def read_write_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ZooKeeperKeywords]
-    ) -> Any:
+    ) -> _ReadWrite:
         """A `ReadWriteLock`."""
-        return self._make("ReadWriteLock", timeout, options, name)
+        return cast(_ReadWrite, self._make("ReadWriteLock", timeout, options, name))
 
     @lists_options(Lock)
     def semaphore(
@@ -282,9 +295,9 @@ class Servers:
         permits: int,
         timeout: Seconds | None = None,
         **options: Unpack[ZooKeeperKeywords],
-    ) -> Any:
+    ) -> _Semaphore:
         """A `Semaphore`."""
-        return self._make("Semaphore", timeout, options, name, permits)
+        return cast(_Semaphore, self._make("Semaphore", timeout, options, name, permits))
 
     @lists_options(Lock)
     def multi_lock(
@@ -294,12 +307,11 @@ class Servers:
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
         **options: Unpack[ZooKeeperMemberKeywords],
-    ) -> Any:
+    ) -> _Multi:
         """A `MultiLock` of a `Lock` for each name."""
         locks = [self.lock(name, timeout, **options) for name in names]
-        return self._types["MultiLock"](
-            *locks, **waiting_of_several(self._options, blocking, blocking_timeout)
-        )
+        waiting = waiting_of_several(self._options, blocking, blocking_timeout)
+        return cast(_Multi, self._types["MultiLock"](*locks, **waiting))
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name in (
@@ -313,17 +325,10 @@ class Servers:
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
 
-Servers._types = {
-    "Lock": Lock,
-    "ReadWriteLock": ReadWriteLock,
-    "Semaphore": Semaphore,
-    "MultiLock": MultiLock,
-    "ReentrantLock": ReentrantLock,
-}
-
-
 @lists_options(Lock)
-def connect(url: ServersLike, **options: Unpack[ZooKeeperConnectKeywords]) -> Servers:
+def connect(
+    url: ServersLike, **options: Unpack[ZooKeeperConnectKeywords]
+) -> Servers[Lock, ReentrantLock, ReadWriteLock, Semaphore, MultiLock]:
     """Return an object that creates all types of locks on these servers. `redbolt.connect` calls this for ``zk://``."""
     Lock(url, "name", **options)  # reject invalid arguments early
     return Servers(url, options)

@@ -87,6 +87,7 @@ def factories() -> None:
     servers.count_down_latch("a", renew=True)  # type: ignore[call-arg]
     aio.connect(URL).fair_lock("a", fence=True)  # type: ignore[call-arg]
     redbolt.leader(URL, "a", ttl=2)  # type: ignore[call-arg]
+    assert_type(zookeeper.connect(URL).semaphore("a", 2), zookeeper.Semaphore)
     zookeeper.connect(URL).lock("a", renew=True)  # type: ignore[call-arg]
     aio.leader(URL, "a", renew="yes")  # type: ignore[arg-type]
 

@@ -278,7 +278,7 @@ class MultiLock(MultiBase[Lock], _WithBlocks):
         return any([await lock.locked() for lock in self.locks])
 
 
-class Servers(ThreadServers):
+class Servers(ThreadServers[Lock, ReentrantLock, ReadWriteLock, Semaphore, MultiLock]):
     """Creates locks on the same servers; see `redbolt.asyncio.connect`."""
 
     _types: ClassVar[dict[str, Any]] = {
