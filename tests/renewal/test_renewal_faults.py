@@ -228,9 +228,10 @@ def test_a_recovered_node_is_detected_without_new_requests(
     clock(9)  # longer than an engine without leases checks its nodes after a request
     looked(engine)
     valkeys[2].resume()
-    eventually(lambda: engine.unavailable() == 0)
+    eventually(lambda: engine.unavailable() == 0 and not kept.renewal.busy)
+    before = kept.renewal.renewed  # on a slow machine, the second renewal has become due meanwhile
     clock(DUE)
-    eventually(lambda: kept.renewal.renewed == 2)
+    eventually(lambda: kept.renewal.renewed > before)
     whole(valkeys)
 
 

@@ -107,7 +107,7 @@ async def test_what_waits_for_a_connection_is_one_packet(engine_of) -> None:
 async def test_thousands_of_tasks_may_ask_in_one_turn(engine_of, valkey) -> None:
     """A busy service may do this. No request fails because of too many unanswered commands."""
     asker = Asker(engine_of(valkey.url))
-    asked = [asker.attempt(b"%d" % number, None, limit=20.0) for number in range(3200)]
+    asked = [asker.attempt(b"%d" % number, None, lease=60.0, limit=20.0) for number in range(3200)]
     found = await asyncio.gather(*asked)
     assert {(votes.verdict, causes(votes)[0]) for votes in found} == {(GRANTED, "")}
 
