@@ -108,8 +108,6 @@ class Lease:
         engaged: the terms of that renewal; None if there is none.
         generation: the generation of the process that acquired the lease.
         first_written: a bit for each node that may have stored the token on acquire; see `maybe_written`.
-        special: whether the release has to check more than the validity: the lease was held more than once,
-            renewed, lost, released before, or belongs to a ``with`` block.
         max_validity_ns: the maximum validity in nanoseconds that a renewal gives while an earlier, unanswered
             renewal may still be executed; None if there is none.
     """
@@ -143,7 +141,6 @@ class Lease:
         "receipt_key",
         "release_unknown",
         "renewal",
-        "special",
         "token_exposed",
         "value",
     )  # fmt: skip
@@ -160,7 +157,6 @@ class Lease:
         lock: weakref.ref[Any] | None = None,
     ) -> None:
         self.key = key
-        self.special = False
         self.value = votes.token
         self.token_exposed = False
         self.in_transaction = False
@@ -325,12 +321,30 @@ class Lease:
         """Whether the lease has ended: it was released, handed off, or found lost."""
         return self._valid_until_ns == 0
 
-    def end(self, *, handed_off: bool = False) -> None:
+    def begin_release(self) -> bool:
+        """Stop the renewal for a release that only has to delete the token. Return False, and change nothing,
+        if the lease is held more than once, was lost or inherited, has an unfinished release, belongs to a
+        transaction, or is just being renewed.
+        """
+        if self.count > 1 or self.release_unknown or self.in_transaction or self._lost:
+            return False
+        if self.generation != process.generation:
+            return False
+        renewal = self.renewal
+        if renewal is not None and (process.fork_is_pending() or renewal.awaits_quorum or renewal.lost):
+            return False
+        self.release_unknown = True  # until the result is known
+        if renewal is not None and not self._abandoned:
+            renewal.stop()
+            self._abandoned = True
+        return True
+
+    def end(self, handed_off: bool = False) -> None:
         """Record that the lease was released or handed off, and stop its renewal."""
         if handed_off:
             self._is_handed_off = True
         self._valid_until_ns = 0
-        if self.renewal is not None:
+        if self.renewal is not None and not self._abandoned:
             self.abandon()
         if self._awaited:
             wake_sleepers()
@@ -348,7 +362,6 @@ class Lease:
         renewal = self.renewal
         if renewal is not None:
             renewal.lose(reason)
-        self.special = True
         if not self._lost:
             self._lost = reason
         self.end()
@@ -426,7 +439,6 @@ class Lease:
     def offer(self, place: object) -> None:
         """Remove the owner, so that another thread or task can take the lease over at the same place."""
         self.owner = 0
-        self.special = True
         self._handed = [place]
 
     @property
@@ -473,6 +485,7 @@ class Lease:
 
     # The names in earlier releases.
     doubt = note_unanswered
+    special = property(lambda lease: True, lambda lease, value: None)  # each release now makes all checks
     latch, surely_ns, was_read = _alias("receipt_key"), _alias("max_validity_ns"), _alias("token_exposed")
 
 

@@ -19,8 +19,8 @@ As a pytest fixture:
 
 `LocalSentinels` starts a primary with replicas and Sentinel servers, and `LocalCluster` a cluster.
 
-The end of the ``with`` block removes all processes, sockets and files, also after an exception or Ctrl-C. A
-small supervisor process owns the servers, and removes them also when this process is killed.
+The end of the ``with`` block removes all processes, sockets and files, even after an exception or Ctrl-C. A
+small supervisor process owns the servers, and removes them even if this process is killed.
 """
 
 from redbolt._local.cluster import LocalCluster

@@ -44,7 +44,7 @@ def lock_losses() -> LockLosses:
             lock_losses(lambda: sell(redbolt_node.url, "chair"))
 
     The code runs once for each of its lines under a lock, and the lock is lost at that line, as if the
-    process had been paused there for too long. The test fails if something is written behind that, and names
+    process had been paused there for too long. The test fails if something is written after that, and names
     the lines.
     """
     from redbolt._lock_losses import LockLosses

@@ -406,7 +406,7 @@ MUTANTS = (
     _both(
         "a release says nothing of the loss",
         Change(RELEASING, '    lost = "" if begun else lease.found_lost\n', '    lost = ""\n'),
-        Change(LOCK_STATE, " or lease.is_troubled()", ""),
+        Change(LEASE, "renewal.awaits_quorum or renewal.lost", "renewal.awaits_quorum"),
         tests=(f"{RULES}::test_a_release_reports_a_loss_even_if_the_token_is_back",),
     ),
     _both(

@@ -120,7 +120,6 @@ class Blocks:
     def begin(self, block: Block) -> None:
         """Add a block."""
         block.lease.blocks += 1
-        block.lease.special = True
         block.state.blocks += 1
         self._open.append(block)
 

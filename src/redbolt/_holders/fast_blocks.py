@@ -119,7 +119,7 @@ def lease_of(block: FastBlock, owner: int, lock: weakref.ref[Any]) -> Lease:
     if block.lease is None:
         lease = Lease(block.key, block.terms.lease_ms, block.votes, owner, lock)
         lease.generation, lease.receipt_key = block.process_generation, block.receipt_key or b""
-        lease.special, lease.in_transaction = True, block.in_transaction
+        lease.in_transaction = block.in_transaction
         if block.renewal is not None:
             lease.renewal, lease.engaged = block.renewal, block.terms
         block.lease = lease

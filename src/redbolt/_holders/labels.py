@@ -63,7 +63,7 @@ class Holder:
         caller: the name of the thread or task that has acquired the lock for this process.
         place: the file and line where it did.
         since: when, by the clock of its host.
-        left: seconds until the lock ends if it is not renewed; None if it has no end.
+        left: seconds until the lock ends if it is not renewed; None if it never expires.
     """
 
     token: bytes

@@ -200,7 +200,7 @@ class LockBase(ABC):
             options = options._replace(on_lost=self._on_lost, terms=Terms(*options.terms))
         layout = self._make_layout(self._key, engine.nodes)
         return self._lock_state_type(
-            self, options, engine, layout, self._make_holders(engine, options, layout)
+            self, self._key, options, engine, layout, self._make_holders(engine, options, layout)
         )
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:

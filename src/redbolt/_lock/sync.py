@@ -32,7 +32,7 @@ from redbolt._operations.release import release
 from redbolt._operations.state import Acquisition
 from redbolt._operations.transfer import adopt
 from redbolt._profile.hot_blocks import enter_hot
-from redbolt._profile.layout import Layout
+from redbolt._profile.layout import Layout, StringLayout
 from redbolt._profile.options import LockOptions
 from redbolt.errors import LockError
 from redbolt.lease import Lease, Lost, Terms
@@ -134,7 +134,11 @@ class SyncLock(LockBase):
                     granted = self._fast_path.acquire(votes, None if make is None else make())
                 if granted:
                     lock_state.granted(acquisition, votes)
-                    if lock_state.options.fence and not acquisition.leases[0].fence_agreed:
+                    if (
+                        sends_extra_commands
+                        and lock_state.options.fence
+                        and not acquisition.leases[0].fence_agreed
+                    ):
                         run(agree_on_fence(lock_state, engine, acquisition.leases[0]), engine)
                     if report is not None:
                         report.returned(True)
@@ -184,10 +188,11 @@ class SyncLock(LockBase):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time. It is safe to call `release`
                 again; otherwise the key expires with its lease.
         """
-        state = self._current()
+        lock_state = self._lock_state
+        state = lock_state.holders.current()
         lease = state.lease
-        if lease is None or lease.special:
-            lease = self._lock_state.lease_of_caller(state)
+        if lease is None or lease.blocks or lock_state.blocks.expired_holders:
+            lease = lock_state.lease_of_caller(state)
         self._release_lease(state, lease)
 
     def _release_lease(self, state: HolderState, lease: Lease | None, terms: Terms | None = None) -> None:
@@ -202,7 +207,9 @@ class SyncLock(LockBase):
                 begun = lock_state.begin_release(state, lease)
                 if begun:
                     maybe_written = lease.first_written if lease.renewal is None else lease.maybe_written
-                    votes = self._fast_path.release(lock_state.layout.release(lease)[1], maybe_written)
+                    layout = lock_state.layout
+                    args = (lease.value,) if type(layout) is StringLayout else layout.release(lease)[1]
+                    votes = self._fast_path.release(args, maybe_written)
             except BaseException:
                 lock_state.interrupt_release(state, lease)
                 raise
@@ -211,7 +218,7 @@ class SyncLock(LockBase):
                     queue.note_release(lease)
             if votes is True:
                 lease.end()
-                if lock_state.watches:
+                if lock_state.options.on_lost is not None:
                     lock_state.forget_loss(lease)
                 if report is not None:
                     report.ended()

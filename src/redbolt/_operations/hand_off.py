@@ -64,7 +64,7 @@ def hand_off(
         if reader is not None:
             reader.receive(votes.token, votes)
         if votes.yes < len(engine.nodes):
-            yield from _restore(engine, queue, spec, target, lease, successor, votes)
+            yield from _restore(engine, queue, spec, target, votes, old=lease, successor=successor)
         queue.give(waiter, successor)
     except BaseException:
         for waiter in meant:
@@ -88,9 +88,10 @@ def _restore(
     queue: Queue,
     spec: LockSpec,
     target: LockSpec,
+    votes: Votes,
+    *,
     old: Lease,
     successor: Lease,
-    votes: Votes,
 ) -> Generator[Step, Any, None]:
     """Restore the key on nodes that have lost it; otherwise the quorum has no margin any more.
 

@@ -9,6 +9,7 @@ from redbolt._engine import Engine
 from redbolt._operations.state import LockState
 from redbolt._profile.layout import Layout
 from redbolt._profile.profile import Profile
+from redbolt.lease import Lease
 
 __all__ = ["RedisLock"]
 
@@ -25,3 +26,5 @@ class RedisLock(Protocol):
     def _layout(self) -> type[Layout]: ...
     @property
     def _lock_state(self) -> LockState: ...
+    @property
+    def lease(self) -> Lease | None: ...

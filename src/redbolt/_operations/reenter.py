@@ -15,7 +15,8 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.states import HolderState
-from redbolt._operations.state import LockObject, LockState
+from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.state import LockState
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._profile.options import NEVER, AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED, drift_ns, validity_end_ns
@@ -97,7 +98,7 @@ def _reenter(
     return False
 
 
-def _hold_count(lock: LockObject) -> int:
+def _hold_count(lock: RedisLock) -> int:
     """How many times the caller holds the lock, according to the local clock; 0 if it does not."""
     lease = lock.lease
     return lease.count if lease is not None and lease.held else 0
@@ -115,7 +116,6 @@ def acquire_again(
         raise ValueError("this caller holds the lock already, and not as the owner that token= names")
     deadline_ns = now_ns() if not blocking else None if timeout is None else now_ns() + int(timeout * 1e9)
     count, before = lease.count, lease.holds
-    lease.special = True
     hold = _hold(lock_state, lease)
     lease.holds = [*(before or ()), hold]
     try:

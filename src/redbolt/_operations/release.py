@@ -123,7 +123,7 @@ def release(
     hands_off = queue.waiters and queue.handoffs < lock_state.options.max_handoffs and lease.held
     lost = "" if begun else lease.found_lost
     first = begun or not lease.release_unknown
-    lease.release_unknown = lease.special = True  # until the result is known
+    lease.release_unknown = True  # until the result is known
     call = lock_state.layout.release(lease)
     try:
         if votes is None:

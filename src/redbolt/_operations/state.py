@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import weakref
 from contextlib import ExitStack
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn
 
-from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine import Engine, FastPath, Votes
@@ -31,18 +30,9 @@ from redbolt._waiting.readers import ReaderQueue
 from redbolt.errors import LockError, LockLost, LockNotOwned, ReleaseUnconfirmed
 from redbolt.lease import Hold, Lease, Terms
 
-__all__ = ["Acquisition", "LockObject", "LockState"]
+__all__ = ["Acquisition", "LockState"]
 
 _MOST_OVERRUN = 64
-
-
-class LockObject(Protocol):
-    """What the operations need of an API class."""
-
-    _key: bytes
-
-    @property
-    def lease(self) -> Lease | None: ...
 
 
 class Acquisition:
@@ -99,9 +89,9 @@ class LockState:
     """
 
     def __init__(
-        self, lock: LockObject, options: LockOptions, engine: Engine, layout: Layout, holders: Holders
+        self, lock: object, key: bytes, options: LockOptions, engine: Engine, layout: Layout, holders: Holders
     ) -> None:
-        terms, key = options.terms, lock._key
+        terms = options.terms
         self.lock: weakref.ref[Any] = weakref.ref(lock)
         self.options = options
         self.key = key
@@ -110,9 +100,17 @@ class LockState:
         self.holders = holders
         fence = related_key(layout.fence, key) if options.fence else b""
         self.spec = LockSpec(
-            key, terms.lease_ms, options.quorum, terms.drift_ns, options.node_timeout_ns,
-            layout.acquire, layout.extra, layout.redis_type,
-            layout.new_token if layout.makes_tokens else None, layout.hand_off, layout.channel,
+            key,
+            lease_ms=terms.lease_ms,
+            quorum=options.quorum,
+            drift_ns=terms.drift_ns,
+            node_timeout_ns=options.node_timeout_ns,
+            command=layout.acquire,
+            extra=layout.extra,
+            redis_type=layout.redis_type,
+            new_token=layout.new_token if layout.makes_tokens else None,
+            hand_off=layout.hand_off,
+            channel=layout.channel,
             fence=fence,
             counting=counting(fence, layout.has_fence) if fence else None,
             announce=layout.announce,
@@ -120,7 +118,7 @@ class LockState:
             confirmation=options.replicas.command() if options.replicas else (),
             has_queue=layout.has_queue and options.local_queue and options.waiting in (None, "queue"),
             is_renewed=terms.renewed,
-        )  # fmt: skip
+        )
         self.queue = self._new_queue()
         if layout.patience_ms and options.waiting is None:
             self.queue.method = Waiting("channel", "not waited yet")
@@ -185,9 +183,6 @@ class LockState:
         before = queue.lease
         if before is not None and before is not lease:
             self.note_overrun(before, owner)
-        lease.special = lease.special or bool(
-            self.blocks.expired_holders
-        )  # the release then looks up the owner
         self.record(state, lease)
 
     def record(self, state: HolderState, lease: Lease) -> None:
@@ -213,7 +208,6 @@ class LockState:
             if len(expired_holders) >= _MOST_OVERRUN:
                 expired_holders.pop(next(iter(expired_holders)), None)
             expired_holders[before.owner] = before
-            before.special = True
 
     def undo(self, engine: Sender, state: HolderState, votes: Votes | None, leases: list[Lease]) -> None:
         """Undo an acquire that was interrupted at any point, including between the grant and the return."""
@@ -253,12 +247,13 @@ class LockState:
         """Let the agent renew a lease on these terms, or only monitor it."""
         settings = settings_for(type(self.layout), terms, self.options.quorum, self.options.node_timeout_ns)
         wake_event = losses_of(self.engine).wake_event  # the next holder may have an on_lost callback
-        started_ns, length_ms, valid_until_ns = lease.started_ns, lease.length_ms, lease.valid_until_ns
+        other_length = None
+        if lease.length_ms != terms.lease_ms:  # the lease came from another lock, or was extended
+            other_length = lease.started_ns, lease.length_ms, lease.valid_until_ns
         lease.renewal = self.engine.renew(lease.key, lease.value, settings, lease, until_ns, wake_event)
-        lease.special = True
         lease.engaged = terms
-        if length_ms != terms.lease_ms:  # the lease came from another lock, or was extended
-            lease.renewal.note(started_ns, length_ms, valid_until_ns)
+        if other_length:
+            lease.renewal.note(*other_length)
         if lease.max_validity_ns is not None:
             lease.renewal.note_unanswered(lease.max_validity_ns)
 
@@ -329,25 +324,15 @@ class LockState:
 
     def begin_release(self, state: HolderState, lease: Lease) -> bool:
         """Begin a release that only has to delete the token. Return False if `release` is needed: there are
-        waiters, or the lease is held more than once, was lost or inherited, has an unfinished release, or is
-        just being renewed.
+        waiters, or see `Lease.begin_release`.
         """
         queue = self.queue
-        if queue.waiters or queue.ticket or lease.generation != process.generation:
+        if queue.waiters or queue.ticket or not lease.begin_release():
             return False
-        if lease.special:
-            if lease.count > 1 or lease.release_unknown or lease.in_transaction or lease.is_troubled():
-                return False
-            if lease.renewal is not None and lease.renewal.awaits_quorum:
-                return False  # `release` waits for it
-            lease.release_unknown = True
-            lease.abandon()
+        if lease.renewal is None and state.lease is queue.lease is lease and not self.blocks.expired_holders:
+            state.lease = queue.lease = None  # the usual case of a fixed lease, without a call
+        else:
             self.forget(state, lease)
-            return True
-        lease.release_unknown = lease.special = True  # until the result is known
-        state.lease = None
-        if queue.lease is lease:
-            queue.lease = None
         return True
 
     def cancel_release(self, state: HolderState, lease: Lease) -> None:

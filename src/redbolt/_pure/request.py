@@ -181,7 +181,7 @@ class LoopRequest(Request):
         nodes: int,
         quorum: int,
     ) -> None:
-        Request.__init__(self, prepared, key, args, node_timeout_ns, 0, nodes)
+        Request.__init__(self, prepared, key, args, node_timeout_ns, expires_ns=0, nodes=nodes)
         self.kept = True
         self.quorum = quorum
         self.lease_ms = -1  # it is not an acquire attempt

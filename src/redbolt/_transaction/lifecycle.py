@@ -62,7 +62,7 @@ class HeldLocks:
         self._is_held = True
         for lock in self.locks:
             lease = lock.lease
-            lease.special = lease.in_transaction = True
+            lease.in_transaction = True
 
     def read(
         self, engine: Sender, items: Collection[Item], reader: Reader | None = None
