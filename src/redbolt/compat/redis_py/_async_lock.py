@@ -58,7 +58,7 @@ class AsyncLock(Common[Redis]):
             Otherwise the engine uses the best command that the server supports.
 
     Raises:
-        TypeError: the client is no ``redis.asyncio.Redis``.
+        TypeError: the client is not a ``redis.asyncio.Redis``.
         ValueError: the client has a setting that is not supported, or ``engine`` is unknown.
         ImportError: the forced engine is not installed.
     """

@@ -59,7 +59,7 @@ class Lock(Common[Redis]):
             Otherwise the engine uses the best command that the server supports.
 
     Raises:
-        TypeError: the client is no ``redis.Redis``.
+        TypeError: the client is not a ``redis.Redis``.
         ValueError: the client has a setting that is not supported, or ``engine`` is unknown.
         ImportError: the forced engine is not installed.
     """
