@@ -132,7 +132,7 @@ def test_an_interrupt_after_both_steps_of_an_attempt_frees_all_nodes(engine_kind
         first, *held = five.in_order()[:3]
         for server in (first, *held):
             raw(server, "SET", NAME, FOREIGN, "PX", 20_000)
-        waiter = five.waiter(five.lock(node_timeout=PATIENT))
+        waiter = five.waiter(five.lock(node_timeout=PATIENT, waiting="tracking"))
         raw(first, "DEL", NAME)
         with pytest.raises(InterruptedError):
             waiter.result()
