@@ -134,11 +134,7 @@ class SyncLock(LockBase):
                     granted = self._fast_path.acquire(votes, None if make is None else make())
                 if granted:
                     lock_state.granted(acquisition, votes)
-                    if (
-                        sends_extra_commands
-                        and lock_state.options.fence
-                        and not acquisition.leases[0].fence_agreed
-                    ):
+                    if lock_state.options.fence and not acquisition.leases[0].fence_agreed:
                         run(agree_on_fence(lock_state, engine, acquisition.leases[0]), engine)
                     if report is not None:
                         report.returned(True)
