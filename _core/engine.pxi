@@ -737,6 +737,6 @@ def _offset_moved(offset_ns):
     set_clock_offset_ns(offset_ns)
 
 
-_clock.on_offset(_offset_moved)
+_clock.on_offset(_offset_moved, first=True)
 atexit.register(stop_agent)
 os.register_at_fork(before=before_fork)

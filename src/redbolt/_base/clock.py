@@ -56,12 +56,12 @@ def set_offset_ns(offset_ns: int) -> None:
         wake()
 
 
-def on_offset(hook: Callable[[int], None]) -> None:
+def on_offset(hook: Callable[[int], None], first: bool = False) -> None:
     """Call ``hook(offset_ns)`` now and whenever the offset changes. For engines that read the clock
-    themselves or have timers.
+    themselves or have timers. A hook that moves another clock comes ``first``, before any thread is woken.
     """
     with _moved:
-        _hooks.append(hook)
+        _hooks.insert(0 if first else len(_hooks), hook)
         hook(_offset_ns)
 
 
