@@ -74,6 +74,8 @@ def hand_off(
                 queue.return_to_front(waiter)
             else:  # the hand-off is done; the interrupt is raised again
                 queue.give(waiter, successor)
+                if votes is not None and (missed := lease.maybe_written & ~votes.maybe_written):
+                    target.undo(engine, lease.value, missed)  # `_restore` may not have got that far
         raise
     return True
 

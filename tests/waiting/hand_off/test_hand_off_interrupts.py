@@ -8,13 +8,16 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import redbolt
 from redbolt import LockNotOwned
 from redbolt._base.clock import now_ns
+from redbolt._operations import hand_off
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.test_interrupts import Interrupt, interrupted
 from tests.programs import finish, program
@@ -105,6 +108,21 @@ def test_interrupted_while_it_is_handed_the_lock(engine_kind: str, valkey: Local
         assert line.served == list(range(others))
         assert not line.queue.is_held_here()
         nothing_left([valkey])
+
+
+def test_an_interrupted_hand_off_frees_a_node_that_it_has_not_reached(engine_kind, valkeys, monkeypatch):
+    """The quorum is there before the connection to the fifth node has opened."""
+    monkeypatch.setattr(hand_off, "Attempt", partial(hand_off.Attempt, nodes=0b01111))
+    monkeypatch.setattr(hand_off, "_restore", Mock(side_effect=Struck))
+    with Deployment("RedLock", engine_kind, list(valkeys)) as five:
+        lock, line = five.lock(timeout=60), Waiters(five.lock)
+        while lock.acquire() and token_on(valkeys[4]) != lock.lease.value:
+            lock.release()
+        line.join(0)
+        with pytest.raises(Struck):
+            lock.release()
+        assert line.end() == [True]
+        nothing_left(five.servers)
 
 
 def test_its_time_ends_while_it_is_handed_the_lock(engine_kind: str, valkey: LocalNode) -> None:
