@@ -22,7 +22,6 @@ from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.clients import Client, eventually, fd_count, thread_count
 from tests.support.event_loops import LOOPS
-from tests.support.idle import wait_until_idle
 from tests.support.resp import OK
 from tests.support.tasks import Tasks
 from tests.support.waiting import LOCK_TYPES
@@ -174,7 +173,6 @@ def _moved_clock() -> Iterator[Callable[[float], None]]:
 
     def move(seconds: float) -> None:
         nonlocal offset
-        wait_until_idle(0.1)  # a request in flight would time out
         offset += int(seconds * 1e9)
         _clock.set_offset_ns(offset)
 

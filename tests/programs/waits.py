@@ -185,8 +185,8 @@ def crowd(
     redbolt.close()
     time.sleep(0.3 * SLACK)  # until the agent has started
     before = fd_count(), thread_count()
-    # When a hundred waiters time out at once, they share one GIL, so their last attempts may take a while.
-    options: dict[str, Any] = {"sleep": 60, "node_timeout": 10 * SLACK}
+    # A request has to survive the jumps of the clock below.
+    options: dict[str, Any] = {"sleep": 60, "node_timeout": 90}
     locks = [lock_on(urls, engine_kind, f"name {number}", **options) for number in range(names)]
     outcomes: list[list[bool]] = [[], []]
 
