@@ -17,7 +17,6 @@ from redbolt._jobs.decorated import check_function, run_plain
 from redbolt._jobs.naming import LockName, name_maker
 from redbolt._lock.base import LockBase
 from redbolt._profile.keywords import IdempotentKeywords
-from redbolt.errors import LockError
 
 __all__ = ["Codec", "Fingerprint", "forget_result", "idempotent"]
 
@@ -64,11 +63,7 @@ def idempotent(
     keep_seconds, records = duration(keep, "keep"), RecordFormat(codec)
 
     def result_of(lock: Any, record: bytes, digest: bytes) -> Any:
-        try:
-            return records.decode(record, digest, lock._key)
-        except LockError as error:
-            lock._client_error(error)
-            raise
+        return records.decode(record, digest, lock._key, lock._profile.options.errors)
 
     def decorate(function: Any) -> Any:
         if isinstance(function, staticmethod):

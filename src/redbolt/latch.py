@@ -48,7 +48,7 @@ class CountDownLatch(CounterBase):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock = self._lock
-        return run(set_count(lock._lock_state, lock._engine, count), lock._engine, lock._client_error)
+        return run(set_count(lock._lock_state, lock._engine, count), lock._engine)
 
     def count_down(self) -> int:
         """Decrement the count and return the new value. At zero, all waiters wake up.
@@ -58,7 +58,7 @@ class CountDownLatch(CounterBase):
                 known whether the count was decremented.
         """
         lock = self._lock
-        return run(count_down(lock._lock_state, lock._engine), lock._engine, lock._client_error)
+        return run(count_down(lock._lock_state, lock._engine), lock._engine)
 
     def count(self) -> int:
         """Ask the server for the count; 0 if the latch is open.
@@ -67,7 +67,7 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock = self._lock
-        return run(read_count(lock._lock_state, lock._engine), lock._engine, lock._client_error)
+        return run(read_count(lock._lock_state, lock._engine), lock._engine)
 
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the count is zero.
@@ -85,4 +85,4 @@ class CountDownLatch(CounterBase):
         lock = self._lock
         engine, options = lock._engine, lock._acquire_options(None, None, timeout, None, {})
         steps = wait_until_open(lock._lock_state, engine, partial(tracker_for, engine), options)
-        return run(steps, engine, lock._client_error)
+        return run(steps, engine)

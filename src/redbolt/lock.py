@@ -130,7 +130,7 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = self._engine
-        return run(self._unlock(engine, resource, token), engine, self._client_error)
+        return run(self._unlock(engine, resource, token), engine)
 
     @overload
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool: ...
@@ -157,5 +157,5 @@ class RedLock(QuorumLock, Lock):
         """
         engine = self._engine
         if is_resource(args, kwargs):
-            return run(self._extend_resource(engine, *args, **kwargs), engine, self._client_error)
+            return run(self._extend_resource(engine, *args, **kwargs), engine)
         return super().extend(*args, **kwargs)

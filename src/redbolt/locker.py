@@ -18,7 +18,7 @@ from redbolt._base.arguments import (
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.signatures import constructor_of
 from redbolt._clients.urls import several_servers
-from redbolt._clients.valkey_errors import client_error_for
+from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine import Votes, chosen
 from redbolt._engine.drivers import Sender, Step, run
 from redbolt._operations.by_key import ByKey
@@ -29,7 +29,7 @@ from redbolt.retry import Retry
 
 __all__ = ["Keys", "Locker", "token_of"]
 
-_DERIVED = ("_by_key", "_client_error", "_engine", "_odd_nodes", "engine_choice")  # rebuilt after unpickling
+_DERIVED = ("_by_key", "_engine", "_odd_nodes", "engine_choice")  # rebuilt after unpickling
 
 
 def token_of(votes: Votes | None) -> str | None:
@@ -62,12 +62,12 @@ class Keys:
         self._given = nodes[0] if several is None else nodes, node_timeout, engine, restart_grace
         key_bytes(prefix, "key")
         self._odd_nodes = with_own_names(nodes)
-        self._client_error = client_error_for(nodes)
+        errors = errors_for(nodes)
         if restart_grace is not None:
             nodes = with_grace(nodes, seconds(restart_grace, "restart_grace"))
         self._engine, self.engine_choice = chosen(nodes, engine)
         self._by_key = ByKey(
-            self._engine, check_quorum(None, len(nodes)), node_timeout_ns, DRIFT_FACTOR, self._client_error
+            self._engine, check_quorum(None, len(nodes)), node_timeout_ns, DRIFT_FACTOR, errors
         )
         if redirects:
             redirect(self)
@@ -171,7 +171,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
         engine = self._engine
-        return run(self._release(engine, key, token), engine, self._client_error)
+        return run(self._release(engine, key, token), engine)
 
     def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
         """Set the remaining TTL of the lock on a key.
@@ -189,4 +189,4 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
         engine = self._engine
-        return run(self._extend(engine, key, token, seconds), engine, self._client_error)
+        return run(self._extend(engine, key, token, seconds), engine)

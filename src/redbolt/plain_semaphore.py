@@ -12,7 +12,6 @@ from redbolt._holders.released_at_end import ReleasedAtEnd
 from redbolt._lock.counts import CounterBase, add_permits, read_permits, set_permits, take_permits
 from redbolt._lock.sync import SyncLock
 from redbolt._profile.redisson import CountLayout
-from redbolt.errors import LockTimeout
 
 __all__ = ["PlainSemaphore"]
 
@@ -44,7 +43,7 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(set_permits(lock._lock_state, engine, permits), engine, lock._client_error)
+        return run(set_permits(lock._lock_state, engine, permits), engine)
 
     def acquire(
         self, count: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -63,9 +62,7 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
         lock, engine = self._lock, self._lock._engine
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
         return run(
-            take_permits(lock._lock_state, engine, partial(tracker_for, engine), options, count),
-            engine,
-            lock._client_error,
+            take_permits(lock._lock_state, engine, partial(tracker_for, engine), options, count), engine
         )
 
     def release(self, count: int = 1) -> int:
@@ -77,7 +74,7 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(add_permits(lock._lock_state, engine, count), engine, lock._client_error)
+        return run(add_permits(lock._lock_state, engine, count), engine)
 
     def available(self) -> int:
         """Ask the server how many permits are free.
@@ -86,11 +83,12 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(read_permits(lock._lock_state, engine), engine, lock._client_error)
+        return run(read_permits(lock._lock_state, engine), engine)
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise self._lock._client_error(
-                LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._lock_state.key)
+            lock_state = self._lock._lock_state
+            raise lock_state.errors.LockTimeout(
+                f"no permit of {self!r} was free in the time given", lock_state.key
             )
         return self

@@ -27,7 +27,7 @@ class _Side(SyncLock):
             NodesUnavailable, SetupError: the node did not reply, or is not set up for locks.
         """
         engine = self._engine
-        return run(force_unlock(self._lock_state, engine, self._current()), engine, self._client_error)
+        return run(force_unlock(self._lock_state, engine, self._current()), engine)
 
 
 class ReadLock(_Side):

@@ -42,7 +42,7 @@ class Semaphore(PermitLock, SyncLock):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         engine = self._engine
-        return run(count_permits(self._lock_state, engine, self._current()), engine, self._client_error)
+        return run(count_permits(self._lock_state, engine, self._current()), engine)
 
     def set_permits(self, permits: int) -> int:
         """Change the number of permits. Current holders keep theirs, even above the new limit.
@@ -55,6 +55,4 @@ class Semaphore(PermitLock, SyncLock):
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         engine = self._engine
-        return run(
-            count_permits(self._lock_state, engine, self._current(), permits), engine, self._client_error
-        )
+        return run(count_permits(self._lock_state, engine, self._current(), permits), engine)

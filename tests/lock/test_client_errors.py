@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import copy
 import pickle
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,10 +21,12 @@ import valkey.asyncio
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, RedboltError
-from redbolt._clients.valkey_errors import also_of_valkey
+from redbolt._clients.valkey_errors import PLAIN, errors_for_any_client
+from redbolt._transaction.commit import Commit
 from redbolt.local import LocalNode, LocalNodes
 from tests.compat.redis_py_async.helpers import in_loop
-from tests.support.clients import raw
+from tests.support.clients import eventually, raw
+from tests.support.requests import InBackground
 
 THEIRS = valkey.exceptions
 _Client, _AsyncClient = valkey.Valkey, valkey.asyncio.Valkey
@@ -160,18 +165,65 @@ COPIES = {
 
 @pytest.mark.parametrize("copies", COPIES.values(), ids=COPIES)
 def test_copies_are_valkey_pys_as_well(copies: Callable[[Any], Any]) -> None:
-    one = also_of_valkey(NodesUnavailable("no", "name", {"a": "away"}))
+    one = errors_for_any_client().NodesUnavailable("no", "name", {"a": "away"})
     same: Any = copies(one)
     assert type(same) is type(one)
     assert issubclass(type(same), THEIRS.ConnectionError)
     assert (same.message, same.lock_name, same.causes) == ("no [a: away]", "name", {"a": "away"})
-    assert also_of_valkey(same) is same
-    assert type(also_of_valkey(KeyError("no"))) is KeyError
+
+
+def test_every_error_has_a_class_of_valkey_py() -> None:
+    public = [getattr(redbolt.errors, name) for name in redbolt.errors.__all__]
+    assert set(PLAIN) == {one for one in public if isinstance(one, type) and issubclass(one, LockError)}
+    for name, combined in errors_for_any_client()._asdict().items():
+        assert issubclass(combined, getattr(redbolt, name))
+        assert issubclass(combined, THEIRS.LockError)
+
+
+def test_no_code_of_a_lock_on_redis_bypasses_its_error_classes() -> None:
+    sources = Path(redbolt.__file__).parent
+    direct = {
+        path.relative_to(sources).as_posix()
+        for path in sources.rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in PLAIN._fields
+    }
+    # A lease whose lock object is gone, and a fixture.
+    assert {path for path in direct if "zookeeper" not in path} == {"lease.py", "_lock_losses.py"}
+
+
+def test_an_error_from_another_lock_keeps_its_class(engine_kind: str, valkey: LocalNode) -> None:
+    other = redbolt.Lock(valkey.url, "other", engine=engine_kind)
+    with pytest.raises(LockNotOwned) as caught:
+        redbolt.Lock(_Client.from_url(valkey.url), "name", engine=engine_kind).update(
+            lambda _: other.release()
+        )
+    assert caught.type is LockNotOwned
+
+
+def test_updates_in_one_queue_get_the_errors_of_their_own_clients(
+    engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Callers that shared a commit would share its error."""
+    conclude = Commit._conclude
+    monkeypatch.setattr(Commit, "_conclude", lambda *given: conclude(*given[:-1], "too few replicas have it"))
+
+    def update(client: Any) -> bool:
+        with pytest.raises(redbolt.ReleaseUnconfirmed) as caught:
+            redbolt.Lock(client, "name", engine=engine_kind).update(lambda tx: tx.set("n", 1))
+        return isinstance(caught.value, THEIRS.LockError)
+
+    pending = []
+    with redbolt.Lock(valkey.url, "name", engine=engine_kind) as holder:
+        for client in (valkey.url, _Client.from_url(valkey.url), valkey.url):
+            pending.append(InBackground(partial(update, client)))
+            eventually(lambda: len(holder._queue.waiters) == len(pending), what="the update waits")
+    assert [one.result(30) for one in pending] == [False, True, False]
 
 
 @pytest.mark.slow
 def test_valkey_py_is_not_loaded_for_others(valkey: LocalNode) -> None:
-    sent = pickle.dumps(also_of_valkey(LockError("no", "name")))
+    sent = pickle.dumps(errors_for_any_client().LockError("no", "name"))
     command = (
         "import pickle, sys, redis, redbolt, redbolt.asyncio, redbolt.compat.redis_py as compat\n"
         f"client = redis.Redis.from_url({valkey.url!r})\n"

@@ -1,72 +1,78 @@
-"""Makes redbolt's errors also errors of valkey-py.
+"""The error classes of a lock, which depend on the library of its client.
 
-redbolt's errors are derived from redis-py's. If a lock is given a valkey-py client, its errors are also
-derived from valkey-py's, so existing ``except`` clauses catch them. The algorithms raise plain errors, and
-the methods of the API pass them through the function that `client_error_for` has chosen.
+redbolt's errors are derived from redis-py's. A lock on a valkey-py client raises subclasses that are also
+derived from valkey-py's, so that existing ``except`` clauses catch them. valkey-py is optional, so these
+classes are created when they are first needed.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
-from typing import Any, TypeAlias
+from collections.abc import Iterable
+from functools import cache
+from importlib import import_module
+from typing import Any, Final, NamedTuple
 
-from redbolt.errors import LockError, LockNotOwned, NodesUnavailable
+from redbolt import errors
 from redbolt.node import Node
 
-__all__ = ["ClientError", "also_of_valkey", "client_error_for", "unchanged"]
-
-ClientError: TypeAlias = Callable[[Any], Any]
-"""Gives an error the classes of a client's library, in place, and returns it."""
+__all__ = ["PLAIN", "Errors", "errors_for", "errors_for_any_client"]
 
 
-def client_error_for(nodes: Iterable[Node]) -> ClientError:
-    """What converts the errors of a lock on these nodes."""
-    return also_of_valkey if any(node.library == "valkey" for node in nodes) else unchanged
+class Errors(NamedTuple):
+    """The classes to raise. Each is the class of that name in `redbolt.errors`, or a subclass."""
+
+    LockError: type[errors.LockError] = errors.LockError
+    LockTimeout: type[errors.LockTimeout] = errors.LockTimeout
+    LockNotOwned: type[errors.LockNotOwned] = errors.LockNotOwned
+    LockLost: type[errors.LockLost] = errors.LockLost
+    NodesUnavailable: type[errors.NodesUnavailable] = errors.NodesUnavailable
+    ReleaseUnconfirmed: type[errors.ReleaseUnconfirmed] = errors.ReleaseUnconfirmed
+    SetupError: type[errors.SetupError] = errors.SetupError
+    TransactionError: type[errors.TransactionError] = errors.TransactionError
+    TransactionConflict: type[errors.TransactionConflict] = errors.TransactionConflict
+    FingerprintMismatch: type[errors.FingerprintMismatch] = errors.FingerprintMismatch
+    ResultUnavailable: type[errors.ResultUnavailable] = errors.ResultUnavailable
 
 
-def unchanged(error: Any) -> Any:
-    """For URLs and redis-py's clients."""
-    return error
+PLAIN: Final = Errors()
+"""For URLs and redis-py's clients."""
 
 
-def also_of_valkey(error: Any) -> Any:
-    """Make an error of redbolt also one of valkey-py, and return it. Other errors are returned unchanged."""
-    exceptions = sys.modules.get("valkey.exceptions")  # not loaded in a process that only unpickles the error
-    if exceptions is not None and isinstance(error, LockError) and not hasattr(type(error), "_ours"):
-        # The code that raises an error is shared by locks on any client, and valkey-py is optional, so its
-        # classes cannot be fixed bases. `except` ignores virtual subclasses, and raising a copy would chain
-        # it to the original. So the error's class is narrowed to a subclass.
-        error.__class__ = _combined(type(error), exceptions)
-    return error
+def errors_for(nodes: Iterable[Node]) -> Errors:
+    """The error classes of a lock on these nodes."""
+    return _of_valkey() if any(node.library == "valkey" for node in nodes) else PLAIN
 
 
-_errors: dict[type, Any] = {}
+def errors_for_any_client() -> Errors:
+    """The error classes for code that does not know its lock: those of every library that is loaded."""
+    return _of_valkey() if "valkey.exceptions" in sys.modules else PLAIN
 
 
-def _combined(kind: type[LockError], exceptions: Any) -> Any:
-    if kind in _errors:
-        return _errors[kind]
-    bases = [exceptions.LockNotOwnedError if issubclass(kind, LockNotOwned) else exceptions.LockError]
-    if issubclass(kind, NodesUnavailable):
-        bases.append(exceptions.ConnectionError)
-    names = {
-        "__doc__": kind.__doc__, "__module__": kind.__module__, "__qualname__": kind.__qualname__,
-        "__reduce__": _reduce, "_ours": kind,
-    }  # fmt: skip
-    _errors[kind] = type(kind.__name__, (kind, *bases), names)
-    return _errors[kind]
+@cache
+def _of_valkey() -> Errors:
+    try:
+        theirs = import_module("valkey.exceptions")
+    except ImportError:  # the node was pickled on another machine
+        return PLAIN
+    return Errors(*[_combined(ours, theirs) for ours in PLAIN])
 
 
-def _reduce(error: Any) -> tuple[object, ...]:
-    return _rebuild, (error._ours, error.args), vars(error)
+def _combined(ours: type[errors.LockError], theirs: Any) -> Any:
+    bases = [theirs.LockNotOwnedError if issubclass(ours, errors.LockNotOwned) else theirs.LockError]
+    if issubclass(ours, errors.NodesUnavailable):
+        bases.append(theirs.ConnectionError)
+
+    def reduce(error: errors.LockError) -> tuple[object, ...]:
+        return _rebuild, (ours, error.args), vars(error)
+
+    names = {"__doc__": ours.__doc__, "__module__": ours.__module__, "__reduce__": reduce}
+    return type(ours.__name__, (ours, *bases), names)
 
 
-def _rebuild(kind: type[LockError], args: tuple[object, ...]) -> LockError:
-    error = kind.__new__(kind)
-    error.args = args
-    also_of_valkey(error)
-    return error
+def _rebuild(ours: type[errors.LockError], args: tuple[object, ...]) -> errors.LockError:
+    """Unpickle an error, without loading valkey-py for it."""
+    return errors._rebuild(dict(zip(PLAIN, errors_for_any_client(), strict=True)).get(ours, ours), args)
 
 
 def _speaking(kind: type) -> type:

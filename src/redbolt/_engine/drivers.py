@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from redbolt._base.clock import sleep_until
-from redbolt._clients.valkey_errors import ClientError, unchanged
+from redbolt._clients.valkey_errors import PLAIN, Errors
 from redbolt._engine import AttemptArguments, Engine, Event, Votes
 from redbolt._engine.settings import AttemptSettings
 from redbolt._redis.commands import ACQUIRE, COMMANDS, HAND_OFF, RELEASE, Command
@@ -91,6 +91,7 @@ class LockSpec(NamedTuple):
     it does not. ``methods`` are the ways of waiting, best first; empty for the usual ones. ``confirmation``
     is the packed command that waits for replicas, and how many have to confirm a write; empty for none.
     ``has_queue``: its waiters join the queue on the server. ``is_renewed``: the agent renews its leases.
+    ``errors`` are the classes that the lock raises.
     """
 
     key: bytes
@@ -112,6 +113,7 @@ class LockSpec(NamedTuple):
     confirmation: tuple[bytes, int] | tuple[()] = ()
     has_queue: bool = False
     is_renewed: bool = False
+    errors: Errors = PLAIN
 
     def votes(self, engine: Sender, commands: bytes = b"", count: int = 0) -> Votes:
         """An empty result for an attempt, which sends further commands along; see `Engine.votes`."""
@@ -212,11 +214,10 @@ class Sleep(NamedTuple):
 Step: TypeAlias = Attempt | Round | Wait | Listen | Sleep
 
 
-def run(steps: Generator[Step, Any, T], engine: Engine, client_error: ClientError = unchanged) -> T:
+def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
     """Run ``steps`` to their end in this thread.
 
     An exception that interrupts a step is thrown into the algorithm, so that it can undo what was sent.
-    ``client_error`` converts what the algorithm raises.
     """
     try:
         step = next(steps)
@@ -234,9 +235,8 @@ def run(steps: Generator[Step, Any, T], engine: Engine, client_error: ClientErro
     except StopIteration as end:
         result: T = end.value
         return result
-    except BaseException as error:
+    except BaseException:
         steps.close()
-        client_error(error)
         raise
 
 
@@ -251,9 +251,7 @@ def _perform(step: Attempt | Wait | Listen | Sleep, engine: Engine) -> object:
     return sleep_until(step.until_ns)  # type: ignore[func-returns-value]
 
 
-async def run_async(
-    steps: Generator[Step, Any, T], engine: AsyncSender, client_error: ClientError = unchanged
-) -> T:
+async def run_async(steps: Generator[Step, Any, T], engine: AsyncSender) -> T:
     """Run ``steps`` to their end in the running task.
 
     A cancellation is thrown into the algorithm, as `run` does with an interrupt.
@@ -286,7 +284,6 @@ async def run_async(
     except StopIteration as end:
         result: T = end.value
         return result
-    except BaseException as error:
+    except BaseException:
         steps.close()
-        client_error(error)
         raise

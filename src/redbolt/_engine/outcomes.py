@@ -28,15 +28,17 @@ def unavailable_error(
     """The error for a request that found no quorum; without votes, for one that could not be sent."""
     what = f"{what} {quoted(spec.key)}"
     if votes is None:
-        return NodesUnavailable(f"{what}: an earlier write of this token was not answered yet", spec.key)
+        return spec.errors.NodesUnavailable(
+            f"{what}: an earlier write of this token was not answered yet", spec.key
+        )
     faults = causes(engine, votes)
     total = len(engine.nodes)
     lasting = sum(map(is_setup_fault, faults.values()))
     if lasting > total - spec.quorum and not _is_passed_on(engine, faults):
-        return SetupError(f"{what}: the servers are not set up for it", spec.key, faults)
+        return spec.errors.SetupError(f"{what}: the servers are not set up for it", spec.key, faults)
     taken = f", {votes.no} of them that it is taken" if votes.no else ""
     reached = f"{votes.yes + votes.no} of {total} nodes answered{taken}; it needs {spec.quorum}"
-    return NodesUnavailable(f"{what}: {reached}", spec.key, faults)
+    return spec.errors.NodesUnavailable(f"{what}: {reached}", spec.key, faults)
 
 
 def _is_passed_on(engine: Sender, faults: dict[str, str]) -> bool:

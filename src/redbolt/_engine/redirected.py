@@ -16,7 +16,7 @@ from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED
 from redbolt._redis.server_errors import MOVE_NS, REDIRECTION
-from redbolt.errors import NodesUnavailable, quoted
+from redbolt.errors import quoted
 
 __all__ = ["ask_until_served", "redirection"]
 
@@ -46,7 +46,7 @@ def ask_until_served(
         if votes.verdict != GRANTED or not (cause := redirection(votes)):
             return votes
         if now_ns() >= until_ns:
-            raise NodesUnavailable(
+            raise spec.errors.NodesUnavailable(
                 f"the slot of {quoted(spec.key)} is still moving to another server: try again later",
                 spec.key,
                 {engine.nodes[0].address: cause},

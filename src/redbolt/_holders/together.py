@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar
 
 from redbolt._base.arguments import Seconds, check_bool, seconds
 from redbolt._base.signatures import constructor_of
+from redbolt._clients.valkey_errors import PLAIN, Errors
 from redbolt.errors import LockTimeout, quoted
 
 __all__ = ["MultiLockBase", "waiting_limits"]
@@ -77,10 +78,10 @@ class MultiLockBase(Generic[L]):
         locks: tuple[Any, ...] = self.locks
         return min(float(lock.left()) for lock in locks)
 
-    def _not_acquired(self, keys: list[bytes]) -> LockTimeout:
+    def _not_acquired(self, keys: list[bytes], errors: Errors = PLAIN) -> LockTimeout:
         """The error of a ``with`` statement that did not get the locks with these keys."""
         names = ", ".join(map(quoted, keys))
-        return LockTimeout(f"the locks {names} were not acquired together in the time given", keys[0])
+        return errors.LockTimeout(f"the locks {names} were not acquired together in the time given", keys[0])
 
     def _limits(self, blocking: bool | None, timeout: Seconds | None) -> tuple[bool, float | None]:
         return waiting_limits(self, blocking, timeout)

@@ -6,8 +6,9 @@ import json
 from collections.abc import Callable
 from typing import Any, Final, Protocol, TypeAlias
 
+from redbolt._clients.valkey_errors import Errors
 from redbolt._redis.keys import RESULT
-from redbolt.errors import FingerprintMismatch, ResultUnavailable, quoted
+from redbolt.errors import ResultUnavailable, quoted
 
 __all__ = ["MAX_NAME", "MAX_RESULT", "Codec", "RecordFormat", "record_key"]
 
@@ -65,7 +66,7 @@ class RecordFormat:
             reason = f"has {len(data):,} bytes, more than {MAX_RESULT:,}: store it elsewhere and return an ID"
         return b":".join((b"error", fingerprint, reason.encode(errors="backslashreplace")))
 
-    def decode(self, record: bytes, fingerprint: bytes, key: bytes) -> Any:
+    def decode(self, record: bytes, fingerprint: bytes, key: bytes, errors: Errors) -> Any:
         """The result in the record of the lock ``key``.
 
         Raises:
@@ -73,26 +74,30 @@ class RecordFormat:
         """
         parts = record.split(b":", 2)
         if len(parts) != 3 or parts[0] not in (b"text", b"bytes", b"error"):
-            raise _unavailable(key, f"has an unknown format: check what writes {quoted(record_key(key))}")
+            raise _unavailable(
+                errors, key, f"has an unknown format: check what writes {quoted(record_key(key))}"
+            )
         kind, stored, data = parts
         if fingerprint and stored and stored != fingerprint:
-            raise FingerprintMismatch(
+            raise errors.FingerprintMismatch(
                 f"{quoted(key)} has already run with other arguments: repeat those, or use a new name", key
             )
         if kind == b"error":
-            raise _unavailable(key, data.decode(errors="replace"))
+            raise _unavailable(errors, key, data.decode(errors="replace"))
         try:
             return self._loads(data.decode("utf-8", "surrogatepass") if kind == b"text" else data)
         except Exception as error:
-            raise _unavailable(key, f"cannot be decoded ({_described(error)}): check codec=") from error
+            raise _unavailable(
+                errors, key, f"cannot be decoded ({_described(error)}): check codec="
+            ) from error
 
 
 def _described(error: Exception) -> str:
     return f"{type(error).__name__}: {error!s:.300}"
 
 
-def _unavailable(key: bytes, reason: str) -> ResultUnavailable:
-    return ResultUnavailable(
+def _unavailable(errors: Errors, key: bytes, reason: str) -> ResultUnavailable:
+    return errors.ResultUnavailable(
         f"{quoted(key)} has run, but its result {reason}. It runs again only after keep= has passed, or after"
         " redbolt.forget_result()",
         key,

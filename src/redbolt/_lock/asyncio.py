@@ -164,7 +164,6 @@ class AsyncLock(LockBase):
             acquisition.undo(engine)
             if report is not None:
                 report.raised(error)
-            self._client_error(error)
             raise
 
     def adopt(self, lease: Lease) -> None:
@@ -180,11 +179,7 @@ class AsyncLock(LockBase):
             RuntimeError: the call is made outside of a task.
         """
         state, owner, _ = self._awaiting()
-        try:
-            adopt(self._lock_state, state, owner, lease)
-        except LockError as error:
-            self._client_error(error)
-            raise
+        adopt(self._lock_state, state, owner, lease)
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock; to be awaited. From then on the task does not hold it, even after an error.
@@ -237,13 +232,12 @@ class AsyncLock(LockBase):
                 except LockError as error:
                     if report is not None:
                         report.ended(error)
-                    self._client_error(error)
                     raise
                 if report is not None:
                     report.ended()
                 return
         steps = release(lock_state, engine, state, lease, votes, terms)
-        await run_async(steps if report is None else report.after(steps), engine, self._client_error)
+        await run_async(steps if report is None else report.after(steps), engine)
 
     def _do(self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any) -> Coroutine[Any, Any, T]:
         """Run an operation on the calling task's holder state."""
@@ -256,7 +250,7 @@ class AsyncLock(LockBase):
         if lost is not None:  # the task that awaits the result may be another one
             state = HolderState(0)
             state.lease = lost
-        return run_async(steps(self._lock_state, engine, state, *arguments), engine, self._client_error)
+        return run_async(steps(self._lock_state, engine, state, *arguments), engine)
 
     async def _do_later(self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any) -> T:
         """As `_do`, for the task that awaits a call which was made outside of a task."""
@@ -303,7 +297,7 @@ class AsyncLock(LockBase):
         """
         self._check_named()
         engine = loop_engine(self._engine)
-        return await run_async(is_locked(self._lock_state, engine), engine, self._client_error)
+        return await run_async(is_locked(self._lock_state, engine), engine)
 
     async def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; see `redbolt.Lock.holder`.
@@ -314,7 +308,7 @@ class AsyncLock(LockBase):
         """
         self._check_named()
         engine = loop_engine(self._engine)
-        return await run_async(find_holder(self._lock_state, engine), engine, self._client_error)
+        return await run_async(find_holder(self._lock_state, engine), engine)
 
     def owned(self) -> Coroutine[Any, Any, bool]:
         """Ask the servers whether a quorum of them still has the token of the current lease; to be awaited.
@@ -460,7 +454,6 @@ class AsyncLock(LockBase):
             acquisition.undo(engine)
             if report is not None:
                 report.raised(error)
-            self._client_error(error)
             raise
 
     async def _enter(self, anchor: object, caller: Caller | None, first: Votes | None = None) -> Self:
@@ -475,7 +468,7 @@ class AsyncLock(LockBase):
             acquired = await _result(self.acquire())
         if not acquired:
             self._refused_by_mock(self.acquire)
-            await run_async(raise_timeout(lock_state, engine), engine, self._client_error)
+            await run_async(raise_timeout(lock_state, engine), engine)
         lease = state.lease
         if lease is None:
             self._leaseless.append(owner)

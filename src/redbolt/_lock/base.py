@@ -13,7 +13,6 @@ from redbolt._base import process
 from redbolt._base.arguments import MAX_KEY, Seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.signatures import NoOptions, constructor_of
-from redbolt._clients.valkey_errors import ClientError, unchanged
 from redbolt._engine import Engine, EngineChoice, is_of_slot
 from redbolt._holders.fast_blocks import FastBlock, FastBlocks
 from redbolt._holders.loss_notifier import OnLost
@@ -36,7 +35,7 @@ from redbolt._profile.options import (
 from redbolt._profile.profile import Profile, known, profile_for
 from redbolt._redis.keys import check_braces
 from redbolt._waiting.queue import Queue, Waiting
-from redbolt.errors import LockError, LockLost, LockNotOwned, LockTimeout, quoted
+from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease, Loss, Terms
 from redbolt.node import Node, NodeLike, as_node, check_key
 from redbolt.retry import Retry
@@ -77,7 +76,6 @@ class LockBase(ABC):
     _profile: Profile
     _key: bytes
     _engine: Engine
-    _client_error: ClientError = staticmethod(unchanged)
     _on_lost: OnLost | None = None
     _explains_timeout = True  # whether a LockTimeout says who holds the lock, which takes two requests
     _fast_blocks: FastBlocks | None = None
@@ -134,7 +132,7 @@ class LockBase(ABC):
         profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
         attributes = vars(self)
         if "_profile" in attributes:  # the constructor runs again
-            for lazy in (*LAZY, "_client_error", "_on_lost"):
+            for lazy in (*LAZY, "_on_lost"):
                 attributes.pop(lazy, None)
         attributes.update(profile.attributes, _profile=profile, name=name, _key=key)
         if profile.needs_name:
@@ -295,12 +293,11 @@ class LockBase(ABC):
         """
         lease, lock_state = self.lease, self._lock_state
         if lease is None and lock_state.lease_of_others() is not None:
-            error = LockNotOwned(
+            raise lock_state.errors.LockNotOwned(
                 f"lock {lock_state.key!r} is held by another {lock_state.holders.noun}: read lock.lost there,"
                 " and pass it on",
                 lock_state.key,
             )
-            raise self._client_error(error)
         return lease
 
     def _node_faults(self) -> dict[str, str]:
@@ -349,29 +346,25 @@ class LockBase(ABC):
             raise TypeError(f"a {type(self).__name__} has no transactions: use a Lock or a ReentrantLock")
 
     def _hand_over(self, lease: Lease) -> None:
-        try:
-            hand_over(self._lock_state, lease)
-        except LockError as error:
-            self._client_error(error)
-            raise
+        hand_over(self._lock_state, lease)
 
     def _refused_by_mock(self, acquire: object) -> None:
         """Raise LockTimeout if `acquire` is a mock, so that no server is asked for a reason."""
         if not getattr(acquire, "__qualname__", "").endswith(".acquire"):
             key = self._key
-            raise self._client_error(LockTimeout(f"lock {key!r} was not acquired in the time given", key))
+            raise self._profile.options.errors.LockTimeout(
+                f"lock {key!r} was not acquired in the time given", key
+            )
 
     def _lost_meanwhile(self, reason: str) -> LockLost:
         key = self._key
-        error = LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
-        self._client_error(error)
-        return error
+        return self._lock_state.errors.LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
 
     def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
         """Report a failed release after a ``with`` block. ``error``, the exception of the block, is kept."""
         if error is not None:
             error.add_note(f"and the lock was not released cleanly: {problem}")
         elif self.raise_on_release_error:
-            raise self._client_error(problem)
+            raise problem
         else:
             _log.warning("lock %s was not released cleanly: %s", quoted(self._key), problem)

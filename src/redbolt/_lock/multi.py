@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import constructor_of
+from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine import Engine, is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step
 from redbolt._holders.blocks import Blocks
@@ -32,7 +33,7 @@ from redbolt._profile.layout import StringLayout
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
-from redbolt._transaction.call import Call, for_clients_of
+from redbolt._transaction.call import Call
 from redbolt.errors import LockLost, quoted
 from redbolt.lease import Lease, Terms
 
@@ -122,7 +123,7 @@ class MultiBase(MultiLockBase[L]):
 
         def refreshed(index: int, age_ns: int) -> Any:
             engine = engines[index]
-            return self._run(refresh(engine, members[index], age_ns), engine, self._client_error)
+            return self._run(refresh(engine, members[index], age_ns), engine)
 
         at_once = partial(self._run_for_group, take_at_once, engines, members)
         operations = Operations(acquire, release, lambda index: members[index].is_kept(), refreshed, at_once)
@@ -138,7 +139,7 @@ class MultiBase(MultiLockBase[L]):
         self, steps: Callable[..., Any], engines: Sequence[Sender], members: Sequence[Member], group: Group
     ) -> Any:
         engine = engines[group[0]]
-        return self._run(steps(engine, members[group[0] : group[-1] + 1]), engine, self._client_error)
+        return self._run(steps(engine, members[group[0] : group[-1] + 1]), engine)
 
     def _call(
         self, keys: Sequence[object], decode: bool | None, limits: tuple[bool, float | None]
@@ -161,11 +162,9 @@ class MultiBase(MultiLockBase[L]):
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
         return Call(self.locks, keys, None, decode, partial(self._acquire_or_raise, *limits))
 
-    def _client_error(self, error: BaseException) -> BaseException:
-        return for_clients_of(self.locks, error)
-
     def _timeout(self) -> BaseException:
-        return self._client_error(self._not_acquired([lock._lock_state.key for lock in self.locks]))
+        errors = errors_for(node for lock in self.locks for node in lock._profile.nodes)
+        return self._not_acquired([lock._key for lock in self.locks], errors)
 
 
 def undo_of(engine: Sender, member: Member) -> Callable[[], None]:
@@ -316,7 +315,7 @@ def release_at_once(engine: Sender, members: Sequence[Member]) -> Generator[Step
     error = None
     if not votes.deleted:
         names = ", ".join(quoted(member.lock_state.key) for member in members)
-        error = LockLost(f"one of the locks {names} was lost before they were released", spec.key)
+        error = spec.errors.LockLost(f"one of the locks {names} was lost before they were released", spec.key)
     if report is not None:
         report.ended(error)
     if error is not None:

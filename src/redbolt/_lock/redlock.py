@@ -10,7 +10,6 @@ from typing import Any, NoReturn, Unpack
 from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, token_bytes, whole
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import NoOptions, constructor_of
-from redbolt._clients.valkey_errors import client_error_for
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Sender, Step
 from redbolt._holders.loss_notifier import OnLost
@@ -119,7 +118,7 @@ class QuorumLock(LockBase):
                 checked.quorum,
                 checked.node_timeout_ns,
                 checked.drift_factor,
-                client_error_for(profile.nodes),
+                checked.errors,
             ),
         )
         return profile

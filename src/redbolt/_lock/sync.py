@@ -152,7 +152,6 @@ class SyncLock(LockBase):
             acquisition.undo(engine)
             if report is not None:
                 report.raised(error)
-            self._client_error(error)
             raise
 
     def adopt(self, lease: Lease) -> None:
@@ -166,11 +165,7 @@ class SyncLock(LockBase):
             LockLost: the lease was lost.
             ValueError: the lease belongs to another lock.
         """
-        try:
-            adopt(self._lock_state, self._current(), self._lock_state.holders.number(), lease)
-        except LockError as error:
-            self._client_error(error)
-            raise
+        adopt(self._lock_state, self._current(), self._lock_state.holders.number(), lease)
 
     def release(self) -> None:
         """Release the lock. It no longer counts as held from the moment of the call, whatever the outcome.
@@ -223,7 +218,7 @@ class SyncLock(LockBase):
                 lock_state.cancel_release(state, lease)
         engine = self._engine
         steps = release(lock_state, engine, state, lease, None if votes is True else votes, terms)
-        run(steps if report is None else report.after(steps), engine, self._client_error)
+        run(steps if report is None else report.after(steps), engine)
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease.
@@ -245,11 +240,7 @@ class SyncLock(LockBase):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = self._engine
-        return run(
-            extend(self._lock_state, engine, self._current(), additional_time, replace_ttl),
-            engine,
-            self._client_error,
-        )
+        return run(extend(self._lock_state, engine, self._current(), additional_time, replace_ttl), engine)
 
     def reacquire(self) -> bool:
         """Set the remaining time of the lease to its full length again.
@@ -261,7 +252,7 @@ class SyncLock(LockBase):
             LockNotOwned, LockLost, NodesUnavailable: as in `extend`.
         """
         engine = self._engine
-        return run(reacquire(self._lock_state, engine, self._current()), engine, self._client_error)
+        return run(reacquire(self._lock_state, engine, self._current()), engine)
 
     def locked(self) -> bool:
         """Ask the servers whether the lock is held, so that an attempt to acquire it now would fail.
@@ -271,7 +262,7 @@ class SyncLock(LockBase):
         """
         self._check_named()
         engine = self._engine
-        return run(is_locked(self._lock_state, engine), engine, self._client_error)
+        return run(is_locked(self._lock_state, engine), engine)
 
     def holder(self) -> Holder | None:
         """Ask the servers who holds the lock: which process on which host, where in its code, since when and
@@ -283,7 +274,7 @@ class SyncLock(LockBase):
         """
         self._check_named()
         engine = self._engine
-        return run(find_holder(self._lock_state, engine), engine, self._client_error)
+        return run(find_holder(self._lock_state, engine), engine)
 
     def owned(self) -> bool:
         """Ask the servers whether a quorum of them still has the token of the current lease.
@@ -292,7 +283,7 @@ class SyncLock(LockBase):
             NodesUnavailable: too few nodes answered to decide.
         """
         engine = self._engine
-        return run(is_owner(self._lock_state, engine, self._current()), engine, self._client_error)
+        return run(is_owner(self._lock_state, engine, self._current()), engine)
 
     @overload
     def transaction(
@@ -452,7 +443,6 @@ class SyncLock(LockBase):
                 withdraw(self, engine, begun[0])
             if report is not None:
                 report.raised(error)
-            self._client_error(error)
             raise
 
     def __exit__(

@@ -23,7 +23,7 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Reader, Waiter
 from redbolt._waiting.turn import wait_for_turn
-from redbolt.errors import LockError, LockTimeout
+from redbolt.errors import LockError
 from redbolt.lease import Lease
 
 __all__ = ["acquire", "agree_on_fence", "raise_timeout"]
@@ -179,7 +179,9 @@ def _may_try_at_once(lock_state: LockState, engine: Sender, options: AcquireOpti
 def raise_timeout(lock_state: LockState, engine: Sender) -> Generator[Step, Any, NoReturn]:
     """Raise the LockTimeout of a ``with`` statement that did not acquire the lock, with the reason."""
     if not getattr(lock_state.lock(), "_explains_timeout", True):
-        raise LockTimeout(f"lock {lock_state.key!r} was not acquired in the time given", lock_state.key)
+        raise lock_state.errors.LockTimeout(
+            f"lock {lock_state.key!r} was not acquired in the time given", lock_state.key
+        )
     found = yield from foreign_type(engine, lock_state.spec)
     why = other_kind(found) if found else "somebody else holds it"
     if not found and lock_state.layout.holder_query is not None:
@@ -189,7 +191,9 @@ def raise_timeout(lock_state: LockState, engine: Sender) -> Generator[Step, Any,
             holder = None
         if holder is not None:
             why += f": {holder}"
-    raise LockTimeout(f"lock {lock_state.key!r} was not acquired in the time given: {why}", lock_state.key)
+    raise lock_state.errors.LockTimeout(
+        f"lock {lock_state.key!r} was not acquired in the time given: {why}", lock_state.key
+    )
 
 
 def _refuse_holder(lock_state: LockState, options: AcquireOptions) -> bool:
@@ -201,12 +205,12 @@ def _refuse_holder(lock_state: LockState, options: AcquireOptions) -> bool:
     if not options.blocking or options.timeout == 0:
         return False
     if lock_state.layout.is_shared:
-        raise LockError(
+        raise lock_state.errors.LockError(
             f"this caller holds a permit of {lock_state.key!r} through this object already: take another one"
             " through another object",
             lock_state.key,
         )
-    raise LockError(
+    raise lock_state.errors.LockError(
         f"lock {lock_state.key!r} is held by this caller already, and is not reentrant: it would wait for"
         " itself",
         lock_state.key,
@@ -229,7 +233,7 @@ def _refuse_wait_for_itself(lock_state: LockState, owner: int) -> None:
         if lease.left() <= _SOON and not lease.renewed:
             continue
         if lock is not None and lock.thread_local and lock._lock_state.is_held_by(owner, lease):
-            raise LockError(
+            raise lock_state.errors.LockError(
                 f"lock {lock_state.key!r} is held by this caller already, by another lock object: it would"
                 " wait for itself",
                 lock_state.key,
@@ -253,7 +257,7 @@ def _beside_other_side(
     if layout.is_shared:
         return spec._replace(new_token=partial(layout.token_beside, other.value)), None
     if options.blocking and options.timeout != 0:
-        raise LockError(
+        raise lock_state.errors.LockError(
             f"lock {lock_state.key!r} is held by this caller for reading: release that before writing, or it"
             " would wait for itself",
             lock_state.key,

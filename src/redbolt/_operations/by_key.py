@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from redbolt._base.clock import now_ns
-from redbolt._clients.valkey_errors import ClientError
+from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, run
 from redbolt._engine.outcomes import unavailable_error
@@ -34,16 +34,17 @@ class ByKey:
         quorum: int,
         node_timeout_ns: int,
         drift_factor: float,
-        client_error: ClientError,
+        errors: Errors,
     ) -> None:
-        self.client_error = client_error
+        self._errors = errors
         self._engine = engine
         self._quorum = quorum
         self._limit_ns = node_timeout_ns
         self._drift_factor = drift_factor
 
     def _target(self, key: bytes, lease_ms: int) -> LockSpec:
-        return LockSpec(key, lease_ms, self._quorum, drift_ns(lease_ms, self._drift_factor), self._limit_ns)
+        drift = drift_ns(lease_ms, self._drift_factor)
+        return LockSpec(key, lease_ms, self._quorum, drift, self._limit_ns, errors=self._errors)
 
     def acquire(
         self, engine: Engine, key: bytes, lease_ms: int, retry: Retry, result: Callable[[Votes | None], T]
@@ -61,9 +62,8 @@ class ByKey:
         try:
             got = run(self.taking(engine, partial(tracker_for, engine), key, lease_ms, retry, mine), engine)
             return result(mine[-1] if got else None)
-        except BaseException as error:
+        except BaseException:
             self.undo(engine, key, mine)
-            self.client_error(error)
             raise
 
     def taking(

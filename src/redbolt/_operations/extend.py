@@ -14,7 +14,6 @@ from redbolt._operations.state import LockState
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns, validity_end_ns
 from redbolt._redis.timeouts import longest_ns
-from redbolt.errors import LockLost
 from redbolt.lease import Lease
 
 __all__ = ["extend", "reacquire"]
@@ -30,7 +29,9 @@ def extend(
 
     def length(now: int) -> int:
         if not lease.held:
-            raise LockLost(f"cannot extend lock {lock_state.key!r}: its lease has ended", lock_state.key)
+            raise lock_state.errors.LockLost(
+                f"cannot extend lock {lock_state.key!r}: its lease has ended", lock_state.key
+            )
         wanted_ms = length_ms
         if not replace_ttl:
             wanted_ms += -(-(lease.started_ns + lease.length_ms * 1_000_000 - now) // 1_000_000)
@@ -49,7 +50,9 @@ def reacquire(lock_state: LockState, engine: Sender, state: HolderState) -> Gene
 
     def length(now: int) -> int:
         if not lease.held:
-            raise LockLost(f"cannot reacquire lock {lock_state.key!r}: its lease has ended", lock_state.key)
+            raise lock_state.errors.LockLost(
+                f"cannot reacquire lock {lock_state.key!r}: its lease has ended", lock_state.key
+            )
         return lock_state.options.terms.lease_ms
 
     return (yield from _without_renewals(lock_state, engine, lease, length))
@@ -93,7 +96,9 @@ def _set_ttl(
     if votes.verdict == REFUSED or (votes.verdict == GRANTED and not lease.held):
         lease.lose()
         lock_state.spec.undo(engine, lease.value, lease.maybe_written)
-        raise LockLost(f"lock {lock_state.key!r} is lost: its token is gone from the servers", lock_state.key)
+        raise lock_state.errors.LockLost(
+            f"lock {lock_state.key!r} is lost: its token is gone from the servers", lock_state.key
+        )
     if votes.maybe_written:
         lease.note_unanswered(votes.started_ns, valid_until_ns)
     raise unavailable_error(engine, votes, lock_state.spec, "cannot extend")

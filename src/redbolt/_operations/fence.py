@@ -29,7 +29,7 @@ from redbolt._redis.command import script
 from redbolt._redis.commands import RAISE_FENCE, Command
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, UNDECIDED, YES
-from redbolt.errors import LockLost, SetupError, quoted
+from redbolt.errors import quoted
 from redbolt.lease import Lease
 
 __all__ = ["agree", "count_again", "counting", "number_of"]
@@ -96,7 +96,7 @@ def count_again(
     if votes.verdict == UNDECIDED:
         raise unavailable_error(engine, votes, spec, "cannot get a fence for")
     if votes.verdict != GRANTED or not lease.held:  # a later holder may have a lower number
-        raise LockLost(f"lock {quoted(spec.key)} was lost before it had a fence", spec.key)
+        raise spec.errors.LockLost(f"lock {quoted(spec.key)} was lost before it had a fence", spec.key)
     lease.fence, lease.fence_agreed = number_of(votes, 1)
 
 
@@ -107,7 +107,7 @@ def agree(engine: Sender, spec: LockSpec, number: int) -> Generator[Step, Any, N
         NodesUnavailable, SetupError: no quorum has confirmed it.
     """
     if not number:
-        raise SetupError(
+        raise spec.errors.SetupError(
             f"cannot agree on a fence for {quoted(spec.key)}: the servers refuse to increment"
             f" {quoted(spec.fence)}. Allow the user INCR, or delete the key if it holds no number",
             spec.key,

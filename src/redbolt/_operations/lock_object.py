@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from redbolt._clients.valkey_errors import ClientError
 from redbolt._engine import Engine
 from redbolt._operations.state import LockState
 from redbolt._profile.layout import Layout
@@ -20,7 +19,6 @@ class RedisLock(Protocol):
     _key: bytes
     _engine: Engine
     _profile: Profile
-    _client_error: ClientError
 
     @property
     def _layout(self) -> type[Layout]: ...

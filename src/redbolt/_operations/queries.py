@@ -18,7 +18,7 @@ from redbolt._operations.state import LockState
 from redbolt._redis.commands import EXISTS, Command
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, YES
-from redbolt.errors import SetupError, quoted
+from redbolt.errors import quoted
 
 __all__ = ["ask_number", "find_holder", "is_locked", "is_owner"]
 
@@ -41,7 +41,9 @@ def ask_number(
     try:
         return int(text)
     except ValueError:
-        raise SetupError(f"cannot count {quoted(spec.key)}: its key holds no number", spec.key) from None
+        raise spec.errors.SetupError(
+            f"cannot count {quoted(spec.key)}: its key holds no number", spec.key
+        ) from None
 
 
 def is_locked(lock_state: LockState, engine: Sender) -> Generator[Step, Any, bool]:

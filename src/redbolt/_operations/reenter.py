@@ -21,7 +21,7 @@ from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._profile.options import NEVER, AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED, drift_ns, validity_end_ns
 from redbolt._redis.timeouts import longest_ns
-from redbolt.errors import LockLost, SetupError
+from redbolt.errors import SetupError
 from redbolt.lease import Hold, Lease, Terms
 from redbolt.retry import Retry
 
@@ -163,7 +163,9 @@ def release_once(
         if votes.verdict != REFUSED:
             return
     _lose(lock_state, engine, state, lease)
-    raise LockLost(f"lock {lock_state.key!r} was lost before it was released", lock_state.key)
+    raise lock_state.errors.LockLost(
+        f"lock {lock_state.key!r} was lost before it was released", lock_state.key
+    )
 
 
 def force_unlock(lock_state: LockState, engine: Sender, state: HolderState) -> Generator[Step, Any, bool]:

@@ -17,7 +17,7 @@ from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.commands import RELEASE, UNDO_HAND_OFF, Command
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
-from redbolt.errors import LockLost, ReleaseUnconfirmed
+from redbolt.errors import ReleaseUnconfirmed
 from redbolt.lease import Lease, Terms
 
 __all__ = ["after_hang_up", "release", "repeat_delete"]
@@ -66,7 +66,7 @@ def repeat_delete(
         left_ns = longest_ns(target.node_timeout_ns) - spent_ns
         if not again or left_ns <= 0:
             done = f"{votes.yes} of {len(engine.nodes)} nodes confirmed it, {target.quorum} are needed"
-            raise ReleaseUnconfirmed(
+            raise target.errors.ReleaseUnconfirmed(
                 f"the release of lock {target.key!r} could not be confirmed ({done}); it can be tried again,"
                 " and the key ends by itself with its lease",
                 target.key,
@@ -113,7 +113,7 @@ def release(
         if lock_state.queue.ticket and lock_state.queue.lease is lease:
             lock_state.queue.ticket.leave(engine, lock_state.queue)
         lock_state.blocks.expired_holders.pop(lease.owner, None)
-        raise LockLost(
+        raise lock_state.errors.LockLost(
             f"lock {lock_state.key!r} was lost before it was released: {lease.found_lost}", lock_state.key
         )
     if lease.count > 1:

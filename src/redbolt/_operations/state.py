@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
+from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, FastPath, Votes
 from redbolt._engine.drivers import Arguments, LockSpec, Sender
 from redbolt._holders.blocks import Blocks
@@ -27,7 +28,7 @@ from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.names import queue_for
 from redbolt._waiting.queue import Queue, SharedQueue, Waiting
 from redbolt._waiting.readers import ReaderQueue
-from redbolt.errors import LockError, LockLost, LockNotOwned, ReleaseUnconfirmed
+from redbolt.errors import ReleaseUnconfirmed
 from redbolt.lease import Hold, Lease, Terms
 
 __all__ = ["Acquisition", "LockState"]
@@ -77,6 +78,7 @@ class LockState:
 
     Attributes:
         lock: the lock object that it belongs to.
+        errors: the classes that the lock raises.
         spec: the parameters of every attempt.
         queue: the waiters for this lock in this process.
         blocks: the open ``with`` blocks of the lock object.
@@ -94,6 +96,7 @@ class LockState:
         terms = options.terms
         self.lock: weakref.ref[Any] = weakref.ref(lock)
         self.options = options
+        self.errors = options.errors
         self.key = key
         self.engine = engine
         self.layout = layout
@@ -118,6 +121,7 @@ class LockState:
             confirmation=options.replicas.command() if options.replicas else (),
             has_queue=layout.has_queue and options.local_queue and options.waiting in (None, "queue"),
             is_renewed=terms.renewed,
+            errors=options.errors,
         )
         self.queue = self._new_queue()
         if layout.patience_ms and options.waiting is None:
@@ -300,13 +304,15 @@ class LockState:
             LockNotOwned: the caller has no lease, or a parent process holds it.
         """
         if lease is None:
-            raise LockNotOwned(f"cannot {what} lock {self.key!r}: {self._why_not_held()}", self.key)
+            raise self.errors.LockNotOwned(
+                f"cannot {what} lock {self.key!r}: {self._why_not_held()}", self.key
+            )
         if lease.in_transaction and lease.count == 1 and what in ("release", "hand over"):
-            raise LockError(
+            raise self.errors.LockError(
                 f"cannot {what} lock {self.key!r}: its transaction does that at its end", self.key
             )
         if lease.inherited:
-            raise LockNotOwned(
+            raise self.errors.LockNotOwned(
                 f"cannot {what} lock {self.key!r}: it is held by the parent of this process", self.key
             )
         return lease
@@ -379,7 +385,7 @@ class LockState:
         if isinstance(votes, bool):
             lease.end()
         else:
-            _conclude(lease, votes, first)
+            _conclude(lease, votes, first, self.errors)
         self.forget_loss(lease)
 
     def forget_loss(self, lease: Lease) -> None:
@@ -390,7 +396,9 @@ class LockState:
     def raise_lost(self, lease: Lease, reason: str, error: ReleaseUnconfirmed | None = None) -> NoReturn:
         self.forget_loss(lease)
         lease.end()
-        raise LockLost(f"lock {self.key!r} was lost before it was released: {reason}", self.key) from error
+        raise self.errors.LockLost(
+            f"lock {self.key!r} was lost before it was released: {reason}", self.key
+        ) from error
 
 
 def _notify(lease: Lease, reason: str) -> None:
@@ -400,13 +408,14 @@ def _notify(lease: Lease, reason: str) -> None:
             calls.callback(on_lost, lease, reason)
 
 
-def _conclude(lease: Lease, votes: Votes, first: bool) -> None:
+def _conclude(lease: Lease, votes: Votes, first: bool, errors: Errors) -> None:
     """Evaluate a confirmed release: a quorum does not have the token.
 
     Args:
         lease: the lease that ends.
         votes: the votes of the delete.
         first: whether this is the first release of the lease. An earlier one may have deleted the token.
+        errors: the classes of the lock.
 
     Raises:
         LockLost: there was nothing to delete, so the lease had ended before.
@@ -415,6 +424,6 @@ def _conclude(lease: Lease, votes: Votes, first: bool) -> None:
     lease.end()
     if votes.deleted or (was_valid and not first):
         return
-    raise LockLost(
+    raise errors.LockLost(
         f"lock {lease.key!r} was lost before it was released: its token is gone from the servers", lease.key
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from redbolt._holders.loss_notifier import losses_of
 from redbolt._holders.states import HolderState, note_side
 from redbolt._operations.state import LockState
-from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
+from redbolt.errors import quoted
 from redbolt.lease import Lease
 
 __all__ = ["adopt", "hand_over"]
@@ -22,11 +22,13 @@ def hand_over(lock_state: LockState, lease: Lease) -> None:
     """Detach the caller's lease, so that another thread or task can adopt it; see `Lease.hand_over`."""
     state = lock_state.holders.current()
     if lock_state.required(lock_state.lease_of_caller(state), "hand over") is not lease:
-        raise LockNotOwned(
+        raise lock_state.errors.LockNotOwned(
             f"cannot hand over lock {lock_state.key!r}: this lease is not held by this caller", lock_state.key
         )
     if not lease.held:
-        raise LockLost(f"cannot hand over lock {lock_state.key!r}: {lease.lost_reason}", lock_state.key)
+        raise lock_state.errors.LockLost(
+            f"cannot hand over lock {lock_state.key!r}: {lease.lost_reason}", lock_state.key
+        )
     place = lock_state.engine, lock_state.layout.acquire
     try:
         _part_with(lock_state, state, lease)
@@ -41,14 +43,18 @@ def adopt(lock_state: LockState, state: HolderState, owner: int, lease: Lease) -
     """The caller becomes the holder of a lease that was handed over."""
     place = lease.offered
     if place is None:
-        raise LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
+        raise lock_state.errors.LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
     if lease.key != lock_state.key or place != (lock_state.engine, lock_state.layout.acquire):
         raise ValueError(f"the lease of {quoted(lease.key)} is not one of lock {quoted(lock_state.key)}")
     before = state.lease
     if before is not None and before.held:
-        raise LockError(f"lock {lock_state.key!r} is held by this caller already", lock_state.key)
+        raise lock_state.errors.LockError(
+            f"lock {lock_state.key!r} is held by this caller already", lock_state.key
+        )
     if not lease.take_over(owner):
-        raise LockError(f"another holder has adopted this lease of lock {lock_state.key!r}", lock_state.key)
+        raise lock_state.errors.LockError(
+            f"another holder has adopted this lease of lock {lock_state.key!r}", lock_state.key
+        )
     try:
         lease.belong(lock_state.lock)
         losses_of(lock_state.engine).forget(lease)  # from now on a loss is reported to this lock
@@ -73,4 +79,6 @@ def adopt(lock_state: LockState, state: HolderState, owner: int, lease: Lease) -
     if not lease.held:
         reason = lease.lost_reason
         _part_with(lock_state, state, lease)
-        raise LockLost(f"cannot adopt the lease of lock {lock_state.key!r}: {reason}", lock_state.key)
+        raise lock_state.errors.LockLost(
+            f"cannot adopt the lease of lock {lock_state.key!r}: {reason}", lock_state.key
+        )

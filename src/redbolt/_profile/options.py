@@ -17,6 +17,7 @@ from redbolt._base.arguments import (
     milliseconds,
     seconds,
 )
+from redbolt._clients.valkey_errors import Errors, errors_for
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import drift_ns
@@ -181,6 +182,7 @@ class LockOptions(NamedTuple):
         fence: whether each lease gets a fencing number.
         replicas: how many replicas have to confirm a write, within how many milliseconds, and whether they
             must have it on disk; None if none has to.
+        errors: the classes that the lock raises.
     """
 
     terms: Terms
@@ -194,6 +196,7 @@ class LockOptions(NamedTuple):
     on_lost: OnLost | None
     fence: bool
     replicas: ReplicaOptions | None
+    errors: Errors
 
     @classmethod
     def check(
@@ -245,4 +248,5 @@ class LockOptions(NamedTuple):
             on_lost=None,
             fence=fence,
             replicas=replicas,
+            errors=errors_for(nodes),
         )

@@ -11,7 +11,6 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
 from redbolt._base.redirects import redirects
-from redbolt._clients.valkey_errors import client_error_for, unchanged
 from redbolt._engine import Engine, chosen, is_of_slot, on_close
 from redbolt._profile.layout import Layout, StringLayout, settings_for
 from redbolt._profile.options import DRIFT_FACTOR, DefaultTimeout, LockOptions, polling
@@ -90,8 +89,6 @@ class Profile:
             "engine_choice": choice,
             "_engine": engine,
         }
-        if (client_error := client_error_for(self.nodes)) is not unchanged:
-            self.attributes["_client_error"] = client_error
 
     def engine_for(self, key: bytes) -> Engine:
         """The engine of a lock. In a cluster it is that of the key's slot."""

@@ -11,6 +11,7 @@ from redbolt import _engine
 from redbolt._base import greenlets, process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token
+from redbolt._clients.valkey_errors import errors_for_any_client
 from redbolt._engine import TRACKING_LOST
 from redbolt._engine.settings import AttemptSettings, Grant, KeySettings, Settings
 from redbolt._pure.agent import AGENT
@@ -50,7 +51,6 @@ from redbolt._redis.commands import RELEASE, Command
 from redbolt._redis.packing import MAX_PACKED
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, UNDECIDED, WAITING, YES, validity_end_ns, verdict
 from redbolt._redis.timeouts import fixed_ns, smoothed_ns
-from redbolt.errors import SetupError
 from redbolt.node import Node
 
 __all__ = ["Engine", "Votes"]
@@ -165,7 +165,7 @@ class Engine:
             assert isinstance(votes, Votes)  # it was created by `votes`
         process.check_process()
         if AGENT.refusal:
-            raise SetupError(AGENT.refusal)
+            raise errors_for_any_client().SetupError(AGENT.refusal)
         lease_ms, node_timeout_ns = settings.lease_ms, settings.node_timeout_ns
         fresh = token is None
         votes.verdict = UNDECIDED

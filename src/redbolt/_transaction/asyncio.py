@@ -37,7 +37,7 @@ class TaskLock(RedisLock, Protocol):
 
 async def _perform(call: Call[TaskLock], steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
     of_loop = loop_engine(call.locks[0]._engine)
-    return await run_async(steps(of_loop), of_loop, call.client_error)
+    return await run_async(steps(of_loop), of_loop)
 
 
 def _of_caller(call: Call[TaskLock]) -> HeldLocks:
@@ -102,9 +102,8 @@ class AsyncTransaction(BlockTransaction[Text_co]):
                 locks.take_over()
             await run_async(self._begin(engine, engine.tracker, locks), engine)
             return self
-        except BaseException as problem:
+        except BaseException:
             self._abort(engine)
-            self._call.client_error(problem)
             raise
 
     async def __aexit__(
@@ -119,9 +118,8 @@ class AsyncTransaction(BlockTransaction[Text_co]):
         try:
             steps = self._end(engine, error)
             await run_async(self._release_report().after(steps) if events.observers else steps, engine)
-        except BaseException as problem:
+        except BaseException:
             self._abort(engine)
-            self._call.client_error(problem)
             raise
         if self._locks is not None and self._locks.first.was_handed_off:
             await sleep(0)  # the next holder runs first, and the code after this block during its commit
@@ -158,8 +156,7 @@ async def _update(pending: Update) -> Any:
                 problem = error
         if not pending.is_done():
             await run_async(pending.steps(engine, engine.tracker, problem), engine)
-    except BaseException as error:
+    except BaseException:
         pending.abort(engine)
-        call.client_error(error)
         raise
     return pending.result()

@@ -8,6 +8,7 @@ from typing import Any
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
+from redbolt._clients.valkey_errors import PLAIN
 from redbolt._engine.drivers import LockSpec, OpenTracker, Sender, Step
 from redbolt._holders.fast_blocks import FastBlocks, lease_of
 from redbolt._holders.reports import AcquireReport, ReleaseReport
@@ -83,7 +84,7 @@ class BlockTransaction(Transaction[Text_co]):
     def _take_data(self) -> bool:
         """Take the data that came with a fast block. False if `_begin` has to report a problem with it."""
         try:
-            self._data = data_of(self._keys.lock_key, self._named, self._begun[0].votes)
+            self._data = data_of(self._keys.lock_key, self._named, self._begun[0].votes, PLAIN)
         except (LockError, ValueError):
             return False
         if self._began_ns:
@@ -183,7 +184,8 @@ class BlockTransaction(Transaction[Text_co]):
         if isinstance(fast, HotBlock):
             self._commit = Commit(fast.spec)
         else:
-            self._commit = Commit(LockSpec(fast.key, 0, 1, 0, lock._profile.options.node_timeout_ns))
+            options = lock._profile.options
+            self._commit = Commit(LockSpec(fast.key, 0, 1, 0, options.node_timeout_ns, errors=options.errors))
         self._commit.prepare(script, receipt, arguments)
         return name
 

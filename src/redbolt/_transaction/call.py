@@ -16,7 +16,7 @@ from redbolt._transaction.keys import DataKeys, reading
 from redbolt._waiting.names import names, queues_of
 from redbolt._waiting.queue import Queue, Reader
 
-__all__ = ["Call", "QueueEntry", "for_clients_of"]
+__all__ = ["Call", "QueueEntry"]
 
 
 L = TypeVar("L", bound=RedisLock, covariant=True)
@@ -86,10 +86,6 @@ class Call(Generic[L]):
         if decode is None and lock._profile.nodes[0].key_form.decodes:
             _warn_of_bytes()
 
-    def client_error(self, error: BaseException) -> BaseException:
-        """See `for_clients_of`."""
-        return for_clients_of(self.locks, error)
-
     def _find_queue(self, lock: RedisLock) -> None:
         """Note where the last waiter waits, if that is a transaction on an equal lock."""
         for queue in queues_of(lock._key, lock._layout.acquire):
@@ -118,13 +114,6 @@ class QueueEntry(Reader):
         Reader.__init__(self, call.commands, len(call.items))
         self.call = call
         self.update = update
-
-
-def for_clients_of(locks: Sequence[RedisLock], error: BaseException) -> BaseException:
-    """Give an error the classes that the client of each lock expects, and return it."""
-    for lock in locks:
-        lock._client_error(error)
-    return error
 
 
 @cache  # once in a process

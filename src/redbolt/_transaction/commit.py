@@ -25,11 +25,7 @@ from redbolt._transaction.script import Script
 from redbolt._waiting.queue import Queue, Reader
 from redbolt.errors import (
     LockError,
-    LockLost,
     ReleaseUnconfirmed,
-    SetupError,
-    TransactionConflict,
-    TransactionError,
     quoted,
 )
 
@@ -185,12 +181,14 @@ class Commit:
         if votes.verdict != GRANTED:
             return self._failure(text, script.keys)
         if text == "LOST":
-            return LockLost(f"lock {key!r} was lost before its transaction ended: nothing was written", key)
+            return self._spec.errors.LockLost(
+                f"lock {key!r} was lost before its transaction ended: nothing was written", key
+            )
         outcome, number, *reason = text.split(" ", 2)
         if outcome == "FAILED":
             return self._failure(reason[0], script.keys_of_command(int(number)) or script.keys)
         changed = script.key_with(int(number))
-        error = TransactionConflict(
+        error = self._spec.errors.TransactionConflict(
             f"{quoted(changed)} has expired or was changed after the transaction on lock {quoted(key)} had"
             " read it: nothing was written. Run the transaction again",
             key,
@@ -200,17 +198,20 @@ class Commit:
 
     def _failure(self, text: str, keys: Sequence[bytes]) -> LockError:
         names = ", ".join([quoted(key) for key in keys[:5]]) + (", ..." if len(keys) > 5 else "")
-        kind = SetupError if is_setup_fault(text) else TransactionError
+        errors = self._spec.errors
+        kind = errors.SetupError if is_setup_fault(text) else errors.TransactionError
         key, text = self._spec.key, text.removeprefix("ERR ")
         return kind(f"nothing of the transaction on lock {quoted(key)} was written: {names}: {text}", key)
 
     def _written_but(self, problem: str) -> ReleaseUnconfirmed:
         key = self._spec.key
-        return ReleaseUnconfirmed(f"the transaction on lock {quoted(key)} was written, but {problem}", key)
+        return self._spec.errors.ReleaseUnconfirmed(
+            f"the transaction on lock {quoted(key)} was written, but {problem}", key
+        )
 
     def _unknown(self, why: str) -> ReleaseUnconfirmed:
         key = self._spec.key
-        return ReleaseUnconfirmed(
+        return self._spec.errors.ReleaseUnconfirmed(
             f"whether the transaction on lock {key!r} was written is not known: {why}", key
         )
 

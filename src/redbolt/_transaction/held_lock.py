@@ -19,7 +19,6 @@ from redbolt._redis.commands import COMMANDS
 from redbolt._redis.quorum import validity_end_ns
 from redbolt._transaction.commands import Words
 from redbolt._waiting.queue import Reader, Waiter
-from redbolt.errors import LockError
 from redbolt.lease import Lease
 
 __all__ = ["HeldLock"]
@@ -63,7 +62,7 @@ class HeldLock(Acquisition):
         """Raise LockError if the caller holds the lock already."""
         lock_state, state, owner = self.lock_state, self.state, self.owner
         if state.lease is not None and lock_state.is_held_by(owner, state.lease):
-            raise LockError(
+            raise lock_state.errors.LockError(
                 f"lock {lock_state.key!r} is held by this caller already: a transaction acquires it itself,"
                 " and cannot be inside another block of the lock",
                 lock_state.key,

@@ -13,6 +13,7 @@ from typing import Any
 from redbolt._base import process
 from redbolt._base.events import Source
 from redbolt._base.tokens import fresh_token
+from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Sender, Step
 from redbolt._engine.outcomes import causes, unavailable_error
@@ -28,7 +29,7 @@ from redbolt._transaction.held_lock import HeldLock
 from redbolt._transaction.keys import described, reading
 from redbolt._transaction.script import Script
 from redbolt._waiting.queue import Reader
-from redbolt.errors import LockError, LockLost, LockNotOwned, TransactionError, quoted
+from redbolt.errors import LockError, LockLost, quoted
 
 __all__ = ["HeldLocks", "data_of", "receipt_names", "unused_receipt_name"]
 
@@ -84,7 +85,7 @@ class HeldLocks:
             )
             if votes.verdict == REFUSED:
                 lease.lose()
-                raise LockLost(
+                raise lock_state.errors.LockLost(
                     f"lock {lock_state.key!r} was lost before its data could be read", lock_state.key
                 )
             if votes.verdict != GRANTED:
@@ -94,8 +95,10 @@ class HeldLocks:
         if (
             not lease.held
         ):  # the reads follow the check of the token, and another holder may have come between
-            raise LockLost(f"lock {lock_state.key!r} was lost before its data could be read", lock_state.key)
-        return data_of(lock_state.key, items, votes)
+            raise lock_state.errors.LockLost(
+                f"lock {lock_state.key!r} was lost before its data could be read", lock_state.key
+            )
+        return data_of(lock_state.key, items, votes, lock_state.errors)
 
     def release_report(self, sources: Sequence[Source]) -> ReleaseReport:
         """What reports their release, as that of these lock objects."""
@@ -113,11 +116,11 @@ class HeldLocks:
         for lock in self.locks:
             lease, key = lock.lease, lock.lock_state.key
             if lease.inherited:
-                raise LockNotOwned(
+                raise lock.lock_state.errors.LockNotOwned(
                     f"the transaction on lock {key!r} belongs to the parent of this process", key
                 )
             if lease.count > 1:
-                raise LockError(
+                raise lock.lock_state.errors.LockError(
                     f"lock {key!r} was acquired inside its transaction, and not released: nothing was"
                     " written",
                     key,
@@ -216,7 +219,7 @@ class HeldLocks:
             lock.abort(engine)
 
 
-def data_of(key: bytes, items: Collection[Item], votes: Votes) -> Data:
+def data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) -> Data:
     """The values of the items, which are the last replies to a request of the lock ``key``.
 
     Raises:
@@ -226,7 +229,7 @@ def data_of(key: bytes, items: Collection[Item], votes: Votes) -> Data:
     size = 0
     for item, value in zip(items, votes.replies()[0][-len(items) :], strict=False):
         if isinstance(value, str):
-            raise TransactionError(
+            raise errors.TransactionError(
                 f"the transaction on lock {quoted(key)} cannot read {described(item)}: {value}",
                 key,
             )

@@ -64,11 +64,11 @@ class SyncTransaction(BlockTransaction[Text_co]):
             LockLost, NodesUnavailable: the server does not confirm the lock.
         """
         engine = self._lock._engine
-        return run(self._fetch(engine, key, more), engine, self._call.client_error)
+        return run(self._fetch(engine, key, more), engine)
 
     def was_written(self) -> bool:
         engine = self._lock._engine
-        return run(self._was_written(engine), engine, self._call.client_error)
+        return run(self._was_written(engine), engine)
 
     def __enter__(self) -> Self:
         fast, call, engine = self._fast_blocks(), self._call, self._lock._engine
@@ -85,9 +85,8 @@ class SyncTransaction(BlockTransaction[Text_co]):
                 locks.take_over()
             run(self._begin(engine, partial(tracker_for, engine), locks), engine)
             return self
-        except BaseException as problem:
+        except BaseException:
             self._abort(engine)
-            self._call.client_error(problem)
             raise
 
     def __exit__(
@@ -97,16 +96,15 @@ class SyncTransaction(BlockTransaction[Text_co]):
         try:
             steps = self._end(engine, error)
             run(self._release_report().after(steps) if events.observers else steps, engine)
-        except BaseException as problem:
+        except BaseException:
             self._abort(engine)
-            self._call.client_error(problem)
             raise
 
 
 class _Update(Update):
     def perform(self, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
         engine = self.call.locks[0]._engine
-        return run(steps(engine), engine, self.call.client_error)
+        return run(steps(engine), engine)
 
     def _of_caller(self) -> HeldLocks:
         return _of_caller(self.call)
@@ -137,9 +135,8 @@ def update(function: Callable[[Transaction], T], call: Call[RedisLock]) -> T:
                 problem = error
         if not pending.is_done():
             run(pending.steps(engine, open_tracker, problem), engine)
-    except BaseException as error:
+    except BaseException:
         pending.abort(engine)
-        call.client_error(error)
         raise
     result: T = pending.result()
     return result

@@ -248,15 +248,11 @@ class Update(ABC):
         assert run is not None
         if events.observers and self._commit is None:
             self._report_served(run)
-        try:
-            run._commit.check()
-            self._has_written = run._changes.size > 0
-            self._place = self._waiter = None  # so that no cycle of references stays
-            if run._asked:
-                run._take_results(run._commit.replies(), run._first_reply)
-        except LockError as error:
-            self.call.client_error(error)
-            raise
+        run._commit.check()
+        self._has_written = run._changes.size > 0
+        self._place = self._waiter = None  # so that no cycle of references stays
+        if run._asked:
+            run._take_results(run._commit.replies(), run._first_reply)
         if run._error is not None:
             raise run._error
         return run._result
@@ -320,6 +316,8 @@ class Update(ABC):
             if not isinstance(place, QueueEntry) or place.update is None:
                 break
             if waiter.target.confirmation != lock_state.spec.confirmation:
+                break
+            if waiter.target.errors is not lock_state.errors:  # all callers get the error of the commit
                 break
             if len(items) + place.count > MAX_KEYS:
                 break

@@ -33,7 +33,7 @@ from redbolt._engine.drivers import Listen, LockSpec, OpenTracker, Sender, Step,
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import JUST_NS, RACE_NS, Queue, Waiter, Waiting
 from redbolt._waiting.server_queue import why_no_queue
-from redbolt.errors import SetupError, quoted
+from redbolt.errors import quoted
 from redbolt.retry import jitter
 
 __all__ = ["METHODS", "Notifications"]
@@ -145,7 +145,9 @@ class Notifications:
         self.close()
         if self._forced:
             key = self._target.key
-            raise SetupError(f"cannot wait for {quoted(key)}: {reason}", key, {node.address: reason})
+            raise self._target.errors.SetupError(
+                f"cannot wait for {quoted(key)}: {reason}", key, {node.address: reason}
+            )
 
     def close(self) -> None:
         """Stop tracking. May be called again."""
@@ -165,7 +167,9 @@ class Notifications:
                 self._queue.method = Waiting(method, f"there is no queue on the server: {why}")
                 if self._needs_queue:
                     key = self._target.key
-                    raise SetupError(f"cannot wait for {quoted(key)}: {self._queue.method.reason}", key, {})
+                    raise self._target.errors.SetupError(
+                        f"cannot wait for {quoted(key)}: {self._queue.method.reason}", key, {}
+                    )
             elif self._queue.method != method or self._queue.method.reason == "not waited yet":
                 reason = "it was asked for" if self._forced else "the best that there is"
                 self._queue.method = Waiting(method, reason)

@@ -37,7 +37,7 @@ from redbolt._waiting.outage import one_line, outage_of
 from redbolt._waiting.queue import PATIENCE_NS, Queue, Waiter
 from redbolt._waiting.schedule import Facts, NextStep, Schedule, State, next_step
 from redbolt._waiting.server_queue import Granted, Ticket, why_no_queue
-from redbolt.errors import NodesUnavailable, SetupError, quoted
+from redbolt.errors import SetupError, quoted
 from redbolt.retry import Retry, jitter
 
 __all__ = ["wait_for_turn"]
@@ -567,5 +567,5 @@ class _Turn:
         if len(self.unheard_nodes) > total - quorum:  # that it was taken is not known any more
             what = f"cannot acquire {quoted(self.spec.key)}"
             reached = f"{total - len(self.unheard_nodes)} of {total} nodes are left to ask; it needs {quorum}"
-            raise NodesUnavailable(f"{what}: {reached}", self.spec.key, self.unheard_nodes)
+            raise self.spec.errors.NodesUnavailable(f"{what}: {reached}", self.spec.key, self.unheard_nodes)
         return False

@@ -86,7 +86,7 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await run_async(self._unlock(engine, resource, token), engine, self._client_error)
+        return await run_async(self._unlock(engine, resource, token), engine)
 
     @overload
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> Coroutine[Any, Any, bool]: ...
@@ -117,6 +117,4 @@ class RedLock(QuorumLock, Lock):
 
     async def _extend_by_token(self, resource: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
         engine = loop_engine(self._engine)
-        return await run_async(
-            self._extend_resource(engine, resource, token, ttl_ms), engine, self._client_error
-        )
+        return await run_async(self._extend_resource(engine, resource, token, ttl_ms), engine)

@@ -62,7 +62,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await run_async(self._release(engine, key, token), engine, self._client_error)
+        return await run_async(self._release(engine, key, token), engine)
 
     async def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
         """Set the remaining time of the lease on a key.
@@ -80,4 +80,4 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await run_async(self._extend(engine, key, token, seconds), engine, self._client_error)
+        return await run_async(self._extend(engine, key, token, seconds), engine)

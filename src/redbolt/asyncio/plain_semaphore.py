@@ -11,7 +11,6 @@ from redbolt._holders.released_at_end import AsyncReleasedAtEnd
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.counts import CounterBase, add_permits, read_permits, set_permits, take_permits
 from redbolt._profile.redisson import CountLayout
-from redbolt.errors import LockTimeout
 
 __all__ = ["PlainSemaphore"]
 
@@ -43,7 +42,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await run_async(set_permits(lock._lock_state, engine, permits), engine, lock._client_error)
+        return await run_async(set_permits(lock._lock_state, engine, permits), engine)
 
     async def acquire(
         self, count: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -61,9 +60,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
-        return await run_async(
-            take_permits(lock._lock_state, engine, engine.tracker, options, count), engine, lock._client_error
-        )
+        return await run_async(take_permits(lock._lock_state, engine, engine.tracker, options, count), engine)
 
     async def release(self, count: int = 1) -> int:
         """Give permits back, or add new ones. Returns how many are free.
@@ -74,7 +71,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await run_async(add_permits(lock._lock_state, engine, count), engine, lock._client_error)
+        return await run_async(add_permits(lock._lock_state, engine, count), engine)
 
     async def available(self) -> int:
         """Ask the server how many permits are free.
@@ -83,11 +80,12 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await run_async(read_permits(lock._lock_state, engine), engine, lock._client_error)
+        return await run_async(read_permits(lock._lock_state, engine), engine)
 
     async def __aenter__(self) -> Self:
         if not await self.acquire():
-            raise self._lock._client_error(
-                LockTimeout(f"no permit of {self!r} was free in the time given", self._lock._lock_state.key)
+            lock_state = self._lock._lock_state
+            raise lock_state.errors.LockTimeout(
+                f"no permit of {self!r} was free in the time given", lock_state.key
             )
         return self
