@@ -25,7 +25,7 @@ OLDEST := 5.0.0
 OLDEST_TESTS ?= $(addsuffix .py,$(addprefix tests/lock/test_,errors node adoption client_errors client_keys) \
 	$(addprefix tests/compat/test_compat_,own_lock valkey_py) $(addprefix tests/engine/test_,dialing tls_port)) \
 	tests/cli/test_cli.py tests/jobs/test_cron.py tests/zookeeper/test_zookeeper_leader.py \
-	$(addprefix tests/monitoring/test_monitoring.py::test_,prometheus opentelemetry)
+	$(addprefix tests/monitoring/test_exporters.py::test_,prometheus opentelemetry)
 
 .PHONY: setup bench bench-micro test test-rest test-all test-oldest test-types lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
 .DEFAULT_GOAL := setup

@@ -20,7 +20,7 @@ cdef int agent_keeps = 0            # it sleeps until work is due, and may be ab
 cdef int64_t agent_rests_ns = 0     # when it ends if no work arrives; 0: it has work
 cdef int64_t agent_ends_ns          # when it ends at the latest, once agent_stops is set
 cdef int[2] agent_pipe
-cdef int64_t agent_wakes_ns = NEVER # when it next runs without being woken
+cdef int64_t agent_wakes_ns = MAX_NS # when it next runs without being woken
 cdef int agent_timer = -1           # ends its sleep at that time, also if the machine is suspended meanwhile
 cdef int64_t agent_timer_ns         # the time that agent_timer is set to
 
@@ -85,7 +85,7 @@ cdef int open_tools() noexcept nogil:
     if rb_pipe(agent_pipe) != 0:
         return -1
     agent_timer = rb_timer()
-    agent_timer_ns = NEVER
+    agent_timer_ns = MAX_NS
     return 0
 
 
@@ -166,12 +166,12 @@ cdef void* agent_body(void* nothing) noexcept nogil:
     agent_id = rb_thread_id()
     rb_name_thread(b"redbolt-agent")
     while True:
-        rb_store64(&agent_wakes_ns, NEVER)  # set first: a later `agent_due` then wakes the agent
+        rb_store64(&agent_wakes_ns, MAX_NS)  # set first: a later `agent_due` then wakes the agent
         check_tools()
         asked = rb_load(&agent_asked)
         rb_store(&agent_asked, 0)
         rb_store(&agent_keeps, 0)
-        due = renewal_due_at = idle_due = NEVER
+        due = renewal_due_at = idle_due = MAX_NS
         pthread_mutex_lock(&agent_mutex)
         if rb_load(&agent_stops):
             now = rb_now_ns()
@@ -205,7 +205,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         due = min(due, renewal_due_at)
         n = see_off_retired(fds, n, room, &due)
         ends = False
-        if due != NEVER:
+        if due != MAX_NS:
             agent_rests_ns = 0
             rb_store(&agent_stays, 1)
             if not asked:  # else the caller may be done soon, and then the agent checks whether it may end
@@ -226,12 +226,12 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         for i in range(n):
             fds[i].revents = 0
         now = rb_now_ns()
-        if agent_timer < 0 and renewal_due_at != NEVER:
+        if agent_timer < 0 and renewal_due_at != MAX_NS:
             due = min(due, now + UNTIMED_NS)
         rb_store64(&agent_wakes_ns, due)
         rb_set_timer(agent_timer, due, &agent_timer_ns)
         wait_ns = min(due - now, LONGEST_SLEEP_NS)
-        poll(fds, n, -1 if due == NEVER else <int>((wait_ns + MS - 1) // MS) if wait_ns > 0 else 0)
+        poll(fds, n, -1 if due == MAX_NS else <int>((wait_ns + MS - 1) // MS) if wait_ns > 0 else 0)
         while rb_is_ours(agent_pipe[0]) and read(agent_pipe[0], drain, sizeof(drain)) > 0:
             pass
         if fds[1].revents:
@@ -632,7 +632,7 @@ cdef void in_child() noexcept nogil:
     renewal_mutex_wanted = 0
     agent_engines = NULL
     agent_retired = retired_new = NULL
-    rb_store64(&agent_wakes_ns, NEVER)
+    rb_store64(&agent_wakes_ns, MAX_NS)
 
 
 def stop_agent():

@@ -279,9 +279,9 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
         if not node.unconfirmed or conn.degraded:
             node.next_ns = now
         if conn.degraded:
-            rb_store64(node.apart_ns, now)
+            rb_store64(node.next_connect_ns, now)
         else:
-            rb_swap64(node.apart_ns, 0, now)
+            rb_swap64(node.next_connect_ns, 0, now)
         node.unconfirmed = 1
     else:
         node_failed(node, cause, now)

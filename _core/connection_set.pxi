@@ -273,7 +273,7 @@ cdef void put_back(Request* r) noexcept nogil:
         cs.next_idle = e.idle
         e.idle = cs
     pthread_mutex_unlock(&e.mutex)
-    if due != NEVER:
+    if due != MAX_NS:
         agent_due(due)
 
 
@@ -316,7 +316,7 @@ cdef int64_t next_service_ns(
 
 cdef int64_t next_node_service_ns(Engine_* e, int64_t now, int64_t soon) noexcept nogil:
     """When the agent has to send a pending undo, or check whether an unresponsive node replies again."""
-    cdef int64_t due = NEVER
+    cdef int64_t due = MAX_NS
     cdef int i
     for i in range(e.nodes):
         if e.node[i].pending_undos:

@@ -242,7 +242,7 @@ cdef struct NodeState:
     char cause[CAUSE]
     int unconfirmed             # it ended a connection and has not replied since
     int64_t next_ns             # the earliest time of the next connect
-    int64_t* apart_ns           # the same for all engines of the process; 0: the node is reachable (atomic)
+    int64_t* next_connect_ns    # the same for all engines of the process; 0: the node is reachable (atomic)
     int64_t back_off_ns
     uint8_t variant[MOST_COMMANDS]
     uint8_t answered[MOST_COMMANDS]  # a bit per variant: the node has answered it with something other than an error

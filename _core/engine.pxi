@@ -1,10 +1,9 @@
-# The Python classes of the core: Engine, Votes and FastPath, as `redbolt._engine` describes them.
+# The Python class Engine, as `redbolt._engine` describes it, and the requests that its calls prepare.
 
 import atexit
 import os
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from cython cimport freelist
 
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
@@ -81,117 +80,6 @@ cdef bytes fresh_token(bytes label=None):
     rb_hex(&entropy[entropy_used], 16, PyBytes_AS_STRING(token))
     entropy_used += 16
     return token
-
-
-@freelist(8)
-cdef class Votes:
-    """The result of one request; see `redbolt._engine.Votes`."""
-
-    cdef readonly int verdict, yes, no, deleted
-    cdef readonly bytes token
-    cdef readonly int64_t started_ns, ended_ns, valid_until_ns, maybe_written
-    cdef int nodes
-    cdef bint too_late
-    cdef uint8_t[MOST_NODES] vote
-    cdef char* causes
-    cdef public bint asking             # see `redbolt._engine.Votes`
-    cdef bytes companions               # packed commands that go along with the next request, or None
-    cdef int companion_count, least
-    cdef Text reply_texts               # the replies to them; see `add_reply`
-    cdef LoopRequest* loop_request             # the loop request that fills them, or a granted attempt; or NULL
-
-    def __cinit__(self):
-        self.token = b""
-
-    def __dealloc__(self):
-        free(self.causes)
-        text_free(&self.reply_texts)
-        self.let_go()
-
-    def outcomes(self):
-        """For each node: OPEN, YES, NO or FAULT, and the cause of a fault or the text of a reply."""
-        cdef int i
-        cdef bytes cause
-        events = []
-        for i in range(self.nodes):
-            cause = b"" if self.causes == NULL else self.causes + i * CAUSE
-            if self.too_late and self.vote[i] == YES:
-                events.append((FAULT, "granted, but so late that no validity was left"))
-            else:
-                events.append((<int>self.vote[i], cause.decode("utf-8", "replace")))
-        return events
-
-    def replies(self):
-        """For each node, the replies to the further commands."""
-        cdef const char* at = self.reply_texts.bytes
-        cdef const char* end = at + self.reply_texts.length
-        cdef uint32_t length
-        cdef int64_t integer
-        cdef list found = [[] for _ in range(self.nodes)]
-        while at < end:
-            memcpy(&length, at + 2, 4)
-            if at[1] == REDIS_REPLY_INTEGER:
-                memcpy(&integer, at + 6, sizeof(integer))
-                value = integer
-            elif at[1] == REDIS_REPLY_ERROR:
-                value = (at + 6)[:length].decode("utf-8", "replace")
-            elif at[1] == REDIS_REPLY_STRING or at[1] == REDIS_REPLY_STATUS:
-                value = (at + 6)[:length]
-            else:
-                value = None
-            found[at[0]].append(value)
-            at += 6 + length
-        return found
-
-    cdef void accompany(self, Request* r) noexcept:
-        """Send the companions with this request."""
-        r.asking = self.asking
-        if self.companions is not None:
-            r.companions.bytes = self.companions
-            r.companions.length = PyBytes_GET_SIZE(self.companions)
-            r.companion_count = self.companion_count
-            r.least = self.least
-
-    cdef void let_go(self) noexcept:
-        cdef LoopRequest* c = self.loop_request
-        self.loop_request = NULL
-        if c != NULL:
-            loop_request_free(c)
-
-    cdef void begin(self) noexcept:
-        """Prepare for a new request, and release the previous one."""
-        self.verdict = UNDECIDED
-        if self.loop_request != NULL:
-            self.let_go()
-
-    cdef void take(self, Request* r) noexcept:
-        """Take over the result of a request."""
-        self.yes = r.yes
-        self.no = r.no
-        self.deleted = r.deleted
-        self.maybe_written = <int64_t>r.reached
-        self.started_ns = r.started_ns
-        self.ended_ns = r.ended_ns
-        self.nodes = r.engine.nodes
-        self.too_late = r.too_late
-        memcpy(self.vote, r.vote, sizeof(self.vote))
-        free(self.causes)
-        self.causes = r.causes
-        r.causes = NULL
-        text_free(&self.reply_texts)
-        self.reply_texts = r.replies
-        memset(&r.replies, 0, sizeof(r.replies))
-        if not r.interrupted and not r.forked:
-            self.verdict = r.verdict
-
-    cdef int fill(self, Request* r) except -1:
-        """Take over the result, and raise the exception of a signal handler that ran meanwhile."""
-        self.take(r)
-        if r.interrupted:
-            rb_raise()
-        if r.forked:
-            raise RuntimeError("the process was forked by a signal handler in the middle of a round")
-        return 0
 
 
 cdef class Engine:
@@ -462,77 +350,6 @@ cdef class Engine:
                 hurry_agent()
 
 
-cdef int known_generation = 1   # the last process generation that redbolt._base.process knows
-
-
-def know_generation():
-    """Record that the Python side has noticed a fork."""
-    global known_generation
-    known_generation = rb_generation
-
-
-_process.on_fork(know_generation)
-
-
-cdef enum:
-    RECEIPT_KEY = 2  # its index among the arguments of a release
-
-
-cdef class FastPath:
-    """Acquire and release for an uncontended lock; see `redbolt._engine.FastPath`."""
-
-    cdef Engine engine
-    cdef bytes key
-    cdef tuple extra
-    cdef Settings settings
-    cdef int delete, delete_receipt
-
-    def __cinit__(self, Engine engine not None, spec, delete, delete_receipt):
-        self.engine = engine
-        self.key = <bytes?>spec.key
-        self.extra = <tuple?>spec.extra
-        self.settings = read_settings(spec)
-        self.delete = delete.index
-        self.delete_receipt = -1 if delete_receipt is None else delete_receipt.index
-
-    def acquire(self, votes, bytes token=None, bytes label=None):
-        """Try once to acquire the lock, with the given token or a new one that has this label. None: nothing was sent,
-        and the caller has to use the general path.
-        """
-        cdef Request r
-        if known_generation != rb_generation or delegate is not None or not self.key:
-            return None
-        self.engine.new_attempt(&r, -1)
-        if token is None and label is not None:
-            token = fresh_token(label)
-            r.fresh = True
-        run_try(&r, <Votes?>votes, self.key, token, self.settings, self.extra)
-        return (<Votes>votes).verdict == GRANTED
-
-    def release(self, tuple args not None, int64_t maybe_written):
-        """Delete the token. True: it was there, and a quorum has confirmed the delete; else the votes. None: nothing
-        was sent, and the caller has to use the general path.
-        """
-        cdef Request r
-        cdef Votes votes
-        if known_generation != rb_generation or delegate is not None:
-            return None
-        if self.engine.generation != rb_generation:
-            self.engine.set_up()
-        memset(&r, 0, sizeof(r))
-        set_ask(&r, self.delete, self.key, args, self.settings.quorum, self.settings.node_timeout_ns, maybe_written)
-        self.engine.run(&r)
-        if r.verdict == GRANTED and r.deleted and not (r.interrupted or r.forked):
-            free(r.causes)
-            if self.delete_receipt >= 0:
-                self.engine.queue(self.delete_receipt, args[RECEIPT_KEY], (), -1, True)
-            return True
-        votes = Votes.__new__(Votes)
-        votes.token = args[0]
-        votes.fill(&r)
-        return votes
-
-
 cdef int run_try(Request* r, Votes votes, bytes key, bytes token, Settings settings, tuple extra) except -1:
     """Run one attempt, with the engine and the nodes to ask already set, and fill the votes."""
     cdef char[24] digits
@@ -569,7 +386,7 @@ cdef int prepare_try(
         r.valid_ns = validity_end(0, settings.lease_ms, settings.drift_ns)
         r.undo_life_ns = settings.lease_ms * MS
     else:
-        r.valid_ns = NEVER >> 1
+        r.valid_ns = MAX_NS >> 1
         r.undo_life_ns = ENDLESS_NS
     r.command = settings.command
     check_arguments(r)

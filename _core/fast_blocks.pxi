@@ -13,7 +13,7 @@ cdef extern from "Python.h":
     dict PyObject_GenericGetDict(object instance, void* context)
     void* class_attribute "_PyType_Lookup"(type kind, object name)
 
-cdef int64_t NO_HOLD_LIMIT = _clock.NEVER
+cdef int64_t NEVER = _clock.NEVER
 cdef object get_frame = sys._getframe
 cdef object thread_name = threading.Thread.name
 cdef dict of_threading = vars(threading), of_process = vars(_process)
@@ -183,9 +183,9 @@ cdef class FastBlock:
         if isinstance(self.engine, Engine) and b.is_same_process():
             return (<Engine>self.engine).start_renewal(
                 self.key, self.value, b.settings, votes.maybe_written, votes.started_ns, votes.valid_until_ns,
-                NO_HOLD_LIMIT, b.renew_index, b.restore_index, b.wake_event,
+                NEVER, b.renew_index, b.restore_index, b.wake_event,
             )  # fmt: skip
-        return self.engine.renew(self.key, self.value, b.profile_settings, votes, NO_HOLD_LIMIT, b.wake_event)
+        return self.engine.renew(self.key, self.value, b.profile_settings, votes, NEVER, b.wake_event)
 
     cdef inline bint is_as_granted(self) noexcept:
         """Whether no renewal was sent, so that the votes of the attempt still tell which nodes have the token."""

@@ -89,7 +89,7 @@ cdef void leave_key_tracker(Engine_* e, ConnectionSet* cs) noexcept nogil:
         e.idle_trackers[cs.kind - 1] = cs
         due = min(due, cs.used_ns + REST_NS)  # the agent closes it before it ends
     pthread_mutex_unlock(&e.mutex)
-    if due != NEVER:
+    if due != MAX_NS:
         agent_due(due)
 
 

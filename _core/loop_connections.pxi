@@ -18,7 +18,7 @@ cdef LoopConnections new_loop_connections(Engine engine, adapter, int kind):
     connections.wake = adapter.wake
     connections.notify = adapter.notify
     connections.futures = {}
-    connections.timers_ns = connections.wants_ns = NEVER
+    connections.timers_ns = connections.wants_ns = MAX_NS
     connections.generation = rb_generation
     connections.thread = PyThread_get_thread_ident()
     cs = conn_set_new(e, kind)
@@ -328,7 +328,7 @@ cdef class LoopConnections:
         if not self.begin_callback():
             return
         try:
-            self.timers_ns = NEVER
+            self.timers_ns = MAX_NS
             self.flushes = False  # an interrupt of the loop may have lost the call of `flush`
             self.wants_ns = min(self.wants_ns, loop_run_timers(self.e, self.cs))
             self.deliver_all()
@@ -411,7 +411,7 @@ cdef class LoopConnections:
             due_ns = self.wants_ns
             self.run_timers_by(due_ns)
             self.timers_ns = due_ns
-        self.wants_ns = NEVER
+        self.wants_ns = MAX_NS
         if cs.event_count and not self.notifies:
             self.notifies = True  # the callback may call back; the next event follows after it returns
             try:

@@ -168,7 +168,7 @@ cdef void wake_agent_for(Engine_* e) noexcept nogil:
     """Wake the agent for what loop connections do not do: checking unresponsive nodes and sending pending undos."""
     cdef int64_t now = rb_now_ns()
     cdef int64_t due = next_node_service_ns(e, now, now + 50 * MS)
-    if due != NEVER:
+    if due != MAX_NS:
         agent_due(due)
 
 
@@ -379,7 +379,7 @@ cdef void give_time(Engine_* e, ConnectionSet* cs, int64_t late_ns) noexcept nog
 cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
     """Do what is due, and return when to call this again."""
     cdef int64_t now = rb_now_ns()
-    cdef int64_t next_ns = NEVER
+    cdef int64_t next_ns = MAX_NS
     cdef Connection* conn
     cdef LoopRequest* c
     cdef LoopRequest* after
@@ -417,7 +417,7 @@ cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
 cdef int64_t loop_due(Engine_* e, ConnectionSet* cs) noexcept nogil:
     """When to check the connections that are being made."""
     cdef Connection* conn
-    cdef int64_t due = NEVER
+    cdef int64_t due = MAX_NS
     cdef int i
     for i in range(e.nodes):
         conn = &cs.conn[i]

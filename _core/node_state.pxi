@@ -33,7 +33,7 @@ cdef dict known_discoveries = {}    # they are never freed, because threads with
 
 cdef NodeState* node_new(object node) except NULL:
     cdef NodeState* state = <NodeState*>calloc(1, sizeof(NodeState))
-    cdef Py_buffer pace
+    cdef Py_buffer shared
     cdef bytes text
     cdef int i
     if state == NULL:
@@ -42,9 +42,9 @@ cdef NodeState* node_new(object node) except NULL:
     state.plain_place = -1
     rb_mutex_init(&state.mutex)
     try:
-        PyObject_GetBuffer(_process.next_connect_ns(node.identity), &pace, PyBUF_WRITABLE)
-        state.apart_ns = <int64_t*>pace.buf
-        PyBuffer_Release(&pace)  # it stays where it is
+        PyObject_GetBuffer(_process.next_connect_ns(node.identity), &shared, PyBUF_WRITABLE)
+        state.next_connect_ns = <int64_t*>shared.buf
+        PyBuffer_Release(&shared)  # it stays where it is
         if node.discovery is not None:
             known_discoveries.setdefault(node.discovery, node.discovery)
             state.discovery = <void*>known_discoveries[node.discovery]
@@ -338,7 +338,7 @@ cdef void node_failed(NodeState* node, const char* cause, int64_t now) noexcept 
     node.unconfirmed = 1
     node.back_off_ns = min(LAST_BACK_OFF_NS, max(FIRST_BACK_OFF_NS, 2 * node.back_off_ns))
     node.next_ns = after_pause(now, node.back_off_ns)
-    rb_swap64(node.apart_ns, 0, after_pause(now, FIRST_BACK_OFF_NS))
+    rb_swap64(node.next_connect_ns, 0, after_pause(now, FIRST_BACK_OFF_NS))
 
 
 cdef inline void note_lack(NodeState* node) noexcept nogil:
@@ -383,20 +383,20 @@ cdef inline int64_t after_pause(int64_t now, int64_t bound) noexcept nogil:
 
 cdef inline int64_t next_connect(NodeState* node) noexcept nogil:
     """The earliest time of the next connect, for this engine and for all engines of the process."""
-    return max(node.next_ns, rb_load64(node.apart_ns))
+    return max(node.next_ns, rb_load64(node.next_connect_ns))
 
 
 cdef bint node_lets_connect(NodeState* node, int64_t now) noexcept nogil:
     """Whether a connect may begin. After the node has ended a connection, it counts as unconfirmed until it replies:
     until then all engines of the process together make one connect at a time.
     """
-    cdef int64_t apart_ns, next_ns
+    cdef int64_t shared_ns, next_ns
     cdef bint lets = True
     pthread_mutex_lock(&node.mutex)
-    apart_ns = rb_load64(node.apart_ns)
-    if node.unconfirmed or apart_ns:
+    shared_ns = rb_load64(node.next_connect_ns)
+    if node.unconfirmed or shared_ns:
         next_ns = after_pause(now, FIRST_BACK_OFF_NS)
-        lets = now >= node.next_ns and now >= apart_ns and rb_swap64(node.apart_ns, apart_ns, next_ns)
+        lets = now >= node.next_ns and now >= shared_ns and rb_swap64(node.next_connect_ns, shared_ns, next_ns)
         if lets:
             node.unconfirmed = 1
             node.next_ns = next_ns
@@ -414,7 +414,7 @@ cdef void node_is_there(NodeState* node) noexcept nogil:
     node.unconfirmed = 0
     node.back_off_ns = 0
     node.next_ns = 0
-    rb_store64(node.apart_ns, 0)
+    rb_store64(node.next_connect_ns, 0)
 
 
 cdef void node_is_unresponsive(NodeState* node, const char* cause) noexcept nogil:

@@ -73,9 +73,9 @@ cdef bint gains(const RenewedLease* k, int64_t now) noexcept nogil:
 
 
 cdef int64_t gains_from_ns(const RenewedLease* k) noexcept nogil:
-    """When a renewal first extends the validity; NEVER if the lease is valid for as long as it may be held."""
+    """When a renewal first extends the validity; MAX_NS if the lease is valid for as long as it may be held."""
     if k.until_ns - 2 * MS < k.valid_until_ns:
-        return NEVER
+        return MAX_NS
     return k.valid_until_ns + MS - min(k.max_validity_ns, validity_end(0, k.lease_ms, k.drift_ns))
 
 
@@ -150,10 +150,10 @@ cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) 
     if what == STOP or what == DROP_IT:
         return stop_renewing(e, k, what == DROP_IT)
     if is_over(k):
-        return NEVER
+        return MAX_NS
     if rb_now_ns() >= k.valid_until_ns:
         lose(e, k, why_over(k))
-        return NEVER
+        return MAX_NS
     if what == PAUSE:
         k.paused = 1
     elif what == RESUME:
@@ -174,14 +174,14 @@ cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) 
         k.until_ns = a
     elif what == LOSE:
         lose(e, k, <int>a)
-        return NEVER
+        return MAX_NS
     plan(e, k)
     return k.due_ns
 
 
 cdef int64_t stop_renewing(Engine_* e, RenewedLease* k, bint drop) noexcept nogil:
     """Stop the renewal: nothing more is sent for the lease."""
-    cdef int64_t due = NEVER
+    cdef int64_t due = MAX_NS
     cdef bint was_listed = k.place >= 0
     k.wake_event = NULL
     if not k.stopped:
@@ -220,7 +220,7 @@ cdef int64_t change_now(RenewedLease* k, int what, int64_t a=0, int64_t b=0, int
     else:
         with nogil:
             due = change_waiting(k, what, a, b, c)
-    if due >= 0 and due != NEVER:
+    if due >= 0 and due != MAX_NS:
         error = agent_due(due)
         if error and what == BEGIN:
             return -1 - error
@@ -260,7 +260,7 @@ cdef RenewedLease* new_lease(Engine_* e, bytes key, bytes token, int renews, int
     k.engine = e
     k.command = renews
     k.restore = restores
-    k.max_validity_ns = NEVER
+    k.max_validity_ns = MAX_NS
     k.place = -1
     k.key_length = key_length
     k.token_length = token_length

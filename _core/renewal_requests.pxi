@@ -265,7 +265,7 @@ cdef void renewal_failed(Engine_* e, RenewedLease* k) noexcept nogil:
 
 cdef void await_quorum(Engine_* e, RenewedLease* k) noexcept nogil:
     """If fewer nodes than the quorum are available, retry when the next node may be connected to."""
-    cdef int64_t soonest = NEVER
+    cdef int64_t soonest = MAX_NS
     cdef int i, there = 0
     for i in range(e.nodes):
         if e.node[i].unresponsive:
@@ -274,7 +274,7 @@ cdef void await_quorum(Engine_* e, RenewedLease* k) noexcept nogil:
             there += 1
         else:
             soonest = min(soonest, next_connect(e.node[i]))
-    if there < k.quorum and soonest != NEVER:
+    if there < k.quorum and soonest != MAX_NS:
         k.retry_ns = soonest
 
 

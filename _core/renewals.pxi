@@ -401,7 +401,7 @@ cdef int poll_renewal_set(Engine_* e, pollfd* fds, int n, int room, int64_t* due
         pthread_mutex_lock(&conn.mutex)
         late |= late_tags(conn)
         if conn.slots and conn.state == READY:
-            due[0] = min(due[0], slot_at(conn, 0).due_ns if not e.node[i].unresponsive else NEVER)
+            due[0] = min(due[0], slot_at(conn, 0).due_ns if not e.node[i].unresponsive else MAX_NS)
         if conn.step_ns:
             due[0] = min(due[0], conn.step_ns)
         if n < room and (conn.slots or conn.out.length or conn.state < READY) and conn_interest(conn):

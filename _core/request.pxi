@@ -1,7 +1,7 @@
 # A request: the command is written to every node before any reply is read; then one poll() covers all nodes
 # until the votes decide it.
 
-cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
+cdef int64_t MAX_NS = 0x7FFFFFFFFFFFFFFF    # later than any time, even `redbolt._base.clock.NEVER`
 cdef int64_t SLICE_NS = 50_000_000      # longest poll: signals are checked in between
 cdef int64_t STALE_NS = 2_000_000       # a connection set that was idle for longer may have lost a connection
 cdef uint64_t last_request_number = 0

@@ -108,8 +108,8 @@ def _clean(nodes: LocalNodes) -> LocalNodes:
 
 
 def _forget_backoffs() -> None:
-    for pace in _process._next_connects.values():
-        pace[0] = 0
+    for next_connect_ns in _process._next_connects.values():
+        next_connect_ns[0] = 0
 
 
 @pytest.fixture

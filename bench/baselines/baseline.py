@@ -20,7 +20,7 @@ import redis
 from bench.harness.runner import LEASE_MS, Slice
 from redbolt._redis.commands import (
     ACQUIRE,
-    DELETE_LATCH,
+    DELETE_RECEIPT,
     REENTRANT_ACQUIRE,
     REENTRANT_RELEASE,
     RELEASE,
@@ -229,4 +229,4 @@ class ReentrantBaseline(Baseline):
         release = (key, TOKEN, channel, latch, b"%d" % (2 * LEASE_MS))
         taken = fill(known_form(client, REENTRANT_ACQUIRE, *acquire), *acquire)
         given_back = fill(known_form(client, REENTRANT_RELEASE, *release), *release)
-        return [fill(DELETE_LATCH.variants[0], latch), taken], given_back
+        return [fill(DELETE_RECEIPT.variants[0], latch), taken], given_back

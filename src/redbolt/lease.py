@@ -105,7 +105,7 @@ class Lease:
         on_lost: called with the lease and the reason when the lease is lost; None for no callback.
         receipt_key: the key under which the server stores the reply to the release; empty if there is none.
         renewal: the renewal or monitoring by the agent; None if there is none.
-        engaged: the terms of that renewal; None if there is none.
+        renewal_terms: the terms of that renewal; None if there is none.
         generation: the generation of the process that acquired the lease.
         first_written: a bit for each node that may have stored the token on acquire; see `maybe_written`.
         max_validity_ns: the maximum validity in nanoseconds that a renewal gives while an earlier, unanswered
@@ -126,7 +126,6 @@ class Lease:
         "acquired_ns",
         "blocks",
         "count",
-        "engaged",
         "fence",
         "fence_agreed",
         "first_written",
@@ -141,6 +140,7 @@ class Lease:
         "receipt_key",
         "release_unknown",
         "renewal",
+        "renewal_terms",
         "token_exposed",
         "value",
     )  # fmt: skip
@@ -175,7 +175,7 @@ class Lease:
         self.release_unknown = False  # a release has begun, and its result is unknown
         self.generation = process.generation
         self.renewal: Renewal | None = None
-        self.engaged: Terms | None = None
+        self.renewal_terms: Terms | None = None
         self._lock = lock  # the lock object that the lease belongs to
         self._lost = 0  # the reason of a known loss
         self._handed: list[object] | None = None  # place of a handover; popped by the next owner
@@ -236,7 +236,7 @@ class Lease:
     @property
     def renewed(self) -> bool:
         """Whether the agent renews the lease, and does not only monitor it."""
-        return self.engaged is not None and self.engaged.renewed
+        return self.renewal_terms is not None and self.renewal_terms.renewed
 
     @property
     def started_ns(self) -> int:
@@ -256,11 +256,6 @@ class Lease:
         renewal = self.renewal
         return self.first_written if renewal is None else self.first_written | renewal.maybe_written
 
-    @property
-    def touched(self) -> int:
-        """Alias of `maybe_written`."""
-        return self.maybe_written
-
     def touch(self, nodes: int) -> None:
         """Add nodes that may hold the token."""
         self.first_written |= nodes
@@ -270,11 +265,6 @@ class Lease:
         """Whether the lease was acquired by a parent process, before a fork."""
         process.check_process()
         return self.generation != process.generation
-
-    def is_troubled(self) -> bool:
-        """Whether the lease was found lost, or belongs to another process."""
-        renewal = self.renewal
-        return self._lost != 0 or (renewal is not None and renewal.lost != 0) or self.inherited
 
     def shorten(self, valid_until_ns: int) -> None:
         """End the validity at ``valid_until_ns`` if that is earlier."""
@@ -376,7 +366,7 @@ class Lease:
             renewal.stop()
             self._abandoned = True
 
-    def disengage(self) -> None:
+    def stop_renewal(self) -> None:
         """Stop the agent's work for the lease. The validity of the last renewal remains."""
         renewal = self.renewal
         if renewal is None:
@@ -388,7 +378,7 @@ class Lease:
         if renewal.lost:
             self._lost = self._lost or renewal.lost
             self._valid_until_ns = 0
-        self.renewal = self.engaged = None
+        self.renewal = self.renewal_terms = None
 
     @property
     def found_lost(self) -> str:
@@ -483,8 +473,20 @@ class Lease:
         lock._hand_over(self)
         return self
 
-    # The names in earlier releases.
-    doubt = note_unanswered
+    # ---- names of earlier releases ----
+
+    @property
+    def touched(self) -> int:
+        """Alias of `maybe_written`."""
+        return self.maybe_written
+
+    def is_troubled(self) -> bool:
+        """Whether the lease was found lost, or belongs to another process."""
+        renewal = self.renewal
+        return self._lost != 0 or (renewal is not None and renewal.lost != 0) or self.inherited
+
+    doubt, disengage = note_unanswered, stop_renewal
+    engaged = _alias("renewal_terms")
     special = property(lambda lease: True, lambda lease, value: None)  # each release now makes all checks
     latch, surely_ns, was_read = _alias("receipt_key"), _alias("max_validity_ns"), _alias("token_exposed")
 

@@ -1,28 +1,22 @@
-"""The benchmark: its statistics, its baseline, and one short run of all scenarios."""
+"""The command of the benchmark: its options, tables and plots, and one short run of all scenarios."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
-import shlex
-import shutil
 import subprocess
 import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
-from io import StringIO
 from pathlib import Path
-from textwrap import dedent
 from typing import Any, cast
 
 import pytest
-import redis
 
 import bench.__main__ as command
 import redbolt
-from bench.baselines.baseline import Baseline, ReentrantBaseline, build
+from bench.baselines.baseline import Baseline
 from bench.cycles import scenarios
 from bench.cycles.scenarios import ManyNodes, OneNode, Scenario, Setup
 from bench.harness import environments, report
@@ -31,148 +25,19 @@ from bench.harness.report import lines, picture, without_credentials
 from bench.harness.runner import (
     Plan,
     Slice,
-    complete,
-    cycles,
-    figures,
-    interleave,
-    order,
-    percentile,
-    rate,
-    ratios,
-    summary,
 )
-from bench.peers import PEERS, Peer, Redbolt, Worker
-from bench.peers.worker import serve
+from bench.peers import Peer, Redbolt
 from redbolt.local import LocalNodes
+from tests.support.bench_workers import Lock, needs_cc
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).parents[2]
-URLS = ["redis://me:secret@127.0.0.1:7/3", "unix:///a.sock?db=2"]
-KEY = "bench:test"
-
-needs_cc = pytest.mark.skipif(
-    shutil.which(shlex.split(os.environ.get("CC", "cc"))[0]) is None, reason="no C compiler"
-)
 
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[LocalNodes]:
     with LocalNodes(3) as nodes:
         yield nodes
-
-
-@pytest.fixture
-def baseline(nodes: LocalNodes) -> Iterator[Baseline]:
-    baseline = Baseline([node.url for node in nodes], KEY)
-    yield baseline
-    baseline.close()
-    for node in nodes:
-        with redis.Redis.from_url(node.url) as client:
-            client.delete(KEY)
-
-
-class Row:
-    """Runs nothing, and records the order of its slices."""
-
-    def __init__(self, name: str, turns: list[str]) -> None:
-        self.name = name
-        self._turns = turns
-
-    def run(self, seconds: float, limit: int) -> Slice:
-        self._turns.append(self.name)
-        return Slice(array("q", [len(self._turns)]), 1.0)
-
-    def close(self) -> None:
-        pass
-
-
-class Lock:
-    def __init__(self, granted: object = True) -> None:
-        self.calls: list[str] = []
-        self._granted = granted
-
-    def acquire(self, *, blocking: bool) -> bool:
-        assert not blocking
-        self.calls.append("acquire")
-        return self._granted  # type: ignore[return-value]
-
-    def release(self) -> None:
-        self.calls.append("release")
-
-
-def test_percentiles_are_nearest_ranks() -> None:
-    values = range(1, 1001)
-    assert [percentile(values, p) for p in (0, 50, 99, 99.9, 100)] == [1, 500, 990, 999, 1000]
-    assert percentile([7], 99.9) == 7
-
-
-def test_figures_are_over_all_cycles_of_all_passes_in_microseconds() -> None:
-    slices = [
-        Slice(array("q", range(1000, 500_000, 1000)), 1.0),
-        Slice(array("q", range(500_000, 1_000_001, 1000)), 1.0),
-    ]
-    expected = {"cycles": 1000, "p50_us": 500, "p99_us": 990, "p999_us": 999, "worst_us": 1000}
-    assert figures(slices) == expected
-
-
-def test_ratios_are_computed_for_each_pass() -> None:
-    mine = [Slice(array("q", [4, 6, 100]), 10.0), Slice(array("q", [30]), 20.0)]
-    baseline = [Slice(array("q", [2]), 40.0), Slice(array("q", [10, 10]), 40.0)]
-    assert ratios(mine, baseline) == [3.0, 3.0]
-    assert ratios(mine, baseline, rate) == [0.25, 0.5]
-
-
-def test_a_summary_is_the_median_and_the_middle_half() -> None:
-    values = [9.0, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0]
-    assert summary(values) == {"median": 4.5, "low": 3.0, "high": 6.0, "per_pass": values}
-    assert summary([2.0]) == {"median": 2.0, "low": 2.0, "high": 2.0, "per_pass": [2.0]}
-
-
-def test_rows_run_in_a_new_order_in_each_pass_after_a_warm_up() -> None:
-    turns: list[str] = []
-    steps: list[None] = []
-    rows = [Row(name, turns) for name in "abc"]
-    slices = interleave(rows, Plan(passes=3, seconds=0), lambda: steps.append(None))
-    assert [turns[at : at + 3] for at in range(0, 12, 3)] == [[*"bac"], [*"abc"], [*"acb"], [*"cab"]]
-    assert {name: len(done) for name, done in slices.items()} == {"a": 3, "b": 3, "c": 3}
-    assert len(steps) == 12
-    assert {row.name for row in order(rows, 5)} == {*"abc"}
-
-
-def test_a_slice_ends_after_its_cycles_or_its_time() -> None:
-    lock = Lock()
-    done = cycles(lock, 60, 3)
-    assert lock.calls == ["acquire", "release"] * 3
-    assert len(done.took_ns) == 3
-    assert done.rate > 0
-    assert len(cycles(Lock(), 0.001, 10**9).took_ns) > 3
-
-
-@pytest.mark.parametrize("answer", [False, None, 1])
-def test_a_cycle_that_was_not_granted_is_counted(answer: object) -> None:
-    done = cycles(Lock(answer), 60, 2)
-    assert ([*done.took_ns], done.failed, done.cause) == ([], 2, "it was not granted")
-
-
-def test_a_slow_cycle_is_counted_and_the_others_go_on() -> None:
-    class Slow(Lock):
-        def acquire(self, *, blocking: bool) -> Any:
-            if len(self.calls) == 2:
-                self.calls.append("slow")
-                raise redbolt.NodesUnavailable("no answer")
-            return super().acquire(blocking=blocking)
-
-    done = cycles(Slow(), 60, 4)
-    assert (len(done.took_ns), done.failed, done.cause) == (3, 1, "NodesUnavailable: no answer")
-
-
-def test_passes_in_which_a_row_did_nothing_are_not_compared() -> None:
-    def done(*took_ns: int) -> Slice:
-        return Slice(array("q", took_ns), 1.0)
-
-    slices = {"a": [done(1), done(2), done(3)], "b": [done(4), done(), done(6)], "never": [done()] * 3}
-    assert complete(slices) == {"a": [done(1), done(3)], "b": [done(4), done(6)]}
-    assert complete({"a": [done(1), done()], "b": [done(), done(1)]}) == {}
 
 
 class Broken(Scenario):
@@ -224,293 +89,6 @@ def test_what_fails_is_shown_in_the_tables_and_in_the_exit_code(
 )
 def test_the_head_shows_no_credentials(url: str, shown: str) -> None:
     assert without_credentials(url) == shown
-
-
-@needs_cc
-def test_the_baseline_compiles_without_a_warning_and_once(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
-    library = build(tmp_path)
-    made = library.stat().st_mtime_ns
-    assert build(tmp_path) == library
-    assert library.stat().st_mtime_ns == made
-    assert [*tmp_path.iterdir()] == [library]
-    assert capfd.readouterr() == ("", "")
-
-
-@needs_cc
-@pytest.mark.parametrize("address", ["url", "unix_url"])
-@pytest.mark.parametrize("count", [1, 3])
-def test_the_baseline_sets_and_deletes_a_fresh_token_per_cycle(
-    nodes: LocalNodes, address: str, count: int
-) -> None:
-    urls = [getattr(node, address) for node in nodes][:count]
-    baseline = Baseline(urls, KEY)
-    try:
-        with redis.Redis.from_url(urls[0]) as client, client.monitor() as monitor:
-            done = baseline.run(60, 20)
-            seen = [monitor.next_command()["command"].split() for _ in range(40)]
-        assert len(done.took_ns) == 20
-        assert min(done.took_ns) > 0
-        tokens = {words[2] for words in seen if words[0] == "SET"}
-        assert len(tokens) == 20
-        assert all(re.fullmatch("[0-9a-f]{32}", token) for token in tokens)
-        assert {tuple(words[3:]) for words in seen if words[0] == "SET"} == {("NX", "PX", "10000")}
-        assert [words[0] for words in seen] == ["SET", baseline.released_by] * 20
-        assert [words[-1] for words in seen[1::2]] == [words[2] for words in seen[::2]]
-    finally:
-        baseline.close()
-
-
-@needs_cc
-def test_the_reentrant_baseline_sends_what_redbolt_sends(nodes: LocalNodes) -> None:
-    url = nodes[0].url
-    lock = redbolt.ReentrantLock(url, KEY, timeout=10, engine="pure")
-    baseline = ReentrantBaseline([url], KEY)
-
-    def ours() -> None:
-        for _ in range(2):
-            lock.acquire()
-            lock.release()
-
-    def sent(work: Callable[[], object]) -> list[str]:
-        """Return the commands, also those of scripts, without the numbers that change in each cycle."""
-        with redis.Redis.from_url(url) as client, redis.Redis.from_url(url) as other:
-            other.ping()
-            with client.monitor() as monitor:
-                work()
-                other.ping()
-                seen = [*iter(lambda: monitor.next_command()["command"], "PING")]
-        return [
-            re.sub(r"(?<=\}:)\w+|\b[0-9a-f-]{32,36}(@[\w.-]+/\d+)?(:\d+)?\b", "N", words) for words in seen
-        ]
-
-    try:
-        ours()
-        theirs = sent(lambda: baseline.run(60, 2))
-        assert [words.split()[0] for words in theirs if words[0].isupper()] == [
-            "DEL",
-            "EVALSHA",
-            "EVALSHA",
-        ] * 2
-        assert {*theirs} == {*sent(ours)}
-    finally:
-        baseline.close()
-
-
-@needs_cc
-def test_the_baseline_goes_on_while_a_node_is_stopped_and_reads_its_late_replies(
-    nodes: LocalNodes, baseline: Baseline
-) -> None:
-    assert len(baseline.run(60, 50).took_ns) == 50
-    nodes[1].pause()
-    try:
-        assert len(baseline.run(60, 500).took_ns) == 500
-    finally:
-        nodes[1].resume()
-    assert len(baseline.run(60, 500).took_ns) == 500
-
-
-@needs_cc
-def test_the_baseline_stops_at_a_reply_that_is_not_the_expected_one(
-    nodes: LocalNodes, baseline: Baseline
-) -> None:
-    baseline.run(60, 5)
-    for node in nodes:
-        with redis.Redis.from_url(node.url) as client:
-            client.set(KEY, "somebody else's")
-    with pytest.raises(RuntimeError, match=r"node \d: unexpected reply \$-1"):
-        baseline.run(60, 5)
-
-
-def worker(source: str, **options: Any) -> Worker:
-    """A worker that runs ``source``, in which `words()` reads a line and `say()` writes one."""
-    start = """
-        import json, os, sys, time
-        words = lambda: json.loads(sys.stdin.readline())
-        say = lambda answer: print(json.dumps(answer), flush=True)
-    """
-    return Worker("a peer", [sys.executable, "-c", dedent(start) + dedent(source)], URLS, KEY, **options)
-
-
-def test_a_worker_receives_the_nodes_and_runs_the_requested_slices() -> None:
-    row = worker("""
-        begin = words()
-        say({"versions": json.dumps(begin)})
-        for line in sys.stdin:
-            want = json.loads(line)
-            say({"took_ns": [want["limit"], int(want["seconds"] * 1000)], "rate": 0.5})
-    """)
-    try:
-        assert json.loads(row.versions) == {
-            "nodes": [
-                {
-                    "url": URLS[0],
-                    "host": "127.0.0.1",
-                    "port": 7,
-                    "db": 3,
-                    "username": "me",
-                    "password": "secret",
-                },
-                {"url": URLS[1], "path": "/a.sock", "db": 2},
-            ],
-            "key": KEY,
-            "lease_ms": 10_000,
-        }
-        assert row.name == "a peer"
-        for limit in (3, sys.maxsize):
-            assert row.run(0.25, limit) == Slice(array("q", [limit, 250]), 0.5)
-    finally:
-        row.close()
-
-
-def test_a_worker_ends_when_its_row_is_closed_or_else_is_killed() -> None:
-    for after in ("sys.stdin.read()", "time.sleep(60)"):
-        row = worker(f"words(); say(dict(versions=str(os.getpid()))); {after}")
-        row.close()
-        with pytest.raises(ProcessLookupError):
-            os.kill(int(row.versions), 0)
-
-
-@pytest.mark.parametrize(
-    ("does", "told"),
-    [
-        ("print('the cause', file=sys.stderr); sys.exit(3)", "has ended\nthe cause"),
-        ("print('oops', flush=True); words()", "answered b'oops\\\\n'"),
-        ("time.sleep(60)", "did not answer for 0 s"),
-    ],
-)
-def test_the_error_for_a_failed_worker_contains_its_name_and_the_cause(does: str, told: str) -> None:
-    row = worker(f"words(); say(dict(versions='')); words(); {does}", grace=0.1)
-    try:
-        with pytest.raises(RuntimeError, match=f"the worker of a peer {told}"):
-            row.run(0, 1)
-    finally:
-        row.close()
-
-
-def test_a_worker_that_does_not_start_is_a_peer_that_is_missing() -> None:
-    with pytest.raises(Unavailable, match=r"^it does not start: ImportError: no module of that name$"):
-        worker("raise ImportError('no module of that name')")
-    with pytest.raises(Unavailable, match=r"cannot be started: .*no-such-program"):
-        Worker("a peer", ["no-such-program"], URLS, KEY)
-
-
-@pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="cannot pin here")
-def test_a_worker_runs_with_all_its_threads_on_the_cores_of_this_process() -> None:
-    everywhere = os.sched_getaffinity(0)
-    row = worker("""
-        import threading
-        thread = threading.Thread(target=time.sleep, args=(60,), daemon=True)
-        thread.start()
-        words()
-        say({"versions": ""})
-        for line in sys.stdin:
-            cores = [sorted(os.sched_getaffinity(who)) for who in (0, thread.native_id)]
-            say({"took_ns": sum(cores, []), "rate": 1.0})
-    """)
-    try:
-        for cores in ({min(everywhere)}, {max(everywhere)}, everywhere):
-            os.sched_setaffinity(0, cores)
-            assert [*row.run(0, 1).took_ns] == sorted(cores) * 2
-    finally:
-        os.sched_setaffinity(0, everywhere)
-        row.close()
-
-
-def test_a_python_worker_answers_with_the_same_cycles_as_the_other_rows() -> None:
-    lock, answers = Lock(), StringIO()
-    asked = [{"seconds": 60, "limit": 3}, {"seconds": 60, "limit": 2}]
-    serve(lock, StringIO("\n".join(map(json.dumps, asked))), answers)
-    done = [json.loads(line) for line in answers.getvalue().splitlines()]
-    assert [len(one["took_ns"]) for one in done] == [3, 2]
-    assert all(one["rate"] > 0 and min(one["took_ns"]) > 0 for one in done)
-    assert lock.calls == ["acquire", "release"] * 5
-
-
-@pytest.mark.skipif(shutil.which("node") is None, reason="no Node")
-def test_the_node_worker_speaks_as_the_python_worker_does(tmp_path: Path) -> None:
-    log = tmp_path / "log"
-    sources = {
-        "ioredis": """
-            module.exports = class {
-              constructor(options) { this.options = options; }
-              async ping() {}
-            };
-        """,
-        "redlock": """
-            const { appendFileSync } = require("fs");
-            const say = (words) => appendFileSync(process.env.LOG, JSON.stringify(words) + "\\n");
-            exports.default = class {
-              constructor(clients, settings) { say([clients.map((client) => client.options), settings]); }
-              async acquire(...words) { say(words); return { release: async () => say("release") }; }
-            };
-        """,
-    }
-    for name, source in sources.items():
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "package.json").write_text('{"version": "v1.2.3"}')
-        (tmp_path / name / "index.js").write_text(source)
-    command = ROOT / "bench" / "peers" / "worker.js"
-    env = {"NODE_PATH": str(tmp_path), "LOG": str(log)}
-    row = Worker("a peer", ["node", str(command)], URLS, KEY, env)
-    try:
-        assert row.versions.startswith("redlock 1.2.3 (ioredis 1.2.3, Node ")
-        done = row.run(60, 2)
-        assert len(done.took_ns) == 2
-        assert min(done.took_ns) > 0
-        assert done.rate > 0
-    finally:
-        row.close()
-    begun, *turns = map(json.loads, log.read_text().splitlines())
-    tcp = {"host": "127.0.0.1", "port": 7, "db": 3, "username": "me", "password": "secret"}
-    assert begun == [[tcp, {"path": "/a.sock", "db": 2}], {"retryCount": 0}]
-    assert turns == [[[KEY], 10_000], "release"] * 2
-
-
-def pins(tmp_path: Path, text: str) -> dict[str, Path]:
-    (tmp_path / "pins").mkdir(exist_ok=True)
-    (tmp_path / "pins" / "peer.txt").write_text(text)
-    return {"pins": tmp_path / "pins", "build_dir": tmp_path / "build"}
-
-
-def test_an_environment_is_made_once_and_again_when_its_pins_change(tmp_path: Path) -> None:
-    made = []
-    for text in ("--no-index\n", "--no-index\n", "--no-index\n# changed\n"):
-        interpreter = environments.python("peer", **pins(tmp_path, text))
-        made.append(interpreter.parent.stat().st_ctime_ns)
-    assert made[0] == made[1] != made[2]
-    where = subprocess.run(
-        [interpreter, "-c", "import sys; print(sys.prefix)"], capture_output=True, text=True
-    )
-    assert where.stdout.strip() == str(tmp_path / "build" / "peer")
-
-
-def test_an_environment_that_failed_to_install_is_not_reused(tmp_path: Path) -> None:
-    for _ in range(2):
-        with pytest.raises(Unavailable, match=r"^pip failed: ERROR: .*no-such-peer==1"):
-            environments.python("peer", **pins(tmp_path, "--no-index\nno-such-peer==1\n"))
-
-
-def test_without_node_its_peer_is_missing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(Unavailable, match="needs Node, and `node` is not on PATH"):
-        environments.node_modules("node-redlock", build_dir=tmp_path)
-
-
-def test_every_peer_is_pinned() -> None:
-    for file in environments.PINS.glob("*.txt"):
-        assert all(re.fullmatch(r"[\w.-]+==[\w.]+", line) for line in file.read_text().splitlines()), file
-    assert {file.stem for file in environments.PINS.iterdir()} == {
-        *("aioredlock", "matplotlib", "node-redlock", "pottery", "python-redis-lock", "redlock-ng"),
-        "valkey-glide-sync",
-    }
-    assert [peer.name for peer in PEERS if not peer.many_nodes] == ["python-redis-lock", "valkey-glide-sync"]
-    assert [peer.name for peer in PEERS if peer.many_nodes] == [
-        "redlock-ng",
-        "pottery Redlock",
-        "node redlock",
-    ]
 
 
 def not_here() -> Any:

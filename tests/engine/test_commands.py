@@ -17,7 +17,7 @@ from redbolt._redis.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,
     ADD_TIME,
-    DELETE_LATCH,
+    DELETE_RECEIPT,
     EXISTS,
     REENTRANT_ACQUIRE,
     REENTRANT_FORCE_UNLOCK,
@@ -88,7 +88,7 @@ def uses(key: bytes = KEY, owner: bytes = OWNER, channel: bytes = CHANNEL, latch
         Use(REENTRANT_UNDO, (owner,), call=(b"1", key, owner)),
         Use(REENTRANT_IS_OWNER, (owner,), plain=(b"HEXISTS", key, owner)),
         Use(REENTRANT_FORCE_UNLOCK, (channel,), call=(b"2", key, channel)),
-        Use(DELETE_LATCH, (), plain=(b"DEL", key)),
+        Use(DELETE_RECEIPT, (), plain=(b"DEL", key)),
     ]
 
 
@@ -204,7 +204,7 @@ FLAGS = (
     REENTRANT_SET_COUNT,
     REENTRANT_IS_OWNER,
     REENTRANT_FORCE_UNLOCK,
-    DELETE_LATCH,
+    DELETE_RECEIPT,
 )
 GONES = (REENTRANT_RELEASE, REENTRANT_UNDO)
 FAULTS = (  # without those that make the engine try again: see test_failover.py, test_unknown_errors.py
@@ -536,7 +536,7 @@ def test_an_unanswered_write_is_pending(engine_of, use: Use) -> None:
 
 
 @pytest.mark.parametrize(
-    "use", [USED[REENTRANT_IS_OWNER], USED[REENTRANT_FORCE_UNLOCK], USED[DELETE_LATCH]], ids=str
+    "use", [USED[REENTRANT_IS_OWNER], USED[REENTRANT_FORCE_UNLOCK], USED[DELETE_RECEIPT]], ids=str
 )
 def test_what_writes_no_token_is_not_pending(engine_of, use: Use) -> None:
     with ScriptedNode(answer=by_name(**{name_of(use.program): None})) as node:
@@ -581,7 +581,7 @@ def test_what_is_posted_goes_along_with_the_next_command(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK, DEL=b":1\r\n", EXISTS=b":0\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine)
-        engine.post(DELETE_LATCH, LATCH, ())
+        engine.post(DELETE_RECEIPT, LATCH, ())
         votes = ask(engine, EXISTS)
         assert said(votes) == [NO]  # the yes to DEL is not counted
         assert [one.argv for one in node.received()][1:] == [(b"DEL", LATCH), (b"EXISTS", KEY)]
@@ -594,7 +594,7 @@ def test_what_is_posted_goes_out_alone_if_nothing_else_does(engine_of) -> None:
         attempt(engine)
         for _ in range(3):
             before = len(node.received())
-            engine.post(DELETE_LATCH, LATCH, ())
+            engine.post(DELETE_RECEIPT, LATCH, ())
             engine.post(REENTRANT_FORCE_UNLOCK, KEY, (CHANNEL,))
             eventually(lambda before=before: len(node.received()) == before + 2)  # type: ignore[misc]
             forget, force = (one.argv for one in node.received()[before:])
@@ -609,7 +609,7 @@ def test_what_is_posted_goes_out_alone_if_nothing_else_does(engine_of) -> None:
 def test_what_is_posted_to_a_node_without_a_connection_is_lost(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
-        engine.post(DELETE_LATCH, LATCH, ())
+        engine.post(DELETE_RECEIPT, LATCH, ())
         attempt(engine)
         ask(engine, EXISTS)
         assert [one.name for one in node.received()] == ["SET", "EXISTS"]
@@ -621,7 +621,7 @@ def test_the_reply_to_what_was_posted_is_no_vote(engine_of, reply: bytes) -> Non
     with ScriptedNode([*script, expect_end()]) as node:
         engine = engine_of(node.url)
         assert said(ask(engine, EXISTS)) == [YES]
-        engine.post(DELETE_LATCH, LATCH, ())
+        engine.post(DELETE_RECEIPT, LATCH, ())
         assert said(ask(engine, EXISTS)) == [YES]
         engine.close()
 
@@ -697,8 +697,8 @@ def test_leave_keeps_its_answer_for_a_repetition(engine: Engine, node: LocalNode
         assert raw(node, "EXISTS", KEY) == 0
     assert 19_000 < raw(node, "PTTL", LATCH) <= 20_000
     assert heard() == MESSAGE  # published once
-    assert said(ask(engine, DELETE_LATCH, key=LATCH)) == [YES]
-    assert said(ask(engine, DELETE_LATCH, key=LATCH)) == [NO]
+    assert said(ask(engine, DELETE_RECEIPT, key=LATCH)) == [YES]
+    assert said(ask(engine, DELETE_RECEIPT, key=LATCH)) == [NO]
     assert ask(engine, REENTRANT_RELEASE, *leave).deleted == 0
 
 
@@ -757,7 +757,7 @@ def test_add_time_and_set_time_lengthen_what_is_the_tokens_and_has_an_end(
     assert raw(node, "EXISTS", KEY) == 0
 
 
-@pytest.mark.parametrize("use", [use for use in USES if use.program is not DELETE_LATCH], ids=str)
+@pytest.mark.parametrize("use", [use for use in USES if use.program is not DELETE_RECEIPT], ids=str)
 def test_a_key_of_another_type_is_left_alone(engine: Engine, node: LocalNode, use: Use) -> None:
     raw(node, "RPUSH", KEY, "a", "b")
     for _ in range(2):  # a script is sent as text, then by its digest

@@ -23,7 +23,7 @@ from redbolt._engine import (
     Settings,
     Votes,
 )
-from redbolt._redis.commands import ACQUIRE, DELETE_LATCH, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, RELEASE
+from redbolt._redis.commands import ACQUIRE, DELETE_RECEIPT, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, raw
@@ -408,7 +408,7 @@ async def test_a_try_may_be_made_in_the_middle_of_an_event(engine_of, valkey) ->
             tried.append(asker.attempt())
             asker.track(b"second")
             asker.line.undo(b"third", TOKEN)
-            asker.line.post(DELETE_LATCH, b"latch", ())
+            asker.line.post(DELETE_RECEIPT, b"latch", ())
 
     asker.host.on_event = answer
     assert said(await asker.attempt(token=b"first")) == [NO]

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from redbolt._engine import MAX_KEY, Engine
-from redbolt._redis.commands import DELETE_LATCH, EXISTS, RELEASE
+from redbolt._redis.commands import DELETE_RECEIPT, EXISTS, RELEASE
 from redbolt._redis.quorum import FAULT, NO, YES
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
@@ -27,7 +27,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts
 
 
 def post(engine: Engine, key: bytes = LATCH) -> None:
-    engine.post(DELETE_LATCH, key, ())
+    engine.post(DELETE_RECEIPT, key, ())
 
 
 def packets(peer: Peer) -> int:

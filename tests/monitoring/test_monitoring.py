@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -13,9 +12,6 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from opentelemetry.sdk.metrics import MeterProvider
-from opentelemetry.sdk.metrics.export import InMemoryMetricReader
-from prometheus_client import CollectorRegistry
 from valkey import Valkey
 
 import redbolt
@@ -26,7 +22,6 @@ from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
 from tests.support.actors import WAYS, Actor, Actors
 from tests.support.clients import BRIEF, SLACK, eventually, raw
-from tests.support.docs import ROOT
 
 
 @pytest.fixture(params=WAYS)
@@ -543,78 +538,3 @@ def test_a_histogram() -> None:
     assert times.count == 5
     assert [times.quantile(share) for share in (0.2, 0.5, 0.8, 1)] == [0.0001, 0.0005, 10, float("inf")]
     assert Histogram().quantile(0.5) == 0.0001
-
-
-# ---- exporters ----
-
-
-def test_prometheus(engine_kind: str, valkey: LocalNode) -> None:
-    registry = CollectorRegistry()
-    stop = redbolt.prometheus.export(registry)
-    lock = redbolt.Lock(valkey.url, "order:17", 10, engine=engine_kind)
-    with lock:
-        assert not redbolt.Lock(valkey.url, "order:17", 10, engine=engine_kind).acquire(blocking=False)
-    labels = {"lock": "order:*", "type": "Lock"}
-    assert registry.get_sample_value("redbolt_wait_seconds_count", labels) == 1
-    assert registry.get_sample_value("redbolt_hold_seconds_count", labels) == 1
-    assert registry.get_sample_value("redbolt_refused_total", labels) == 1
-    assert registry.get_sample_value("redbolt_lost_total", labels) == 0  # there before the first loss
-    stop()
-    assert list(registry.collect()) == []
-    redbolt.prometheus.export(registry)()  # again, without a clash of names
-
-
-def test_names_that_users_type(engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are not kept without a limit."""
-    monkeypatch.setattr(monitoring, "_MOST_GROUPS", 3)
-    registry, own = CollectorRegistry(), CollectorRegistry()
-    stops = [redbolt.prometheus.export(registry), redbolt.prometheus.export(own, lambda name: name)]
-    for name in ("alice", "bob", 'c"\n', "dave", "eve", "bob"):
-        with redbolt.Lock(valkey.url, name, 10, engine=engine_kind):
-            pass
-    found = {
-        where: {
-            sample.labels["lock"]: sample.value
-            for metric in where.collect()
-            for sample in metric.samples
-            if sample.name == "redbolt_hold_seconds_count"
-        }
-        for where in (registry, own)
-    }
-    assert found[registry] == {"alice": 1, "bob": 2, 'c"\n': 1, "...": 2}
-    assert len(found[own]) == 5
-    for stop in stops * 2:  # the second time does nothing
-        stop()
-
-
-def test_dashboard_asks_for_metrics_that_exist() -> None:
-    registry = CollectorRegistry()
-    stop = redbolt.prometheus.export(registry)
-    exported = {
-        metric.name + suffix
-        for metric in registry.collect()
-        for suffix in (["_count", "_bucket"] if metric.type == "histogram" else ["_total"])
-    }
-    stop()  # observers of a whole process would change what later tests see
-    asked = set(re.findall(r"\bredbolt_\w+", (ROOT / "examples" / "grafana.json").read_text()))
-    assert len(asked) == 7
-    assert asked <= exported
-
-
-def test_opentelemetry(engine_kind: str, valkey: LocalNode) -> None:
-    reader = InMemoryMetricReader()
-    provider = MeterProvider([reader], shutdown_on_exit=False)
-    stop = redbolt.opentelemetry.export(provider)
-    with redbolt.Lock(valkey.url, "order:17", 10, engine=engine_kind):
-        pass
-    stop()
-    found = {
-        metric.name: metric.data.data_points[0]
-        for resource in reader.get_metrics_data().resource_metrics
-        for scope in resource.scope_metrics
-        for metric in scope.metrics
-    }
-    assert dict(found["redbolt.wait"].attributes) == {"lock": "order:*", "type": "Lock"}
-    assert found["redbolt.hold"].count == 1
-    assert found["redbolt.lost"].value == 0  # there before the first loss
-    provider.shutdown()

@@ -32,10 +32,10 @@ RELEASING = "src/redbolt/_operations/release.py"
 RENEWAL = "_core/renewal.pxi"
 RENEWAL_REQUESTS = "_core/renewal_requests.pxi"
 LEASE = "src/redbolt/lease.py"
-LINE = "src/redbolt/_waiting/queue.py"
+QUEUE_SOURCE = "src/redbolt/_waiting/queue.py"
 TURN = "src/redbolt/_waiting/turn.py"
-HANDING_ON = "src/redbolt/_operations/hand_off.py"
-HEARING = "src/redbolt/_waiting/notifications.py"
+HAND_OFF_SOURCE = "src/redbolt/_operations/hand_off.py"
+NOTIFICATIONS = "src/redbolt/_waiting/notifications.py"
 PROCESS = "src/redbolt/_base/process.py"
 PURE = "src/redbolt/_pure/engine.py"
 PYTHON_BLOCK = "src/redbolt/_profile/python_blocks.py"
@@ -43,9 +43,9 @@ PURE_POOL = "src/redbolt/_pure/pool.py"
 PURE_RENEWAL = "src/redbolt/_pure/renewal.py"
 PURE_RENEWALS = "src/redbolt/_pure/renewals.py"
 PURE_CONNECTION = "src/redbolt/_pure/connection.py"
-PURE_SITE = "src/redbolt/_pure/node_state.py"
-CELLS = "src/redbolt/_holders/tasks.py"
-DRIVE = "src/redbolt/_engine/drivers.py"
+PURE_NODE = "src/redbolt/_pure/node_state.py"
+TASK_STATES = "src/redbolt/_holders/tasks.py"
+DRIVERS = "src/redbolt/_engine/drivers.py"
 CONNECTION = "_core/connection.pxi"
 ENGINE = "_core/engine.pxi"
 FAST_BLOCK = "_core/fast_blocks.pxi"
@@ -128,7 +128,7 @@ MUTANTS = (
     ),
     _both(
         "the next waiter gets the lock although the servers refuse the hand-off",
-        Change(HANDING_ON, "        if votes.verdict != GRANTED:\n", "        if False:\n"),
+        Change(HAND_OFF_SOURCE, "        if votes.verdict != GRANTED:\n", "        if False:\n"),
         tests=(f"{LEASES}::test_a_lease_that_others_have_replaced_is_not_handed_off",),
     ),
     _both(
@@ -252,15 +252,15 @@ MUTANTS = (
     ),
     _both(
         "a lease that was handed on does not end",
-        Change(HANDING_ON, "    lease.end(handed_off=True)\n    return Lease(", "    return Lease("),
+        Change(HAND_OFF_SOURCE, "    lease.end(handed_off=True)\n    return Lease(", "    return Lease("),
         tests=(f"{HAND_ON}::test_it_is_one_write",),
     ),
     _both(
         "validity of a lease that was handed on counted from the end of the exchange",
         Change(
-            HANDING_ON,
-            "    return Lease(waiter.target.key, waiter.target.lease_ms, votes, waiter.owner)\n",
-            "    heir = Lease(waiter.target.key, waiter.target.lease_ms, votes, waiter.owner)\n"
+            HAND_OFF_SOURCE,
+            "    return Lease(waiter.spec.key, waiter.spec.lease_ms, votes, waiter.owner)\n",
+            "    heir = Lease(waiter.spec.key, waiter.spec.lease_ms, votes, waiter.owner)\n"
             "    heir.renew(now_ns(), heir.length_ms, now_ns() + votes.valid_until_ns - votes.started_ns)\n"
             "    return heir\n",
         ),
@@ -287,13 +287,13 @@ MUTANTS = (
     ),
     _both(
         "what was put back on a node is not released there",
-        Change(HANDING_ON, "        successor.touch(lost)  # before the token is written there\n", ""),
+        Change(HAND_OFF_SOURCE, "        successor.touch(lost)  # before the token is written there\n", ""),
         tests=(f"{RULES}::test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release",),
     ),
     _both(
         "what was given to a waiter that then goes stays on the servers",
         Change(
-            LINE,
+            QUEUE_SOURCE,
             ("        if waiter.handed and not waiter.accepted:\n            self.undo_handed(waiter)\n"),
             "",
         ),
@@ -302,7 +302,7 @@ MUTANTS = (
     _both(
         "what is given to a waiter that has gone stays on the servers",
         Change(
-            LINE,
+            QUEUE_SOURCE,
             ("        if waiter.gone and not waiter.accepted:\n            self.undo_handed(waiter)\n"),
             "        if waiter.gone and not waiter.accepted:\n",
         ),
@@ -310,7 +310,11 @@ MUTANTS = (
     ),
     _both(
         "last come, first served",
-        Change(LINE, "        self.waiters.append(waiter)\n", "        self.waiters.extendleft([waiter])\n"),
+        Change(
+            QUEUE_SOURCE,
+            "        self.waiters.append(waiter)\n",
+            "        self.waiters.extendleft([waiter])\n",
+        ),
         tests=(f"{QUEUE}::test_first_come_first_served",),
     ),
     _both(
@@ -330,7 +334,9 @@ MUTANTS = (
     ),
     _both(
         "the end of a life is not waited for",
-        Change(HEARING, "        ttl_end_ns = self._ttl_end_ns(wanted)\n", "        ttl_end_ns = _NEVER\n"),
+        Change(
+            NOTIFICATIONS, "        ttl_end_ns = self._ttl_end_ns(wanted)\n", "        ttl_end_ns = NEVER\n"
+        ),
         tests=(f"{CLOCK}::test_a_tracking_waiter_retries_when_the_lease_expires_by_the_local_clock",),
     ),
     Mutant(
@@ -416,13 +422,13 @@ MUTANTS = (
             ("                except BaseException:\n                    engine.cancel(votes)\n"),
             "                except BaseException:\n",
         ),
-        Change(DRIVE, "                    tracker.cancel(step.votes)\n", "                    pass\n"),
+        Change(DRIVERS, "                    tracker.cancel(step.votes)\n", "                    pass\n"),
         tests=(f"{RULES}::test_an_acquire_that_is_cancelled_before_its_reply_is_undone",),
     ),
     _both(
         "all tasks are one owner",
         Change(
-            CELLS,
+            TASK_STATES,
             "        if last is not None and last.task() is task:\n",
             "        if last is not None:\n",
         ),
@@ -431,7 +437,7 @@ MUTANTS = (
     _both(
         "who cannot listen to any node waits for ever",
         Change(
-            HEARING,
+            NOTIFICATIONS,
             "        return self._losses > 1 or not self._wanted()\n",
             "        return self._losses > 1\n",
         ),
@@ -460,13 +466,13 @@ MUTANTS = (
         native=(
             Change(
                 NODE,
-                "lets = now >= node.next_ns and now >= apart_ns and ",
-                "lets = (MUTATED or (now >= node.next_ns and now >= apart_ns)) and ",
+                "lets = now >= node.next_ns and now >= shared_ns and ",
+                "lets = (MUTATED or (now >= node.next_ns and now >= shared_ns)) and ",
             ),
         ),
         pure=(
             Change(
-                PURE_SITE,
+                PURE_NODE,
                 "            if now < self._next_ns or now < self._apart[0]:\n                return False\n",
                 "",
             ),

@@ -1,12 +1,21 @@
-"""Fake workers for tests of the benchmarks: short programs, and peers that name the program to start."""
+"""Fakes for tests of the benchmarks: workers, peers that name the program to start, and a lock."""
 
 from __future__ import annotations
 
+import os
+import shlex
+import shutil
 import sys
 from textwrap import dedent
 
+import pytest
+
 from bench.harness.environments import Unavailable
 from bench.peers import Contending
+
+needs_cc = pytest.mark.skipif(
+    shutil.which(shlex.split(os.environ.get("CC", "cc"))[0]) is None, reason="no C compiler"
+)
 
 
 def worker(source: str) -> tuple[list[str], dict[str, str]]:
@@ -25,3 +34,19 @@ class Peer(Contending):
         if self.name == "away":
             raise Unavailable("no network")
         return [what, self.name], {}
+
+
+class Lock:
+    """Records its calls."""
+
+    def __init__(self, granted: object = True) -> None:
+        self.calls: list[str] = []
+        self._granted = granted
+
+    def acquire(self, *, blocking: bool) -> bool:
+        assert not blocking
+        self.calls.append("acquire")
+        return self._granted  # type: ignore[return-value]
+
+    def release(self) -> None:
+        self.calls.append("release")

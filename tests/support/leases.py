@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from redbolt._base import clock as _clock
+from redbolt._base.clock import NEVER
 from redbolt._engine import Engine, Renewal, Settings, Votes, WakeEvent
 from redbolt._redis.commands import ACQUIRE, EXTEND, Command
 from redbolt._redis.quorum import GRANTED, drift_ns
@@ -13,7 +14,6 @@ from tests.support.requests import Grant
 from .clients import SLACK, eventually, raw
 from .requests import KEY, LIMIT, TOKEN, attempt
 
-NEVER = 1 << 62
 LEASE = 30.0  # seconds: so long that a renewal is due only if a test moves the clock
 DUE = 11.0  # seconds after which the renewal of such a lease is due
 

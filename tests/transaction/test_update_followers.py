@@ -15,7 +15,7 @@ def count(tx):
 
 
 @pytest.mark.parametrize("lock_type", ["Lock"])
-def test_callers_that_are_served_create_no_backend(queue, monkeypatch):
+def test_callers_that_are_served_create_no_lock_state(queue, monkeypatch):
     created, new_lock_state = [], LockBase._new_lock_state
     with queue.first():
         pending = [queue.update(count, "n")]

@@ -22,8 +22,9 @@ from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
 from redbolt._engine.drivers import Attempt, LockSpec, Wait
 from redbolt._engine.shared_tracker import tracker_for
 from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._waiting.queue import Queue, Waiter
+from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.waiter import Waiter
 from redbolt.local import LocalNodes
 from tests.support.clients import PATIENT, SLACK, eventually
 from tests.support.faults import paused

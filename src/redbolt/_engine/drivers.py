@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from redbolt._base.clock import sleep_until
 from redbolt._clients.valkey_errors import PLAIN, Errors
-from redbolt._engine import AttemptArguments, Engine, Event, Votes
+from redbolt._engine.contract import AttemptArguments, Engine, Event, Votes
 from redbolt._engine.settings import AttemptSettings
 from redbolt._redis.commands import ACQUIRE, COMMANDS, HAND_OFF, RELEASE, Command
 from redbolt.node import Node

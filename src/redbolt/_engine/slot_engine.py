@@ -28,6 +28,7 @@ from redbolt._engine.contract import (
     Votes,
     WakeEvent,
 )
+from redbolt._engine.drivers import Round
 from redbolt._engine.settings import AttemptSettings, Grant, KeySettings, Settings
 from redbolt._engine.slot_fast_path import SlotFastPath
 from redbolt._engine.slot_renewal import SlotRenewal
@@ -155,10 +156,10 @@ class SlotEngine:
                 return True
         return False
 
-    def round_again(self, votes: Votes, *arguments: Any, move_ns: int = MOVE_NS) -> None:
+    def round_again(self, request: Round, move_ns: int = MOVE_NS) -> None:
         """Repeat a round that found no quorum, if a server has said where it belongs."""
-        for engine in self._tries(votes, arguments[4], move_ns):
-            engine.round(votes, *arguments)
+        for engine in self._tries(request.votes, request.node_timeout_ns, move_ns):
+            engine.round(*request)
 
     def _tries(self, votes: Votes, limit_ns: int, move_ns: int = 0) -> Iterator[Engine]:
         started_ns = votes.started_ns
@@ -208,7 +209,7 @@ class SlotEngine:
         arguments = command, key, args, quorum, node_timeout_ns, maybe_written
         self.inner.round(votes, *arguments)
         if votes.verdict == UNDECIDED:
-            self.round_again(votes, *arguments)
+            self.round_again(Round(votes, *arguments))
 
     def undo(
         self,
@@ -242,7 +243,7 @@ class SlotEngine:
 
         def send() -> None:
             target.round(votes, delete, key, args, 1, _UNDO_NS)
-            self.round_again(votes, delete, key, args, 1, _UNDO_NS)
+            self.round_again(Round(votes, delete, key, args, 1, _UNDO_NS))
 
         try:
             threading.Thread(target=send, name="redbolt-cluster", daemon=True).start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from redbolt._engine.contract import Votes
+from redbolt._engine.drivers import Round
 from redbolt._engine.settings import KeySettings
 from redbolt._engine.topology import SlotRouter
 from redbolt._redis.commands import Command
@@ -46,7 +47,14 @@ class SlotFastPath:
         votes = self._path.release(args, maybe_written)
         if votes is not None and votes is not True and votes.verdict == UNDECIDED:
             spec = self._spec
-            engine.round_again(
-                votes, self._delete, spec.key, args, spec.quorum, spec.node_timeout_ns, maybe_written
+            request = Round(
+                votes,
+                self._delete,
+                spec.key,
+                args,
+                quorum=spec.quorum,
+                node_timeout_ns=spec.node_timeout_ns,
+                maybe_written=maybe_written,
             )
+            engine.round_again(request)
         return votes

@@ -84,10 +84,20 @@ class SlotLoopEngine:
         """As `redbolt._engine.LoopConnections.attempt`."""
         return bool(await self.run(self._there(), "attempt", votes, arguments, patience_ns(arguments)))
 
-    async def round(self, votes: Votes, command: Command, *others: Any) -> None:
+    async def round(
+        self,
+        votes: Votes,
+        command: Command,
+        key: bytes,
+        args: tuple[bytes, ...],
+        quorum: int,
+        node_timeout_ns: int,
+        maybe_written: int = -1,
+    ) -> None:
         """As `redbolt._engine.LoopConnections.round`."""
-        arguments: tuple[Any, ...] = (IN_CLUSTER.get(command.index, command), *others)
-        await self.run(self._there(), "round", votes, arguments, arguments[4])
+        command = IN_CLUSTER.get(command.index, command)
+        arguments = command, key, args, quorum, node_timeout_ns, maybe_written
+        await self.run(self._there(), "round", votes, arguments, node_timeout_ns)
 
     def _there(self) -> LoopEngine:
         return self._of_loop(self.engine.inner)

@@ -8,6 +8,7 @@ from redbolt._engine.contract import (
     Renewal,
     WakeEvent,
 )
+from redbolt._engine.drivers import Round
 from redbolt._engine.settings import Grant, Settings
 from redbolt._engine.topology import SlotRouter
 from redbolt._redis.quorum import GRANTED, validity_end_ns
@@ -75,7 +76,7 @@ class SlotRenewal:
             return
         arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
         self._engine.inner.round(votes, *arguments)
-        self._engine.round_again(votes, *arguments, move_ns=0)  # other leases are due, too
+        self._engine.round_again(Round(votes, *arguments), move_ns=0)  # other leases are due, too
         if votes.verdict == GRANTED and not self.is_stopped:
             valid_until_ns = validity_end_ns(votes.started_ns, length_ms, drift_ns)
             self._inner.note(votes.started_ns, length_ms, min(valid_until_ns, self._until_ns))

@@ -11,6 +11,7 @@ from redbolt._engine.contract import (
     Engine,
     Votes,
 )
+from redbolt._engine.drivers import Round
 from redbolt.node import Node
 
 __all__ = ["Address", "MakeEngine", "Shard", "SlotRouter", "Topology"]
@@ -39,7 +40,7 @@ class SlotRouter(Protocol):
 
     def votes(self) -> Votes: ...
     def attempt_again(self, votes: Votes, *arguments: Any) -> bool: ...
-    def round_again(self, votes: Votes, *arguments: Any, move_ns: int = ...) -> None: ...
+    def round_again(self, request: Round, move_ns: int = ...) -> None: ...
 
 
 class Shard:

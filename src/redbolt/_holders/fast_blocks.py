@@ -121,7 +121,7 @@ def lease_of(block: FastBlock, owner: int, lock: weakref.ref[Any]) -> Lease:
         lease.generation, lease.receipt_key = block.process_generation, block.receipt_key or b""
         lease.in_transaction = block.in_transaction
         if block.renewal is not None:
-            lease.renewal, lease.engaged = block.renewal, block.terms
+            lease.renewal, lease.renewal_terms = block.renewal, block.terms
         block.lease = lease
     return block.lease
 

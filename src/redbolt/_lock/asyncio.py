@@ -216,7 +216,13 @@ class AsyncLock(LockBase):
                     (command, args), spec = lock_state.layout.release(lease), lock_state.spec
                     votes = engine.votes()
                     await engine.round(
-                        votes, command, spec.key, args, spec.quorum, spec.node_timeout_ns, lease.maybe_written
+                        votes,
+                        command,
+                        spec.key,
+                        args,
+                        quorum=spec.quorum,
+                        node_timeout_ns=spec.node_timeout_ns,
+                        maybe_written=lease.maybe_written,
                     )
             except BaseException:
                 if votes is not None:
@@ -528,8 +534,8 @@ class AsyncLock(LockBase):
 
     async def _end(self, engine: LoopEngine, block: Block) -> None:
         """Release the lease of a block, and the one that its task acquired in the block after a loss."""
-        is_unmonitored = getattr(self.release, "__func__", None) is _RELEASE
-        release = self._release_lease if is_unmonitored else self._call_release
+        is_original = getattr(self.release, "__func__", None) is _RELEASE
+        release = self._release_lease if is_original else self._call_release
         await await_calls(release_block(block, partial(release, engine), self._lost_meanwhile))
 
     async def _call_release(

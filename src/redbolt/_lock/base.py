@@ -161,7 +161,7 @@ class LockBase(ABC):
         if self.name is not None:
             check_key(profile.nodes, self.name, self._key)
         vars(self)["_engine"] = profile.engine_for(self._key)
-        if is_of_slot(self._engine) and (self._layout.has_companions or profile.options.fence):
+        if is_of_slot(self._engine) and (self._layout.has_related_keys or profile.options.fence):
             check_braces(self._key)
 
     def _set_own(self, blocking_timeout: Seconds | None, retry: Retry | None, on_lost: OnLost | None) -> None:

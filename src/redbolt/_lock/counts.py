@@ -18,7 +18,7 @@ from redbolt._operations.state import Acquisition, LockState
 from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
-from redbolt._redis.commands import COUNT_CHANGE, DELETE_LATCH, LATCH_COUNT
+from redbolt._redis.commands import COUNT_CHANGE, DELETE_RECEIPT, LATCH_COUNT
 from redbolt.node import NodeLike
 
 __all__ = [
@@ -108,7 +108,7 @@ def take_permits(
             taking.spec.undo(engine, lease.value, lease.maybe_written)
         raise
     for lease in acquisition.leases:  # nobody undoes it any more
-        engine.post(DELETE_LATCH, related_key("redbolt_taken", semaphore.key) + b":" + lease.value, ())
+        engine.post(DELETE_RECEIPT, related_key("redbolt_taken", semaphore.key) + b":" + lease.value, ())
     return acquired
 
 

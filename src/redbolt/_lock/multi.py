@@ -22,9 +22,9 @@ from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step
 from redbolt._holders.blocks import Blocks
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Group, Operations, acquire_all, release_all
+from redbolt._holders.multi_base import MultiLockBase
 from redbolt._holders.reports import AcquireReport, ReleaseReport
 from redbolt._holders.states import HolderState
-from redbolt._holders.together import MultiLockBase
 from redbolt._lock.base import LockBase
 from redbolt._operations.extend import reacquire
 from redbolt._operations.queries import is_owner
@@ -104,7 +104,7 @@ class MultiBase(MultiLockBase[L]):
         self.groups = [tuple(indexes) for _, indexes in by_engine]
 
     @staticmethod
-    def _place(lock: LockBase) -> tuple[str, int, bytes, int]:
+    def _lock_id(lock: LockBase) -> tuple[str, int, bytes, int]:
         lock._check_named()
         servers = sorted(str((node.identity, node.db)) for node in lock.nodes)
         slot = lock._engine.slot if is_of_slot(lock._engine) else 0
@@ -153,7 +153,7 @@ class MultiBase(MultiLockBase[L]):
         for lock in self.locks:
             lock._check_transactions()
         for lock in self.locks:
-            if lock._engine is not first._engine and self._place(lock)[:2] != self._place(first)[:2]:
+            if lock._engine is not first._engine and self._lock_id(lock)[:2] != self._lock_id(first)[:2]:
                 raise ValueError(
                     "a transaction is one script, so its locks must be on one server, and in a cluster in one"
                     f" slot (give their names the same part in braces): {first!r} and {lock!r} are not"

@@ -484,8 +484,8 @@ class SyncLock(LockBase):
 
     def _end(self, block: Block) -> None:
         """Release the lease of a block, and one that its caller acquired inside the block after a loss."""
-        is_unmonitored = getattr(self.release, "__func__", None) is _RELEASE
-        release = self._release_lease if is_unmonitored else self._call_release
+        is_original = getattr(self.release, "__func__", None) is _RELEASE
+        release = self._release_lease if is_original else self._call_release
         make_calls(release_block(block, release, self._lost_meanwhile))
 
     def _call_release(self, state: HolderState, lease: Lease | None, terms: Terms | None) -> None:

@@ -21,8 +21,8 @@ from redbolt._operations.reenter import acquire_again
 from redbolt._operations.state import Acquisition, LockState
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._waiting.queue import Reader, Waiter
 from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.waiter import Reader, Waiter
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 

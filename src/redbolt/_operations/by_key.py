@@ -15,8 +15,9 @@ from redbolt._engine.shared_tracker import tracker_for
 from redbolt._operations.release import repeat_delete
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
-from redbolt._waiting.queue import Queue, Waiter
+from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 from redbolt.retry import Retry
 
@@ -42,7 +43,7 @@ class ByKey:
         self._limit_ns = node_timeout_ns
         self._drift_factor = drift_factor
 
-    def _target(self, key: bytes, lease_ms: int) -> LockSpec:
+    def _spec(self, key: bytes, lease_ms: int) -> LockSpec:
         drift = drift_ns(lease_ms, self._drift_factor)
         return LockSpec(key, lease_ms, self._quorum, drift, self._limit_ns, errors=self._errors)
 
@@ -78,17 +79,17 @@ class ByKey:
         """Acquire a lock, and add the votes of each attempt that may have been granted to ``mine``. If the
         caller is interrupted while this runs, or before it has returned the result, it must call `undo`.
         """
-        target = self._target(key, lease_ms)
+        spec = self._spec(key, lease_ms)
         votes = sender.votes()
         mine.append(votes)
-        if (yield Attempt(votes, target.arguments(None))):
+        if (yield Attempt(votes, spec.arguments(None))):
             return True
 
         def granted(votes: Votes | Lease) -> None:
             assert not isinstance(votes, Lease)  # there are no hand-offs here
             mine.append(votes)
 
-        waiter = Waiter(target, sender, 0, accepts_handoff=False)
+        waiter = Waiter(spec, sender, 0, accepts_handoff=False)
         return (
             yield from wait_for_turn(
                 sender,
@@ -106,10 +107,10 @@ class ByKey:
 
     def undo(self, sender: Sender, key: bytes, mine: list[Votes]) -> None:
         """Undo the attempts that were granted. Safe to call after an interrupt at any point."""
-        target = self._target(key, 0)
+        spec = self._spec(key, 0)
         for votes in mine:
             if votes.verdict == GRANTED:
-                target.undo(sender, votes.token, votes.maybe_written)
+                spec.undo(sender, votes.token, votes.maybe_written)
 
     def release(self, sender: Sender, key: bytes, token: bytes) -> Generator[Step, Any, bool]:
         """Release a lock; False if no node had its token.
@@ -117,11 +118,11 @@ class ByKey:
         Raises:
             ReleaseUnconfirmed: no quorum of nodes confirmed it in time.
         """
-        target = self._target(key, 0)
+        spec = self._spec(key, 0)
         votes = sender.votes()
         yield Round(votes, RELEASE, key, (token,), self._quorum, self._limit_ns)
         if votes.verdict != GRANTED:
-            yield from repeat_delete(sender, target, (RELEASE, (token,)), -1, votes, votes.started_ns)
+            yield from repeat_delete(sender, spec, (RELEASE, (token,)), -1, votes, votes.started_ns)
             return True  # an earlier delete may have removed the token
         return votes.deleted > 0
 
@@ -131,13 +132,13 @@ class ByKey:
         Raises:
             NodesUnavailable, SetupError: too few nodes answered.
         """
-        target = self._target(key, length_ms)
+        spec = self._spec(key, length_ms)
         votes = sender.votes()
         yield Round(votes, EXTEND, key, (token, b"%d" % length_ms), self._quorum, self._limit_ns)
         if votes.verdict not in (GRANTED, REFUSED):
-            raise unavailable_error(sender, votes, target, "cannot extend")
-        if votes.verdict == GRANTED and now_ns() < votes.started_ns + length_ms * 1_000_000 - target.drift_ns:
+            raise unavailable_error(sender, votes, spec, "cannot extend")
+        if votes.verdict == GRANTED and now_ns() < votes.started_ns + length_ms * 1_000_000 - spec.drift_ns:
             return True
         if votes.maybe_written:  # the lock is lost: no node should keep the token for the whole TTL
-            target.undo(sender, token, votes.maybe_written)
+            spec.undo(sender, token, votes.maybe_written)
         return False

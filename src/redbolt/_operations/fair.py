@@ -23,9 +23,10 @@ from redbolt._operations.state import LockState
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._waiting.queue import Queue, Waiter
+from redbolt._waiting.queue import Queue
 from redbolt._waiting.schedule import Schedule
 from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 
 __all__ = ["wait_in_server_queue"]
@@ -80,11 +81,11 @@ class _Crowd:
                 schedule.tries += 1
                 schedule.pause(now)
             is_first = self.sleeping.is_first(waiter)
-            keep_ns = self.kept_ns + waiter.target.retry_ns if is_first else NEVER
+            keep_ns = self.kept_ns + waiter.spec.retry_ns if is_first else NEVER
             may_wake = schedule.tries_used_up or (is_first and len(self.awake) < self.most_awake)
             if is_first and self.has_lost and checked_ns != self.kept_ns and now < keep_ns:
                 checked_ns = self.kept_ns
-                own = yield from self._keep(engine, waiter.target, [token])
+                own = yield from self._keep(engine, waiter.spec, [token])
                 if "lost" in own:
                     return None
                 found += own
@@ -93,7 +94,7 @@ class _Crowd:
                 if len(self.awake) >= self.most_awake:
                     self.most_awake *= 2
             elif now >= keep_ns and (len(self.tokens) > 1 or not may_wake):
-                found = yield from self._keep_all(engine, waiter.target, until_ns)
+                found = yield from self._keep_all(engine, waiter.spec, until_ns)
             elif may_wake:
                 break
             else:

@@ -16,7 +16,8 @@ from redbolt._engine.drivers import Attempt, LockSpec, Sender, Step
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.quorum import GRANTED, NO, OPEN, YES
 from redbolt._redis.timeouts import longest_ns, shortened_ns
-from redbolt._waiting.queue import Queue, Waiter
+from redbolt._waiting.queue import Queue
+from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 
 __all__ = ["hand_off"]
@@ -26,13 +27,13 @@ _SETTLE_NS: Final = 5_000_000
 
 
 def hand_off(
-    engine: Sender, target: LockSpec, queue: Queue, lease: Lease
+    engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease
 ) -> Generator[Step, Any, bool | Votes]:
     """Hand a valid lease to the first waiter of the queue.
 
     Args:
         engine: the engine on which the lease is held.
-        target: the lock settings of the holder.
+        holder_spec: the lock settings of the holder.
         queue: the waiters.
         lease: the lease to hand off; it ends with that.
 
@@ -50,11 +51,11 @@ def hand_off(
         waiter.note_holder(engine)
         lease.abandon()
         yield from wait_for_renewal(lease, now_ns() + _SETTLE_NS)
-        spec, reader = waiter.target, waiter.reader
+        spec, reader = waiter.spec, waiter.reader
         votes = engine.votes() if reader is None else engine.votes(reader.commands, reader.count)
         assert spec.hand_off is not None  # or there is no hand-off
-        quorum = max(spec.quorum, target.quorum)
-        exchange = Settings(spec.lease_ms, quorum, spec.drift_ns, target.node_timeout_ns, spec.hand_off)
+        quorum = max(spec.quorum, holder_spec.quorum)
+        exchange = Settings(spec.lease_ms, quorum, spec.drift_ns, holder_spec.node_timeout_ns, spec.hand_off)
         yield Attempt(votes, (spec.key, waiter.new_token(), exchange, (*spec.extra, lease.value)))
         if votes.verdict != GRANTED:
             queue.return_to_front(waiter)
@@ -64,7 +65,7 @@ def hand_off(
         if reader is not None:
             reader.receive(votes.token, votes)
         if votes.yes < len(engine.nodes):
-            yield from _restore(engine, queue, spec, target, votes, old=lease, successor=successor)
+            yield from _restore(engine, queue, spec, holder_spec, votes, old=lease, successor=successor)
         queue.give(waiter, successor)
     except BaseException:
         for waiter in meant:
@@ -75,21 +76,21 @@ def hand_off(
             else:  # the hand-off is done; the interrupt is raised again
                 queue.give(waiter, successor)
                 if votes is not None and (missed := lease.maybe_written & ~votes.maybe_written):
-                    target.undo(engine, lease.value, missed)  # `_restore` may not have got that far
+                    holder_spec.undo(engine, lease.value, missed)  # `_restore` may not have got that far
         raise
     return True
 
 
 def _successor(votes: Votes, waiter: Waiter, lease: Lease) -> Lease:
     lease.end(handed_off=True)
-    return Lease(waiter.target.key, waiter.target.lease_ms, votes, waiter.owner)
+    return Lease(waiter.spec.key, waiter.spec.lease_ms, votes, waiter.owner)
 
 
 def _restore(
     engine: Sender,
     queue: Queue,
     spec: LockSpec,
-    target: LockSpec,
+    holder_spec: LockSpec,
     votes: Votes,
     *,
     old: Lease,
@@ -124,8 +125,8 @@ def _restore(
         args = (successor.value, *spec.extra, b"%d" % spec.lease_ms)
         engine.post(spec.command, spec.key, args, late)
     spent_ns = now_ns() - votes.started_ns
-    if lost and spent_ns < longest_ns(target.node_timeout_ns):
-        node_timeout_ns = shortened_ns(target.node_timeout_ns, spent_ns)
+    if lost and spent_ns < longest_ns(holder_spec.node_timeout_ns):
+        node_timeout_ns = shortened_ns(holder_spec.node_timeout_ns, spent_ns)
         back = engine.votes()
         successor.touch(lost)  # before the token is written there
         enough = spec._replace(quorum=lost.bit_count(), node_timeout_ns=node_timeout_ns)

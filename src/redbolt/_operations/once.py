@@ -68,7 +68,7 @@ class OnceLayout(StringLayout):
     delete = ONCE_RELEASE
     hand_off = None
     restore = None
-    has_companions = True
+    has_related_keys = True
     has_transactions = False
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...], schedule: Schedule) -> None:

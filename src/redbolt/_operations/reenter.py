@@ -29,29 +29,29 @@ __all__ = ["acquire_again", "force_unlock", "hold_count", "release_once"]
 
 
 def _set_count(
-    lock_state: LockState, engine: Sender, target: LockSpec, lease: Lease, start_renewal: Callable[[], object]
+    lock_state: LockState, engine: Sender, spec: LockSpec, lease: Lease, start_renewal: Callable[[], object]
 ) -> Generator[Step, None, Votes]:
     """Set the hold count and the TTL on the server to the count of the lease and the lease length of
-    ``target``. The TTL is not set shorter than a remaining hold has extended it to. Then ``start_renewal``
+    ``spec``. The TTL is not set shorter than a remaining hold has extended it to. Then ``start_renewal``
     has the agent renew the lease accordingly.
     """
     renewal = lease.renewal
     extended_ns = max([hold.extended_ns for hold in lease.holds or ()], default=0)
     left_ms = (extended_ns - now_ns()) // 1_000_000
-    if left_ms > target.lease_ms:
-        factor = (target.drift_ns - drift_ns(0, 0)) / (target.lease_ms * 1_000_000)
-        target = target._replace(lease_ms=left_ms, drift_ns=drift_ns(left_ms, factor))
+    if left_ms > spec.lease_ms:
+        factor = (spec.drift_ns - drift_ns(0, 0)) / (spec.lease_ms * 1_000_000)
+        spec = spec._replace(lease_ms=left_ms, drift_ns=drift_ns(left_ms, factor))
     try:
         if renewal is not None:
             renewal.pause()
-            yield from wait_for_renewal(lease, now_ns() + longest_ns(target.node_timeout_ns))
-        lease.shorten(validity_end_ns(now_ns(), target.lease_ms, target.drift_ns))
+            yield from wait_for_renewal(lease, now_ns() + longest_ns(spec.node_timeout_ns))
+        lease.shorten(validity_end_ns(now_ns(), spec.lease_ms, spec.drift_ns))
         votes = engine.votes()
-        command, args = lock_state.layout.extend(lease, target.lease_ms)
-        yield Round(votes, command, target.key, args, target.quorum, target.node_timeout_ns)
-        valid_until_ns = validity_end_ns(votes.started_ns, target.lease_ms, target.drift_ns)
+        command, args = lock_state.layout.extend(lease, spec.lease_ms)
+        yield Round(votes, command, spec.key, args, spec.quorum, spec.node_timeout_ns)
+        valid_until_ns = validity_end_ns(votes.started_ns, spec.lease_ms, spec.drift_ns)
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
-            lease.renew(votes.started_ns, target.lease_ms, valid_until_ns)
+            lease.renew(votes.started_ns, spec.lease_ms, valid_until_ns)
             start_renewal()
         elif votes.verdict == UNDECIDED and votes.maybe_written:
             lease.note_unanswered(votes.started_ns, valid_until_ns)
@@ -64,7 +64,7 @@ def _set_count(
 def _reenter(
     lock_state: LockState,
     engine: Sender,
-    target: LockSpec,
+    spec: LockSpec,
     lease: Lease,
     retry: Retry,
     deadline_ns: int | None,
@@ -83,7 +83,7 @@ def _reenter(
     tries = 0
     lease.count += 1
     while lease.held:
-        votes = yield from _set_count(lock_state, engine, target, lease, start_renewal)
+        votes = yield from _set_count(lock_state, engine, spec, lease, start_renewal)
         if votes.verdict == GRANTED and lease.held:
             return True
         if votes.verdict != UNDECIDED:  # refused, or too late: no validity is left
@@ -91,7 +91,7 @@ def _reenter(
         tries += 1
         wake_ns = now_ns() + int(retry.pause(tries) * 1e9)
         over = retry.count is not None and tries >= retry.count
-        error = unavailable_error(engine, votes, target, "cannot acquire")
+        error = unavailable_error(engine, votes, spec, "cannot acquire")
         if isinstance(error, SetupError) or over or (deadline_ns is not None and wake_ns >= deadline_ns):
             raise error
         yield Sleep(wake_ns)
@@ -192,9 +192,9 @@ def _wanted(lock_state: LockState, state: HolderState, lease: Lease) -> tuple[Lo
     wanted = longest._replace(renewed=bool(renewed))
 
     def start_renewal() -> None:
-        engaged = lease.engaged
-        if engaged is None or engaged[:3] != wanted[:3]:
-            lease.disengage()
+        renewal_terms = lease.renewal_terms
+        if renewal_terms is None or renewal_terms[:3] != wanted[:3]:
+            lease.stop_renewal()
             if renewed or lease.listeners:
                 lock_state.start_renewal(lease, wanted, max(renewed, default=NEVER))
                 state.guard_renewal(lease)

@@ -40,7 +40,7 @@ def after_hang_up(
 
 def repeat_delete(
     engine: Sender,
-    target: LockSpec,
+    spec: LockSpec,
     drop: tuple[Command, tuple[bytes, ...]],
     maybe_written: int,
     votes: Votes,
@@ -63,25 +63,25 @@ def repeat_delete(
         if scripted := after_hang_up(drop, votes):
             again, drop = True, scripted
         spent_ns = now_ns() - started_ns
-        left_ns = longest_ns(target.node_timeout_ns) - spent_ns
+        left_ns = longest_ns(spec.node_timeout_ns) - spent_ns
         if not again or left_ns <= 0:
-            done = f"{votes.yes} of {len(engine.nodes)} nodes confirmed it, {target.quorum} are needed"
-            raise target.errors.ReleaseUnconfirmed(
-                f"the release of lock {target.key!r} could not be confirmed ({done}); it can be tried again,"
+            done = f"{votes.yes} of {len(engine.nodes)} nodes confirmed it, {spec.quorum} are needed"
+            raise spec.errors.ReleaseUnconfirmed(
+                f"the release of lock {spec.key!r} could not be confirmed ({done}); it can be tried again,"
                 " and the key ends by itself with its lease",
-                target.key,
+                spec.key,
                 reasons,
             )
         yield Sleep(now_ns() + min(_PAUSE_NS, left_ns))
         votes = engine.votes()
         command, args = drop
-        timeout_ns = shortened_ns(target.node_timeout_ns, spent_ns)
+        timeout_ns = shortened_ns(spec.node_timeout_ns, spent_ns)
         yield Round(
             votes,
             command,
-            target.key,
+            spec.key,
             args,
-            quorum=target.quorum,
+            quorum=spec.quorum,
             node_timeout_ns=timeout_ns,
             maybe_written=maybe_written,
         )

@@ -23,7 +23,7 @@ from redbolt._holders.states import (
 from redbolt._operations.fence import counting, number_of
 from redbolt._profile.layout import Layout, related_key, settings_for
 from redbolt._profile.options import NEVER, LockOptions
-from redbolt._redis.commands import DELETE_LATCH
+from redbolt._redis.commands import DELETE_RECEIPT
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.names import queue_for
 from redbolt._waiting.queue import Queue, SharedQueue, Waiting
@@ -33,7 +33,7 @@ from redbolt.lease import Hold, Lease, Terms
 
 __all__ = ["Acquisition", "LockState"]
 
-_MOST_OVERRUN = 64
+_MOST_EXPIRED_HOLDERS = 64
 
 
 class Acquisition:
@@ -60,7 +60,7 @@ class Acquisition:
         """Record that the caller holds the lock, by a granted attempt or a handed-off lease."""
         lock_state, state = self.lock_state, self.state
         if state.lease is not None:
-            lock_state.note_overrun(state.lease, self.owner)
+            lock_state.note_expired_holder(state.lease, self.owner)
         if not isinstance(got, Lease):
             lock_state.granted(self, got)
             return
@@ -186,7 +186,7 @@ class LockState:
             self.watch(state, lease, terms)
         before = queue.lease
         if before is not None and before is not lease:
-            self.note_overrun(before, owner)
+            self.note_expired_holder(before, owner)
         self.record(state, lease)
 
     def record(self, state: HolderState, lease: Lease) -> None:
@@ -198,7 +198,7 @@ class LockState:
         if not self.options.local_queue:
             note_lone(self.engine, self.layout.acquire, lease)
 
-    def note_overrun(self, before: Lease, owner: int) -> None:
+    def note_expired_holder(self, before: Lease, owner: int) -> None:
         """Record a previous holder that has not released the lock, and may not know that it lost the lock.
         ``owner`` is the next one.
         """
@@ -209,7 +209,7 @@ class LockState:
         else:  # its holder can still release it, and must not release the next one instead
             is_open = not before.inherited and (not before.ended or bool(before.found_lost))
         if before.owner != owner and is_open and before.is_of(self.lock):
-            if len(expired_holders) >= _MOST_OVERRUN:
+            if len(expired_holders) >= _MOST_EXPIRED_HOLDERS:
                 expired_holders.pop(next(iter(expired_holders)), None)
             expired_holders[before.owner] = before
 
@@ -255,7 +255,7 @@ class LockState:
         if lease.length_ms != terms.lease_ms:  # the lease came from another lock, or was extended
             other_length = lease.started_ns, lease.length_ms, lease.valid_until_ns
         lease.renewal = self.engine.renew(lease.key, lease.value, settings, lease, until_ns, wake_event)
-        lease.engaged = terms
+        lease.renewal_terms = terms
         if other_length:
             lease.renewal.note(*other_length)
         if lease.max_validity_ns is not None:
@@ -367,7 +367,7 @@ class LockState:
         if state.lease is None:
             state.lease = lease
         else:  # another thread has acquired the lock with this object
-            self.note_overrun(lease, state.lease.owner)
+            self.note_expired_holder(lease, state.lease.owner)
 
     def finish_release(
         self, engine: Sender, lease: Lease, votes: Votes | bool, first: bool, lost: str = ""
@@ -379,7 +379,7 @@ class LockState:
             LockLost: the token was missing before the release.
         """
         if lease.receipt_key:
-            engine.post(DELETE_LATCH, lease.receipt_key, ())
+            engine.post(DELETE_RECEIPT, lease.receipt_key, ())
         if lost:
             self.raise_lost(lease, lost)
         if isinstance(votes, bool):

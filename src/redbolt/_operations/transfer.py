@@ -29,22 +29,22 @@ def hand_over(lock_state: LockState, lease: Lease) -> None:
         raise lock_state.errors.LockLost(
             f"cannot hand over lock {lock_state.key!r}: {lease.lost_reason}", lock_state.key
         )
-    place = lock_state.engine, lock_state.layout.acquire
+    lock_id = lock_state.engine, lock_state.layout.acquire
     try:
         _part_with(lock_state, state, lease)
-        lease.offer(place)
+        lease.offer(lock_id)
     except BaseException:  # an interrupt: complete the hand-over, so that the lease can be adopted
         _part_with(lock_state, state, lease)
-        lease.offer(place)
+        lease.offer(lock_id)
         raise
 
 
 def adopt(lock_state: LockState, state: HolderState, owner: int, lease: Lease) -> None:
     """The caller becomes the holder of a lease that was handed over."""
-    place = lease.offered
-    if place is None:
+    lock_id = lease.offered
+    if lock_id is None:
         raise lock_state.errors.LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
-    if lease.key != lock_state.key or place != (lock_state.engine, lock_state.layout.acquire):
+    if lease.key != lock_state.key or lock_id != (lock_state.engine, lock_state.layout.acquire):
         raise ValueError(f"the lease of {quoted(lease.key)} is not one of lock {quoted(lock_state.key)}")
     before = state.lease
     if before is not None and before.held:
@@ -62,7 +62,7 @@ def adopt(lock_state: LockState, state: HolderState, owner: int, lease: Lease) -
         if lease.holds:
             lease.holds = [hold._replace(on_lost=None) for hold in lease.holds]
         if before is not None:
-            lock_state.note_overrun(before, owner)
+            lock_state.note_expired_holder(before, owner)
         state.lease = lease
         if (
             not lock_state.queue.is_held_here()
@@ -74,7 +74,7 @@ def adopt(lock_state: LockState, state: HolderState, owner: int, lease: Lease) -
             lock_state.watch(state, lease, lock_state.options.terms)
     except BaseException:  # an interrupt: offer the lease again
         _part_with(lock_state, state, lease)
-        lease.offer(place)
+        lease.offer(lock_id)
         raise
     if not lease.held:
         reason = lease.lost_reason

@@ -21,9 +21,10 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._profile.python_blocks import PythonBlock, has_plain_methods
 from redbolt._redis.quorum import REFUSED
 from redbolt._waiting.names import queues_of
-from redbolt._waiting.queue import Queue, Reader, Waiter
+from redbolt._waiting.queue import Queue
 from redbolt._waiting.server_queue import Outcome
 from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.waiter import Reader, Waiter
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 

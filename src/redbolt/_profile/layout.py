@@ -43,7 +43,7 @@ class Layout:
         patience_ms: for how long the first one in the queue on the server may stay away; 0: there is no such
             queue.
         has_queue: whether waiting processes join redbolt's queue on the server.
-        has_companions: whether it needs keys besides its own.
+        has_related_keys: whether it needs keys besides its own.
         has_transactions: whether data can be changed together with the release.
         fence: the purpose of the fence counter in its name.
         has_fence: whether the lock always counts its holders.
@@ -69,7 +69,7 @@ class Layout:
     retry_ms: ClassVar[int] = 0
     patience_ms: ClassVar[int] = 0
     has_queue: ClassVar[bool] = False
-    has_companions: ClassVar[bool] = True
+    has_related_keys: ClassVar[bool] = True
     has_transactions: ClassVar[bool] = False
     fence: ClassVar[str] = "redbolt_fence"
     has_fence: ClassVar[bool] = False
@@ -124,7 +124,7 @@ class StringLayout(Layout):
     restore: ClassVar[Command | None] = ACQUIRE
     redis_type = "string"
     has_queue = True
-    has_companions = False
+    has_related_keys = False
     has_transactions = True
     holder_query = b"GET", None
     labels_tokens = True

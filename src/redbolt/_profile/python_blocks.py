@@ -170,7 +170,13 @@ class PythonBlock:
         arguments = (self.value,) if self.layout is None else self.layout.release(self)[1]
         votes = self.release_votes = votes or sender.votes()
         return sender.round(
-            votes, self._kind.delete, self.key, arguments, settings.quorum, settings.node_timeout_ns, written
+            votes,
+            self._kind.delete,
+            self.key,
+            arguments,
+            quorum=settings.quorum,
+            node_timeout_ns=settings.node_timeout_ns,
+            maybe_written=written,
         )
 
     def is_released(self, sender: Sender) -> bool:

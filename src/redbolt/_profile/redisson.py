@@ -10,7 +10,7 @@ from redbolt._engine import MAX_KEY
 from redbolt._profile.layout import CommandCall, Layout, related_key
 from redbolt._redis.commands import (
     COUNT_ACQUIRE,
-    DELETE_LATCH,
+    DELETE_RECEIPT,
     EXTEND,
     FAIR_ACQUIRE,
     FAIR_FORCE_UNLOCK,
@@ -54,7 +54,7 @@ __all__ = [
     "WriteLayout",
 ]
 
-_LATCH_MS: Final = b"20000"  # longer than a release is repeated; Redisson itself uses 16 to 20 s
+_RECEIPT_MS: Final = b"20000"  # longer than a release is repeated; Redisson itself uses 16 to 20 s
 _LEAD_MS: Final = b"1000"  # each try of a waiting writer makes later readers wait for so long
 
 
@@ -72,7 +72,7 @@ _recent_forms: tuple[object, int, tuple[bytes, bytes]] = None, 0, (b"", b"")
 
 
 def _forms(nodes: tuple[Node, ...]) -> tuple[bytes, bytes]:
-    """The formats of an owner and of a latch's name. A forked process has others."""
+    """The formats of an owner and of a receipt's key. A forked process has others."""
     global _recent_forms
     recent, generation, forms = _recent_forms
     if recent is not nodes or generation != process.generation:  # nodes are slow to hash
@@ -107,7 +107,7 @@ class RedissonLayout(_OwnersLayout):
 
     acquire = REENTRANT_ACQUIRE
     delete = REENTRANT_RELEASE
-    delete_receipt: ClassVar[Command | None] = DELETE_LATCH
+    delete_receipt: ClassVar[Command | None] = DELETE_RECEIPT
     hand_off: ClassVar[Command | None] = REENTRANT_HAND_OFF
     renew = REENTRANT_RENEW
     restore: ClassVar[Command | None] = REENTRANT_RESTORE
@@ -118,7 +118,7 @@ class RedissonLayout(_OwnersLayout):
         self._nodes = nodes
         self.channel = channel = related_key("redisson_lock__channel", key)
         self.extra = (channel,)
-        if len(channel) + 32 > MAX_KEY:  # the length of a latch's name
+        if len(channel) + 32 > MAX_KEY:  # the length of a receipt's key
             raise ValueError(f"prefix and name are too long: {len(key)} bytes leave no room for more")
 
     def new_token(self) -> bytes:
@@ -128,7 +128,7 @@ class RedissonLayout(_OwnersLayout):
         channel = self.channel
         if not lease.receipt_key:  # created once and reused when the release is repeated
             lease.receipt_key = _forms(self._nodes)[1] % (channel[_NAME_AT:], process.number())
-        return REENTRANT_RELEASE, (lease.value, channel, lease.receipt_key, _LATCH_MS)
+        return REENTRANT_RELEASE, (lease.value, channel, lease.receipt_key, _RECEIPT_MS)
 
     def extend(self, lease: Lease, length_ms: int) -> CommandCall:
         return REENTRANT_SET_COUNT, (lease.value, b"%d" % length_ms, b"%d" % lease.count)
@@ -277,7 +277,7 @@ class LatchLayout(Layout):
     """A count, compatible with Redisson's ``RCountDownLatch``. Who has waited for it holds nothing."""
 
     acquire = LATCH_WAIT
-    has_companions = False
+    has_related_keys = False
     delete = RELEASE
     renew = EXTEND
     hand_off = None

@@ -286,8 +286,8 @@ class Connection(Opening):
 
     def expect_companions(self, request: Request, companions: Companions) -> bytes:
         """Queue the pending replies to the companions of a request, and return what to send."""
-        related_key = Companion(request, companions, self.node.index)
-        self.unanswered.extend([(related_key, 0, 0)] * companions.count)
+        companion = Companion(request, companions, self.node.index)
+        self.unanswered.extend([(companion, 0, 0)] * companions.count)
         return companions.data
 
     def hold(self, request: Request, variant: int, data: bytes) -> None:
@@ -538,7 +538,7 @@ class Connection(Opening):
         count, since the network may have dropped it.
         """
         if not self.answer_by_ns:
-            self.node.doubt(self.overdue_text())
+            self.node.mark_unresponsive(self.overdue_text())
 
     def open(self) -> bool:
         """Whether it can be read."""

@@ -37,7 +37,6 @@ from redbolt._pure.request import (
     ENDLESS_NS,
     HOLD_NS,
     POST_LIMIT_NS,
-    Companions,
     LoopRequest,
     Request,
     TtlQuery,
@@ -46,6 +45,7 @@ from redbolt._pure.request import (
     undo_for,
 )
 from redbolt._pure.resp import PREPARED
+from redbolt._pure.votes import Votes
 from redbolt._pure.wake_event import WakeEvent
 from redbolt._redis.commands import RELEASE, Command
 from redbolt._redis.packing import MAX_PACKED
@@ -53,63 +53,12 @@ from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, UNDECIDED, WAITING, 
 from redbolt._redis.timeouts import fixed_ns, smoothed_ns
 from redbolt.node import Node
 
-__all__ = ["Engine", "Votes"]
+__all__ = ["Engine"]
 
 _POLLIN: Final = select.POLLIN
 _MS: Final = 1_000_000
 _SLICE_MS = 50  # the longest poll: the main thread handles signals at least this often
 _STALE_NS = 2_000_000  # after this idle time, closed connections are looked for before sending
-
-
-class Votes:
-    """The result of one request; see `redbolt._engine.Votes`."""
-
-    __slots__ = (
-        "_along",
-        "_nodes",
-        "_request",
-        "asking",
-        "deleted",
-        "ended_ns",
-        "no",
-        "started_ns",
-        "token",
-        "valid_until_ns",
-        "verdict",
-        "yes",
-    )  # fmt: skip
-
-    def __init__(self, nodes: int, commands: bytes = b"", count: int = 0, least: int = 0) -> None:
-        self.verdict = UNDECIDED
-        self.yes = self.no = self.deleted = 0
-        self.token = b""
-        self.asking = False
-        self.started_ns = self.ended_ns = self.valid_until_ns = 0
-        self._nodes = nodes
-        self._request: Request | None = None
-        self._along = (commands, count, least) if count else None
-
-    def begin(self, request: Request) -> None:
-        """Fill the votes by this request."""
-        self._request = request
-        request.asking = self.asking
-        if self._along is not None:
-            request.companions = Companions(*self._along, self._nodes)
-
-    def replies(self) -> list[list[bytes | int | str | None]]:
-        """Per node: the replies to the further commands."""
-        companions = None if self._request is None else self._request.companions
-        return [[] for _ in range(self._nodes)] if companions is None else companions.replies
-
-    @property
-    def maybe_written(self) -> int:
-        """A bit for each node that may have executed the command."""
-        return 0 if self._request is None else self._request.maybe_written()
-
-    def outcomes(self) -> list[tuple[int, str]]:
-        """Per node: the vote, and the cause of a fault or the text of a reply."""
-        answers = [None] * self._nodes if self._request is None else self._request.answers
-        return [(OPEN, "") if answer is None else (answer[0], answer[2]) for answer in answers]
 
 
 class Engine:
@@ -644,7 +593,9 @@ class Engine:
         # In other cases, the node may have answered on another connection.
         if not conn.lost and not conn.answer_by_ns:
             node = conn.node
-            node.doubt(f"no {'answer' if conn.state == READY else 'connection'} within {_limit_ms(conn)} ms")
+            node.mark_unresponsive(
+                f"no {'answer' if conn.state == READY else 'connection'} within {_limit_ms(conn)} ms"
+            )
             conn_set.notify(TRACKING_LOST, node.index)
             conn.lost = conn_set.tracking is not None
             self._pool.wake()
@@ -715,7 +666,7 @@ class Engine:
                 what = "answer" if request.written[index] is not None else "connection"
                 cause = f"no {what} within {request.node_timeout_ns // 1_000_000} ms"
                 request.count_vote(index, (FAULT, 0, cause))
-                self._nodes[index].doubt(cause)
+                self._nodes[index].mark_unresponsive(cause)
         request.waiting.clear()
         self._pool.wake()
 

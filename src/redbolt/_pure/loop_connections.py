@@ -39,8 +39,9 @@ from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, WAITING, validity_e
 
 if TYPE_CHECKING:
     from redbolt import _engine
-    from redbolt._pure.engine import Engine, Votes
+    from redbolt._pure.engine import Engine
     from redbolt._pure.pool import Pool
+    from redbolt._pure.votes import Votes
 
 __all__ = ["LoopConnections"]
 

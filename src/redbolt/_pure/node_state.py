@@ -178,7 +178,7 @@ class NodeState:
         """The server has another address by now."""
         self.moved_ns = now_ns()
 
-    def doubt(self, cause: str) -> None:
+    def mark_unresponsive(self, cause: str) -> None:
         """Mark the node as unresponsive."""
         if not self.unresponsive:
             self.cause = cause

@@ -15,7 +15,7 @@ __all__ = [
     "COUNT_ACQUIRE",
     "COUNT_CHANGE",
     "COUNT_UNDO",
-    "DELETE_LATCH",
+    "DELETE_RECEIPT",
     "EXISTS",
     "EXTEND",
     "FAIR_ACQUIRE",
@@ -160,7 +160,7 @@ REENTRANT_FORCE_UNLOCK = Command(
     14, "reentrant force unlock", Decoder.FLAG, script("reentrant_force_unlock", keys=(1,)), native=0
 )
 # The key is the receipt of a release, or what COUNT_ACQUIRE leaves behind.
-DELETE_LATCH = Command(15, "delete latch", Decoder.FLAG, ((b"DEL", KEY),))
+DELETE_RECEIPT = Command(15, "delete receipt", Decoder.FLAG, ((b"DEL", KEY),))
 
 # ---- for waiters ----
 
@@ -486,7 +486,7 @@ _COMMANDS: tuple[Command, ...] = (
     REENTRANT_UNDO,
     REENTRANT_IS_OWNER,
     REENTRANT_FORCE_UNLOCK,
-    DELETE_LATCH,
+    DELETE_RECEIPT,
     TTL,
     HAND_OFF,
     REENTRANT_HAND_OFF,

@@ -14,7 +14,8 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._transaction.commands import Item
 from redbolt._transaction.keys import DataKeys, reading
 from redbolt._waiting.names import names, queues_of
-from redbolt._waiting.queue import Queue, Reader
+from redbolt._waiting.queue import Queue
+from redbolt._waiting.waiter import Reader
 
 __all__ = ["Call", "QueueEntry"]
 
@@ -95,13 +96,13 @@ class Call(Generic[L]):
                 waiter = queue.waiters[-1]
             except IndexError:
                 continue
-            place = waiter.reader
+            entry = waiter.reader
             if (
-                isinstance(place, QueueEntry)
-                and place.call.locks[0]._profile is lock._profile
+                isinstance(entry, QueueEntry)
+                and entry.call.locks[0]._profile is lock._profile
                 and waiter.accepts_handoff
             ):
-                self.queue, self.spec = queue, waiter.target
+                self.queue, self.spec = queue, waiter.spec
                 return
 
 

@@ -22,7 +22,8 @@ from redbolt._redis.quorum import GRANTED, SHORTFALL, UNDECIDED
 from redbolt._redis.server_errors import is_setup_fault, meaning_of, passes
 from redbolt._transaction.commands import Reply, Words, results_of
 from redbolt._transaction.script import Script
-from redbolt._waiting.queue import Queue, Reader
+from redbolt._waiting.queue import Queue
+from redbolt._waiting.waiter import Reader
 from redbolt.errors import (
     LockError,
     ReleaseUnconfirmed,

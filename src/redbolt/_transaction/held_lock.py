@@ -18,7 +18,7 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COMMANDS
 from redbolt._redis.quorum import validity_end_ns
 from redbolt._transaction.commands import Words
-from redbolt._waiting.queue import Reader, Waiter
+from redbolt._waiting.waiter import Reader, Waiter
 from redbolt.lease import Lease
 
 __all__ = ["HeldLock"]
@@ -134,7 +134,7 @@ class HeldLock(Acquisition):
         if waiter is None:
             return lease.value, lock_state.spec.channel, b"", b""
         self._next_token = waiter.new_token()
-        return lease.value, lock_state.spec.channel, self._next_token, b"%d" % waiter.target.lease_ms
+        return lease.value, lock_state.spec.channel, self._next_token, b"%d" % waiter.spec.lease_ms
 
     @property
     def successor(self) -> Waiter | None:
@@ -165,7 +165,7 @@ class HeldLock(Acquisition):
         """
         waiter = self.successor
         if waiter is not None and votes is not None:
-            spec = waiter.target
+            spec = waiter.spec
             until_ns = validity_end_ns(votes.started_ns, spec.lease_ms, spec.drift_ns)
             if now_ns() < until_ns:
                 if reader is not None and reader is waiter.reader:

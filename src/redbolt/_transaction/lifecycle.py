@@ -28,7 +28,7 @@ from redbolt._transaction.commit import Commit
 from redbolt._transaction.held_lock import HeldLock
 from redbolt._transaction.keys import described, reading
 from redbolt._transaction.script import Script
-from redbolt._waiting.queue import Reader
+from redbolt._waiting.waiter import Reader
 from redbolt.errors import LockError, LockLost, quoted
 
 __all__ = ["HeldLocks", "data_of", "receipt_names", "unused_receipt_name"]

@@ -21,7 +21,7 @@ from redbolt._transaction.keys import Field, Key, Member
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Text_co, Transaction
 from redbolt._transaction.update import Update
-from redbolt._waiting.queue import Reader
+from redbolt._waiting.waiter import Reader
 from redbolt.errors import LockError
 
 __all__ = ["Call", "SyncTransaction", "update"]

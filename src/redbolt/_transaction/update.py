@@ -35,8 +35,8 @@ from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS, Data, Item
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Transaction
-from redbolt._waiting.queue import Waiter
 from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.waiter import Waiter
 from redbolt.errors import LockError, SetupError, TransactionConflict, TransactionError
 from redbolt.lease import Lease
 
@@ -112,7 +112,7 @@ class Update(ABC):
         self.call = call
         self.context = copy_context()
         self.locks: HeldLocks | None = None
-        self._place: QueueEntry | None = None
+        self._entry: QueueEntry | None = None
         self._waiter: Waiter | None = None  # of `follow`
         self._commit: Commit | None = None  # of the batch that it leads
         self._has_written = False
@@ -152,9 +152,9 @@ class Update(ABC):
             if lease.owner == owner:
                 return None
         started_ns = self._started_ns = now_ns()
-        place = self._place = QueueEntry(call, self)
+        entry = self._entry = QueueEntry(call, self)
         waiter = self._waiter = Waiter(
-            spec, engine, owner, True, place, label if lock._layout.labels_tokens else b""
+            spec, engine, owner, True, entry, label if lock._layout.labels_tokens else b""
         )
         return wait_for_turn(
             engine,
@@ -173,7 +173,7 @@ class Update(ABC):
 
     def is_done(self) -> bool:
         """Whether a holder has written the function, and the caller has nothing to release."""
-        run = None if self._place is None else self._place.run
+        run = None if self._entry is None else self._entry.run
         return run is not None and run._commit.written is True and run._is_in_batch and self.locks is None
 
     def steps(
@@ -184,18 +184,18 @@ class Update(ABC):
         first = locks.first
         started_ns = self._started_ns = self._started_ns or now_ns()
         options = self.call.options or self.call.locks[0]._acquire_options()
-        place = self._place = self._place or QueueEntry(self.call, self)
-        has_waited = waiter is not None and (not waiter.dismissed or place.run is not None)
+        entry = self._entry = self._entry or QueueEntry(self.call, self)
+        has_waited = waiter is not None and (not waiter.dismissed or entry.run is not None)
         is_reported = events.observers and self.call.acquire_all is None  # a MultiLock reports its own
         report = AcquireReport(self.call.locks[0], first.state, started_ns) if is_reported else None
         while has_waited or not first.leases:
             if not has_waited:
                 try:
-                    yield from first.acquire(engine, open_tracker, options, place, started_ns)
+                    yield from first.acquire(engine, open_tracker, options, entry, started_ns)
                 except LockError as error:
                     problem = error
             has_waited = False
-            if (yield from self._was_served(engine, place)):
+            if (yield from self._was_served(engine, entry)):
                 if first.leases or problem is not None:  # its own attempt was under way when it was served
                     locks.abort(engine)
                 return
@@ -203,8 +203,8 @@ class Update(ABC):
                 if report is not None:
                     report.raised(problem)
                 raise problem
-            if place.run is not None:
-                place = self._place = QueueEntry(self.call, self)
+            if entry.run is not None:
+                entry = self._entry = QueueEntry(self.call, self)
             elif not first.leases:
                 if report is not None:
                     report.returned(False)
@@ -214,7 +214,7 @@ class Update(ABC):
             report.returned(True)
         ending = locks.release_report(self.call.locks) if events.observers else None
         try:
-            yield from self._lead(engine, locks, place)
+            yield from self._lead(engine, locks, entry)
         except (LockError, ValueError) as error:
             self._dismiss()
             yield from locks.release(engine, error)
@@ -231,9 +231,9 @@ class Update(ABC):
         events.report(outcome_of_release(error), lock, ran_ns, 0, getattr(error, "causes", None))
 
     @staticmethod
-    def _was_served(engine: Sender, place: QueueEntry) -> Generator[Step, Any, bool]:
+    def _was_served(engine: Sender, entry: QueueEntry) -> Generator[Step, Any, bool]:
         """Whether the function is part of a holder's commit that was written, or may be."""
-        run = place.run
+        run = entry.run
         if run is None:
             return False
         commit = run._commit
@@ -243,14 +243,14 @@ class Update(ABC):
 
     def result(self) -> Any:
         """Return what the function has returned, or raise what it has raised."""
-        assert self._place is not None
-        run = self._place.run
+        assert self._entry is not None
+        run = self._entry.run
         assert run is not None
         if events.observers and self._commit is None:
             self._report_served(run)
         run._commit.check()
         self._has_written = run._changes.size > 0
-        self._place = self._waiter = None  # so that no cycle of references stays
+        self._entry = self._waiter = None  # so that no cycle of references stays
         if run._asked:
             run._take_results(run._commit.replies(), run._first_reply)
         if run._error is not None:
@@ -259,8 +259,8 @@ class Update(ABC):
 
     def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
         """Find out whether the last run of the function was written."""
-        place = self._place
-        run = None if place is None else place.run
+        entry = self._entry
+        run = None if entry is None else entry.run
         if run is None:
             return self._has_written
         written = yield from run._commit.was_written(engine)
@@ -274,15 +274,15 @@ class Update(ABC):
 
     # ---- the holder ----
 
-    def _lead(self, engine: Sender, locks: HeldLocks, place: QueueEntry) -> Generator[Step, Any, None]:
+    def _lead(self, engine: Sender, locks: HeldLocks, entry: QueueEntry) -> Generator[Step, Any, None]:
         """Run and commit a batch that begins with the own function."""
         most = MAX_BATCH - 1 if len(locks.locks) == 1 else 0
         for runs in range(1, MAX_RUNS + 1):
             waiters, items = self._waiting_behind(locks, most)
             commit = self._commit = Commit(locks.first.lock_state.spec)
             try:
-                data = yield from locks.read(engine, items, None if waiters or runs > 1 else place)
-                changes, seen = self._run_batch(engine, locks, commit, place, waiters, data)
+                data = yield from locks.read(engine, items, None if waiters or runs > 1 else entry)
+                changes, seen = self._run_batch(engine, locks, commit, entry, waiters, data)
                 locks.check_holder()
                 if changes:
                     yield from locks.commit(engine, commit, changes, seen, self._dismiss)
@@ -302,8 +302,8 @@ class Update(ABC):
             self._dismiss()
             most = len(waiters) // 2
         self._dismiss()
-        assert place.run is not None
-        yield from locks.release(engine, place.run._error)
+        assert entry.run is not None
+        yield from locks.release(engine, entry.run._error)
 
     def _waiting_behind(
         self, locks: HeldLocks, most: int
@@ -312,18 +312,18 @@ class Update(ABC):
         lock_state, items = locks.first.lock_state, dict(self.call.items)
         found: list[tuple[Waiter, QueueEntry]] = []
         for waiter in lock_state.queue.front(most):
-            place = waiter.reader
-            if not isinstance(place, QueueEntry) or place.update is None:
+            entry = waiter.reader
+            if not isinstance(entry, QueueEntry) or entry.update is None:
                 break
-            if waiter.target.confirmation != lock_state.spec.confirmation:
+            if waiter.spec.confirmation != lock_state.spec.confirmation:
                 break
-            if waiter.target.errors is not lock_state.errors:  # all callers get the error of the commit
+            if waiter.spec.errors is not lock_state.errors:  # all callers get the error of the commit
                 break
-            if len(items) + place.count > MAX_KEYS:
+            if len(items) + entry.count > MAX_KEYS:
                 break
-            if place.call.items is not self.call.items:
-                items |= place.call.items
-            found.append((waiter, place))
+            if entry.call.items is not self.call.items:
+                items |= entry.call.items
+            found.append((waiter, entry))
         return found, items
 
     def _run_batch(
@@ -342,17 +342,17 @@ class Update(ABC):
         run._execute(data, changes)
         run._add_to(changes, seen)
         until_ns = (now_ns() + lease.valid_until_ns) // 2  # slow functions must not use up the lease
-        for waiter, place in waiters:
+        for waiter, entry in waiters:
             if now_ns() >= until_ns:
                 break
             self._served.append(waiter)
             if not queue.take_out(waiter):
                 self._served.pop()
                 continue
-            assert place.update is not None
-            run = _Run(place.update, commit)
-            if not waiter.gone:  # else the place may have a newer run, if this thread has stalled
-                place.run = run
+            assert entry.update is not None
+            run = _Run(entry.update, commit)
+            if not waiter.gone:  # else the entry may have a newer run, if this thread has stalled
+                entry.run = run
             if waiter.gone:  # one that leaves from now on finds the run, and asks for its outcome
                 continue
             waiter.note_holder(engine)

@@ -31,8 +31,9 @@ from redbolt._engine import (
 )
 from redbolt._engine.drivers import Listen, LockSpec, OpenTracker, Sender, Step, Tracker
 from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._waiting.queue import JUST_NS, RACE_NS, Queue, Waiter, Waiting
+from redbolt._waiting.queue import JUST_NS, RACE_NS, Queue, Waiting
 from redbolt._waiting.server_queue import why_no_queue
+from redbolt._waiting.waiter import Waiter
 from redbolt.errors import quoted
 from redbolt.retry import jitter
 
@@ -63,7 +64,7 @@ class Notifications:
     def __init__(
         self,
         engine: Sender,
-        target: LockSpec,
+        spec: LockSpec,
         queue: Queue,
         waiter: Waiter,
         waiting: str | None,
@@ -71,7 +72,7 @@ class Notifications:
     ) -> None:
         self._engine = engine
         self._open_tracker = open_tracker
-        self._target = target
+        self._spec = spec
         self._queue = queue
         self._waiter = waiter
         self._forced = waiting is not None
@@ -83,8 +84,8 @@ class Notifications:
         else:
             self._methods = self._best_ways()
         self._nodes = len(engine.nodes)
-        self._mark = engine.key_id(target.key)
-        self._channel_id = engine.key_id(target.channel) if target.channel else 0
+        self._mark = engine.key_id(spec.key)
+        self._channel_id = engine.key_id(spec.channel) if spec.channel else 0
         self._tracker: Tracker | None = None
         self._generation = 0  # the process generation that opened the tracker
         self._listens_to_all = False
@@ -115,9 +116,9 @@ class Notifications:
         return self._methods[0] != "polling"
 
     def _best_ways(self) -> list[str]:
-        if self._target.methods:
-            return list(self._target.methods)
-        return [method for method in METHODS[1:] if method != "channel" or self._target.channel]
+        if self._spec.methods:
+            return list(self._spec.methods)
+        return [method for method in METHODS[1:] if method != "channel" or self._spec.channel]
 
     def fails(self) -> bool:
         """Whether tracking fails repeatedly, or no node can report changes. The waiter then has to poll with
@@ -144,8 +145,8 @@ class Notifications:
         self._without_method = 0
         self.close()
         if self._forced:
-            key = self._target.key
-            raise self._target.errors.SetupError(
+            key = self._spec.key
+            raise self._spec.errors.SetupError(
                 f"cannot wait for {quoted(key)}: {reason}", key, {node.address: reason}
             )
 
@@ -163,11 +164,11 @@ class Notifications:
             self._generation = process.generation
             tracker = self._tracker = self._open_tracker(method == "tracking", self._waiter.wake_event)
             self._waiter.tracker = tracker
-            if self._target.has_queue and (why := why_no_queue(self._queue, self._target.key)):
+            if self._spec.has_queue and (why := why_no_queue(self._queue, self._spec.key)):
                 self._queue.method = Waiting(method, f"there is no queue on the server: {why}")
                 if self._needs_queue:
-                    key = self._target.key
-                    raise self._target.errors.SetupError(
+                    key = self._spec.key
+                    raise self._spec.errors.SetupError(
                         f"cannot wait for {quoted(key)}: {self._queue.method.reason}", key, {}
                     )
             elif self._queue.method != method or self._queue.method.reason == "not waited yet":
@@ -182,7 +183,7 @@ class Notifications:
         if self._nodes == 1 or self._listens_to_all:
             return -1
         unreachable = self._engine.unavailable() | self._skipped | self._stuck()
-        if unreachable.bit_count() > self._nodes - self._target.quorum:
+        if unreachable.bit_count() > self._nodes - self._spec.quorum:
             return -1
         unreachable |= self._without_method  # the first node must be one that reports changes
         return next((index for index in self._queue.order if not unreachable >> index & 1), -1)
@@ -307,7 +308,7 @@ class Notifications:
         queue, now = self._queue, now_ns()
         return (
             self._tracker is not None
-            and not self._target.retry_ns
+            and not self._spec.retry_ns
             and not self._listens_to_all
             and self._losses == 0
             and not self._expects_renewal(now)
@@ -334,7 +335,7 @@ class Notifications:
         if missing:
             self._requested |= missing
             self._lost_since_request &= ~missing
-            tracker.track(self._target.key, missing, self._target.node_timeout_ns, self._channel())
+            tracker.track(self._spec.key, missing, self._spec.node_timeout_ns, self._channel())
         ttl_end_ns = self._ttl_end_ns(wanted)
         if now >= ttl_end_ns:
             self._ttl_ends_ns.clear()
@@ -367,7 +368,7 @@ class Notifications:
         return try_at_ns
 
     def _channel(self) -> bytes:
-        return self._target.channel if self._methods[0] == "channel" else b""
+        return self._spec.channel if self._methods[0] == "channel" else b""
 
     def _ttl_end_ns(self, wanted: int) -> int:
         """When the key has expired on as many nodes as are needed."""
@@ -376,7 +377,7 @@ class Notifications:
             free = self._nodes - wanted.bit_count()  # not tracked: assumed to be free
             tracked = [index for index in range(self._nodes) if wanted >> index & 1]
             ordered = sorted(ends_ns.get(index, NEVER) for index in tracked)
-            place = self._target.quorum - free - 1
+            place = self._spec.quorum - free - 1
             return ordered[place] if 0 <= place < len(ordered) else NEVER
         first = self.first_node()
         return min(ends_ns.values(), default=NEVER) if first < 0 else ends_ns.get(first, NEVER)
@@ -424,9 +425,9 @@ class Notifications:
         self._losses = 0
         probed = self._checked & bit
         self._checked &= ~bit
-        if value == -2 and self._target.retry_ns:  # without a key, the lock may still be refused
+        if value == -2 and self._spec.retry_ns:  # without a key, the lock may still be refused
             self._absences += 1
-            return now + min(_ABSENT_NS * (2 ** min(self._absences, 20) - 2), self._target.retry_ns)
+            return now + min(_ABSENT_NS * (2 ** min(self._absences, 20) - 2), self._spec.retry_ns)
         self._absences = 0
         if value == -2:
             first = self.first_node()

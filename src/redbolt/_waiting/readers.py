@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from redbolt._base.tokens import fresh_token
 from redbolt._engine.drivers import LockSpec
-from redbolt._waiting.queue import SharedQueue, Waiter
+from redbolt._waiting.queue import SharedQueue
+from redbolt._waiting.waiter import Waiter
 
 __all__ = ["ReaderQueue"]
 
@@ -42,4 +43,4 @@ class ReaderQueue(SharedQueue):
         super().leave(waiter)
         if (group := self._group) and not self.waiters:
             self._group, self._left = b"", 0
-            waiter.target.undo(waiter.engine or self.engine, group, -1)
+            waiter.spec.undo(waiter.engine or self.engine, group, -1)

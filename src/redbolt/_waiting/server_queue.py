@@ -43,8 +43,9 @@ from redbolt._redis.keys import has_stray_braces
 from redbolt._redis.quorum import GRANTED, drift_ns, validity_end_ns
 from redbolt._redis.server_errors import meaning_of, passes
 from redbolt._waiting.mailbox import Mailbox, idle_mailbox
-from redbolt._waiting.queue import Queue, Reader, SharedQueue, Waiter, Waiting
+from redbolt._waiting.queue import Queue, SharedQueue, Waiting
 from redbolt._waiting.queue_format import format_of, keys_of_queue, values_of
+from redbolt._waiting.waiter import Reader, Waiter
 from redbolt.lease import Lease
 from redbolt.retry import jitter
 
@@ -124,7 +125,7 @@ class Ticket:
         self._check_ns = 0  # when it joins, or joins again to check its place
         self._delay_ns = 0  # from a change of the key to the check
         self._first_seen = ""
-        spec = self._spec = waiter.target
+        spec = self._spec = waiter.spec
         self._engine, self._generation = queue.engine, process.generation
         self._value = new_token(waiter.label or b":::")
         self._arrival, queue.arrival = queue.arrival, b""

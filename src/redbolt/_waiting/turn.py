@@ -34,9 +34,10 @@ from redbolt._redis.quorum import GRANTED, NO, REFUSED, YES
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.notifications import Notifications
 from redbolt._waiting.outage import one_line, outage_of
-from redbolt._waiting.queue import PATIENCE_NS, Queue, Waiter
+from redbolt._waiting.queue import PATIENCE_NS, Queue
 from redbolt._waiting.schedule import Facts, NextStep, Schedule, State, next_step
 from redbolt._waiting.server_queue import Granted, Ticket, why_no_queue
+from redbolt._waiting.waiter import Waiter
 from redbolt.errors import SetupError, quoted
 from redbolt.retry import Retry, jitter
 
@@ -93,7 +94,7 @@ def wait_for_turn(
         SetupError: waiting cannot help: no quorum is possible, or the servers do not have the way of waiting
             that was asked for.
     """
-    spec = waiter.target
+    spec = waiter.spec
     if deadline_ns is None and retry.count is None:
         waiter.endless_ns = started_ns
     until_ns = NEVER if deadline_ns is None else deadline_ns

@@ -18,7 +18,7 @@ from redbolt._base.signatures import NoOptions, constructor_of, lists_options
 from redbolt._base.tokens import read_label
 from redbolt._holders.blocks import Blocks
 from redbolt._holders.labels import Holder
-from redbolt._holders.together import waiting_limits
+from redbolt._holders.multi_base import waiting_limits
 from redbolt._lock.permits import check_permits
 from redbolt._profile.keywords import ZooKeeperKeywords
 from redbolt._zookeeper.address import Settings, read_address

@@ -9,8 +9,8 @@ from redbolt._base.arguments import Seconds
 from redbolt._holders.blocks import Block
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Operations, acquire_all, release_all
+from redbolt._holders.multi_base import MultiLockBase
 from redbolt._holders.multi_blocks import end_blocks
-from redbolt._holders.together import MultiLockBase
 from redbolt._zookeeper.holding import SessionLock, enter_blocks
 
 __all__ = ["MultiBase"]
@@ -27,7 +27,7 @@ class MultiBase(MultiLockBase[L]):
     release: Callable[..., Any]
 
     @staticmethod
-    def _place(lock: SessionLock) -> tuple[str, str]:
+    def _lock_id(lock: SessionLock) -> tuple[str, str]:
         return lock._hosts, lock._folder
 
     def _acquiring(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:

@@ -14,7 +14,7 @@ from redbolt._engine import MAX_KEY, Votes
 from redbolt._redis.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,
-    DELETE_LATCH,
+    DELETE_RECEIPT,
     EXISTS,
     EXTEND,
     HAND_OFF,
@@ -178,7 +178,7 @@ COURSE: list[tuple[Command, bytes, tuple[bytes, ...]]] = [
     (REENTRANT_UNDO, b"hash", (b"uuid:2", CHANNEL)),
     (REENTRANT_RELEASE, b"hash", (OWNER, CHANNEL, b"redisson_unlock_latch:{hash}", SECONDS)),
     (REENTRANT_IS_OWNER, b"hash", (OWNER,)),
-    (DELETE_LATCH, b"redisson_unlock_latch:{hash}", ()),
+    (DELETE_RECEIPT, b"redisson_unlock_latch:{hash}", ()),
     (ACQUIRE_FOREVER, b"kept", (TOKEN,)),
     (RELEASE, b"kept", (TOKEN,)),
 ]
@@ -393,7 +393,7 @@ async def test_a_cancelled_release_still_falls_back_to_the_next_variant(engine_o
         lambda asker: asker.ask(REENTRANT_SET_COUNT, OWNER, b"5000"),
         lambda asker: asker.line.undo(b"k" * (MAX_KEY + 1), TOKEN),
         lambda asker: asker.line.undo(KEY, TOKEN, -1, REENTRANT_RELEASE),
-        lambda asker: asker.line.post(DELETE_LATCH, b"k" * (MAX_KEY + 1), ()),
+        lambda asker: asker.line.post(DELETE_RECEIPT, b"k" * (MAX_KEY + 1), ()),
         lambda asker: asker.line.post(ACQUIRE, KEY, (TOKEN,)),
     ],
 )
@@ -447,7 +447,7 @@ async def test_closed_loop_connections_reject_new_requests(engine_of, valkey) ->
     with pytest.raises(RuntimeError, match="closed"):
         asker.ask(RELEASE, TOKEN)
     with pytest.raises(RuntimeError, match="closed"):
-        asker.line.post(DELETE_LATCH, KEY, ())
+        asker.line.post(DELETE_RECEIPT, KEY, ())
     asker.line.flush()
     asker.line.run_timers()
     asker.line.read(0)

@@ -13,7 +13,7 @@ import pytest
 from redbolt._engine import Engine
 from redbolt._redis.commands import (
     ACQUIRE,
-    DELETE_LATCH,
+    DELETE_RECEIPT,
     EXISTS,
     EXTEND,
     HAND_OFF,
@@ -222,7 +222,7 @@ async def test_a_post_goes_along_with_the_next_command_in_one_packet(engine_of) 
         together = 0
         for number in range(10):
             before = packets(node.peers[0])
-            asker.line.post(DELETE_LATCH, b"latch %d" % number, ())
+            asker.line.post(DELETE_RECEIPT, b"latch %d" % number, ())
             await turns()
             assert (await asker.attempt()).verdict == GRANTED
             together += packets(node.peers[0]) == before + 1  # a slow machine may send it alone
@@ -236,8 +236,8 @@ async def test_a_post_goes_alone_when_nothing_comes(engine_of) -> None:
         asker = Asker(engine_of(node.url))
         await asker.attempt()
         started = time.monotonic()
-        asker.line.post(DELETE_LATCH, b"latch", ())
-        asker.line.post(DELETE_LATCH, b"other", (), 0)
+        asker.line.post(DELETE_RECEIPT, b"latch", ())
+        asker.line.post(DELETE_RECEIPT, b"other", (), 0)
         await soon(lambda: node.received("DEL"))
         assert node.received("DEL")[0].at - started > 0.03
         assert (await asker.attempt()).verdict == GRANTED

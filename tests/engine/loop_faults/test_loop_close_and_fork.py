@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt._redis.commands import DELETE_LATCH, EXISTS, RELEASE
+from redbolt._redis.commands import DELETE_RECEIPT, EXISTS, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED
 from tests.engine.loop_faults.helpers import LONG, urls
 from tests.support.clients import SLACK, eventually, fd_count, raw
@@ -216,7 +216,7 @@ def in_the_child(asker: Asker, held: Asked, running: Asked, url: str) -> int:
     calls: list[Callable[[], object]] = [
         lambda: asker.attempt(b"child"),
         lambda: asker.ask(EXISTS),
-        lambda: line.post(DELETE_LATCH, KEY, ()),
+        lambda: line.post(DELETE_RECEIPT, KEY, ()),
         line.flush,
         line.run_timers,
         lambda: line.read(0),

@@ -15,7 +15,8 @@ import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import LockSpec
 from redbolt._redis.commands import RELEASE
-from redbolt._waiting.queue import Queue, Waiter
+from redbolt._waiting.queue import Queue
+from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 from redbolt.local import LocalNode
 from tests.support.requests import InBackground
@@ -35,14 +36,14 @@ class Steps:
         gate = redbolt.Lock(valkey.url, NAME, engine=engine_kind)._engine.wake_event
         self.engine: Any = Stub(nodes=(node,), wake_event=gate, undo=self._undo)
         self.queue = Queue(self.engine)
-        self.target = LockSpec(b"name", 10_000, 1, 0, 1_000_000_000)
+        self.spec = LockSpec(b"name", 10_000, 1, 0, 1_000_000_000)
 
     def _undo(self, key: bytes, token: bytes, maybe_written: int, command: object, extra: object) -> None:
         assert command is RELEASE
         self.taken_back.append(token)
 
     def waiter(self, **options: Any) -> Waiter:
-        waiter = Waiter(self.target, self.engine, 1, **options)
+        waiter = Waiter(self.spec, self.engine, 1, **options)
         self.queue.join(waiter)
         return waiter
 

@@ -49,11 +49,11 @@ class MultiLockBase(Generic[L]):
                     ' connect(url).multi_lock("a", "b")'
                 )
             if not isinstance(lock, self._of):
-                raise TypeError(f"a lock of the module of this MultiLock is wanted, not {lock!r}")
-        by_place = {self._place(lock): lock for lock in given}
-        if len(by_place) < len(given):
+                raise TypeError(f"each member must be a lock of the module of this MultiLock, not {lock!r}")
+        by_id = {self._lock_id(lock): lock for lock in given}
+        if len(by_id) < len(given):
             raise ValueError("a MultiLock has one of its locks twice, and would wait for itself")
-        self.locks = tuple(by_place[place] for place in sorted(by_place))
+        self.locks = tuple(by_id[lock_id] for lock_id in sorted(by_id))
         self.blocking = check_bool(blocking, "blocking")
         self.blocking_timeout = None if blocking_timeout is None else _waiting_time(blocking_timeout)
 
@@ -61,8 +61,8 @@ class MultiLockBase(Generic[L]):
         return f"<{type(self).__name__} of {', '.join(map(repr, self.locks))}>"
 
     @staticmethod
-    def _place(lock: Any) -> tuple[Any, ...]:
-        """Where a lock is, in a form that sorts alike in all processes."""
+    def _lock_id(lock: Any) -> tuple[Any, ...]:
+        """Identifies a lock by its servers and name, in a form that sorts the same in all processes."""
         raise NotImplementedError
 
     @property

@@ -1,0 +1,114 @@
+# The result of a request, as Python sees it.
+
+from cython cimport freelist
+
+
+@freelist(8)
+cdef class Votes:
+    """The result of one request; see `redbolt._engine.Votes`."""
+
+    cdef readonly int verdict, yes, no, deleted
+    cdef readonly bytes token
+    cdef readonly int64_t started_ns, ended_ns, valid_until_ns, maybe_written
+    cdef int nodes
+    cdef bint too_late
+    cdef uint8_t[MOST_NODES] vote
+    cdef char* causes
+    cdef public bint asking             # see `redbolt._engine.Votes`
+    cdef bytes companions               # packed commands that go along with the next request, or None
+    cdef int companion_count, least
+    cdef Text reply_texts               # the replies to them; see `add_reply`
+    cdef LoopRequest* loop_request             # the loop request that fills them, or a granted attempt; or NULL
+
+    def __cinit__(self):
+        self.token = b""
+
+    def __dealloc__(self):
+        free(self.causes)
+        text_free(&self.reply_texts)
+        self.let_go()
+
+    def outcomes(self):
+        """For each node: OPEN, YES, NO or FAULT, and the cause of a fault or the text of a reply."""
+        cdef int i
+        cdef bytes cause
+        events = []
+        for i in range(self.nodes):
+            cause = b"" if self.causes == NULL else self.causes + i * CAUSE
+            if self.too_late and self.vote[i] == YES:
+                events.append((FAULT, "granted, but so late that no validity was left"))
+            else:
+                events.append((<int>self.vote[i], cause.decode("utf-8", "replace")))
+        return events
+
+    def replies(self):
+        """For each node, the replies to the further commands."""
+        cdef const char* at = self.reply_texts.bytes
+        cdef const char* end = at + self.reply_texts.length
+        cdef uint32_t length
+        cdef int64_t integer
+        cdef list found = [[] for _ in range(self.nodes)]
+        while at < end:
+            memcpy(&length, at + 2, 4)
+            if at[1] == REDIS_REPLY_INTEGER:
+                memcpy(&integer, at + 6, sizeof(integer))
+                value = integer
+            elif at[1] == REDIS_REPLY_ERROR:
+                value = (at + 6)[:length].decode("utf-8", "replace")
+            elif at[1] == REDIS_REPLY_STRING or at[1] == REDIS_REPLY_STATUS:
+                value = (at + 6)[:length]
+            else:
+                value = None
+            found[at[0]].append(value)
+            at += 6 + length
+        return found
+
+    cdef void accompany(self, Request* r) noexcept:
+        """Send the companions with this request."""
+        r.asking = self.asking
+        if self.companions is not None:
+            r.companions.bytes = self.companions
+            r.companions.length = PyBytes_GET_SIZE(self.companions)
+            r.companion_count = self.companion_count
+            r.least = self.least
+
+    cdef void let_go(self) noexcept:
+        cdef LoopRequest* c = self.loop_request
+        self.loop_request = NULL
+        if c != NULL:
+            loop_request_free(c)
+
+    cdef void begin(self) noexcept:
+        """Prepare for a new request, and release the previous one."""
+        self.verdict = UNDECIDED
+        if self.loop_request != NULL:
+            self.let_go()
+
+    cdef void take(self, Request* r) noexcept:
+        """Take over the result of a request."""
+        self.yes = r.yes
+        self.no = r.no
+        self.deleted = r.deleted
+        self.maybe_written = <int64_t>r.reached
+        self.started_ns = r.started_ns
+        self.ended_ns = r.ended_ns
+        self.nodes = r.engine.nodes
+        self.too_late = r.too_late
+        memcpy(self.vote, r.vote, sizeof(self.vote))
+        free(self.causes)
+        self.causes = r.causes
+        r.causes = NULL
+        text_free(&self.reply_texts)
+        self.reply_texts = r.replies
+        memset(&r.replies, 0, sizeof(r.replies))
+        if not r.interrupted and not r.forked:
+            self.verdict = r.verdict
+
+    cdef int fill(self, Request* r) except -1:
+        """Take over the result, and raise the exception of a signal handler that ran meanwhile."""
+        self.take(r)
+        if r.interrupted:
+            rb_raise()
+        if r.forked:
+            raise RuntimeError("the process was forked by a signal handler in the middle of a round")
+        return 0

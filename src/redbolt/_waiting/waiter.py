@@ -1,0 +1,185 @@
+"""A thread or task in the queue of a lock; see `redbolt._waiting.queue`."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any, Final
+
+from redbolt._base import process
+from redbolt._base.clock import NEVER
+from redbolt._base.tokens import fresh_token, new_token
+from redbolt._engine import Votes
+from redbolt._engine.drivers import LockSpec, Sender, Tracker, WakeEvent
+from redbolt._waiting.schedule import State
+from redbolt.lease import Lease
+
+__all__ = ["Reader", "Waiter"]
+
+_RECONNECT_NS: Final = 500_000_000  # reconnecting to a node that was unreachable may take this much longer
+
+
+class Reader:
+    """What a waiting transaction reads in the request that gives it the lock.
+
+    Attributes:
+        commands, count: the packed commands, and how many they are.
+        run: set if a holder has run the waiter's function, so that the waiter may not need the lock.
+    """
+
+    __slots__ = ("_token", "_votes", "commands", "count", "run")
+
+    def __init__(self, commands: bytes, count: int) -> None:
+        self.commands = commands
+        self.count = count
+        self.run: Any = None
+        self._token: bytes | None = None
+
+    def receive(self, token: bytes, votes: Votes) -> None:
+        """Keep the votes of the request that has written this token. Its last replies are the data."""
+        self._token, self._votes = token, votes
+
+    def received_with(self, token: bytes) -> Votes | None:
+        """The votes that came with this token, if any."""
+        return self._votes if token == self._token else None
+
+
+class Waiter:
+    """A thread or task that waits for the lock.
+
+    Attributes:
+        spec: the lock that it waits for.
+        engine: the engine that acquires and releases it; None if its event loop is gone.
+        owner: the owner number for the lease.
+        generation: the process generation in which it waits.
+        wake_event: where it waits.
+        accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
+        reader: what it reads with the lock, if it is a transaction.
+        label: identifies it in its tokens; empty if they have no label.
+        dismissed: whether it has to leave the queue, although its time is not over.
+        handed: the lease that was handed to it, if any.
+        accepted: whether it has accepted that lease.
+        gone: whether it has left the queue; a lease handed to it after that is undone.
+        tracker: the key tracker that it uses at the moment.
+        state: its current state.
+        endless_ns: when its acquire began, if only an outage of the servers ends it.
+
+    It refers weakly to objects of an event loop, which may end while it waits.
+    """
+
+    __slots__ = (
+        "_engine",
+        "_open",
+        "_tracker",
+        "accepted",
+        "accepts_handoff",
+        "dismissed",
+        "endless_ns",
+        "generation",
+        "gone",
+        "handed",
+        "label",
+        "owner",
+        "reader",
+        "spec",
+        "state",
+        "wake_event",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        spec: LockSpec,
+        engine: Sender,
+        owner: int,
+        accepts_handoff: bool = True,
+        reader: Reader | None = None,
+        label: bytes = b"",
+    ) -> None:
+        self.spec = spec
+        self._engine = weakref.ref(engine)
+        self.owner = owner
+        self.generation = process.generation
+        self.wake_event: WakeEvent = engine.wake_event()
+        self.accepts_handoff = accepts_handoff
+        self.reader = reader
+        self.label = label
+        self.dismissed = False
+        self.handed: list[Lease] = []
+        self.accepted = False
+        self.gone = False
+        self.endless_ns: int | None = None
+        self.state = State.IN_LINE
+        self._tracker: weakref.ref[Tracker] | None = None
+        self._open = [True]
+
+    @property
+    def engine(self) -> Sender | None:
+        """See the class."""
+        return self._engine()
+
+    @property
+    def tracker(self) -> Tracker | None:
+        """See the class."""
+        return None if self._tracker is None else self._tracker()
+
+    @tracker.setter
+    def tracker(self, tracker: Tracker | None) -> None:
+        self._tracker = None if tracker is None else weakref.ref(tracker)
+
+    def new_token(self) -> bytes:
+        """A token for one attempt or hand-off."""
+        return new_token(self.label) if self.label else (self.spec.new_token or fresh_token)()
+
+    def gives_up_ns(self, since_ns: int) -> int:
+        """When it gives up on servers that have been unavailable since ``since_ns``: after one lease length
+        during which it has waited, plus the time to reconnect to a server that returned within it.
+        """
+        if self.endless_ns is None:
+            return NEVER
+        lease_ns = self.spec.lease_ms * 1_000_000
+        return max(since_ns, self.endless_ns) + lease_ns + min(_RECONNECT_NS, lease_ns // 4)
+
+    def claim(self) -> bool:
+        """Win the right to decide about this waiter: for a holder that hands off the lock, or for the waiter
+        when it leaves.
+        """
+        try:
+            return self._open.pop()
+        except IndexError:
+            return False
+
+    def stay(self) -> None:
+        """The waiter is in a forked child: a lease that was being handed to it belongs to the parent."""
+        self.generation = process.generation
+        self.owner = process.owner()
+        self.handed.clear()
+        self.accepted = self.gone = self.dismissed = False
+        self._open = [True]
+
+    def reopen(self) -> None:
+        """Return the right that `claim` took."""
+        if not self._open:
+            self._open.append(True)
+
+    @property
+    def reserved(self) -> bool:
+        """Whether a holder is about to hand it the lock."""
+        return not self._open
+
+    def note_holder(self, engine: Sender) -> None:
+        """A holder with this engine has reserved it. If that is in another event loop, which may stop for
+        good, the waiter has to know: it then limits its waiting.
+        """
+        if engine is not self._engine():
+            self.wake()
+
+    def dismiss(self) -> None:
+        """Have it leave the queue without the lock."""
+        self.dismissed = True
+        self.wake()
+
+    def wake(self) -> None:
+        """Wake it, so that it checks the state of the queue and the lock."""
+        self.wake_event.wake()
+        tracker = self.tracker
+        if tracker is not None:
+            tracker.wake()
