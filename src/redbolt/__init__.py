@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbolt._engine import EngineChoice, engine
 from redbolt._engine import close_engines as close
+from redbolt._holders.labels import Holder
 from redbolt.errors import (
     FingerprintMismatch,
     LockError,
@@ -56,6 +57,7 @@ __all__ = [
     "Field",
     "FingerprintMismatch",
     "Grant",
+    "Holder",
     "Lease",
     "Lock",
     "LockError",

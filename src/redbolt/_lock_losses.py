@@ -182,7 +182,7 @@ def _is_users(frame: FrameType) -> bool:
 
 
 def _place(frame: FrameType | None) -> SourceLine:
-    """The innermost line that is no part of a library."""
+    """The innermost line that is not part of a library."""
     while frame is not None and frame.f_back is not None and not _is_users(frame):
         frame = frame.f_back
     return SourceLine("?", 0) if frame is None else SourceLine(frame.f_code.co_filename, frame.f_lineno or 0)
@@ -274,8 +274,8 @@ class LockLosses:
             run = self._run(call, place, targets)
             if not run.lost:
                 raise AssertionError(
-                    f"{place} has run under a lock only the first time: let the code begin with its set-up,"
-                    " so that it does the same each time"
+                    f"{place} has run under a lock only the first time: include the setup in the code,"
+                    " so that every run behaves the same"
                 )
             for where, what in run.found[:1]:
                 lines.append(f"  lost at {place}: {where} has written all the same ({what})")

@@ -108,7 +108,7 @@ class Leader(LeaderBase):
     # ---- in the thread ----
 
     def _lost(self, lease: Lease, reason: str) -> None:
-        _log.warning("the lead %s was lost: %s", quoted(lease.key), reason)
+        _log.warning("leadership of %s was lost: %s", quoted(lease.key), reason)
         self._changed.set()
         if self._on_lost is not None:
             self._on_lost(lease, reason)
@@ -132,7 +132,7 @@ class Leader(LeaderBase):
                 self._leading.wait_for(lambda: self._closed, self._pause)
 
     def _stand(self) -> bool:
-        """Wait for the lead for a while. Polling pauses may be longer than that, and `close` ends them."""
+        """Wait for leadership for a while. Polling pauses may be longer than that, and `close` ends them."""
         if self.lock.acquire(blocking_timeout=_TURN):
             return True
         if not self._backend.has_leases:
@@ -168,10 +168,10 @@ class Leader(LeaderBase):
         try:
             self.lock.release()
         except LockError as error:
-            _log.debug("the lead was not given back: %s", error)
+            _log.debug("the lock of the leader was not released: %s", error)
 
     def _watch(self, returned: threading.Event) -> None:
-        """Wait for the end of the lead, and report it if ``on_change(True)`` has not returned."""
+        """Wait for the end of leadership, and report it if ``on_change(True)`` has not returned."""
         returned.wait(GRACE)
         with self._leading:
             self._leading.notify_all()

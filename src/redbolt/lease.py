@@ -33,14 +33,17 @@ class State(Enum):
     """The states of a lease."""
 
     HELD = "held"
+    """Valid, and owned by a thread or task."""
     OFFERED = "offered"
     """Handed over, and not yet adopted."""
     RELEASING = "releasing"
     """The servers have not confirmed its release."""
     RELEASED = "released"
+    """The servers have confirmed its release."""
     HANDED_OFF = "handed off"
     """Released by passing the lock to a waiter of this process."""
     LOST = "lost"
+    """It expired, or its token is gone; ``lease.lost.reason`` says which."""
 
 
 class Terms(NamedTuple):
@@ -88,28 +91,13 @@ def _alias(name: str) -> Any:
 
 
 class Lease:
-    """One acquisition of one lock. Its validity is computed from the local clock, without a request.
+    """One acquisition of one lock, as ``lock.lease`` returns it. Its validity is computed from the local
+    clock, without a request.
 
     Attributes:
         key: the key on the servers.
-        owner: the number of the thread or task that owns the lease; 0 during a handover.
         count: how many times its owner holds the lock; above 1 only if the lock is reentrant.
-        holds: one `Hold` for each of these times, in order; None if the lock is not reentrant.
-        blocks: the number of open ``with`` blocks that began with this lease.
-        acquired_ns: when the hold began, for observers.
-        value: the token, for internal use.
-        token_exposed: whether `token` was read.
-        fence: the fencing number, if the lock was made with ``fence=True``; else None.
-        fence_agreed: whether a quorum has this number. Not set without a fence.
-        in_transaction: whether a transaction releases it at its end.
-        on_lost: called with the lease and the reason when the lease is lost; None for no callback.
-        receipt_key: the key under which the server stores the reply to the release; empty if there is none.
-        renewal: the renewal or monitoring by the agent; None if there is none.
-        renewal_terms: the terms of that renewal; None if there is none.
-        generation: the generation of the process that acquired the lease.
-        first_written: a bit for each node that may have stored the token on acquire; see `maybe_written`.
-        max_validity_ns: the maximum validity in nanoseconds that a renewal gives while an earlier, unanswered
-            renewal may still be executed; None if there is none.
+        fence: the fencing number, if the lock was created with ``fence=True``; else None.
     """
 
     __slots__ = (
@@ -145,7 +133,7 @@ class Lease:
         "value",
     )  # fmt: skip
 
-    fence_agreed: bool
+    fence_agreed: bool  # whether a quorum has the number; not set without a fence
     name_entry: object  # only keeps the entry in `redbolt._waiting.names`
 
     def __init__(
@@ -157,24 +145,24 @@ class Lease:
         lock: weakref.ref[Any] | None = None,
     ) -> None:
         self.key = key
-        self.value = votes.token
-        self.token_exposed = False
-        self.in_transaction = False
+        self.value = votes.token  # the token, for internal use
+        self.token_exposed = False  # whether `token` was read
+        self.in_transaction = False  # whether a transaction releases it at its end
         self.fence: int | None = None
         self._length_ms = length_ms
-        self._started_ns = self.acquired_ns = votes.started_ns
+        self._started_ns = self.acquired_ns = votes.started_ns  # `acquired_ns` is for observers
         self._valid_until_ns = votes.valid_until_ns
-        self.max_validity_ns: int | None = None
-        self.owner = owner
+        self.max_validity_ns: int | None = None  # of any later renewal; see `note_unanswered`
+        self.owner = owner  # the number of a thread or task; 0 during a handover
         self.count = 1
-        self.holds: list[Hold] | None = None
-        self.blocks = 0
-        self.on_lost: Callable[[Lease, str], object] | None = None
-        self.receipt_key = b""
-        self.first_written = votes.maybe_written
+        self.holds: list[Hold] | None = None  # one for each count; None if the lock is not reentrant
+        self.blocks = 0  # open ``with`` blocks that began with this lease
+        self.on_lost: Callable[[Lease, str], object] | None = None  # gets the lease and the reason
+        self.receipt_key = b""  # where the server stores the reply to the release, if it does
+        self.first_written = votes.maybe_written  # of the acquire; see `maybe_written`
         self.release_unknown = False  # a release has begun, and its result is unknown
-        self.generation = process.generation
-        self.renewal: Renewal | None = None
+        self.generation = process.generation  # of the process that acquired it
+        self.renewal: Renewal | None = None  # the agent renews or monitors the lease
         self.renewal_terms: Terms | None = None
         self._lock = lock  # the lock object that the lease belongs to
         self._lost = 0  # the reason of a known loss
@@ -468,7 +456,7 @@ class Lease:
         lock = self.lock
         if lock is None:
             raise LockError(
-                f"lock {self.key!r} cannot be handed over: there is no lock object any more", self.key
+                f"lock {self.key!r} cannot be handed over: its lock object no longer exists", self.key
             )
         lock._hand_over(self)
         return self

@@ -191,7 +191,7 @@ def test_static_and_class_methods(engine_kind: str, valkey: LocalNode) -> None:
 
         assert Shop().sell(3) == 3
         assert Shop().count() is Shop
-        with pytest.raises(TypeError, match="@classmethod has to stand above @redbolt"):
+        with pytest.raises(TypeError, match="@classmethod must be above @redbolt"):
             decorator(classmethod(lambda cls: cls))
 
 

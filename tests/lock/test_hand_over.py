@@ -136,11 +136,11 @@ def test_what_cannot_be_adopted(deployment: Deployment, clock) -> None:
         renewed(deployment).adopt(lease_of(lock))
     lock.release()
     lease = handed(lock)
-    with pytest.raises(ValueError, match="is not one of lock"):
+    with pytest.raises(ValueError, match="does not belong to lock"):
         renewed(deployment, name="another").adopt(lease)
     other: AnyLock = redbolt.Lock(deployment.urls[0], NAME, engine=deployment.engine_kind)
     if deployment.lock_type == "ReentrantLock":
-        with pytest.raises(ValueError, match="is not one of lock"):
+        with pytest.raises(ValueError, match="does not belong to lock"):
             other.adopt(lease)
     for server in deployment.servers:
         raw(server, "DEL", NAME)

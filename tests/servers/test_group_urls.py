@@ -161,7 +161,7 @@ def test_what_valkey_glide_cannot_give() -> None:
         Lock(object.__new__(glide.GlideClient), "name")
     iam = glide.IamAuthConfig("cluster", glide.ServiceType.ELASTICACHE, "eu-west-1")
     login = glide.ServerCredentials(username="ann", iam_config=iam)
-    with pytest.raises(ValueError, match="cannot sign in by IAM"):
+    with pytest.raises(ValueError, match="cannot authenticate with IAM"):
         Lock(glide.GlideClientConfiguration([glide.NodeAddress()], credentials=login), "name")
 
 

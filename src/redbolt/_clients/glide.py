@@ -102,7 +102,7 @@ def source_of_glide(given: Any) -> Source:
     if login is not None:
         if getattr(login, "iam_config", None) is not None:
             raise ValueError(
-                "a lock cannot sign in by IAM: give a redis-py client with a credential provider"
+                "a lock cannot authenticate with IAM: give a redis-py client with a credential provider"
             )
         settings |= {"username": login.username, "password": login.password}
     path = getattr(given.addresses[0], "unix_socket_path", None)

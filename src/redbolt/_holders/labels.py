@@ -59,10 +59,10 @@ class Holder:
     Attributes:
         token: the value that marks the holder on the servers; empty if the key has another type, for
             instance since somebody uses the name for another type of lock.
-        host, pid: its host and process; None if another library or another kind of lock has made the token.
-        caller: the name of the thread or task that has acquired the lock for this process.
-        place: the file and line where it did.
-        since: when, by the clock of its host.
+        host, pid: its host and process; None if another library or another kind of lock created the token.
+        caller: the name of the thread or task that acquired the lock.
+        place: the file and line where that caller first acquired the lock object.
+        since: when it acquired the lock, by the clock of its host.
         left: seconds until the lock ends if it is not renewed; None if it never expires.
     """
 

@@ -27,7 +27,7 @@ _SMALL = 10**20
 
 
 def fingerprint_maker(fingerprint: Fingerprint, function: Callable[..., Any]) -> _Maker:
-    """Return what makes the fingerprint of a call; that is empty if none is wanted."""
+    """Return a function that computes the fingerprint of a call, which is empty without ``fingerprint``."""
     if fingerprint is None or fingerprint is False:
         return lambda args, kwargs: b""
     if callable(fingerprint):

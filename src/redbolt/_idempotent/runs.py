@@ -35,7 +35,7 @@ Server: TypeAlias = NodeLike | Callable[[], NodeLike]
 def lock_maker(
     client: Server, options: Mapping[str, Any], *, for_tasks: bool
 ) -> Callable[[str | bytes], Any]:
-    """Return what makes the lock of a name."""
+    """Return a function that creates the lock for a name."""
 
     def prepare(server: Any, plain: str) -> Callable[[str | bytes], Any]:
         server, *more = (server,) if plain == "Lock" else server

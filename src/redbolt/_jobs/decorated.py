@@ -58,7 +58,7 @@ class ServerSource:
 def check_function(function: Callable[..., Any], decorator: str) -> None:
     """Reject anything that is not a function, or that runs only after the call has returned."""
     if isinstance(function, classmethod):
-        raise TypeError(f"@classmethod has to stand above @{decorator}, not below it")
+        raise TypeError(f"@classmethod must be above @{decorator}, not below it")
     if not callable(function):
         raise TypeError(f"@{decorator} needs the servers and a name, as in @{decorator}(url, 'name')")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):

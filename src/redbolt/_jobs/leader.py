@@ -1,4 +1,4 @@
-"""What the candidates for the lead have in common, for threads and for tasks."""
+"""What the candidates for leadership have in common, for threads and for tasks."""
 
 from __future__ import annotations
 
@@ -86,7 +86,9 @@ class LeaderBase:
     def _note_failure(self, error: Exception) -> None:
         """Log a failed attempt. `wait` reports it, unless it is an outage, which waiting may outlast."""
         is_unexpected = not isinstance(error, LockError)
-        _log.warning("cannot stand for the lead: %s", error, exc_info=is_unexpected and self._failure is None)
+        _log.warning(
+            "cannot take part in the election: %s", error, exc_info=is_unexpected and self._failure is None
+        )
         self._failure = error if is_unexpected or isinstance(error, SetupError) else None
 
     def _raise_failure(self) -> None:

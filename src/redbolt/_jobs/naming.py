@@ -42,10 +42,10 @@ def call_signature(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def name_maker(name: LockName, function: Callable[..., Any]) -> _Maker:
-    """Return what makes the name for the arguments of a call.
+    """Return a function that builds the name from the arguments of a call.
 
     Raises:
-        ValueError: the name has braces that are no parameter of the function.
+        ValueError: the name has braces that do not name a parameter of the function.
     """
     if callable(name):
         return partial(_from_function, name)

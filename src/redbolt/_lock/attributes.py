@@ -89,7 +89,7 @@ def set_attribute(lock: _Configurable, name: str, value: object) -> None:
     if name in ("lua_release", "lua_extend", "lua_reacquire") and kind.__module__.startswith("redbolt."):
         raise AttributeError(f"a {kind.__name__} has no attribute {name!r}, and would ignore it; {COMPAT}")
     if name in _FIXED and "_engine" in vars(lock) and value != getattr(lock, name):
-        raise AttributeError(f"{name} of a {kind.__name__} cannot be changed: make another lock")
+        raise AttributeError(f"{name} of a {kind.__name__} cannot be changed: create another lock")
     if name in _CHANGEABLE and hasattr(lock, "_engine"):  # else a derived class prepares its arguments
         value = _checked(lock, name, value)
     object.__setattr__(lock, name, value)
@@ -130,10 +130,7 @@ def reduced(lock: _Configurable) -> tuple[Any, ...]:
         TypeError: the lock is held, and the copy would not be.
     """
     if lock._lock_state.is_held_by_anybody():
-        raise TypeError(
-            f"{lock!r} is held, and what is made of it elsewhere would not be: release it before, or make the"
-            " lock there"
-        )
+        raise TypeError(f"{lock!r} is held, and a copy would not be: release it first, or create a new lock")
     given = lock._arguments()
     ours = vars(remade(type(lock), given, {})).keys() | LAZY
     changed = {name: value for name, value in vars(lock).items() if name not in ours or name in _CHANGEABLE}

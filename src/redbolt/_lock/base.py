@@ -241,10 +241,10 @@ class LockBase(ABC):
     @property
     def fence(self) -> int | None:
         """The fencing number of the current lease, which is higher than that of every holder before. None if
-        there is no lease. The lock must have been made with ``fence=True``.
+        there is no lease. The lock must have been created with ``fence=True``.
         """
         if not self._lock_state.options.fence:
-            raise AttributeError(f"this {type(self).__name__} has no fence: make it with fence=True")
+            raise AttributeError(f"this {type(self).__name__} has no fence: create it with fence=True")
         lease = self.lease
         return None if lease is None else lease.fence
 

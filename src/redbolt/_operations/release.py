@@ -68,7 +68,7 @@ def repeat_delete(
             done = f"{votes.yes} of {len(engine.nodes)} nodes confirmed it, {spec.quorum} are needed"
             raise spec.errors.ReleaseUnconfirmed(
                 f"the release of lock {spec.key!r} could not be confirmed ({done}); it can be tried again,"
-                " and the key ends by itself with its lease",
+                " and otherwise the key expires with its lease",
                 spec.key,
                 reasons,
             )

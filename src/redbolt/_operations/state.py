@@ -322,8 +322,8 @@ class LockState:
         if self.lease_of_others() is None:
             return "it is not held by this caller"
         return (
-            f"it is held by another {noun}; what one {noun} has acquired another one can release if the lock"
-            " was made with thread_local=False, or after lease.hand_over() and lock.adopt(lease)"
+            f"it is held by another {noun}; to release it here, create the lock with thread_local=False, or"
+            " use lease.hand_over() and lock.adopt(lease)"
         )
 
     # ---- release ----

@@ -45,7 +45,7 @@ def adopt(lock_state: LockState, state: HolderState, owner: int, lease: Lease) -
     if lock_id is None:
         raise lock_state.errors.LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
     if lease.key != lock_state.key or lock_id != (lock_state.engine, lock_state.layout.acquire):
-        raise ValueError(f"the lease of {quoted(lease.key)} is not one of lock {quoted(lock_state.key)}")
+        raise ValueError(f"the lease of {quoted(lease.key)} does not belong to lock {quoted(lock_state.key)}")
     before = state.lease
     if before is not None and before.held:
         raise lock_state.errors.LockError(

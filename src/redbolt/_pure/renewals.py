@@ -158,7 +158,7 @@ class RenewalScheduler:
         if 0 < AGENT.wake_ns < renewal.validity[0]:  # its poll does not count the time of a suspend
             AGENT.wake()
         if AGENT.missing:
-            raise RuntimeError(f"no lease can be looked after: {AGENT.missing}")
+            raise RuntimeError(f"no thread can be started to renew the lease: {AGENT.missing}")
         for node in self._pool.nodes:
             if node.unresponsive:
                 self._pool.wake()  # while there are leases, maintenance checks whether the node answers again

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbolt._engine import EngineChoice, engine
 from redbolt._engine.event_loop import close
+from redbolt._holders.labels import Holder
 from redbolt._lock.asyncio import Lost
 from redbolt._lock.redlock import Grant
 from redbolt.asyncio.lock import Lock, RedLock
@@ -62,6 +63,7 @@ __all__ = [
     "Field",
     "FingerprintMismatch",
     "Grant",
+    "Holder",
     "Lease",
     "Lock",
     "LockError",

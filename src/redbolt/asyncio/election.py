@@ -44,7 +44,7 @@ class Leader(LeaderBase):
         self._changed = asyncio.Event()
         self._released = asyncio.Event()  # the lock of the latest lead
         self._ending = False  # the work is being stopped, which `close` must not interrupt
-        self._term: asyncio.Task[None] | None = None  # ends with the lead
+        self._term: asyncio.Task[None] | None = None  # ends with leadership
         self._task: asyncio.Task[None] | None = None
         self._watcher: asyncio.Task[None] | None = None
 
@@ -69,7 +69,7 @@ class Leader(LeaderBase):
     def step_down(self, pause: Seconds | str | None = None) -> Awaitable[None]:
         """Yield leadership to another candidate; see `redbolt.election.Leader.step_down`.
 
-        The call itself ends the lead, so a plain callback can make it. Await the result to wait for the
+        The call itself ends leadership, so a plain callback can make it. Await the result to wait for the
         release, for two seconds at most.
         """
         loop = asyncio.get_running_loop()
@@ -121,7 +121,7 @@ class Leader(LeaderBase):
                 await asyncio.sleep(self._pause)
 
     async def _stand(self) -> bool:
-        """Wait for the lead; after a `SetupError`, only find out whether its cause is gone."""
+        """Wait for leadership; after a `SetupError`, only find out whether its cause is gone."""
         try:
             won = await self.lock.acquire(blocking=self._failure is None)
             self._failure = None
@@ -155,10 +155,10 @@ class Leader(LeaderBase):
 
     async def _until_lost(self) -> None:
         if await self.lock.lost.wait():
-            _log.warning("the lead %s was lost: %s", quoted(self.lock.name), self.lock.lost.reason)
+            _log.warning("leadership of %s was lost: %s", quoted(self.lock.name), self.lock.lost.reason)
 
     async def _watch(self, term: asyncio.Task[None], returned: asyncio.Future[None]) -> None:
-        """Wait for the end of the lead, and report it if ``on_change(True)`` has not returned."""
+        """Wait for the end of leadership, and report it if ``on_change(True)`` has not returned."""
         await asyncio.wait([returned], timeout=GRACE)
         await asyncio.wait([term])
         if not returned.done():
@@ -172,7 +172,7 @@ class Leader(LeaderBase):
         try:
             await self.lock.release()
         except LockError as error:
-            _log.debug("the lead was not given back: %s", error)
+            _log.debug("the lock of the leader was not released: %s", error)
 
     async def _notify(self, leads: bool) -> bool:
         """Call ``on_change``. Returns False if it has failed."""

@@ -110,7 +110,7 @@ async def test_a_lease_cannot_be_adopted(deployment: Tasks, clock: Clock) -> Non
     with pytest.raises(LockNotOwned, match="cannot hand over"):
         await otherwise(lambda: _hand_over(lease))
     lease.hand_over()
-    with pytest.raises(ValueError, match="is not one of lock"):
+    with pytest.raises(ValueError, match="does not belong to lock"):
         deployment.lock("other").adopt(lease)
     lock.adopt(lease)
     with pytest.raises(LockError, match="was not handed over"):

@@ -1,7 +1,7 @@
 -- Lengthen the remaining life of a key that has one, if it still holds a token.
 -- KEYS[1] the lock's key   ARGV[1] the token   ARGV[2] milliseconds   ARGV[3] 1 to set them, 0 to add them
 -- ARGV[4] 1: a life of 0 or less deletes the key; else the key then stays as it is
--- reply: 1 done, 0 absent, somebody else's, or without an end
+-- reply: 1 done, 0 absent, somebody else's, or it never expires
 if redis.call('get', KEYS[1]) ~= ARGV[1] then
   return 0
 end

@@ -25,7 +25,7 @@ local free = tonumber(redis.call('get', key))
 if free and free < 1 and redis.call('zcard', permits) == 0 then  -- the holders were evicted
   free = redis.call('incrby', key, ARGV[2] - free)
 end
-if not free or free < 1 then  -- the text of another lock is no number
+if not free or free < 1 then  -- the text of another lock is not a number
   return 0
 end
 local id = string.gsub(ARGV[1], '%x%x', function(digits) return string.char(tonumber(digits, 16)) end)

@@ -11,7 +11,7 @@ if not ends then
   return 0
 end
 redis.call('zrem', name .. ':timeout', id)
-if redis.call('exists', KEYS[1]) == 1 then  -- else the next acquire counts anew
+if redis.call('exists', KEYS[1]) == 1 then  -- else the next acquire restarts the count
   local free = redis.call('incr', KEYS[1])
   if free > 0 then  -- Redisson wakes as many waiters
     redis.pcall('publish', 'redisson_sc:' .. name, free)
