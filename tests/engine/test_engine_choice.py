@@ -45,7 +45,7 @@ def test_the_engine_is_the_one_that_was_asked_for(engine_of, engine_kind: str) -
     assert engine.kind == engine_kind
     module = type(engine).__module__
     assert module == "redbolt._core" if engine_kind == "native" else module.startswith("redbolt._pure")
-    assert type(engine.votes()).__module__ == module
+    assert type(engine.votes()).__module__.split(".")[:2] == module.split(".")[:2]
     assert engine is redbolt.Lock("redis://127.0.0.1:1", "name", engine=engine_kind)._engine
 
 

@@ -171,7 +171,7 @@ def test_a_lock_that_is_not_held_can_be_sent(lock_type: Any, valkey: LocalNode) 
 def test_a_lock_that_is_held_cannot_be_sent(engine_kind: str, valkey: LocalNode) -> None:
     lock = Lock(valkey.url, "name", engine=engine_kind)
     with lock:
-        with pytest.raises(TypeError, match=r"is held.*release it before"):
+        with pytest.raises(TypeError, match=r"is held.*release it first"):
             pickle.dumps(lock)
         copied = Lock(valkey.url, "name", engine=engine_kind)
     with pickle.loads(pickle.dumps(copied)) as other:

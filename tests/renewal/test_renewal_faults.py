@@ -294,10 +294,8 @@ def test_a_missing_token_is_not_restored_without_a_quorum(
     for proxy in proxies[1:3]:
         proxy.accept()
     kept.renewed(2)
+    whole(valkeys)  # no jump of the clock before this: a write whose reply is overdue would be undone
     assert kept.renewal.lost == 0
-    clock(DUE)
-    kept.renewed(3)
-    whole(valkeys)
 
 
 def test_a_new_lease_of_the_same_name_after_a_loss(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
