@@ -101,7 +101,10 @@ def test_nodes_that_did_not_get_it_get_it_soon(engine: Engine, valkeys: LocalNod
     """Else one failure could end a lease that only a quorum has, long before its first usual renewal."""
     for node in valkeys[0], valkeys[1]:
         raw(node, "SET", KEY, "foreign", "PX", 60_000)
-    kept = keep(engine)
+    while (kept := keep(engine)).votes.maybe_written != 0b11100:  # the quorum was faster than a refusal
+        kept.renewal.stop()
+        ask(engine, RELEASE, TOKEN)
+        settled(engine)
     for node in valkeys[0], valkeys[1]:
         raw(node, "DEL", KEY)
     clock(LEASE / 20)
@@ -484,6 +487,7 @@ def test_a_token_restored_late_gets_the_remaining_ttl(engine_of, clock: Clock) -
         go.clear()
         clock(DUE)
         kept.granted(2)
+        eventually(lambda: len(late.received("SET")) == 4, what="the late node has the renewal")
         clock(3.5 * SLACK)
         eventually(lambda: not kept.renewal.busy, what="its time is over")
         go.set()

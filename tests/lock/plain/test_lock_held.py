@@ -194,13 +194,14 @@ def test_extend_adds_to_what_is_left(any_place: Deployment, clock: Callable[[flo
     lock = any_place.lock(timeout=10)
     lock.acquire()
     token = any_place.token(lock)
+    acquired_ns = lock.lease.started_ns
     clock(4)
     assert lock.extend(5) is True
+    used_ms = (lock.lease.started_ns - acquired_ns) / 1e6
     any_place.ttl_is(10.5, 11.001)
     assert 10.5 < lock.left() <= 11 * 0.99 - 0.001
     assert any_place.token(lock) == token
-    assert lock.lease is not None
-    assert 10_900 < lock.lease.length_ms <= 11_001
+    assert 15_000 - used_ms - 1 <= lock.lease.length_ms <= 11_001
 
 
 def test_extend_can_set_the_remaining_time(any_place: Deployment) -> None:
