@@ -46,7 +46,7 @@ class _Instant:
     def attempt(self, votes: _Votes, *arguments: object) -> bool:
         return self.acquire(votes)
 
-    def round(self, votes: _Votes, *arguments: object) -> int:
+    def round(self, votes: _Votes, *arguments: object, **limits: int) -> int:
         return GRANTED
 
     def close(self) -> None:

@@ -160,7 +160,7 @@ def test_a_lock_can_be_released_after_a_cancelled_release(
             task = asyncio.current_task()
             assert task is not None
             releasing = asyncio.create_task(lock.release())
-            for _ in range(random.randint(0, 8)):
+            for _ in range(number % 11 - 2):  # up to 8 turns; three in eleven are cancelled before they start
                 await asyncio.sleep(0)
             releasing.cancel()
             await asyncio.wait([releasing])
