@@ -163,7 +163,10 @@ def test_an_unconfirmed_release_claims_nothing_and_can_be_repeated(deployment: D
     with pytest.raises(ReleaseUnconfirmed, match="can be tried again") as caught:
         lock.release()
     assert time.monotonic() - started < 0.1 + E
-    assert set(caught.value.causes) == {f"127.0.0.1:{node.port}" for node in deployment.nodes}
+    # The round ends as soon as a quorum is impossible, which may be before the last connect is refused.
+    addresses = {f"127.0.0.1:{node.port}" for node in deployment.nodes}
+    assert set(caught.value.causes) <= addresses
+    assert len(caught.value.causes) > (len(addresses) // 2 if how == "kill" else len(addresses) - 1)
     assert not lock.held
     assert lock.left() == 0.0
     for node in deployment.nodes:
