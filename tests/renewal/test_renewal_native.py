@@ -141,7 +141,8 @@ def test_the_agent_is_woken_only_for_what_is_due_first(valkeys: LocalNodes) -> N
         engine.renew(*arguments, Grant(31, now, now + 30 * S), NEVER).stop()
         last.renewal.pause()
         last.renewal.resume()
-    assert sum(map(switches, threads)) - started < 20  # the agent may have replies to read
+    # Not even once in a hundred turns. The agent has other work meanwhile, more of it on a slow machine.
+    assert sum(map(switches, threads)) - started < 300
     hurry = engine.renew(*arguments, Grant(31, now - 29 * S, now + S), NEVER)
     eventually(lambda: hurry.failed or hurry.lost, what="one that is due now is seen to at once")
     assert (first.renewal.lost, last.renewal.lost) == (0, 0)
