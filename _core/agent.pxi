@@ -557,7 +557,10 @@ cdef int see_off_retired(pollfd* fds, int n, int room, int64_t* due) noexcept no
     cdef int alive = 0
     while link[0] != NULL:
         one = link[0]
-        if alive < MOST_RETIRED and now < one.until_ns and not retired_ended(one):
+        if alive >= MOST_RETIRED or now >= one.until_ns:
+            if one.pending_undos:
+                rb_reset_on_close(one.fd)  # or the system could still deliver its commands much later
+        elif not retired_ended(one):
             alive += 1
             due[0] = min(due[0], one.until_ns)
             if n < room:

@@ -254,12 +254,15 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
             do_without(node, conn, reply_slot.command)
         elif reply_slot.command >= 0 and not is_proven(conn, reply_slot.command, reply_slot.variant):
             distrust_form(node, reply_slot.command, reply_slot.variant)
+    node_drop_late_undos(node)
     for i in range(conn.slots):
         reply_slot = slot_at(conn, i)
         if reply_slot.lease != NULL:
             take_vote(e, conn.node, reply_slot, FAULT)
         if reply_slot.loop_request != NULL:
             loop_request_free(reply_slot.loop_request)
+        if reply_slot.undo != NULL and e.nodes > 1 and prepared[reply_slot.command].tries:
+            reply_slot.undo = node_note_late_undo(node, reply_slot.undo)  # the other nodes may grant the lock
         if reply_slot.undo == NULL:
             continue
         if reply_slot.undo.expires_ns <= now or not prepared[reply_slot.undo.command].deletes:

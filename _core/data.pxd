@@ -68,7 +68,9 @@ cdef struct PackedCommand:      # a command in the variant that works on every n
     int refs
     int command
     uint64_t tag
+    uint64_t key_hash
     int64_t expires_ns
+    PackedCommand* next         # in `NodeState.late_undo`
     size_t length
     char bytes[1]
 
@@ -252,6 +254,7 @@ cdef struct NodeState:
     PackedCommand** pending_undo
     int pending_undos
     int pending_undo_room
+    PackedCommand* late_undo    # a list with a reference to each late undo; one that has no other reference is done
 
 cdef struct Event:              # an event of a key tracker
     int what

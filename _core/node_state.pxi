@@ -157,9 +157,14 @@ cdef ServerRun* learn_run(NodeState* node, const char* text, size_t length, int6
 
 cdef void node_free(NodeState* node) noexcept nogil:
     """Release one reference."""
+    cdef PackedCommand* packed
     cdef int i
     if rb_add(&node.refs, -1) > 0:
         return
+    while node.late_undo != NULL:
+        packed = node.late_undo
+        node.late_undo = packed.next
+        packed_free(packed)
     for i in range(node.pending_undos):
         packed_free(node.pending_undo[i])
     free(node.pending_undo)
@@ -312,6 +317,51 @@ cdef void node_add_undo(NodeState* node, PackedCommand* packed) noexcept nogil:
         node.pending_undo_room = room
     node.pending_undo[node.pending_undos] = packed
     node.pending_undos += 1
+
+
+cdef PackedCommand* node_note_late_undo(NodeState* node, PackedCommand* shared) noexcept nogil:
+    """Exchange the undo of an unanswered write, which all nodes share, for a copy that `node_has_late_undo` finds
+    wherever it is. Without memory, the result is NULL, and the key expires. The node's mutex is held.
+    """
+    cdef size_t size = sizeof(PackedCommand) + shared.length
+    cdef PackedCommand* packed = <PackedCommand*>malloc(size)
+    if packed != NULL:
+        memcpy(packed, shared, size)
+        packed.refs = 2
+        packed.next = node.late_undo
+        node.late_undo = packed
+    packed_free(shared)
+    return packed
+
+
+cdef void node_drop_late_undos(NodeState* node) noexcept nogil:
+    """Drop the late undos that were answered or have expired. The node's mutex is held."""
+    cdef PackedCommand** link = &node.late_undo
+    cdef PackedCommand* packed
+    node_expire_undos(node, rb_now_ns())
+    while link[0] != NULL:
+        packed = link[0]
+        if rb_load(&packed.refs) == 1:
+            link[0] = packed.next
+            packed_free(packed)
+        else:
+            link = &packed.next
+
+
+cdef bint node_has_late_undo(NodeState* node, const Bytes* key, uint64_t tag) noexcept nogil:
+    """Whether a late undo may still delete this token from this key."""
+    cdef PackedCommand* packed
+    cdef uint64_t key_hash
+    if node.late_undo == NULL:
+        return False
+    key_hash = rb_hash(key.bytes, key.length)
+    pthread_mutex_lock(&node.mutex)
+    node_drop_late_undos(node)
+    packed = node.late_undo
+    while packed != NULL and (packed.tag != tag or packed.key_hash != key_hash):
+        packed = packed.next
+    pthread_mutex_unlock(&node.mutex)
+    return packed != NULL
 
 
 cdef void node_expire_undos(NodeState* node, int64_t now) noexcept nogil:

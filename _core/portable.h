@@ -127,6 +127,12 @@ static inline void rb_close(int fd) {
     if (rb_is_ours(fd)) close(fd);
 }
 
+/* Have close() reset the connection, and discard what was not delivered. */
+static inline void rb_reset_on_close(int fd) {
+    struct linger at_once = {1, 0};
+    if (rb_is_ours(fd)) setsockopt(fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
+}
+
 static void rb_close_all(void) {
     for (int word = 0; word < RB_MOST_FDS / 64; word++)
         while (rb_open_fds[word]) rb_close(word * 64 + __builtin_ctzll(rb_open_fds[word]));
@@ -175,14 +181,13 @@ static void rb_keep_alive(int fd) {
  * system assigns ports to clients. Its close() then sends a reset, which frees the port at once. */
 static int rb_is_to_itself(int fd) {
     struct sockaddr_storage here, there;
-    struct linger at_once = {1, 0};
     socklen_t here_size = sizeof here, there_size = sizeof there;
     memset(&here, 0, sizeof here);
     memset(&there, 0, sizeof there);
     if (getsockname(fd, (struct sockaddr *)&here, &here_size)) return 0;
     if (getpeername(fd, (struct sockaddr *)&there, &there_size)) return 0;
     if (here_size != there_size || memcmp(&here, &there, here_size)) return 0;
-    setsockopt(fd, SOL_SOCKET, SO_LINGER, &at_once, sizeof at_once);
+    rb_reset_on_close(fd);
     return 1;
 }
 

@@ -40,6 +40,11 @@ cdef bint put_renewal(RenewedLease* k, Connection* conn, int variant) noexcept n
     """Queue the renewal on a renewal connection; it is flushed later. The connection's mutex is held."""
     cdef Text* text = packed_renewal(k, variant)
     cdef PendingReply reply_slot = renewal_slot(k, variant)
+    cdef Bytes key
+    key.bytes = k.bytes
+    key.length = k.key_length
+    if node_has_late_undo(k.engine.node[conn.node], &key, k.tag):
+        return False
     reply_slot.request = k.request
     reply_slot.lease = k
     if text == NULL or not conn_add(conn, text.length, &reply_slot):

@@ -71,6 +71,12 @@ cdef bint request_pack(Request* r, int variant) noexcept nogil:
     return True
 
 
+cdef inline bint extends(const Request* r) noexcept nogil:
+    """Whether a yes vote promises that a token which the node has already will stay."""
+    cdef const PreparedCommand* command = &prepared[r.command]
+    return not (command.tries or command.deletes) and command.writes and r.waits
+
+
 cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil:
     """Send the command to one node. The connection's mutex is held."""
     cdef ConnectionSet* cs = r.conn_set
@@ -85,6 +91,9 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
     reply_slot.command = <int8_t>r.command
     reply_slot.variant = <uint8_t>variant
     reply_slot.undo = r.undo
+    if extends(r) and node_has_late_undo(r.engine.node[conn.node], &r.arg[0], r.tag):
+        set_fault(r, conn.node, b"the undo of an unanswered write may still delete the token")
+        return
     cdef bint done = request_pack(r, variant)
     if r.asking:
         conn_ask(conn, reply_slot.due_ns)

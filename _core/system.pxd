@@ -66,6 +66,7 @@ cdef extern from "portable.h" nogil:
     int rb_load_now(int*)
     void rb_store_now(int*, int)
     void rb_close(int)
+    void rb_reset_on_close(int)
     int rb_is_ours(int)
     int rb_thread_id()
     int rb_is_thread(int)

@@ -617,6 +617,14 @@ class Connection(Opening):
                 undos[pending_undo] = max(request.expires_ns, undos.get(pending_undo, 0))
         return undos
 
+    def may_undo(self, lock: tuple[bytes, bytes | None]) -> bool:
+        """Return whether a delete of this key and token is unanswered here, or follows if it ends."""
+        if self.state != RETIRED:  # else `carried` has them all
+            for request, _, _ in self.unanswered.copy():
+                if request.command.undone and request.arguments[:2] == lock:
+                    return True
+        return any(arguments[:2] == lock for _, arguments in list(self.carried))
+
     def has_left(self, request: Request) -> bool:
         """Return whether it ended with that request unanswered, so that its delete follows."""
         return request.pending_undo() in self.carried

@@ -36,6 +36,7 @@ from redbolt._pure.request import (
     DELETE_LIFE_NS,
     ENDLESS_NS,
     HOLD_NS,
+    LATE_UNDO,
     POST_LIMIT_NS,
     LoopRequest,
     Request,
@@ -372,6 +373,7 @@ class Engine:
         fresh_until_ns = now + IDLE_NS
         rest: list[int] | None = None
         conns = conn_set.conns
+        is_checked = prepared.extends and self._size > 1  # by `_send`
         with conn_set.lock:
             for at in self._order:
                 conn = conns[at]
@@ -385,6 +387,7 @@ class Engine:
                     or node.unresponsive
                     or node.pending_undos
                     or answers[at] is not None
+                    or is_checked
                 ):
                     rest = [at] if rest is None else [*rest, at]
                 else:
@@ -472,6 +475,8 @@ class Engine:
             data = request.command.packers[variant](request.arguments)
             if conn.backlog + len(data) > conn.most_backlog and conn.unanswered:
                 request.count_vote(node.index, (FAULT, 0, "too many unanswered commands"))
+            elif request.command.extends and self._pool.has_late_undo(conn, request.key, request.token):
+                request.count_vote(node.index, LATE_UNDO)
             else:
                 request.written[node.index] = conn
                 conn.fresh_until_ns = now + IDLE_NS

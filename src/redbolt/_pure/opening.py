@@ -7,6 +7,7 @@ import os
 import select
 import socket
 import struct
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from redbolt._base.clock import NEVER, now_ns
@@ -231,6 +232,12 @@ class Opening:
     def has_lost_its_socket(self) -> bool:
         """Whether the program has closed its descriptor. The number may belong to another file by now."""
         return self.fd != -1 and descriptors.identity(self.fd) != self._identity
+
+    def reset_on_close(self) -> None:
+        """Have `shut_box` reset the connection, and discard what was not delivered."""
+        if self.sock is not None and not self.has_lost_its_socket():
+            with suppress(OSError):
+                self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
 
     def shut_box(self) -> None:
         """Close the socket, if its descriptor is still ours."""

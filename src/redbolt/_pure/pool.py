@@ -322,6 +322,22 @@ class Pool:
             self.wake()  # the reply may have arrived without being read
         return found
 
+    def has_late_undo(self, conn: Connection, key: bytes, token: bytes | None) -> bool:
+        """Say whether an undo may still delete the token on the node of ``conn``, after a command that is
+        sent there now. With one node, no write of a granted lock is unanswered.
+        """
+        if len(self.nodes) == 1:
+            return False
+        # No lock is taken, so an undo may move meanwhile: it stays in `carried` of the connection that it
+        # leaves, and is queued on the next one before it leaves the pending undos.
+        connections = self.connections.copy()
+        node, lock, now = conn.node, (key, token), now_ns()
+        for (_, arguments), expires_ns in node.pending_undos.copy().items():
+            if arguments[:2] == lock and expires_ns > now:
+                return True
+        connections |= self.connections
+        return any(other.node is node and other is not conn and other.may_undo(lock) for other in connections)
+
     def do_alone(self, token: bytes) -> None:
         """Do the agent's work in the calling thread, because no thread can be started. Return when all writes
         of the token are answered, or after `_FAREWELL_NS`.
@@ -381,9 +397,10 @@ class Pool:
         if conn.sock is None or conn.state < HANDSHAKE:
             self.close_for_good(conn)
             return
+        conn.carried = conn.unanswered_undos()  # its writes may come after deletes on other connections
         conn.state = RETIRED
         conn.until_ns = now + _RETIRE_NS
-        self.extend_retirement(conn, conn.unanswered_undos(), now)
+        self.extend_retirement(conn, conn.carried, now)
         if conn not in self.retired:
             self.retired.append(conn)
         if not conn.out or not conn.sane:
@@ -420,6 +437,8 @@ class Pool:
         if conn in self.retired:
             self.retired.remove(conn)
         conn.carried = unanswered
+        if unanswered and conn.state == RETIRED:
+            conn.reset_on_close()  # or the system could still deliver its commands much later
         conn.close()
         conn.unanswered.clear()
         self.connections.discard(conn)

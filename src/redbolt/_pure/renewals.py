@@ -23,7 +23,7 @@ from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, IDLE_NS, MOST_BACKLOG, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.renewal import CHECK_AGAIN_NS, DROPPED, Renewal, RenewalRequest, RestoreRequest
-from redbolt._pure.request import Request, undo_for
+from redbolt._pure.request import LATE_UNDO, Request, undo_for
 from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
 from redbolt._pure.wake_event import WakeEvent
 from redbolt._redis.commands import TTL
@@ -433,6 +433,8 @@ class RenewalScheduler:
         data = request.command.packers[variant](request.arguments)
         if self._is_written_elsewhere(node.index, request.token):
             request.count_vote(node.index, _QUEUED)
+        elif self._pool.has_late_undo(conn, request.key, request.token):
+            request.count_vote(node.index, LATE_UNDO)
         elif conn.backlog + len(data) > MOST_BACKLOG and conn.unanswered:
             request.count_vote(node.index, (FAULT, 0, "too many unanswered commands"))
         else:

@@ -20,6 +20,7 @@ __all__ = [
     "DELETE_LIFE_NS",
     "ENDLESS_NS",
     "HOLD_NS",
+    "LATE_UNDO",
     "POST_LIMIT_NS",
     "Companion",
     "Companions",
@@ -43,6 +44,7 @@ DELETE_LIFE_NS = 60_000_000_000
 ENDLESS_NS = 86_400_000_000_000  # how long the undo of a key without a TTL is remembered
 POST_LIMIT_NS = 1_000_000_000
 HOLD_NS = 50_000_000  # how long a posted command waits for another one to be sent with
+LATE_UNDO: Answer = (FAULT, 0, "the undo of an unanswered write may still delete the token")
 
 
 class Request:

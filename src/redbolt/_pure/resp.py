@@ -285,8 +285,8 @@ class PreparedCommand:
     """A command, prepared for sending it and for reading its replies."""
 
     __slots__ = (
-        "after", "answers", "argument_count", "begins", "decoder", "deletes", "index", "last", "native",
-        "packed_argument", "packers", "proofs", "tries", "undo", "undone", "writes",
+        "after", "answers", "argument_count", "begins", "decoder", "deletes", "extends", "index", "last",
+        "native", "packed_argument", "packers", "proofs", "tries", "undo", "undone", "writes",
     )  # fmt: skip
 
     def __init__(self, command: Command) -> None:
@@ -297,6 +297,7 @@ class PreparedCommand:
         self.writes = command.writes
         self.deletes = command.deletes
         self.tries = command.tries
+        self.extends = command.writes and not command.tries and not command.deletes
         self.undo = command.undo
         self.after = command.after
         self.begins = command.begins

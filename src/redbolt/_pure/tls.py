@@ -44,6 +44,9 @@ class TlsSocket:
             except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
                 raise BlockingIOError from None
 
+    def setsockopt(self, level: int, option: int, value: bytes) -> None:
+        self._sock.setsockopt(level, option, value)
+
     def shutdown(self, how: int) -> None:
         """Close the sending side of the TCP connection, and continue reading.
 

@@ -1,0 +1,147 @@
+"""The undo of an unanswered write may reach a node long after the other nodes have granted the lock."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+import redbolt
+from redbolt._engine import Engine
+from redbolt._redis.commands import EXTEND
+from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt.local import LocalNodes
+from tests.support.clients import PATIENT, SLACK, eventually, raw
+from tests.support.event_loops import Asker, run
+from tests.support.leases import settled, tokens
+from tests.support.proxy import FaultProxy
+from tests.support.renewing import count, lease_of, once_more
+from tests.support.requests import KEY, TOKEN, ask, attempt, by_name
+from tests.support.resp import OK, PONG
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import Step, expect, expect_end, hang_up, send, tell, wait
+
+LIMIT = 0.5  # seconds (x SLACK) for a reply
+GIVEN_UP = 9  # seconds after which a silent connection is retired: more than four times the limit
+
+
+@pytest.fixture
+def proxies(valkeys: LocalNodes) -> Iterator[list[FaultProxy]]:
+    """Three nodes. The last one executes the first SET, and then that connection stays silent."""
+    with ExitStack() as stack:
+        made = [stack.enter_context(FaultProxy(node)) for node in list(valkeys)[:3]]
+        made[2].drop_reply("SET")
+        yield made
+
+
+def retire_the_silent_connection(engine: Engine, proxies: list[FaultProxy], last, clock) -> None:
+    eventually(lambda: proxies[2].replies_lost)
+    clock(GIVEN_UP)
+    eventually(lambda: not raw(last, "EXISTS", KEY), what="the first undo was sent on a new connection")
+    eventually(lambda: not engine.unavailable())
+
+
+@pytest.mark.parametrize("how", ["renewal", "extend"])
+def test_a_late_undo_cannot_produce_two_holders(engine_kind, valkeys, proxies, clock, how) -> None:
+    first, _, last = servers = list(valkeys)[:3]
+    options = {"timeout": 30, "engine": engine_kind, "node_timeout": LIMIT * SLACK}
+    lock = redbolt.RedLock([proxy.url for proxy in proxies], KEY, renew=how == "renewal", **options)
+    lock.acquire()
+    retire_the_silent_connection(lock._engine, proxies, last, clock)
+    raw(last, "SET", KEY, lease_of(lock).token, "PX", 30_000)  # as a renewal restores it
+    if how == "renewal":
+        clock(1.2)
+        eventually(lambda: count(lock) and lock.left() > 28)
+        once_more(lock, 1)
+    proxies[0].refuse()
+    proxies[0].reset_connections()
+    expires_in = lock.left() + 0.5  # the first node's key, which cannot be renewed any more
+    clock(10.2)
+    if how == "renewal":
+        eventually(lambda: lease_of(lock).renewal.failed or lock.left() > 28)
+    else:
+        with pytest.raises(redbolt.NodesUnavailable):
+            lock.reacquire()
+
+    proxies[2].heal()  # the silent connection ends, and its undo follows
+    eventually(lambda: not raw(last, "EXISTS", KEY))
+    clock(expires_in - 10.2)
+    raw(first, "DEL", KEY)
+    other = redbolt.RedLock([server.url for server in servers], KEY, engine=engine_kind, node_timeout=PATIENT)
+    assert other.acquire(blocking=False)
+    assert not lock.held
+    other.release()
+
+
+def extend_in_a_thread(engine: Engine, key: bytes) -> int:
+    return ask(engine, EXTEND, TOKEN, b"60000", key=key, quorum=3).verdict
+
+
+def extend_on_a_loop(engine: Engine, key: bytes) -> int:
+    async def main() -> int:
+        asker = Asker(engine)
+        try:
+            return (await asker.ask(EXTEND, TOKEN, b"60000", key=key, quorum=3)).verdict
+        finally:
+            asker.close()
+
+    return run(main)
+
+
+@pytest.mark.parametrize("extend", [extend_in_a_thread, extend_on_a_loop])
+def test_a_node_cannot_extend_a_token_until_its_undo_is_done(
+    engine_of, valkeys, proxies, clock, extend
+) -> None:
+    engine, servers = engine_of(*(proxy.url for proxy in proxies)), list(valkeys)[:3]
+    assert attempt(engine, lease=60, limit=LIMIT).verdict == GRANTED
+    retire_the_silent_connection(engine, proxies, servers[2], clock)
+    for server in servers:
+        raw(server, "MSET", KEY, TOKEN, "other", TOKEN)
+    eventually(lambda: extend(engine, b"other") == GRANTED)  # a MultiLock has one token for all its keys
+    assert extend(engine, KEY) == UNDECIDED
+
+    proxies[2].heal()
+    eventually(lambda: tokens(servers) == [TOKEN, TOKEN, None])
+    settled(engine)
+    raw(servers[2], "SET", KEY, TOKEN)
+    eventually(lambda: extend(engine, KEY) == GRANTED)
+
+
+def test_a_write_that_is_answered_on_a_retired_connection_is_undone(engine_of, valkeys, clock) -> None:
+    """The node may have executed it after all deletes on other connections."""
+    late = threading.Event()
+    first = [expect("SET"), expect_end(), wait(late), send(OK), hang_up()]
+    with ScriptedNode(first, answer=by_name(PING=PONG, EXISTS=b":0\r\n", EVAL=b":0\r\n")) as node:
+        engine = engine_of(valkeys[0].url, valkeys[1].url, node.url)
+        assert attempt(engine, lease=60, limit=LIMIT).verdict == GRANTED
+        clock(GIVEN_UP)
+        eventually(lambda: node.received("EVAL"))
+        early = len(node.received("EVAL"))
+        late.set()
+        settled(engine)
+        assert len(node.received("EVAL")) > early
+        engine.close()
+
+
+def test_a_retired_connection_that_never_ends_is_reset(engine_of, clock) -> None:
+    """After a plain close, the system would still retransmit its deletes."""
+    retired, expired = threading.Event(), threading.Event()
+
+    def is_reset(peer) -> None:
+        eventually(lambda: peer._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+
+    first = [expect("SET"), expect("EVAL"), expect_end(), tell(retired), wait(expired)]
+    answer = by_name(PING=PONG, EXISTS=b":0\r\n", EVAL=b":0\r\n")
+    with ScriptedNode([*first, Step("is reset", is_reset), hang_up()], answer=answer) as node:
+        engine = engine_of(node.url)
+        assert attempt(engine, lease=60, limit=0.1).verdict == UNDECIDED
+        clock(GIVEN_UP)
+        assert retired.wait(5 * SLACK)
+        clock(31)
+        expired.set()
+        settled(engine)
+        node.check()
+        engine.close()
