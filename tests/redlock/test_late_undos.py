@@ -110,6 +110,21 @@ def test_a_node_cannot_extend_a_token_until_its_undo_is_done(
     eventually(lambda: extend(engine, KEY) == GRANTED)
 
 
+def test_an_unanswered_delete_is_a_late_undo_too(engine_of, valkeys, proxies, clock) -> None:
+    """It may follow a write of a granted lock that the node has reported as an unknown command."""
+    proxies[2].heal()
+    engine, servers = engine_of(*(proxy.url for proxy in proxies)), list(valkeys)[:3]
+    assert attempt(engine, lease=60, quorum=3).verdict == GRANTED
+    proxies[2].drop_reply()
+    engine.undo(KEY, TOKEN, 0b100)
+    eventually(lambda: proxies[2].replies_lost)
+    clock(GIVEN_UP)
+    for server in servers:
+        raw(server, "MSET", KEY, TOKEN, "other", TOKEN)
+    eventually(lambda: extend_in_a_thread(engine, b"other") == GRANTED)
+    assert extend_in_a_thread(engine, KEY) == UNDECIDED
+
+
 def test_a_write_that_is_answered_on_a_retired_connection_is_undone(engine_of, valkeys, clock) -> None:
     """The node may have executed it after all deletes on other connections."""
     late = threading.Event()
