@@ -52,10 +52,10 @@ def granted(engine: Engine) -> bool:
     return said(attempt(engine, token=b"next")) == [YES]
 
 
-def make_suspect(engine: Engine) -> None:
-    votes = attempt(engine, limit=SHORT)
+def make_suspect(engine: Engine, limit: float = SHORT) -> None:
+    votes = attempt(engine, limit=limit)
     assert votes.verdict == UNDECIDED
-    assert causes(votes) == [f"no answer within {round(SHORT * SLACK * 1000)} ms"]
+    assert causes(votes) == [f"no answer within {round(limit * SLACK * 1000)} ms"]
 
 
 # ---- left out ----
@@ -218,8 +218,8 @@ def test_reconnecting_to_a_node_with_a_password_sends_auth_first(engine_of, cloc
     first = [expect("AUTH"), send(OK), ignore_rest(), hang_up()]
     with ScriptedNode(first, answer=by_name(AUTH=OK, SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url.replace("//", "//:secret@"))
-        make_suspect(engine)
-        clock(1.5)
+        make_suspect(engine, limit=0.3)  # the handshake has to fit in
+        clock(1.5 * SLACK)
         eventually(lambda: granted(engine))
         assert names(node, 1)[0] == "AUTH"
         engine.close()

@@ -10,6 +10,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockLost
+from redbolt._redis.commands import REENTRANT_ACQUIRE
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground
@@ -22,6 +23,8 @@ def make(nodes: LocalNodes, engine_kind: str, module: Any = redbolt, **options: 
 
 
 def test_it_survives_a_minority_and_is_acquired_again(engine_kind: str, valkeys: LocalNodes) -> None:
+    for node in valkeys:  # the native engine does not repeat an acquire after a late NOSCRIPT
+        raw(node, "SCRIPT", "LOAD", REENTRANT_ACQUIRE.variants[-1][1])
     lock = make(valkeys, engine_kind, timeout=10)
     with lock:
         eventually(lambda: all(raw(node, "EXISTS", "name") for node in valkeys))  # a quorum ends the call

@@ -21,6 +21,7 @@ from tests.support import npm
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.npm import Peer, installed
 from tests.support.peers import PeerDied, PeerError, locked
+from tests.support.waiting import calls
 
 pytestmark = pytest.mark.usefixtures("_npm")
 
@@ -220,13 +221,22 @@ def test_redlocks_waiter_keeps_the_minority_that_it_got_until_it_stands_in_its_o
     a, b, c = three = list(valkeys)[:3]
     for taken in (b, c):
         raw(taken, "SET", "name", "mine")
-    theirs = node_redlock(*three, retryCount=int(100 * SLACK), retryDelay=10, retryJitter=0)
+    for server in three:
+        raw(server, "CONFIG", "RESETSTAT")
+
+    def free(server, after) -> None:
+        """Let a slow server first refuse the attempt that the other one has granted."""
+        attempts = calls(after, "EVALSHA")
+        eventually(lambda: calls(server, "EVALSHA") > attempts + 1)
+        raw(server, "DEL", "name")
+
+    theirs = node_redlock(*three, retryCount=int(200 * SLACK), retryDelay=10, retryJitter=0)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(theirs.acquire, "name", ttl_ms=10_000)
         eventually(lambda: raw(a, "EXISTS", "name"), what="it has one of three")
-        raw(b, "DEL", "name")
+        free(b, after=a)
         eventually(lambda: raw(b, "EXISTS", "name"), what="it has two of three")
-        raw(c, "DEL", "name")
+        free(c, after=b)
         eventually(lambda: raw(c, "EXISTS", "name"), what="it has all three")
         assert raw(a, "GET", "name") == raw(b, "GET", "name") == raw(c, "GET", "name")
         assert waiting.result(10 * SLACK) is None

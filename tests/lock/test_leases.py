@@ -41,6 +41,7 @@ from tests.support.renewing import (
     LIMIT,
     Witness,
     age,
+    all_answered,
     count,
     is_young,
     lease_of,
@@ -134,6 +135,7 @@ def test_a_renewal_is_no_release(deployment: Deployment, clock) -> None:
     """A renewal must not run the release script (sherlock 66)."""
     with renewed(deployment) as lock:
         token = lease_of(lock).token
+        all_answered(lock)
         with Monitor(deployment.servers[0]) as monitor:
             clock(10.1)
             once_more(lock, 1)
@@ -146,6 +148,7 @@ def test_a_token_of_the_callers_own_is_renewed(deployment: Deployment, clock) ->
     lock = renewed(deployment)
     mine = f"{OWNER}mine"
     assert lock.acquire(token=mine)
+    all_answered(lock)
     age(deployment)
     clock(10.1)
     once_more(lock, 1)

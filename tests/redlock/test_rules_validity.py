@@ -235,7 +235,9 @@ def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
             field.lock(NAME, timeout=10, blocking=True, sleep=0.01, node_timeout=BRIEF),
         )
         assert first.acquire()
-        second.acquire()  # the key has expired on the servers
+        token = first.lease.token
+        second.acquire()  # the key has expired on a quorum
+        eventually(lambda: all(raw(node, "GET", NAME) != token for node in valkeys))
         clock(1)
         assert not first.held
         with pytest.raises(LockLost):

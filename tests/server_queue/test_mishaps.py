@@ -57,7 +57,9 @@ def test_an_interrupted_waiter_passes_its_reservation_on(rivals, only_messages, 
 
 def test_a_lost_message(rivals, only_messages, quick_checks, monkeypatch):
     pending = on_first_reservation(monkeypatch, list)
-    rivals.serve(rivals.holder(), rivals.waiter())
+    for _ in range(10):  # a check may find the reservation before its message is read
+        if pending:
+            rivals.serve(rivals.holder(), rivals.waiter())
     assert not pending
 
 

@@ -20,6 +20,8 @@ from .mutants import QUEUE_MUTANTS, TRANSACTION_MUTANTS
 
 MOST_TOLD = 10
 
+_found_mutants: set[str] = set()  # in this process
+
 
 class Result(NamedTuple):
     """What has come of one seed."""
@@ -38,6 +40,8 @@ def one(seed: int, events: int, mutant: str | None) -> Result:
     elif mutant is not None:
         scenes = [play_transactions if mutant in TRANSACTION_MUTANTS else play]
     result = Result(seed, [], 0, Counter())
+    if mutant in _found_mutants:  # what a failed run leaves behind would disturb further ones
+        return result
     for scene in scenes:
         try:
             outcome = scene(seed, events, mutant)
@@ -50,6 +54,8 @@ def one(seed: int, events: int, mutant: str | None) -> Result:
         else:
             result.seen.update(outcome.seen)
             result = result._replace(events=result.events + outcome.events)
+    if mutant is not None and result.violations:
+        _found_mutants.add(mutant)
     return result
 
 

@@ -16,6 +16,7 @@ __all__ = [
     "LIMIT",
     "Witness",
     "age",
+    "all_answered",
     "count",
     "is_young",
     "lease_of",
@@ -39,6 +40,11 @@ def lease_of(lock: AnyLock) -> Lease:
     lease = lock.lease
     assert lease is not None
     return lease
+
+
+def all_answered(lock: AnyLock) -> None:
+    """Wait for nodes that are slower than the quorum: after a jump of the clock they would be left out."""
+    eventually(lambda: not lock._engine.pending(lease_of(lock).value), what="all nodes have answered")
 
 
 def count(lock: AnyLock | Lease) -> int:

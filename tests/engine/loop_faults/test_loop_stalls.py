@@ -233,6 +233,7 @@ async def test_loop_connections_replace_an_unresponsive_connection(engine_of, cl
         await soon(lambda: node.received("SET"))
         fd = asker.host.heard[0][0]
         await asked
+        await soon(lambda: node.received("EVAL"))
         clock(1.0 * SLACK)
         await soon(lambda: (0, fd, 0) in asker.host.listens)
         await soon(lambda: engine.unavailable() == 0)

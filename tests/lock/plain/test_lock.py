@@ -91,25 +91,28 @@ def test_durations_are_rounded_up_to_whole_milliseconds(engine_kind: str, second
 
 def test_the_key_never_lacks_an_expiry(engine_kind: str, node: LocalNode) -> None:
     stop = threading.Event()
+    seen = set()
 
-    def watch() -> set[bool]:
-        seen = set()
+    def watch() -> None:
         with redis.Redis.from_url(node.url) as client:
             while not stop.is_set():
                 ttl = client.pttl("name")
                 assert ttl != -1
                 seen.add(ttl > 0)
-        return seen
 
     lock = redbolt.Lock(node.url, "name", 1, engine=engine_kind)
     with ThreadPoolExecutor(1) as pool:
         watching = pool.submit(watch)
-        for _ in range(200):
-            with lock:
-                lock.extend(1)
-                lock.reacquire()
-        stop.set()
-        assert watching.result(5) == {True, False}  # it has seen the key present and absent
+        try:
+            eventually(lambda: False in seen, what="it has seen the key absent")
+            cycles = 0
+            while (cycles := cycles + 1) <= 200 or not (True in seen or watching.done()):
+                with lock:
+                    lock.extend(1)
+                    lock.reacquire()
+        finally:
+            stop.set()
+        watching.result(5)
 
 
 @pytest.mark.timing
