@@ -38,9 +38,9 @@ Undo
 8.  A delete whose reply nobody reads is sent as a plain command only if that was answered on this connection
     before; else as a whole EVAL. `test_a_background_undo_connects_to_nodes_that_have_no_connection`
 9.  A connection that is given up while replies may be unread is retired: its sending side is shut down, and
-    it is read to its end, or reset after a limited time. The undos of its unanswered writes follow, whatever
-    it has replied meanwhile. The other nodes may have granted the lock, so until such a late undo is done,
-    its node has no vote on extending or renewing that token on that key.
+    it is read to its end, or reset after a limited time. Its unanswered writes are undone, even if they are
+    answered meanwhile. The other nodes may have granted the lock, so until such a late undo is done, its node
+    has no vote on extending or renewing that token on that key.
     `test_a_replaced_connection_is_read_to_its_end`, `test_a_retired_connection_that_never_ends_is_reset`,
     `test_a_write_that_is_answered_on_a_retired_connection_is_undone`,
     `test_a_node_cannot_extend_a_token_until_its_undo_is_done`

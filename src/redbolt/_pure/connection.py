@@ -617,12 +617,24 @@ class Connection(Opening):
                 undos[pending_undo] = max(request.expires_ns, undos.get(pending_undo, 0))
         return undos
 
+    def carry_writes(self) -> None:
+        """It is being retired: keep the undos of its unanswered writes even if they are answered, unless a
+        delete follows here. One that is sent on another connection may be executed before the write.
+        """
+        deleted: set[PendingUndo] = set()
+        for request, _, _ in reversed(self.unanswered.copy()):
+            if request.command.undone:
+                pending_undo = request.pending_undo()
+                if request.command.deletes:
+                    deleted.add(pending_undo)
+                elif pending_undo not in deleted:
+                    self.carried.setdefault(pending_undo, request.expires_ns)
+
     def may_undo(self, lock: tuple[bytes, bytes | None]) -> bool:
         """Return whether a delete of this key and token is unanswered here, or follows if it ends."""
-        if self.state != RETIRED:  # else `carried` has them all
-            for request, _, _ in self.unanswered.copy():
-                if request.command.undone and request.arguments[:2] == lock:
-                    return True
+        for request, _, _ in self.unanswered.copy():
+            if request.command.undone and request.arguments[:2] == lock:
+                return True
         return any(arguments[:2] == lock for _, arguments in list(self.carried))
 
     def has_left(self, request: Request) -> bool:

@@ -15,6 +15,7 @@ from redbolt._base import greenlets
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
+    BROKEN,
     CLOSED_BY_PROGRAM,
     CONNECTING,
     DEAD,
@@ -311,12 +312,22 @@ class Maintenance:
         return None
 
     def _drain_retired(self, conn: Connection, now: int) -> None:
-        """Read a retired connection to its end, and discard the replies."""
+        """Read a retired connection to its end. If its state is consistent, replies show which undos are not
+        needed any more.
+        """
         pool = self._pool
         if conn.out and conn.sane:
             pool.shut(conn)
         for _ in range(64):
-            if not conn.discard_input():
+            left = len(conn.unanswered)
+            if not conn.sane:
+                if not conn.discard_input():
+                    break
+                continue
+            conn.receive(None)
+            if conn.state == BROKEN:
+                conn.state = RETIRED
+            elif len(conn.unanswered) == left:
                 break
         if conn.state == DEAD or now >= conn.until_ns:
             pool.close_for_good(conn)

@@ -330,12 +330,12 @@ class Pool:
             return False
         # No lock is taken, so an undo may move meanwhile: it stays in `carried` of the connection that it
         # leaves, and is queued on the next one before it leaves the pending undos.
-        connections = self.connections.copy()
+        connections = set(self.connections)
         node, lock, now = conn.node, (key, token), now_ns()
         for (_, arguments), expires_ns in node.pending_undos.copy().items():
             if arguments[:2] == lock and expires_ns > now:
                 return True
-        connections |= self.connections
+        connections.update(self.connections)
         return any(other.node is node and other is not conn and other.may_undo(lock) for other in connections)
 
     def do_alone(self, token: bytes) -> None:
@@ -397,10 +397,10 @@ class Pool:
         if conn.sock is None or conn.state < HANDSHAKE:
             self.close_for_good(conn)
             return
-        conn.carried = conn.unanswered_undos()  # its writes may come after deletes on other connections
+        conn.carry_writes()
         conn.state = RETIRED
         conn.until_ns = now + _RETIRE_NS
-        self.extend_retirement(conn, conn.carried, now)
+        self.extend_retirement(conn, conn.unanswered_undos(), now)
         if conn not in self.retired:
             self.retired.append(conn)
         if not conn.out or not conn.sane:
