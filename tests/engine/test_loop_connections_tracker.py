@@ -227,6 +227,8 @@ async def subscribes(watcher: Watcher, node: ScriptedNode) -> list[Event]:
     for channel in (TOPIC, TOPIC, b"other"):
         watcher.track(channel=channel)
         found += await watcher.told()
+        while found[-1][0] != TTL_REPORTED:  # a refusal of the channel may have come by itself
+            found += await watcher.told()
     for channel in (TOPIC, b"other", TOPIC):
         node.peers[-1].send(push("message", channel, 0))
         found += await watcher.told()

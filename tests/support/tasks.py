@@ -23,8 +23,8 @@ from .proxy import Direction, FaultProxy
 from .waiting import LOCK_TYPES, NAME, Deployment
 
 __all__ = [
-    "AnyLock", "AnyThreadLock", "Cut", "Hand", "Tasks", "connections", "in_tasks", "lease_of", "otherwise",
-    "refused",
+    "AnyLock", "AnyThreadLock", "Cut", "Hand", "Tasks", "all_answered", "connections", "in_tasks", "lease_of",
+    "otherwise", "refused",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -117,6 +117,12 @@ def lease_of(lock: AnyLock | AnyThreadLock) -> Lease:
     lease = lock.lease
     assert lease is not None
     return lease
+
+
+async def all_answered(lock: AnyLock) -> None:
+    """Wait for nodes that are slower than the quorum: after a jump of the clock they would be left out."""
+    token = lease_of(lock).value
+    await soon(lambda: not lock._engine.pending(token), what="all nodes have answered")
 
 
 async def otherwise(call: Callable[[], Coroutine[Any, Any, T]]) -> T:

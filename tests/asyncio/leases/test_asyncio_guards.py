@@ -14,7 +14,7 @@ from redbolt.local import LocalNodes
 from tests.asyncio.leases.helpers import DUE, END, GONE, RAN_OUT, UNANSWERED, Clock, Witness, delete
 from tests.support.clients import raw
 from tests.support.event_loops import soon, turns
-from tests.support.tasks import Cut, Tasks, in_tasks, refused
+from tests.support.tasks import Cut, Tasks, all_answered, in_tasks, refused
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME
 
@@ -127,6 +127,7 @@ async def test_the_body_is_cancelled_when_the_lease_is_lost(
     seen: list[str] = []
     with pytest.raises(LockLost, match=f"was lost while its block ran: {WAYS[way]}") as caught:
         async with lock.guard():
+            await all_answered(lock)
             losing = asyncio.create_task(lose(deployment, way, clock))
             try:
                 await for_ever()

@@ -29,7 +29,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.asyncio.locks.helpers import Quiet, delete, everywhere
 from tests.support.clients import PATIENT, SLACK, raw
 from tests.support.event_loops import turns
-from tests.support.tasks import LIMIT, AnyLock, Cut, Tasks, in_tasks, lease_of, refused
+from tests.support.tasks import LIMIT, AnyLock, Cut, Tasks, all_answered, in_tasks, lease_of, refused
 from tests.support.waiters import nothing_left
 from tests.support.waiting import LOCK_TYPES, NAME, OWNER
 
@@ -369,6 +369,7 @@ async def test_a_block_raises_lock_lost_if_its_lease_expired(
 ) -> None:
     """Also if the key still exists, because the clock of the server was not moved."""
     with pytest.raises(LockLost, match="was lost while its block ran: it ran out"):
-        async with deployment.lock():
+        async with deployment.lock() as lock:
+            await all_answered(lock)
             clock(11)
     nothing_left(deployment.servers)
