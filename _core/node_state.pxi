@@ -349,19 +349,24 @@ cdef void node_drop_late_undos(NodeState* node) noexcept nogil:
 
 
 cdef bint node_has_late_undo(NodeState* node, const Bytes* key, uint64_t tag) noexcept nogil:
-    """Whether a late undo may still delete this token from this key."""
+    """Whether a late or a pending undo may still delete this token from this key."""
     cdef PackedCommand* packed
     cdef uint64_t key_hash
-    if node.late_undo == NULL:
+    cdef bint found = False
+    cdef int i
+    if node.late_undo == NULL and not node.pending_undos:
         return False
     key_hash = rb_hash(key.bytes, key.length)
     pthread_mutex_lock(&node.mutex)
     node_drop_late_undos(node)
     packed = node.late_undo
-    while packed != NULL and (packed.tag != tag or packed.key_hash != key_hash):
+    while packed != NULL and not found:
+        found = packed.tag == tag and packed.key_hash == key_hash
         packed = packed.next
+    for i in range(node.pending_undos):
+        found = found or (node.pending_undo[i].tag == tag and node.pending_undo[i].key_hash == key_hash)
     pthread_mutex_unlock(&node.mutex)
-    return packed != NULL
+    return found
 
 
 cdef void node_expire_undos(NodeState* node, int64_t now) noexcept nogil:

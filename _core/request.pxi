@@ -91,7 +91,7 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
     reply_slot.command = <int8_t>r.command
     reply_slot.variant = <uint8_t>variant
     reply_slot.undo = r.undo
-    if extends(r) and node_has_late_undo(r.engine.node[conn.node], &r.arg[0], r.tag):
+    if r.engine.nodes > 1 and extends(r) and node_has_late_undo(r.engine.node[conn.node], &r.arg[0], r.tag):
         set_fault(r, conn.node, b"the undo of an unanswered write may still delete the token")
         return
     cdef bint done = request_pack(r, variant)

@@ -11,12 +11,12 @@ import pytest
 
 import redbolt
 from redbolt._engine import Engine
-from redbolt._redis.commands import EXTEND
+from redbolt._redis.commands import EXISTS, EXTEND
 from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt.local import LocalNodes
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.event_loops import Asker, run
-from tests.support.leases import settled, tokens
+from tests.support.leases import keep, settled, tokens
 from tests.support.proxy import FaultProxy
 from tests.support.renewing import count, lease_of, once_more
 from tests.support.requests import KEY, TOKEN, ask, attempt, by_name
@@ -123,6 +123,28 @@ def test_an_unanswered_delete_is_a_late_undo_too(engine_of, valkeys, proxies, cl
         raw(server, "MSET", KEY, TOKEN, "other", TOKEN)
     eventually(lambda: extend_in_a_thread(engine, b"other") == GRANTED)
     assert extend_in_a_thread(engine, KEY) == UNDECIDED
+
+
+def test_an_undo_that_waits_for_a_connection_is_a_late_undo_too(engine_of, valkeys, proxies, clock) -> None:
+    """Only the agent's connection for renewals is left, and the node accepts no new one."""
+    proxies[2].heal()
+    engine = engine_of(*(proxy.url for proxy in proxies))
+    kept = keep(engine, lease=4.5)  # so short that the connection is not probed as an idle one
+    clock(1.55)
+    kept.granted(1)
+    eventually(lambda: not kept.renewal.busy)
+    proxies[2].refuse()
+    proxies[2].drop_reply("EXISTS", then="reset")
+    assert ask(engine, EXISTS, quorum=3).verdict == UNDECIDED
+    engine.undo(KEY, TOKEN, 0b100)
+    eventually(lambda: engine.unavailable(), what="it has tried to connect")
+    raw(valkeys[0], "DEL", KEY)
+    eventually(lambda: not kept.renewal.busy)
+    before = kept.renewal.renewed
+    clock(1.55)
+    eventually(lambda: kept.renewal.failed or kept.renewal.lost or kept.renewal.renewed > before)
+    assert kept.renewal.renewed == before
+    kept.renewal.stop()
 
 
 def test_a_write_that_is_answered_on_a_retired_connection_is_undone(engine_of, valkeys, clock) -> None:
