@@ -88,7 +88,8 @@ def test_a_worker_ends_when_its_row_is_closed_or_else_is_killed() -> None:
     ],
 )
 def test_the_error_for_a_failed_worker_contains_its_name_and_the_cause(does: str, told: str) -> None:
-    row = worker(f"words(); say(dict(versions='')); words(); {does}", grace=0.1)
+    grace = 0.1 if "sleep" in does else 10
+    row = worker(f"words(); say(dict(versions='')); words(); {does}", grace=grace)
     try:
         with pytest.raises(RuntimeError, match=f"the worker of a peer {told}"):
             row.run(0, 1)

@@ -58,6 +58,7 @@ def test_it_survives_servers_that_forget_it_one_after_the_other(
     """A renewal writes it again where it is missing, and the release deletes that, too."""
     lock = make(valkeys, engine_kind, timeout=0.6 * SLACK, renew=True)
     with lock:
+        eventually(lambda: all(raw(node, "EXISTS", "name") for node in valkeys))  # a quorum ends the call
         for node in valkeys:
             raw(node, "DEL", "name")
             eventually(lambda node=node: raw(node, "EXISTS", "name"))
