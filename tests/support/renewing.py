@@ -9,6 +9,7 @@ from typing import Any
 from redbolt.lease import Lease
 
 from .clients import SLACK, eventually, raw
+from .leases import settled
 from .waiters import AnyLock
 from .waiting import NAME, Deployment
 
@@ -44,7 +45,7 @@ def lease_of(lock: AnyLock) -> Lease:
 
 def all_answered(lock: AnyLock) -> None:
     """Wait for nodes that are slower than the quorum: after a jump of the clock they would be left out."""
-    eventually(lambda: not lock._engine.pending(lease_of(lock).value), what="all nodes have answered")
+    settled(lock._engine, lease_of(lock).value)
 
 
 def count(lock: AnyLock | Lease) -> int:
