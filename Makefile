@@ -2,6 +2,7 @@
 #
 #   make test PYTHON=python3.13 VENV=.venv-3.13     another Python, beside the first
 #   make test ARGS="-k lock -x"                     arguments for pytest (bench, mutants, soak: for those)
+#   .ci/bare make test                              with all optional programs hidden, as CI runs it
 #
 # Tests mostly wait, so several processes share them, also on two cores; with ARGS there is one. One process may starve
 # another, so the tests that are marked `timing` run afterwards, apart from those that keep the cores busy.

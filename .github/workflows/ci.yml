@@ -42,8 +42,8 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
           allow-prereleases: true
-      - run: sudo apt-get update && sudo apt-get install -y redis-server zookeeper && sudo systemctl stop redis-server
-      - run: make test
+      - run: .ci/bare make test # with only what the README asks for
+      - run: sudo apt-get update && sudo apt-get install -y redis-server zookeeper nutcracker && sudo systemctl stop redis-server
       - run: make test-rest
 
   oldest: # the oldest allowed versions of redis-py and of each extra

@@ -582,6 +582,7 @@ def test_a_dialled_connection_to_a_server_without_tracking() -> None:
             engine.close()
 
 
+@pytest.mark.optional  # openssl
 def test_a_tls_connection(tmp_path: Path, valkey: LocalNode) -> None:
     with TlsFront(valkey, Certificate(tmp_path)) as front:
         node = redbolt.Node.from_url(f"rediss://localhost:{front.port}?ssl_ca_certs={front.ca}")

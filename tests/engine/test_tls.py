@@ -37,6 +37,8 @@ from tests.support.resp import NIL, OK
 from tests.support.scripted import ScriptedNode
 from tests.support.tls import Certificate, TlsFront
 
+pytestmark = pytest.mark.optional  # openssl, and redis-server for a server with TLS
+
 
 @pytest.fixture(scope="module")
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> Certificate:

@@ -5,9 +5,10 @@ and needs all of the commands.
 from __future__ import annotations
 
 import re
+import shutil
 import threading
-from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ import pytest
 import redis
 
 import redbolt
-from redbolt.local import LocalNode
+from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 
 PAGE = Path(__file__).parents[2] / "docs" / "permissions.md"
@@ -32,13 +33,7 @@ PLACES = {
 }
 ALONE = [lock_type for lock_type in COMMANDS if lock_type not in ("RedLock", "MultiLock")]
 LOGIN = ["+hello", "+ping", "+client|setname"]
-used: dict[str, set[str]] = defaultdict(set)
-
-
-@pytest.fixture(params=ALONE)
-def lock_type(request: pytest.FixtureRequest) -> str:
-    name: str = request.param
-    return name
+WAYS = {"usual way": None, "by channel": "channel"}
 
 
 def knows(node: LocalNode, command: str) -> bool:
@@ -49,17 +44,18 @@ def knows(node: LocalNode, command: str) -> bool:
         return False
 
 
-@pytest.fixture
-def url(lock_type: str, node: LocalNode) -> Iterator[str]:
-    """The server, with the user that may use just this type of lock."""
+@contextmanager
+def as_clerk(lock_type: str, node: LocalNode) -> Iterator[str]:
+    """The URL of the server, with the user that may use just this type of lock."""
     known = [f"+{name}" for name in COMMANDS[lock_type] if knows(node, name)]
     rights = ["-@all", *LOGIN, *known, *PLACES[lock_type]]
     raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">secret", *rights)
     raw(node, "ACL", "LOG", "RESET")
     raw(node, "CONFIG", "RESETSTAT")
-    yield node.url.replace("//", "//clerk:secret@")
-    used[lock_type].update(name.removeprefix("cmdstat_") for name in raw(node, "INFO", "commandstats"))
-    raw(node, "ACL", "DELUSER", "clerk")
+    try:
+        yield node.url.replace("//", "//clerk:secret@")
+    finally:
+        raw(node, "ACL", "DELUSER", "clerk")
 
 
 def test_the_table_has_all_types() -> None:
@@ -70,10 +66,17 @@ def test_the_table_has_all_types() -> None:
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("waiting", [None, "channel"], ids=["usual way", "by channel"])
+@pytest.mark.parametrize("waiting", WAYS.values(), ids=WAYS)
+@pytest.mark.parametrize("lock_type", ALONE)
 def test_these_rights_are_enough(
-    url: str, lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode
+    lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode
 ) -> None:
+    with as_clerk(lock_type, node) as url:
+        use(url, lock_type, engine_kind, waiting, node)
+
+
+def use(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode) -> None:
+    """Do all that this type does, and check that the server refuses nothing."""
     options: dict[str, Any] = {"engine": engine_kind, "node_timeout": 2, "sleep": 60}
     if lock_type != "Lock":
         options["waiting"] = waiting
@@ -139,8 +142,31 @@ def use_further(lock_type: str, lock: Any, other: Any, node: LocalNode) -> None:
         assert lock.force_unlock()
 
 
-def test_none_of_the_commands_is_superfluous() -> None:
-    if set(used) != set(ALONE):
-        pytest.skip("the tests above have not run")
-    superfluous = {lock_type: set(COMMANDS[lock_type]) - used[lock_type] for lock_type in ALONE}
-    assert superfluous == {lock_type: set() for lock_type in ALONE}
+def commands_used(lock_type: str, engine_kind: str, node: LocalNode) -> set[str]:
+    """The commands that the server runs for this type, with either way of waiting."""
+    used = set()
+    for waiting in WAYS.values():
+        raw(node, "FLUSHALL")
+        with as_clerk(lock_type, node) as url:
+            use(url, lock_type, engine_kind, waiting, node)
+            used |= {name.removeprefix("cmdstat_") for name in raw(node, "INFO", "commandstats")}
+        redbolt.close()
+    return used
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("lock_type", [lock_type for lock_type in ALONE if lock_type != "Lock"])
+def test_none_of_the_commands_is_superfluous(lock_type: str, engine_kind: str, valkey: LocalNode) -> None:
+    assert set(COMMANDS[lock_type]) - commands_used(lock_type, engine_kind, valkey) == set()
+
+
+@pytest.mark.optional
+@pytest.mark.skipif(
+    shutil.which("redis-server") is None,
+    reason="redis-server is not installed (Debian: apt-get install redis-server)",
+)
+def test_a_lock_needs_each_command_on_valkey_or_on_redis(engine_kind: str, valkey: LocalNode) -> None:
+    """It uses scripts only on a server that lacks ``DELIFEQ`` and ``SET IFEQ``."""
+    with LocalNodes(server="redis-server") as others:
+        used = commands_used("Lock", engine_kind, valkey) | commands_used("Lock", engine_kind, others[0])
+    assert set(COMMANDS["Lock"]) - used == set()

@@ -34,7 +34,7 @@ def installed(engine_kind: str) -> bool:
     return True
 
 
-@pytest.fixture(params=["valkey", "redis"])
+@pytest.fixture(params=["valkey", pytest.param("redis", marks=pytest.mark.optional)])
 def engine_kind(request: pytest.FixtureRequest) -> str:
     engine_kind: str = request.param
     if not installed(engine_kind):

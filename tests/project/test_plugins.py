@@ -27,6 +27,24 @@ def test_whole(engine_kind, number): pass
 def test_timed(): pass
 """
 
+PROGRAMS = """
+servers = pytest.mark.parametrize("server", ["redis", "valkey"])
+@servers
+@pytest.mark.parametrize("number", range(20))
+def test_sampled(server, number): pass
+@servers
+@pytest.mark.every_case
+def test_whole(server): pass
+@pytest.mark.optional
+def test_marked(): pass
+"""
+
+SKIPS = """
+def test_first(): pytest.skip("java is not installed")
+def test_second(): pytest.skip("java is not installed")
+def test_third(): pytest.skip("only on Linux")
+"""
+
 FAILURES = """
 attempts = []
 def test_plain():
@@ -77,6 +95,26 @@ def test_quick_and_rest_run_each_case_once(tmp_path):
     assert sorted(quick + rest) == cases("PASSED", run(tmp_path, CASES))
     assert [case.partition("[")[0] for case in quick] == 2 * ["sampled"] + 3 * ["table"] + 6 * ["whole"]
     assert {"pure" in case for case in quick[:2]} == {True, False}
+
+
+def test_cases_that_need_an_optional_program_are_left_to_the_rest(tmp_path):
+    quick, rest = (cases("PASSED", run(tmp_path, PROGRAMS, option)) for option in ("--quick", "--rest"))
+    assert sorted(quick + rest) == cases("PASSED", run(tmp_path, PROGRAMS))
+    assert [case.partition("[")[0] for case in quick] == ["sampled", "whole"]
+    assert all("valkey" in case for case in quick)
+
+
+def test_skips_are_counted_by_reason(tmp_path):
+    output = run(tmp_path, SKIPS, "-n", "1")
+    assert re.search(r"= skipped =+\n +2  java is not installed\n +1  only on Linux\n", output)
+
+
+@pytest.mark.parametrize(("in_ci", "failed"), [("true", ["first", "second"]), ("", [])])
+def test_a_quick_case_that_misses_a_program_fails_in_ci(tmp_path, monkeypatch, in_ci, failed):
+    monkeypatch.setenv("CI", in_ci)
+    output = run(tmp_path, SKIPS, "--quick")
+    assert cases("FAILED", output) == failed
+    assert f"{3 - len(failed)} skipped" in output
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])

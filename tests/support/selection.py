@@ -1,19 +1,22 @@
 """A pytest plugin that splits the suite in two: ``--quick`` for `make test`, ``--rest`` for all other cases.
 
 A quick run has one case of each test function for each engine. A hash of the cases' names picks the other
-parameters, so they vary from function to function and every run is the same.
+parameters, so they vary from function to function and every run is the same. It has no case that needs an
+optional program, installed or not, so the two halves fit together also if they run on different machines.
 """
 
 from __future__ import annotations
 
 import gc
 import hashlib
-from collections import defaultdict
+import os
+from collections import Counter, defaultdict
 from collections.abc import Generator
 
 import pytest
 
-LEFT_OUT = ("slow", "timing", "peers")
+LEFT_OUT = ("slow", "timing")
+NEEDS_A_PROGRAM = ("peers", "optional")
 SERVER_FIXTURES = {"server", "valkeys"}
 PEER_FIXTURES = {"_npm", "java_peer"}
 SLOW = 1.0  # seconds
@@ -29,7 +32,13 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError("--quick and --rest exclude each other; leave both out to run every case")
 
 
+def _parameter(item: pytest.Function, name: str) -> object:
+    return item.callspec.params.get(name) if hasattr(item, "callspec") else None
+
+
 def pytest_itemcollected(item: pytest.Function) -> None:
+    if _parameter(item, "server") == "redis":
+        item.add_marker("optional")
     if not PEER_FIXTURES.isdisjoint(item.fixturenames):
         item.add_marker("peers")
     if item.nodeid.startswith("tests/benchmark/"):
@@ -41,7 +50,9 @@ def _quick_cases(items: list[pytest.Function]) -> set[pytest.Function]:
     candidates = defaultdict(list)
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
-        engine = item.callspec.params.get("engine_kind") if hasattr(item, "callspec") else None
+        engine = _parameter(item, "engine_kind")
+        if not markers.isdisjoint(NEEDS_A_PROGRAM):
+            continue
         if "every_case" in markers:
             chosen.add(item)
         elif not markers.isdisjoint(LEFT_OUT):
@@ -66,10 +77,38 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
         items[:] = [item for item in items if item in kept]
 
 
+def _reason(skipped: pytest.TestReport | pytest.CollectReport) -> str:
+    _path, _line, reason = skipped.longrepr
+    return reason.removeprefix("Skipped: ")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """In CI, fail a quick case that misses a program. Programs are hidden there, so it would never run."""
+    report = yield
+    skipped = report.skipped and not hasattr(report, "wasxfail")
+    if skipped and item.config.option.quick and os.environ.get("CI") and "installed" in _reason(report):
+        report.longrepr = f"{_reason(report)}; mark the test `optional`, so that --rest runs it"
+        report.outcome = "failed"
+    return report
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    _list_skips(terminalreporter)
+    if config.option.quick:
+        _list_slow_cases(terminalreporter)
+
+
+def _list_skips(terminalreporter: pytest.TerminalReporter) -> None:
+    """Sum up the skips, with a line for each reason. ``-rs`` shows where they are."""
+    if reasons := Counter(map(_reason, terminalreporter.stats.get("skipped", ()))):
+        terminalreporter.section("skipped")
+        for reason, count in reasons.most_common():
+            terminalreporter.line(f"{count:5}  {reason}")
+
+
+def _list_slow_cases(terminalreporter: pytest.TerminalReporter) -> None:
     """List the cases that slow a quick run down. Set-up does not count, since it may start shared servers."""
-    if not config.option.quick:
-        return
     seconds: dict[str, float] = defaultdict(float)
     for report in terminalreporter.getreports("passed") + terminalreporter.getreports(""):
         if report.when != "setup" and "every_case" not in report.keywords:

@@ -199,6 +199,7 @@ async def test_a_client_makes_it(
             await maker.aclose()
 
 
+@pytest.mark.optional  # openssl
 @in_loop
 async def test_tls(valkey: LocalNode, tmp_path: Path) -> None:
     with TlsFront(valkey, Certificate(tmp_path)) as front:
