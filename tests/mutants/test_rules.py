@@ -60,7 +60,8 @@ def test_a_hand_off_that_only_a_minority_accepts_is_undone(engine_kind, valkeys)
             lock.release()
         nothing_left(five.in_order()[3:])
         assert waiters.served == []
-        five.free()
+        for server in five.in_order()[:3]:  # on the others, the key may be the waiter's by now
+            raw(server, "DEL", NAME)
         waiters.end()
 
 
