@@ -1,4 +1,4 @@
-"""An upgrade from release 77e3ceb is safe: its pickles work, and its processes share locks with new ones."""
+"""An upgrade is safe: the pickles of earlier releases work, and their processes share our locks."""
 
 import asyncio
 import inspect
@@ -17,6 +17,8 @@ from tests.support import old_release
 from tests.support.clients import raw
 from tests.surface import pickles
 
+pytestmark = pytest.mark.optional  # git
+
 SETTINGS = "name", "timeout", "sleep", "blocking", "blocking_timeout", "nodes", "permits"
 
 CONTENDER = """
@@ -30,13 +32,19 @@ with lock:
 """
 
 
-def pickled_by_release(url, expressions):
-    return pickle.loads(old_release.run("-m", pickles.__name__, url, *expressions))
+def pickled_by_release(release, url, expressions):
+    expressions = pickles.of_release(release, expressions)
+    return pickle.loads(old_release.run("-m", pickles.__name__, url, *expressions, release=release))
+
+
+@pytest.fixture(scope="module", params=old_release.RELEASES)
+def release(request):
+    return request.param
 
 
 @pytest.fixture(scope="module")
-def pickled(_five_valkeys):
-    return pickled_by_release(_five_valkeys[0].url, pickles.ON_ONE_NODE)
+def pickled(release, _five_valkeys):
+    return pickled_by_release(release, _five_valkeys[0].url, pickles.ON_ONE_NODE)
 
 
 @pytest.fixture
@@ -50,11 +58,11 @@ def run(engine_kind, monkeypatch):
 
 
 @pytest.fixture
-def pairs(pickled, valkey):
+def pairs(release, pickled, valkey):
     """Yields, for each expression, the object that the release has pickled and one that is created now."""
 
     def load(expressions):
-        for expression in expressions:
+        for expression in pickles.of_release(release, expressions):
             print(expression)  # shown if the test fails
             raw(valkey, "FLUSHALL")
             yield pickle.loads(pickled[expression]), pickles.create(expression, valkey.url)
@@ -88,14 +96,14 @@ async def check_excludes(lock, rival):
     assert await is_free(rival)
 
 
-def test_old_and_new_processes_exclude_one_another(engine_kind, valkey):
+def test_old_and_new_processes_exclude_one_another(release, engine_kind, valkey):
     lock = redbolt.Lock(valkey.url, "name", engine=engine_kind, blocking_timeout=10)
     command = [sys.executable, "-u", "-c", CONTENDER, valkey.url]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     assert lock.acquire()
-    with subprocess.Popen(command, env=old_release.environment(), **pipes) as old:
+    with subprocess.Popen(command, env=old_release.environment(release), **pipes) as old:
         try:
-            assert Path(old.stdout.readline().strip()).is_relative_to(old_release.source())
+            assert Path(old.stdout.readline().strip()).is_relative_to(old_release.source(release))
             assert old.stdout.readline() == "False\n"
         finally:
             lock.release()
@@ -117,6 +125,22 @@ def test_pickled_read_write_locks_exclude_new_ones(run, pairs):
     for old, new in pairs(pickles.READ_WRITE_LOCKS):
         run(check_excludes(old.read, new.write))
         run(check_excludes(old.write, new.read))
+
+
+def test_pickled_read_locks_exclude_new_writers(run, pairs, valkey):
+    for old, new in pairs(pickles.READ_LOCKS):
+        assert settings(old) == settings(new)
+        run(check_excludes(old, redbolt.ReadWriteLock(valkey.url, "name").write))
+
+
+def test_pickled_lockers_share_their_keys_with_new_ones(run, pairs):
+    async def check():
+        for old, new in pairs(pickles.LOCKERS):
+            token = await result(old.acquire("name"))
+            assert not await result(new.acquire("name", retry_times=1))
+            assert await result(new.release("name", token))
+
+    run(check())
 
 
 def test_pickled_servers_create_the_same_locks(run, pairs):
@@ -142,9 +166,25 @@ def test_pickled_locks_for_tls_clusters_sentinels_and_zookeeper_keep_their_setti
         assert repr(old) == repr(new)
 
 
+def test_pickled_objects_for_zookeeper_have_the_same_locks(run, pairs):
+    for old, new in pairs(pickles.ZOOKEEPER_SERVERS):
+        assert repr(old.lock("name")) == repr(new.lock("name"))
+    for old, new in pairs(pickles.ZOOKEEPER_READ_WRITE_LOCKS):
+        assert (settings(old.read), settings(old.write)) == (settings(new.read), settings(new.write))
+
+
+def test_pickled_local_servers_can_be_started(pairs):
+    loaded = list(pairs(pickles.UNSTARTED))
+    assert all(type(old) is type(new) for old, new in loaded)
+    with loaded[0][0] as nodes:
+        assert raw(nodes[0], "PING")
+
+
 def test_pickled_values_are_loaded(run, pairs):
     for old, new in pairs(pickles.VALUES):
-        assert old == new
+        assert (type(old), old) == (type(new), new)
+    for old, new in pairs([pickles.LOST]):
+        assert (type(old), old.is_set()) == (type(new), new.is_set())
     [(old, new)] = pairs([pickles.HOLDER])
     assert (type(old), old.host) == (type(new), new.host)
 
@@ -166,7 +206,7 @@ def test_pickled_errors_keep_their_types_and_facts(pairs, pickled):
         pytest.param(lambda: LocalSentinels(1, 1), pickles.BEHIND_SENTINEL, id="sentinel"),
     ],
 )
-def test_pickled_locks_find_their_primary(run, start, expressions):
+def test_pickled_locks_find_their_primary(release, run, start, expressions):
     with start() as servers:
-        for data in pickled_by_release(servers.url, expressions).values():
+        for data in pickled_by_release(release, servers.url, expressions).values():
             run(check_excludes(pickle.loads(data), redbolt.Lock(servers.url, "name")))

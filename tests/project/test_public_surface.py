@@ -17,7 +17,8 @@ from tests.surface import describe, project
 
 ROOT = Path(__file__).parents[2]
 RELEASES = {
-    name: json.loads((ROOT / f"tests/surface/{name}.json").read_text()) for name in ("e5c6cf9", "77e3ceb")
+    name: json.loads((ROOT / f"tests/surface/{name}.json").read_text())
+    for name in ("e5c6cf9", "77e3ceb", "d879968")
 }
 
 NEVER_DOCUMENTED = re.compile(
@@ -130,7 +131,7 @@ def lost_of(release, path):
     if sample is not None:
         if not isinstance(sample, thing):
             yield f"a program gets a {type(sample).__name__}, which is no {path}"
-        yield from lost_attributes(path, then["attributes"], sample)
+        yield from lost_attributes(path, then.get("attributes", {}), sample)
 
 
 # ---- the package ----
@@ -208,6 +209,7 @@ def test_the_same_variables_of_the_environment_are_read(release):
 def test_it_can_be_installed_as_before(release):
     then, now = RELEASES[release]["installing"], project.installing(ROOT)
     check(f"there is no redbolt[{extra}]" for extra in then["extras"] if extra not in now["extras"])
+    check(f"there is no command {name}" for name in then.get("commands", ()) if name not in now["commands"])
     least = dict(need.split(">=") for need in then["needs"])
     needs = [(need, least.get(need.name)) for need in map(Requirement, now["needs"])]
     check(

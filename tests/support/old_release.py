@@ -1,4 +1,4 @@
-"""The source of release 77e3ceb, for tests that run its processes beside those of the current code."""
+"""The source of earlier releases, for tests that run their processes beside those of the current code."""
 
 import os
 import subprocess
@@ -6,21 +6,21 @@ import sys
 import tempfile
 from pathlib import Path
 
-__all__ = ["RELEASE", "environment", "run", "source"]
+__all__ = ["RELEASES", "environment", "run", "source"]
 
-RELEASE = "77e3ceb"
+RELEASES = ("77e3ceb", "d879968")
 ROOT = Path(__file__).parents[2]
 
 
-def source():
+def source(release=RELEASES[0]):
     """The folder that contains the release's package. The first call extracts it from git into `build/`."""
-    folder = ROOT / "build" / "releases" / RELEASE
+    folder = ROOT / "build" / "releases" / release
     if folder.exists():
         return folder
-    archive = subprocess.run(["git", "archive", RELEASE, "src"], cwd=ROOT, capture_output=True, check=False)
+    archive = subprocess.run(["git", "archive", release, "src"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         raise RuntimeError(
-            f"this test needs commit {RELEASE}: use a git clone, and run `git fetch --unshallow` in a shallow"
+            f"this test needs commit {release}: use a git clone, and run `git fetch --unshallow` in a shallow"
             f" one ({archive.stderr.decode().strip()})"
         )
     folder.parent.mkdir(parents=True, exist_ok=True)
@@ -34,12 +34,12 @@ def source():
     return folder
 
 
-def environment():
+def environment(release=RELEASES[0]):
     """The environment of a Python process that imports the release, with the pure engine."""
-    return {**os.environ, "PYTHONPATH": str(source()), "REDBOLT_ENGINE": "pure"}
+    return {**os.environ, "PYTHONPATH": str(source(release)), "REDBOLT_ENGINE": "pure"}
 
 
-def run(*arguments):
+def run(*arguments, release=RELEASES[0]):
     """Run Python with these arguments on the release, and return its output as bytes."""
     command = [sys.executable, *arguments]
-    return subprocess.check_output(command, cwd=ROOT, env=environment(), timeout=60)
+    return subprocess.check_output(command, cwd=ROOT, env=environment(release), timeout=60)

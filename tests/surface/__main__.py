@@ -1,7 +1,7 @@
 """Record the public API of a checkout, for `tests/project/test_public_surface.py` to compare with:
 
-git worktree add /tmp/old 77e3ceb
-python -m tests.surface /tmp/old > tests/surface/77e3ceb.json
+git worktree add /tmp/old d879968
+python -m tests.surface /tmp/old > tests/surface/d879968.json
 
 Nothing has to be compiled in that checkout.
 """
@@ -11,6 +11,14 @@ import json
 import re
 import sys
 from pathlib import Path
+
+INTERNAL = re.compile(
+    r"redbolt\.jobs\.job_lock|redbolt\.Lease\.(acquired_ns|begin_release|end|max_validity_ns|name_entry"
+    r"|note_unanswered|receipt_key|renewal_terms|stop_renewal|token_exposed)"
+)
+"""Names without an underscore or documentation. Only what an earlier record says of them is promised."""
+NOT_CONSTRUCTED = {"redbolt.Lease", "redbolt.Transaction", "redbolt.lease.State"}
+"""Classes whose objects programs only get from the library."""
 
 
 def surface(root):
@@ -33,7 +41,9 @@ def surface(root):
     return {
         "modules": modules,
         "imported with": describe.imported_with("redbolt", "redbolt.asyncio"),
-        "things": {path: described(path, things[path]) for path in sorted(things)},
+        "things": {
+            path: described(path, things[path]) for path in sorted(things) if not INTERNAL.fullmatch(path)
+        },
         "bench": {command: project.options(project.parser(command)) for command in project.commands()},
         "cli": project.cli(),
         "make": project.making(root),
@@ -50,11 +60,15 @@ def described(path, thing):
 
     if not inspect.isclass(thing):
         return {"calls": describe.written(describe.ways_of(thing))}
-    members = {name: describe.written(ways) for name, ways in describe.members(thing).items()}
+    members = describe.members(thing)
     found = {
         "bases": describe.bases(thing),
-        "calls": [] if "(" in path else describe.written(describe.maker(thing)),
-        "members": members,
+        "calls": [] if "(" in path or path in NOT_CONSTRUCTED else describe.written(describe.maker(thing)),
+        "members": {
+            name: describe.written(ways)
+            for name, ways in members.items()
+            if not INTERNAL.fullmatch(f"{path}.{name}")
+        },
     }
     sample = describe.sample(path)
     return found if sample is None else {**found, "attributes": describe.attributes(sample)}

@@ -37,7 +37,7 @@ _SPECIAL = {
     f"__{name}__"
     for name in (
         "enter", "exit", "aenter", "aexit", "await", "iter", "next", "aiter", "anext", "len", "getitem",
-        "contains", "bool", "call", "eq", "hash", "lt", "str", "repr", "reduce",
+        "setitem", "delitem", "contains", "bool", "call", "eq", "hash", "lt", "str", "repr", "reduce",
     )
 }  # fmt: skip
 """Special methods that programs call, through Python's syntax or a built-in function."""
@@ -210,6 +210,11 @@ def _on_zookeeper(lock_class, *arguments):
     return lock_class(ZOOKEEPER_URL, "name", *arguments)
 
 
+def _closed(leader):
+    leader.close()
+    return leader
+
+
 def _beside(kind, name):
     """The class with this name in the same API as ``kind``: for threads or for tasks."""
     return find(f"redbolt.asyncio.{name}" if "asyncio" in kind.__module__ else f"redbolt.{name}")
@@ -219,6 +224,7 @@ _IN_BOTH_APIS = {
     "CountDownLatch": _lock,
     "FairLock": _lock,
     "FencedLock": _lock,
+    "Lock().transaction()": lambda kind: _lock(kind).transaction("key"),
     "MultiLock": lambda kind: kind(_lock(_beside(kind, "Lock"))),
     "PlainSemaphore": _lock,
     "ReadWriteLock": _lock,
@@ -230,6 +236,7 @@ _IN_BOTH_APIS = {
     "zookeeper.Lock": _on_zookeeper,
     "zookeeper.MultiLock": lambda kind: kind(_on_zookeeper(_beside(kind, "zookeeper.Lock"))),
     "zookeeper.ReadWriteLock": _on_zookeeper,
+    "zookeeper.ReentrantLock": _on_zookeeper,
     "zookeeper.Semaphore": lambda kind: _on_zookeeper(kind, 2),
     "zookeeper.Servers": lambda kind: _beside(kind, "connect")(ZOOKEEPER_URL),
 }
@@ -237,7 +244,10 @@ _IN_BOTH_APIS = {
 SAMPLES = {
     **{f"redbolt{api}.{name}": make for api in ("", ".asyncio") for name, make in _IN_BOTH_APIS.items()},
     "redbolt.EngineChoice": lambda kind: redbolt.engine("pure"),
+    "redbolt.Field": lambda kind: kind("key", "name"),
+    "redbolt.FingerprintMismatch": _error,
     "redbolt.Grant": lambda kind: kind(validity=False, token=None, validity_ms=0, servers=0),
+    "redbolt.Holder": lambda kind: kind(b"token"),
     "redbolt.Lock": _lock,
     "redbolt.Lock().waiting": lambda face: _lock(face).waiting,
     "redbolt.LockError": _error,
@@ -246,13 +256,16 @@ SAMPLES = {
     "redbolt.LockTimeout": _error,
     "redbolt.Locker": lambda face: face(URL),
     "redbolt.Lost": lambda kind: redbolt.Lock(URL, "name").lost,
+    "redbolt.Member": lambda kind: kind("key", "name"),
     "redbolt.Node": lambda kind: kind(),
     "redbolt.NodesUnavailable": _error,
     "redbolt.RedLock": lambda face: face([URL], "name"),
     "redbolt.ReentrantLock": _lock,
     "redbolt.ReleaseUnconfirmed": _error,
+    "redbolt.ResultUnavailable": _error,
     "redbolt.Retry": lambda kind: kind(),
     "redbolt.SetupError": _error,
+    "redbolt.TransactionConflict": _error,
     "redbolt.TransactionError": _error,
     "redbolt.asyncio.Lock": _lock,
     "redbolt.asyncio.Lock().guard()": lambda face: _lock(face).guard(),
@@ -260,13 +273,21 @@ SAMPLES = {
     "redbolt.asyncio.Lost": lambda kind: redbolt.asyncio.Lock(URL, "name").lost,
     "redbolt.asyncio.RedLock": lambda face: face([URL], "name"),
     "redbolt.asyncio.ReentrantLock": _lock,
+    "redbolt.asyncio.election.Leader": _lock,
     "redbolt.compat.redis_py.AsyncLock": lambda face: face(redis.asyncio.from_url(URL), "name"),
     "redbolt.compat.redis_py.Lock": lambda face: face(redis.from_url(URL), "name"),
+    "redbolt.election.Leader": lambda kind: _closed(_lock(kind)),
+    "redbolt.local.LocalCluster": lambda kind: kind(),
     "redbolt.local.LocalNode": lambda kind: kind(
         SimpleNamespace(folder="folder"), 0, "no server", port=1, aof=False, password=None, config=(),
         start_timeout=1.0,
     ),
     "redbolt.local.LocalNodes": lambda kind: kind(),
+    "redbolt.local.LocalSentinels": lambda kind: kind(),
+    "redbolt.monitoring.Counts": lambda kind: kind(),
+    "redbolt.monitoring.Event": lambda kind: kind("acquired", "name", "Lock", 0.5),
+    "redbolt.monitoring.Histogram": lambda kind: kind(),
     "redbolt.monitoring.Stats": lambda kind: kind(),
+    "redbolt.pytest_plugin.lock_losses()": lambda fixture: fixture.__wrapped__(),
 }  # fmt: skip
 """How to make a sample object, by the path of the class or of the call that returns the object."""

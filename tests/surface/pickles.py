@@ -1,4 +1,4 @@
-"""The objects that release 77e3ceb can pickle, each as the expression that creates it.
+"""The objects that earlier releases can pickle, each as the expression that creates it.
 
 A pickle contains the address of its server, so the release makes the pickles during the test run:
 ``python -m tests.surface.pickles URL EXPRESSION ...`` writes a pickled dictionary of them.
@@ -13,6 +13,8 @@ import redis.asyncio
 import valkey.asyncio
 
 import redbolt.asyncio
+import redbolt.local
+import redbolt.monitoring
 
 
 def in_both_apis(*calls):
@@ -41,6 +43,7 @@ LOCKS = [
         "FencedLock(url, 'name')",
         "Semaphore(url, 'name', 1)",
         "ReadWriteLock(url, 'name').write",
+        "read_write.WriteLock(url, 'name')",
     ),
     "redbolt.Lock(glide.GlideClientConfiguration([address, address]), 'name')",
     "changed(redbolt.Lock(url, 'name', 5), blocking=False, blocking_timeout=3)",
@@ -50,14 +53,22 @@ LOCKS = [
 READ_WRITE_LOCKS = in_both_apis("ReadWriteLock(url, 'name')")
 LATCHES = in_both_apis("CountDownLatch(url, 'name')")
 PLAIN_SEMAPHORES = in_both_apis("PlainSemaphore(url, 'name')")
+READ_LOCKS = in_both_apis("ReadWriteLock(url, 'name').read")
+LOCKERS = in_both_apis("Locker(url, prefix='shop:')", "Locker([url])")
 SERVERS = in_both_apis("connect(url, prefix='shop:')")
 BEHIND_SENTINEL = [*BY_URL, *by_clients("Sentinel([(host, port)]).master_for('main')")]
 IN_CLUSTER = [*BY_URL, *by_clients("cluster.{}Cluster(host, port)")]
 ON_ZOOKEEPER = in_both_apis(
     "zookeeper.Lock(url, 'name')",
+    "zookeeper.ReentrantLock(url, 'name')",
     "zookeeper.Semaphore(url, 'name', 1)",
     "zookeeper.ReadWriteLock(url, 'name').write",
 )
+ON_ZOOKEEPER += [
+    f"{api}MultiLock({api}Lock(url, 'a'), {api}Lock(url, 'b'))" for api in in_both_apis("zookeeper.")
+]
+ZOOKEEPER_SERVERS = in_both_apis("zookeeper.connect(f'zookeeper://{host}:{port}', prefix='shop:')")
+ZOOKEEPER_READ_WRITE_LOCKS = in_both_apis("zookeeper.ReadWriteLock(f'zookeeper://{host}:{port}', 'name')")
 UNCONNECTED = [
     *(f"redbolt.Lock(f'{scheme}://{{host}}:{{port}}', 'name')" for scheme in ("rediss", "cluster")),
     "redbolt.Lock(f'sentinel://{host}:{port}/main', 'name')",
@@ -66,7 +77,22 @@ UNCONNECTED = [
     *(each.replace("url", "f'zookeeper://{host}:{port}'") for each in ON_ZOOKEEPER),
 ]
 """Locks that need another kind of server. Loading them sends nothing."""
-VALUES = ["redbolt.Node.from_url(url)", "redbolt.Retry(3, 0.5)", "redbolt.engine('pure')"]
+VALUES = [
+    "redbolt.Node.from_url(url)",
+    "redbolt.Retry(3, 0.5)",
+    "redbolt.engine('pure')",
+    "redbolt.Grant(validity=1.5, token=b'token', validity_ms=1500, servers=1)",
+    "redbolt.Field('key', 'name')",
+    "redbolt.Member('key', 'name')",
+    "redbolt.Holder(b'token', 'host', 17, 'caller', 'shop.py:3', 1.0, 2.0)",
+    "list(redbolt.lease.State)",
+    "event()",
+    "counted(redbolt.monitoring.Counts())",
+    "counted(redbolt.monitoring.Counts()).waited",
+    "counted(redbolt.monitoring.Stats())",
+]
+LOST = "redbolt.Lock(url, 'name').lost"
+UNSTARTED = [f"redbolt.local.{name}()" for name in ("LocalNodes", "LocalCluster", "LocalSentinels")]
 HOLDER = "holder_of(redbolt.Lock(url, 'held'))"
 ERRORS = [
     "redbolt.RedboltError('message')",
@@ -74,21 +100,44 @@ ERRORS = [
         f"redbolt.{name}('message', 'name', {{'node': 'cause'}})"
         for name in (
             "LockError", "LockLost", "LockNotOwned", "LockTimeout", "NodesUnavailable", "ReleaseUnconfirmed",
-            "SetupError", "TransactionError",
+            "SetupError", "TransactionError", "FingerprintMismatch", "ResultUnavailable",
         )
     ),
+    "changed(redbolt.TransactionConflict('message', 'name'), key='stock')",
 ]  # fmt: skip
 VALKEY_ERROR = "raised_by(redbolt.Lock(valkey.from_url(url), 'name').release)"
 ON_ONE_NODE = [
-    *LOCKS, *READ_WRITE_LOCKS, *LATCHES, *PLAIN_SEMAPHORES, *SERVERS, *UNCONNECTED, *VALUES, HOLDER, *ERRORS,
-    VALKEY_ERROR,
+    *LOCKS, *READ_WRITE_LOCKS, *READ_LOCKS, *LATCHES, *PLAIN_SEMAPHORES, *LOCKERS, *SERVERS, *UNCONNECTED,
+    *ZOOKEEPER_SERVERS, *ZOOKEEPER_READ_WRITE_LOCKS, *VALUES, HOLDER, LOST, *UNSTARTED, *ERRORS, VALKEY_ERROR,
 ]  # fmt: skip
 
+CANNOT_PICKLE = {
+    "77e3ceb": (
+        "Field(", "FingerprintMismatch(", "Holder(", "Locker(", "Member(", "ResultUnavailable(",
+        "lease.State", "TransactionConflict(", "zookeeper.ReentrantLock(",
+    ),
+}  # fmt: skip
+"""Parts of the expressions whose objects a release does not have, or cannot pickle."""
 
-def changed(lock, **attributes):
+
+def of_release(release, expressions):
+    """The expressions whose objects this release can pickle."""
+    return [each for each in expressions if not any(part in each for part in CANNOT_PICKLE.get(release, ()))]
+
+
+def changed(thing, **attributes):
     for name, value in attributes.items():
-        setattr(lock, name, value)
-    return lock
+        setattr(thing, name, value)
+    return thing
+
+
+def event():
+    return redbolt.monitoring.Event("acquired", "order:1", "Lock", 0.5, faults={"node": "cause"})
+
+
+def counted(counts):
+    counts.add(event())
+    return counts
 
 
 def resolve(host, port):

@@ -99,10 +99,11 @@ def _parameters(command):
 
 
 def installing(root):
-    """The extras that can be installed, and the required versions."""
+    """The extras and commands that can be installed, and the required versions."""
     project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
     return {
         "extras": sorted(project.get("optional-dependencies", ())),
+        "commands": sorted(project.get("scripts", ())),
         "needs": [f"python{project['requires-python']}", *project["dependencies"]],
     }
 

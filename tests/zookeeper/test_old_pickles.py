@@ -1,4 +1,4 @@
-"""Locks on ZooKeeper that release 77e3ceb has pickled still work."""
+"""Locks on ZooKeeper that an earlier release has pickled still work."""
 
 import asyncio
 import pickle
@@ -7,13 +7,15 @@ import pytest
 
 import redbolt.zookeeper
 from tests.project.test_old_release import check_excludes, pickled_by_release
+from tests.support import old_release
 from tests.surface import pickles
 
 
 @pytest.mark.peers
-def test_pickled_locks_exclude_new_ones(zookeepers):
+@pytest.mark.parametrize("release", old_release.RELEASES)
+def test_pickled_locks_exclude_new_ones(release, zookeepers):
     try:
-        for expression, data in pickled_by_release(zookeepers.url, pickles.ON_ZOOKEEPER).items():
+        for expression, data in pickled_by_release(release, zookeepers.url, pickles.ON_ZOOKEEPER).items():
             asyncio.run(check_excludes(pickle.loads(data), pickles.create(expression, zookeepers.url)))
     finally:
         redbolt.zookeeper.close()
