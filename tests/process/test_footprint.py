@@ -19,6 +19,7 @@ The sanitizer finds smaller leaks of the core; see `make sanitize`.
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_repeated_node_faults_leak_no_memory(engine_kind: str, fault: str, valkeys: LocalNodes) -> None:
     """The process uses locks from threads and tasks while three of five nodes fail, and afterwards."""
