@@ -23,8 +23,7 @@ from bench.harness import environments
 from bench.harness.environments import Unavailable
 from bench.harness.runner import Slice, figures, rate, ratios, summary
 from bench.peers import Redbolt, Threads, Worker
-from bench.stock import command as stock
-from bench.stock.run import Entry, Place
+from bench.stock.run import Entry, Place, measure
 
 __all__ = ["GROUPS", "NOTE", "Cycles", "ManyTasks", "Stock", "scenarios"]
 
@@ -207,41 +206,33 @@ class Stock(_Asyncio):
 
     def choose(self, lock: str) -> Iterator[Entry]:
         """Yield rows for threads, for tasks on each loop, for redis.asyncio and for no lock at all."""
-        command = (sys.executable, "-P", "-m", "bench.stock.aio_worker")
-        ours = [("engine", engine) for engine in self.setup.engines]
-        native = [each for each in ours if each[1] == "native"]
-        tasks = partial(Entry, command=command, env=(("PYTHONPATH", str(ROOT)),))
-        first = ours[0]
-        yield Entry(f"redbolt {lock}, one thread alone", "redbolt", (first,), alone=True)
-        for each in native:
-            yield Entry(f"redbolt {lock}, native, threads, fixed lease", "redbolt", (each,))
-            title = f"redbolt {lock}, native, threads, renewed lease"
-            yield Entry(title, "redbolt", (each, ("renewed", True)))
+        ours, engines = f"redbolt {lock}", self.setup.engines
+        first, native = {"engine": engines[0]}, {"engine": "native"}
+        renewed = native | {"renewed": True}
+        yield Entry(f"{ours}, one thread alone", "redbolt", first, alone=True)
+        if "native" in engines:
+            yield Entry(f"{ours}, native, threads, fixed lease", "redbolt", native)
+            yield Entry(f"{ours}, native, threads, renewed lease", "redbolt", renewed)
         for loop in self.loops:
-            on = ("loop", loop)
-            of = partial(tasks, beside=loop)
-            yield of(f"redbolt {lock}, one task alone, {loop}", "redbolt", (first, on), alone=True)
-            for each in ours:
-                title = f"redbolt {lock}, {each[1]}, {loop}"
-                yield of(f"{title}, fixed lease", "redbolt", (each, on))
-                if each in native:
-                    yield of(f"{title}, renewed lease", "redbolt", (each, on, ("renewed", True)))
+            of, on = partial(Entry, beside=loop), {"loop": loop}
+            yield of(f"{ours}, one task alone, {loop}", "redbolt", first | on, alone=True)
+            for engine in engines:
+                yield of(f"{ours}, {engine}, {loop}, fixed lease", "redbolt", {"engine": engine} | on)
+                if engine == "native":
+                    yield of(f"{ours}, native, {loop}, renewed lease", "redbolt", renewed | on)
             if lock == "Lock":
-                yield of(f"redis.asyncio Lock, {loop}", "redis.asyncio", (on,))
-        yield tasks("no lock, asyncio", "none", (("loop", "asyncio"),), locked=False, beside="asyncio")
+                yield of(f"redis.asyncio Lock, {loop}", "redis.asyncio", on)
+        yield Entry("no lock, asyncio", "none", {"loop": "asyncio"}, beside="asyncio")
 
     def run(self, step: Callable[[], None]) -> Result:
-        rows = stock.measure(self.entries, self.place, self.passes, lambda title: None, step)
+        rows = measure(self.entries, self.place, self.passes, lambda title: None, step)
         return {"title": self.title, "rows": [*map(as_result, rows), *self.missing]}
 
 
 def as_result(row: Mapping[str, Any]) -> Result:
     """Convert a row of `bench.stock` to the columns of this report."""
-    names = ("row", "alone", "starved", "wait_p99_ms", "gave_up", "oversold", "notes")
-    result: Result = {name: row[name] for name in names if name in row}
-    result |= {"targets": row.get("targets", []), "wrong": row["failed"]}
-    if "rate" in row:
-        result["deductions"] = row["rate"]
+    names = "row", "deductions", "alone", "starved", "wait_p99_ms", "gave_up", "oversold"
+    result: Result = {name: row[name] for name in (*names, "notes", "targets", "wrong") if name in row}
     if math.isfinite(uneven := row.get("uneven_half", math.inf)):
         result["uneven_half"] = uneven
     elif "uneven_half" in row:

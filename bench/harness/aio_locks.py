@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from importlib.metadata import version
 from typing import Any, Protocol
 
-from bench.harness.contenders import LEASE, Library, Options, Urls, of_redbolt
+from bench.harness.contenders import LEASE, WARM_UP, Library, Options, Urls, of_redbolt
 
-__all__ = ["LIBRARIES", "Holder", "loop_factory", "versions"]
+__all__ = ["LIBRARIES", "Holder", "loop_factory", "versions", "warm_up"]
 
 
 class Holder(Protocol):
@@ -29,6 +30,17 @@ def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
 
         return uvloop.new_event_loop
     return asyncio.new_event_loop
+
+
+async def warm_up(lock: Holder, library: Library[Holder]) -> None:
+    """Open the connections with one cycle of an uncontended lock."""
+    granted = False
+    async with asyncio.timeout(WARM_UP):
+        while not granted:
+            with suppress(*library.unavailable):
+                granted = await lock.acquire(blocking=True)
+    with suppress(*library.unreleased):
+        await lock.release()
 
 
 class _NoLock:

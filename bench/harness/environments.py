@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-__all__ = ["Unavailable", "node_modules", "python"]
+__all__ = ["Unavailable", "node_modules", "python", "site_packages"]
 
 PINS = Path(__file__).parents[1] / "pins"
 BUILD_DIR = PINS.parent.parent / "build" / "peers"
@@ -37,6 +37,11 @@ def python(name: str, pins: Path = PINS, build_dir: Path = BUILD_DIR) -> Path:
             pip = [sys.executable, "-m", "pip", "--python", str(interpreter)]
             _run("pip", [*pip, *install, "--requirement", str(requirements)])
     return interpreter
+
+
+def site_packages(name: str) -> str:
+    """Return the folder that has the packages of pins/NAME.txt."""
+    return str(next(python(name).parents[1].glob("lib/*/site-packages")))
 
 
 def node_modules(name: str, pins: Path = PINS, build_dir: Path = BUILD_DIR) -> Path:

@@ -22,13 +22,14 @@ import redbolt
 from bench.harness.runner import Slice
 
 __all__ = [
-    "Progress", "draw", "head", "json_file", "lines", "picture", "publish", "unwritable",
+    "Progress", "draw", "head", "json_file", "lines", "picture", "publish", "table", "unwritable",
     "without_credentials",
 ]  # fmt: skip
 
 DRAWING = Path(__file__).with_name("draw.py")
 
-# Of each column: its heading, the key in a result, and the format.
+Columns = Sequence[tuple[str, str, str]]
+"""Of each column: its heading, the key in a result, and the format."""
 RANGE = "{median:.2f} ({low:.2f}-{high:.2f})"
 COLUMNS = (
     ("cycles/s", "rate", "{:,.0f}"),
@@ -171,11 +172,11 @@ def _targets(result: Mapping[str, Any]) -> str:
     return ("for information: " if informs else "") + "; ".join(map(verdict, result["targets"]))
 
 
-def _table(scenario: Mapping[str, Any], targets: bool) -> Iterator[list[str]]:
+def _cells(scenario: Mapping[str, Any], targets: bool, known: Columns) -> Iterator[list[str]]:
     results = scenario["rows"]
     hidden = set() if targets else FOR_TARGETS
     there = {key for result in results for key in result} - hidden
-    columns = [column for column in COLUMNS if column[1] in there]
+    columns = [column for column in known if column[1] in there]
     yield [
         scenario["title"],
         *(heading for heading, _, _ in columns),
@@ -246,18 +247,23 @@ def lines(
     """Yield the report as Markdown that is also readable on a terminal."""
     yield from (f"- {what}: {text}" for what, text in head.items())
     for scenario in scenarios:
-        rows = list(_table(scenario, targets))
-        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        inner = slice(1, -1)  # the numeric columns
-        rule = ["-" * width for width in widths]
-        rule[inner] = [dashes[:-1] + ":" for dashes in rule[inner]]
-        shown = slice(None) if any(row[-1] for row in rows[1:]) else slice(-1)
         yield ""
-        for row in (rows[0], rule, *rows[1:]):
-            cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
-            cells[inner] = [cell.strip().rjust(len(cell)) for cell in cells[inner]]
-            yield f"| {' | '.join(cells[shown])} |"
+        yield from table(scenario, targets)
     yield NOTE
+
+
+def table(scenario: Mapping[str, Any], targets: bool, columns: Columns = COLUMNS) -> Iterator[str]:
+    """Yield the lines of one table, with those of the columns that a row has."""
+    rows = list(_cells(scenario, targets, columns))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    inner = slice(1, -1)  # the numeric columns
+    rule = ["-" * width for width in widths]
+    rule[inner] = [dashes[:-1] + ":" for dashes in rule[inner]]
+    shown = slice(None) if any(row[-1] for row in rows[1:]) else slice(-1)
+    for row in (rows[0], rule, *rows[1:]):
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        cells[inner] = [cell.strip().rjust(len(cell)) for cell in cells[inner]]
+        yield f"| {' | '.join(cells[shown])} |"
 
 
 def picture(

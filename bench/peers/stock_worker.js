@@ -1,5 +1,5 @@
 "use strict";
-// Contenders with node redlock, all in one process; it is spoken to as bench/stock/worker.py is.
+// Contenders with node redlock, all in one process; see NodeCrowd in bench/stock/crowd.py.
 
 const { Redlock, clock, connect, holder, lines, run, sleep, tell, warmUp } = require("./node_redlock.js");
 
@@ -29,26 +29,21 @@ async function contend(lock, shelf, job, market) {
     }
     asked = clock();
   }
-  return { sold, waits, gaveUp, unreleased };
+  return { sold_ns: sold, wait_ns: waits, gave_up: gaveUp, unreleased };
 }
 
 run(async () => {
   const input = lines();
   const job = JSON.parse(await input.next());
-  const redlock = new Redlock(await connect(job.urls));
-  const [shelf] = await connect(job.urls.slice(0, 1));
-  const numbers = Array.from({ length: job.contenders }, (_, number) => number);
+  const urls = job.nodes.map((node) => node.url);
+  const redlock = new Redlock(await connect(urls));
+  const [shelf] = await connect(urls.slice(0, 1));
+  const numbers = Array.from({ length: job.size }, (_, number) => number);
   await Promise.all(numbers.map((number) => warmUp(holder(redlock, `${job.key}:${number}`))));
-  tell({ ready: true });
-  const start = BigInt(await input.next());
-  const market = { until: start + BigInt(Math.round(job.seconds * 1e9)), closed: false };
+  tell({ versions: "" });
+  const times = JSON.parse(await input.next());
+  const start = BigInt(times.start_ns);
+  const market = { until: BigInt(times.end_ns), closed: false };
   while (clock() < start) await sleep(Number(start - clock()) / 1e6); // a timer may be early
-  const done = await Promise.all(numbers.map(() => contend(holder(redlock, job.key), shelf, job, market)));
-  const sum = (of) => done.reduce((all, one) => all + of(one), 0);
-  tell({
-    sales: done.map((one) => one.sold),
-    waits: done.map((one) => one.waits),
-    gave_up: sum((one) => one.gaveUp),
-    unreleased: sum((one) => one.unreleased),
-  });
+  tell(await Promise.all(numbers.map(() => contend(holder(redlock, job.key), shelf, job, market))));
 });

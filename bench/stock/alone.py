@@ -6,17 +6,16 @@ It is measured beside an acquire and release, which is the least that a lock cos
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import replace
-from time import perf_counter_ns
-from typing import Any
 
 import redis
 
 import redbolt
-from bench.harness.runner import LEASE, Plan, Slice, complete, figures, interleave, ratios, summary
+from bench.cycles.scenarios import Result
+from bench.harness.runner import LEASE, Plan, complete, figures, interleave, ratios, summary
+from bench.usage.callers import Caller
+from bench.usage.sales import STOCK, deduct
 
 __all__ = ["ENGINES", "LEGEND", "TITLE", "measure"]
 
@@ -27,78 +26,36 @@ TITLE = "one contender alone, 1 node"
 LEGEND = """\
 Medians. The ratio is taken within a pass: median over the passes (middle half)."""
 
-Row = dict[str, Any]
 
+def measure(url: str, engine: str, passes: int) -> Result:
+    """Return the row of one engine."""
+    row: Result = {"row": f"redbolt Lock, {engine}", "targets": [], "wrong": False}
+    key = f"bench:alone:{engine}"
+    stock = f"{key}:stock"
+    try:
+        lock = redbolt.Lock(url, key, timeout=LEASE, engine=engine)
+    except ImportError as error:
+        return row | {"notes": [f"not run: {error}"]}
 
-class Timed:
-    """Repeats one call, and measures each."""
-
-    def __init__(self, name: str, call: Callable[[], object]) -> None:
-        self.name = name
-        self._call = call
-
-    def run(self, seconds: float, limit: int) -> Slice:
-        """Repeat it for ``seconds``, at most ``limit`` times."""
-        call, clock, took_ns = self._call, perf_counter_ns, array("q")
-        begin = now = clock()
-        end = begin + int(seconds * 1e9)
-        while now < end and len(took_ns) < limit:
-            start = clock()
-            call()
-            now = clock()
-            took_ns.append(now - start)
-        return Slice(took_ns, len(took_ns) / max(now - begin, 1) * 1e9)
-
-    def close(self) -> None:
-        """Nothing to close: the connections belong to the caller."""
-
-
-def calls(lock: Any, client: redis.Redis, stock: str) -> list[Timed]:
-    """Return an acquire and release, a transaction, and a block with redis-py calls."""
-
-    def cycle() -> None:
+    def cycle(number: int) -> None:
         lock.acquire()
         lock.release()
 
-    def transaction() -> None:
+    def transaction(number: int) -> None:
         with lock.transaction(stock) as tx:
-            tx[stock] = int(tx[stock]) - 1
+            deduct(stock, tx)
 
-    def section() -> None:
+    def section(number: int) -> None:
         with lock:
-            client.set(stock, int(client.get(stock)) - 1)  # type: ignore[arg-type]
+            deduct(stock, client)
 
-    return [Timed("cycle", cycle), Timed("transaction", transaction), Timed("section", section)]
-
-
-def measure(
-    url: str, engines: Sequence[str], passes: int, begin: Callable[[str], None], step: Callable[[], None]
-) -> list[Row]:
-    """Return a row for each engine. Calls ``begin`` before it and ``step`` after it."""
-    plan = replace(PLAN, passes=PLAN.passes * passes)
-    rows = []
-    for engine in engines:
-        title = f"redbolt Lock, {engine}"
-        begin(f"{title}, one contender alone")
-        rows.append({"row": title, "notes": [], "failed": False, **_measure(url, engine, plan)})
-        step()
-    return rows
-
-
-def _measure(url: str, engine: str, plan: Plan) -> Row:
-    key = f"bench:alone:{engine}"
-    stock = f"{key}:stock"
     with closing(redis.Redis.from_url(url)) as client:
-        client.set(stock, 0)
-        try:
-            lock = redbolt.Lock(url, key, timeout=LEASE, engine=engine)
-        except ImportError as error:
-            return {"notes": [f"not run: {error}"]}
-        slices = interleave(calls(lock, client, stock), plan, lambda: None)
+        client.set(stock, STOCK)
+        callers = [Caller(call.__name__, call) for call in (cycle, transaction, section)]
+        slices = interleave(callers, replace(PLAN, passes=PLAN.passes * passes), lambda: None)
     cause = next((done.cause for each in slices.values() for done in each if done.cause), "")
     slices = complete(slices)
-    if cause or len(slices) < 3:
-        return {"notes": [f"**broke: {cause}**"], "failed": True}
-    times = summary(ratios(slices["transaction"], slices["cycle"]))
-    row: Row = {f"{name}_us": figures(each)["p50_us"] for name, each in slices.items()}
-    return row | {"times_cycle": times}
+    if cause or len(slices) < len(callers):
+        return row | {"notes": [f"**broke: {cause}**"], "wrong": True}
+    row |= {f"{name}_us": figures(each)["p50_us"] for name, each in slices.items()}
+    return row | {"times_cycle": summary(ratios(slices["transaction"], slices["cycle"]))}

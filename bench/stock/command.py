@@ -21,42 +21,31 @@ is contended. The stock is on another node.
 from __future__ import annotations
 
 import argparse
-import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import replace
-from functools import partial
-from itertools import count
-from statistics import median
+from itertools import product
 from subprocess import CalledProcessError
-from typing import Any
 
 from bench.baselines.baseline import Baseline
+from bench.harness import environments
 from bench.harness.environments import Unavailable
-from bench.harness.report import RANGE, Progress, head
-from bench.harness.runner import summary
+from bench.harness.report import RANGE, Progress, head, table
 from bench.peers import CONTENDING
 from bench.stock import alone as stock_alone
-from bench.stock.run import Account, Entry, Missing, Place, run, unevenness
-from bench.stock.targets import Shape, targets
+from bench.stock.run import Entry, Place, measure
 from redbolt import Node
-from redbolt.local import LocalNode, LocalNodes
+from redbolt.local import LocalNodes
 
-__all__ = ["entries", "main", "measure"]
+__all__ = ["main"]
 
 WORK, PASSES = 2000, 5
 QUICK_WORK, QUICK_PASSES = 500, 1
-
-SLICE = 0.1
-"""Seconds of the C baseline before and after each run."""
-BASELINE = "C baseline, lock cycles"
-
-Row = dict[str, Any]
+KINDS = {"threads": {}, "tasks": {"loop": "asyncio"}}
 
 # Of each column: its heading, the key in a row, and the format.
 COLUMNS = (
-    ("deductions/s", "rate", "{:,.0f}"),
+    ("deductions/s", "deductions", "{:,.0f}"),
     ("x alone", "alone", RANGE),
     ("x C baseline", "baseline", RANGE),
     ("starved", "starved", "{:,}"),
@@ -67,7 +56,7 @@ COLUMNS = (
     ("time max/median", "uneven_times", "{:.2f}"),
     ("p99 wait ms", "wait_p99_ms", "{:,.1f}"),
     ("processes min/max", "process_share", "{:.2f}"),
-    ("tries/grant", "tries_per_grant", "{:.2f}"),
+    ("tries/grant", "tries", "{:.2f}"),
     ("longest gap ms", "gap_ms", "{:,.1f}"),
     ("gave up", "gave_up", "{:,}"),
     ("oversold", "oversold", "{:,}"),
@@ -118,186 +107,43 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     return args
 
 
-def transactions(engine: str) -> Iterator[Entry]:
-    """Yield the rows that sell by transactions: threads and tasks."""
-    for contenders in ("threads", "tasks"):
-        yield Entry(
-            f"redbolt Lock, {engine}, transactions, {contenders}",
-            "redbolt",
-            (("engine", engine), ("transactions", contenders), ("loop", "asyncio")),
-            command=(sys.executable, "-m", "bench.stock.transaction_worker", contenders),
-        )
-
-
-def entries(nodes: int, stop: bool = False) -> list[Entry]:
-    """Return the rows for this number of nodes; with ``stop`` only those that continue when a node stops."""
-    lock = "Lock" if nodes == 1 else "RedLock"
-    native, pure = ("engine", "native"), ("engine", "pure")
-    rows = [
-        Entry(f"redbolt {lock}, one thread alone", "redbolt", alone=True),
-        Entry(f"redbolt {lock}, native, fixed lease", "redbolt", (native,)),
-        Entry(f"redbolt {lock}, native, renewed lease", "redbolt", (native, ("renewed", True))),
-        Entry(f"redbolt {lock}, native, no local queue", "redbolt", (native, ("local_queue", False))),
-        Entry(f"redbolt {lock}, pure, fixed lease", "redbolt", (pure,)),
-    ]
+def entries(nodes: int, stop: bool) -> Iterator[Entry]:
+    """Yield the rows for this number of nodes; with ``stop`` only those that continue when a node stops."""
+    lock = "redbolt Lock" if nodes == 1 else "redbolt RedLock"
+    yield Entry(f"{lock}, one thread alone", "redbolt", alone=True)
+    yield Entry(f"{lock}, native, fixed lease", "redbolt", {"engine": "native"})
+    yield Entry(f"{lock}, native, renewed lease", "redbolt", {"engine": "native", "renewed": True})
+    yield Entry(f"{lock}, native, no local queue", "redbolt", {"engine": "native", "local_queue": False})
+    yield Entry(f"{lock}, pure, fixed lease", "redbolt", {"engine": "pure"})
     if nodes == 1:
-        rows += [*transactions("native"), *transactions("pure")]
+        for engine, (kind, loop) in product(("native", "pure"), KINDS.items()):
+            options = {"engine": engine, "transactions": True, **loop}
+            yield Entry(f"{lock}, {engine}, transactions, {kind}", "redbolt", options)
     if not stop:
-        rows.append(Entry("redis-py Lock", "redis-py") if nodes == 1 else Entry("redlock-py", "redlock-py"))
-        rows.append(Entry("no lock", "none", locked=False))
-    return rows
+        yield Entry("redis-py Lock", "redis-py") if nodes == 1 else Entry("redlock-py", "redlock-py")
+        yield Entry("no lock", "none")
 
 
-def peers(nodes: int, required: bool) -> list[Entry]:
-    """Return the rows of peers that run in separate environments. Installs what is missing.
+def peers(nodes: int, required: bool) -> Iterator[Entry]:
+    """Yield the rows of peers that have separate environments. Installs what is missing.
 
     Raises:
         Unavailable: a peer cannot run here, and ``required`` is set.
     """
-    rows = []
     for peer in CONTENDING:
         if not peer.stock or peer.many_nodes != (nodes > 1):
             continue
         entry = Entry(peer.name, peer.library)
         try:
-            command, env = peer.program("stock_worker")
-            rows.append(replace(entry, command=tuple(command), env=tuple(env.items())))
+            if peer.packages:
+                entry.options["packages"] = environments.site_packages(peer.packages[0])
+            else:
+                entry.options["program"] = peer.program("stock_worker")
         except Unavailable as error:
             if required:
                 raise Unavailable(f"{peer.name}: {error}") from None
-            rows.append(replace(entry, unfit=str(error)))
-    return rows
-
-
-def first_last(nodes: Sequence[LocalNode]) -> list[LocalNode]:
-    """Return the nodes so that the one that redbolt's contenders ask first is the last."""
-    return sorted(nodes, key=lambda node: Node.from_url(node.url).address)[::-1]
-
-
-def judge(entry: Entry, done: Sequence[Account], alone: Sequence[Account]) -> Row:
-    """Return the result of the runs of a row; ``alone`` are the runs of the uncontended row."""
-    row: Row = {"row": entry.title, "rate": median(each.rate for each in done), "notes": []}
-    if all(each.baseline for each in done):
-        row["baseline"] = summary([each.rate / each.baseline for each in done])
-    oversold = row["oversold"] = sum(each.oversold for each in done)
-    if not entry.locked:
-        # Its contenders stop early by design, so their shares have no meaning.
-        contended = any(len(each.sales) > 1 for each in done)
-        row["failed"] = contended and oversold <= 0
-        if row["failed"]:
-            row["notes"].append("**nothing oversold: the contenders were never there at the same time**")
-        return row
-    row |= {
-        "starved": max(each.starved for each in done),
-        "median": median(median(each.counts) for each in done),
-        "max": max(max(each.counts) for each in done),
-        "uneven": median(unevenness(each.counts) for each in done),
-        "uneven_half": median(unevenness(each.half_way) for each in done),
-        "wait_p99_ms": max(each.wait_p99_ns for each in done) / 1e6,
-        "gave_up": sum(each.gave_up for each in done),
-    }
-    if all(each.even for each in done):
-        row["uneven_times"] = median(each.uneven_times for each in done)
-    if any(len(each.processes) > 1 for each in done):
-        row["process_share"] = min(each.process_share for each in done)
-    if all(each.grants for each in done):
-        row["tries_per_grant"] = median(each.tries / each.grants for each in done)
-    if any(each.end_ns for each in done):
-        row["gap_ms"] = max(each.gap_ns for each in done) / 1e6
-        if not all(each.sold_while_stopped for each in done):
-            row["notes"].append("**in a pass nothing was sold after the node had stopped**")
-    if len(alone) == len(done) and all(each.rate for each in alone):
-        row["alone"] = summary([mine.rate / base.rate for mine, base in zip(done, alone, strict=True)])
-    row["failed"] = any(each.oversold for each in done)
-    if row["failed"]:
-        row["notes"].append("**sold what was not there**")
-    if unsold := sum(max(0, each.work - each.taken) for each in done):
-        row["notes"].append(f"time was over with {unsold:,} unsold")
-    if unreleased := sum(each.unreleased for each in done):
-        row["notes"].append(f"{unreleased:,} releases failed")
-    row["notes"] += dict.fromkeys(note for each in done for note in each.notes)
-    return row
-
-
-def measure(
-    rows: Sequence[Entry],
-    place: Place,
-    passes: int,
-    begin: Callable[[str], None],
-    step: Callable[[], None],
-    baseline: Baseline | None = None,
-) -> list[Row]:
-    """Run every row in each pass, in rotated order. Calls ``begin`` before each run and ``step`` after it.
-
-    With a ``baseline``, its cycles are measured before and after each run, and have a row of their own.
-    """
-    done: dict[Entry, list[Account]] = {entry: [] for entry in rows}
-    broken: dict[Entry, Row] = {}
-    numbers = count()
-    for number in range(passes):
-        first = number % len(rows)
-        for entry in [*rows[first:], *rows[:first]]:
-            if entry not in broken:
-                begin(entry.title)
-                try:
-                    key = f"bench:{os.getpid():07d}:{next(numbers):03d}"
-                    done[entry].append(run_beside(baseline, partial(run, entry, place, key)))
-                except Missing as error:
-                    broken[entry] = {"row": entry.title, "notes": [f"not run: {error}"], "failed": False}
-                except RuntimeError as error:
-                    broken[entry] = {"row": entry.title, "notes": [f"**broke: {error}**"], "failed": True}
-                    print(*getattr(error, "__notes__", ()), sep="\n", file=sys.stderr)
-            step()
-    alone = {entry.beside: done[entry] for entry in rows if entry.alone and entry not in broken}
-    others = {entry.library: done[entry] for entry in rows if entry.library != "redbolt"}
-    shape: Shape = (place.contenders, place.processes, len(place.urls))
-    results = []
-    for entry in rows:
-        base = alone.get(entry.beside, [])
-        row = broken.get(entry) or judge(entry, done[entry], base)
-        if entry not in broken:
-            beside = {**others, "redbolt": base}
-            row["targets"] = targets(entry, shape, bool(place.stop), done[entry], beside)
-        results.append(row)
-    if rates := [each.baseline for runs in done.values() for each in runs if each.baseline]:
-        results.append({"row": BASELINE, "rate": median(rates), "notes": [], "failed": False})
-    return results
-
-
-def run_beside(baseline: Baseline | None, run: Callable[[], Account]) -> Account:
-    """Run one row, and measure the baseline before and after it."""
-    if baseline is None:
-        return run()
-    before = baseline.run(SLICE, sys.maxsize).rate
-    account = run()
-    return replace(account, baseline=(before + baseline.run(SLICE, sys.maxsize).rate) / 2)
-
-
-def lines(title: str, rows: Sequence[Row], targets: bool = False) -> Iterator[str]:
-    """Yield the table as Markdown that is also readable on a terminal."""
-    columns = [column for column in COLUMNS if any(column[1] in row for row in rows)]
-    judged = targets and any(row.get("targets") for row in rows)
-    table = [[title, *(heading for heading, _, _ in columns), "targets and notes" if judged else "notes"]]
-    for row in rows:
-        cells = []
-        for _, key, form in columns:
-            value = row.get(key)
-            if value is None:
-                cells.append("")
-            else:
-                cells.append(form.format(**value) if isinstance(value, dict) else form.format(value))
-        verdicts = [
-            f"{one['target']}: {one['measured']:.2f} {'met' if one['met'] else '**missed**'}"
-            for one in row.get("targets", ())
-            if judged
-        ]
-        table.append([row["row"], *cells, "; ".join([*verdicts, *row["notes"]])])
-    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:-1]), "-" * widths[-1]]
-    for cells in (table[0], rule, *table[1:]):
-        first, *numbers, last = cells
-        aligned = [number.rjust(width) for number, width in zip(numbers, widths[1:-1], strict=True)]
-        yield f"| {' | '.join([first.ljust(widths[0]), *aligned, last.ljust(widths[-1])])} |"
+            entry.unfit = str(error)
+        yield entry
 
 
 def main(argv: Sequence[str]) -> int:
@@ -320,11 +166,12 @@ def compiled(urls: Sequence[str]) -> Baseline | None:
 
 def measured(args: argparse.Namespace, argv: Sequence[str]) -> int:
     """Run all rows and print the report."""
-    rows = entries(args.nodes, args.stop)
+    rows = [*entries(args.nodes, args.stop)]
     if args.peers:
         rows += peers(args.nodes, required=not args.quick)
     with LocalNodes(args.nodes) as nodes:
-        ordered = first_last([*nodes])
+        # The last one is the node that redbolt's contenders ask first.
+        ordered = sorted(nodes, key=lambda node: Node.from_url(node.url).address, reverse=True)
         urls = [node.url for node in ordered]
         stop = ordered[-1] if args.stop else None
         place = Place(urls, args.contenders, args.processes, args.work, args.limit, args.even, stop)
@@ -336,7 +183,11 @@ def measured(args: argparse.Namespace, argv: Sequence[str]) -> int:
             if baseline:
                 stack.enter_context(closing(baseline))
             results = measure(rows, place, args.passes, progress.begin, progress.step, baseline)
-        alone = stock_alone.measure(urls[0], engines, args.passes, progress.begin, progress.step)
+        alone = []
+        for engine in engines:
+            progress.begin(f"redbolt Lock, {engine}, one contender alone")
+            alone.append(stock_alone.measure(urls[0], engine, args.passes))
+            progress.step()
         progress.end()
     each = "processes" if args.processes > 1 else "process"
     one = f"{args.nodes} {'nodes' if args.nodes > 1 else 'node'}"
@@ -344,7 +195,9 @@ def measured(args: argparse.Namespace, argv: Sequence[str]) -> int:
     title += ", in even shares" if args.even else ""
     title += ", one node stopped half-way" if args.stop else ""
     print(*(f"- {what}: {text}" for what, text in top.items()), "", sep="\n")
-    print(*lines(title, results, args.targets), "", LEGEND, *([JUDGED] if args.targets else []), sep="\n")
+    print(*table({"title": title, "rows": results}, args.targets, COLUMNS), sep="\n")
+    print("", LEGEND, *([JUDGED] if args.targets else []), sep="\n")
     if alone:
-        print("", *lines(stock_alone.TITLE, alone, args.targets), "", stock_alone.LEGEND, sep="\n")
-    return int(any(row["failed"] for row in [*results, *alone]))
+        lines = table({"title": stock_alone.TITLE, "rows": alone}, False, COLUMNS)
+        print("", *lines, "", stock_alone.LEGEND, sep="\n")
+    return int(any(row["wrong"] for row in [*results, *alone]))

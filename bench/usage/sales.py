@@ -15,7 +15,7 @@ from bench.harness.runner import Slice
 from bench.usage.callers import Call, Caller, TaskCallers, ThreadCallers
 from bench.usage.table import Form, Table
 
-__all__ = ["SCRIPT", "STOCK", "Sales", "audit", "deduct"]
+__all__ = ["SCRIPT", "STOCK", "Sales", "SoldOut", "audit", "deduct"]
 
 CONTENDERS = 100
 STOCK = 10**9
@@ -32,11 +32,15 @@ Starved: contenders without a second sale, in the worst pass. After each slice t
 each sale must have seen another remainder; otherwise the row fails."""
 
 
+class SoldOut(LookupError):
+    """The stock is empty."""
+
+
 def deduct(stock: str, tx: Any) -> int:
-    """Sell one piece, and return how many are left."""
+    """Sell one piece, and return how many are left. ``tx`` is a transaction, or a client of redis-py."""
     left = int(tx[stock])
     if left < 1:
-        raise LookupError("sold out")
+        raise SoldOut("sold out")
     tx[stock] = left - 1
     return left - 1
 

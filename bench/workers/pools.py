@@ -4,47 +4,74 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import signal
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
+from multiprocessing.connection import Connection
+from operator import methodcaller
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
-from bench.workers.shop import LUA, Sale, Shop, work
+from bench.workers.shop import LUA, Sale, Shop
 
-__all__ = ["Sell", "gunicorn", "processes"]
+__all__ = ["PATIENCE", "Sell", "gunicorn", "processes", "start"]
 
 PATIENCE = 60.0  # seconds for which workers may be late
 Sell = Callable[[str, float], list[Sale]]
 """Lets all workers sell in the way of a row until a time of the monotonic clock, and at least once."""
+Ask = Callable[[methodcaller, float], list[Any]]
+"""Calls a method of the shop in each worker, and returns their replies, which are due at the given time."""
 
 
-def processes(stack: ExitStack, shop: Shop, count: int) -> Sell:
-    """Start workers that sell without a pause. They end with the stack."""
+def _work(shop: object, pipe: Connection) -> None:
+    """Answer each request with its result, or with the text of its error."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends its workers
+    for request in iter(pipe.recv, None):
+        try:
+            reply = request(shop)
+        except Exception as error:
+            reply = f"{type(error).__name__}: {error}"
+        pipe.send(reply)
+
+
+def start(stack: ExitStack, shops: Sequence[object]) -> Ask:
+    """Start a worker process for each shop. They end with the stack."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([Shop.__module__])
     pipes = []
-    for _ in range(count):
+    for shop in shops:
         mine, theirs = context.Pipe()
         pipes.append(stack.enter_context(mine))
         with theirs:
-            worker = context.Process(target=work, args=(shop, theirs), daemon=True)
+            worker = context.Process(target=_work, args=(shop, theirs), daemon=True)
             worker.start()
         stack.callback(worker.join)
         stack.callback(worker.kill)
 
-    def sell(row: str, until: float) -> list[Sale]:
+    def ask(request: methodcaller, until: float) -> list[Any]:
         for pipe in pipes:
-            pipe.send((row, until))
+            pipe.send(request)
         if not all(pipe.poll(max(0, until - time.monotonic()) + PATIENCE) for pipe in pipes):
-            raise TimeoutError(f"{row}: a worker has not answered for {PATIENCE:.0f} s")
+            raise TimeoutError(f"{request}: a worker has not answered for {PATIENCE:.0f} s")
         replies = [pipe.recv() for pipe in pipes]
         if errors := [reply for reply in replies if isinstance(reply, str)]:
             raise RuntimeError(errors[0])
-        return [Sale(*sale) for reply in replies for sale in reply]
+        return replies
+
+    return ask
+
+
+def processes(stack: ExitStack, shop: Shop, count: int) -> Sell:
+    """Start workers that sell without a pause. They end with the stack."""
+    ask = start(stack, [shop] * count)
+
+    def sell(row: str, until: float) -> list[Sale]:
+        return [Sale(*sale) for reply in ask(methodcaller("sell", row, until), until) for sale in reply]
 
     return sell
 

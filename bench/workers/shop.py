@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import importlib
 import os
-import signal
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
-from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
@@ -19,7 +17,7 @@ import redis
 import redbolt
 from bench.usage.sales import SCRIPT, deduct
 
-__all__ = ["LUA", "OURS", "PEER", "REDIS_PY", "Sale", "Shop", "work"]
+__all__ = ["LUA", "OURS", "PEER", "REDIS_PY", "Sale", "Shop"]
 
 OURS = "transaction", "update", "Lock", "ReentrantLock", "RedLock"
 REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock"
@@ -64,9 +62,7 @@ class Shop:
 
         def under(new_lock: Callable[[], Any]) -> int:
             with new_lock():
-                left = int(client.get(stock)) - 1
-                client.set(stock, left)
-            return left
+                return sell(client)
 
         locks: dict[str, Callable[[], Any]] = {
             "Lock": lock,
@@ -84,23 +80,15 @@ class Shop:
             **{row: partial(under, new_lock) for row, new_lock in locks.items()},
         }
 
+    def sell(self, row: str, until: float) -> list[tuple[int, int, float]]:
+        """Sell in the way of a row until this time, and at least once. Return the fields of each `Sale`."""
+        pid, sell = os.getpid(), self.sellers[row]
+        sales = [(pid, sell(), time.monotonic())]
+        while sales[-1][2] < until:
+            sales.append((pid, sell(), time.monotonic()))
+        return sales
+
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:
         body = b"%d %d" % (os.getpid(), self.sellers[unquote(environ["QUERY_STRING"])]())
         start_response("200 OK", [("Content-Length", str(len(body)))])
         return [body]
-
-
-def work(shop: Shop, pipe: Connection) -> None:
-    """For each row and time that arrive, sell until then, at least once. Send back the sales, or an error."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends its workers
-    pid = os.getpid()
-    for row, until in iter(pipe.recv, None):
-        try:
-            sell = shop.sellers[row]
-            sales = [(pid, sell(), time.monotonic())]
-            while sales[-1][2] < until:
-                sales.append((pid, sell(), time.monotonic()))
-        except Exception as error:
-            pipe.send(f"{type(error).__name__}: {error}")
-        else:
-            pipe.send(sales)

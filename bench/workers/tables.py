@@ -185,13 +185,13 @@ def tables(setup: Setup, short: bool, plotted: bool = False, can_delay: bool = F
     if not (chosen := [table for table in chosen if table.names]):
         return []
     try:
-        packages = next(environments.python(PEER).parents[1].glob("lib/*/site-packages"))
+        packages = environments.site_packages(PEER)
     except environments.Unavailable as error:
         for table in chosen:
             table.leave_out(PEER, str(error))
     else:
         for table in chosen:
-            table.add_peer(str(packages))
+            table.add_peer(packages)
     return chosen
 
 

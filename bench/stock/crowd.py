@@ -1,0 +1,200 @@
+"""A worker process of ``python -m bench stock``: its threads or tasks sell until the stock is empty."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+from dataclasses import dataclass, field
+from time import monotonic_ns, sleep
+from typing import Any
+
+from bench.harness import aio_locks, contenders
+from bench.peers import Process
+from bench.usage.callers import Caller, TaskCallers, ThreadCallers
+from bench.usage.sales import SoldOut, deduct
+from bench.workers.pools import PATIENCE
+
+__all__ = ["Crowd", "NodeCrowd", "Tally"]
+
+
+@dataclass
+class Tally:
+    """What one contender has measured.
+
+    Attributes:
+        sold_ns: the time of each sale, by the monotonic clock.
+        wait_ns: how long each sale has waited for the lock, including failed attempts.
+        gave_up: acquires that ended without the lock.
+        unreleased: releases that failed, and transactions that were not confirmed.
+        asked_ns: when it began to wait for the lock.
+        entered_ns: when it got the lock; 0 while it waits.
+    """
+
+    sold_ns: list[int] = field(default_factory=list)
+    wait_ns: list[int] = field(default_factory=list)
+    gave_up: int = 0
+    unreleased: int = 0
+    asked_ns: int = 0
+    entered_ns: int = 0
+
+    def add_sale(self) -> None:
+        self.sold_ns.append(monotonic_ns())
+        self.wait_ns.append(self.entered_ns - self.asked_ns)
+
+
+def _prefer(packages: str) -> None:
+    """Import from this folder from now on, also the version of redis-py that the peer is pinned to."""
+    sys.path.insert(0, packages)
+    for name in [name for name in sys.modules if name.partition(".")[0] == "redis"]:
+        del sys.modules[name]
+
+
+@dataclass
+class Crowd:
+    """The contenders of one process.
+
+    Attributes:
+        library: a name in ``LIBRARIES`` of `bench.harness.contenders`, or of `bench.harness.aio_locks`.
+        options: for that library. With ``loop`` the contenders are tasks, with ``transactions`` they sell by
+            these, and ``packages`` is the folder in which a peer is installed.
+        urls: the nodes of the lock; the stock is on the first.
+        key: the key of the lock, and the prefix of the keys for warming up.
+        stock: the key of the stock.
+        size: the number of threads or tasks.
+        most: the maximum number of sales of one contender.
+    """
+
+    library: str
+    options: dict[str, Any]
+    urls: list[str]
+    key: str
+    stock: str
+    size: int
+    most: int
+
+    def prepare(self) -> dict[str, str]:
+        """Open the connections and make the locks. If the library is missing, the reply says why."""
+        if packages := self.options.get("packages"):
+            _prefer(packages)
+        try:
+            self._callers = self._tasks() if "loop" in self.options else self._threads()
+        except (ImportError, contenders.Unfit) as error:
+            return {"missing": str(error)}
+        self._locks: list[Any] = []
+        self._callers.run(0, 1)
+        gc.collect()
+        gc.disable()
+        return {}
+
+    def sell(self, start_ns: int, end_ns: int) -> dict[str, Any]:
+        """Sell between these times. Return the tallies, notes, and the tries and grants of the waiters."""
+        tallies = [Tally(asked_ns=start_ns) for _ in self._locks]
+        self._idle, self._end_ns = [*zip(self._locks, tallies, strict=True)], end_ns
+        self._callers.call = self._contend_async if "loop" in self.options else self._contend
+        sleep(max(0, start_ns - monotonic_ns()) / 1e9)
+        self._callers.run(0, 1)
+        queue = getattr(self._locks[0], "_queue", None)  # shared by the locks of one name
+        counts = {name: getattr(queue, name, 0) for name in ("tries", "grants")}
+        return {"tallies": tallies, "notes": self._library.notes, **counts}
+
+    def _threads(self) -> Caller:
+        import redis  # a peer has its own
+
+        library = self._library = contenders.LIBRARIES[self.library](self.urls, self.options)
+        self._client: Any = redis.Redis.from_url(self.urls[0], max_connections=self.size)
+
+        def warm_up(number: int) -> None:
+            contenders.warm_up(library.lock(f"{self.key}:{number}"), library)
+            self._client.get(self.stock)
+            self._locks.append(library.lock(self.key))
+
+        return ThreadCallers(self.key, warm_up, self.size)
+
+    def _tasks(self) -> Caller:
+        import redis.asyncio
+
+        loop = asyncio.Runner(loop_factory=aio_locks.loop_factory(self.options["loop"]))
+        library = self._library = aio_locks.LIBRARIES[self.library](self.urls, self.options)
+        self._client = redis.asyncio.Redis.from_url(self.urls[0], max_connections=self.size)
+
+        async def warm_up(number: int) -> None:
+            await aio_locks.warm_up(library.lock(f"{self.key}:{number}"), library)
+            await self._client.get(self.stock)
+            self._locks.append(library.lock(self.key))
+
+        return TaskCallers(self.key, warm_up, self.size, loop)
+
+    def _contend(self, number: int) -> None:
+        (lock, tally), stock = self._idle.pop(), self.stock
+        while self._goes_on(tally):
+            try:
+                if self.options.get("transactions"):
+                    with lock.transaction(stock) as tx:
+                        tally.entered_ns = monotonic_ns()
+                        deduct(stock, tx)
+                    tally.add_sale()
+                elif lock.acquire():
+                    try:
+                        tally.entered_ns = monotonic_ns()
+                        deduct(stock, self._client)
+                        tally.add_sale()
+                    finally:
+                        lock.release()
+                else:
+                    tally.gave_up += 1
+            except Exception as error:
+                self._note(tally, error)
+
+    async def _contend_async(self, number: int) -> None:
+        (lock, tally), stock = self._idle.pop(), self.stock
+        while self._goes_on(tally):
+            try:
+                if self.options.get("transactions"):
+                    async with lock.transaction(stock) as tx:
+                        tally.entered_ns = monotonic_ns()
+                        deduct(stock, tx)
+                    tally.add_sale()
+                elif await lock.acquire(blocking=True):
+                    try:
+                        tally.entered_ns = monotonic_ns()
+                        await self._client.set(stock, deduct(stock, {stock: await self._client.get(stock)}))
+                        tally.add_sale()
+                    finally:
+                        await lock.release()
+                else:
+                    tally.gave_up += 1
+            except Exception as error:
+                self._note(tally, error)
+
+    def _goes_on(self, tally: Tally) -> bool:
+        now_ns = monotonic_ns()
+        if tally.entered_ns:
+            tally.asked_ns, tally.entered_ns = now_ns, 0
+        return now_ns < self._end_ns and len(tally.sold_ns) < self.most
+
+    def _note(self, tally: Tally, error: Exception) -> None:
+        """Count a failed acquire or release. An empty stock ends all contenders, as does any other error."""
+        if tally.entered_ns and isinstance(error, self._library.unreleased):
+            tally.unreleased += 1
+        elif not tally.entered_ns and isinstance(error, self._library.unavailable):
+            tally.gave_up += 1
+        else:
+            self._end_ns = 0
+            if not isinstance(error, SoldOut):
+                raise error
+
+
+class NodeCrowd(Crowd):
+    """Contenders in Node.js. The option ``program`` has its command and environment variables."""
+
+    def prepare(self) -> dict[str, str]:
+        command, env = self.options["program"]
+        job = {name: getattr(self, name) for name in ("key", "stock", "size", "most")}
+        self._process = Process(self.library, command, self.urls, env, **job)
+        return {}
+
+    def sell(self, start_ns: int, end_ns: int) -> dict[str, Any]:
+        self._process.say({"start_ns": str(start_ns), "end_ns": str(end_ns)})  # too long for its numbers
+        tallies = self._process.hear((end_ns - monotonic_ns()) / 1e9 + PATIENCE)
+        return {"tallies": [Tally(**tally) for tally in tallies], "notes": (), "tries": 0, "grants": 0}
