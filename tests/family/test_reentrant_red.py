@@ -12,6 +12,7 @@ import redbolt.asyncio
 from redbolt import LockLost
 from redbolt._redis.commands import REENTRANT_ACQUIRE
 from redbolt.local import LocalNodes
+from tests.support.all_nodes import ask_all
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground
 
@@ -27,7 +28,7 @@ def test_it_survives_a_minority_and_is_acquired_again(engine_kind: str, valkeys:
         raw(node, "SCRIPT", "LOAD", REENTRANT_ACQUIRE.variants[-1][1])
     lock = make(valkeys, engine_kind, timeout=10)
     with lock:
-        eventually(lambda: all(raw(node, "EXISTS", "name") for node in valkeys))  # a quorum ends the call
+        assert all(ask_all(valkeys, "EXISTS", "name"))
         valkeys[0].kill()
         valkeys[1].kill()
         with make(valkeys, engine_kind, timeout=10):
@@ -58,7 +59,7 @@ def test_it_survives_servers_that_forget_it_one_after_the_other(
     """A renewal writes it again where it is missing, and the release deletes that, too."""
     lock = make(valkeys, engine_kind, timeout=0.6 * SLACK, renew=True)
     with lock:
-        eventually(lambda: all(raw(node, "EXISTS", "name") for node in valkeys))  # a quorum ends the call
+        assert all(ask_all(valkeys, "EXISTS", "name"))
         for node in valkeys:
             raw(node, "DEL", "name")
             eventually(lambda node=node: raw(node, "EXISTS", "name"))

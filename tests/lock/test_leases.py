@@ -52,7 +52,16 @@ from tests.support.renewing import (
 )
 from tests.support.requests import InBackground
 from tests.support.scripted import ScriptedNode
-from tests.support.waiters import AnyLock, Holder, Stay, Waiters, _scripts, nothing_left, token_on, writes
+from tests.support.waiters import (
+    AnyLock,
+    Holder,
+    Stay,
+    Waiters,
+    _scripts,
+    nothing_left,
+    tokens_on,
+    writes,
+)
 from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Deployment, let_go, settled
 
 
@@ -141,19 +150,18 @@ def test_a_renewal_is_no_release(deployment: Deployment, clock) -> None:
             once_more(lock, 1)
             programs = {program_of(argv) for argv in writes(monitor.seen()) if token.decode() in argv}
         assert programs == {(REENTRANT_RENEW if deployment.lock_type == "ReentrantLock" else EXTEND).name}
-        assert [token_on(server) for server in deployment.servers] == [token] * len(deployment.servers)
+        assert tokens_on(deployment.servers) == [token] * len(deployment.servers)
 
 
 def test_a_token_of_the_callers_own_is_renewed(deployment: Deployment, clock) -> None:
     lock = renewed(deployment)
     mine = f"{OWNER}mine"
     assert lock.acquire(token=mine)
-    all_answered(lock)
     age(deployment)
     clock(10.1)
     once_more(lock, 1)
     eventually(lambda: is_young(deployment))
-    assert {token_on(server) for server in deployment.servers} == {mine.encode()}
+    assert set(tokens_on(deployment.servers)) == {mine.encode()}
     lock.release()
     nothing_left(deployment.servers)
 
@@ -294,7 +302,7 @@ def test_a_stuck_holder_makes_room_in_time(deployment: Deployment) -> None:
     token = lease_of(stuck).token
     assert stuck.lost.wait(5 * SLACK)
     assert time.monotonic() - started < 1.0 + E
-    eventually(lambda: token not in [token_on(server) for server in deployment.servers], 1)
+    eventually(lambda: token not in tokens_on(deployment.servers), 1)
     assert time.monotonic() - started < 1.1 + 2 * E
     assert deployment.lock().acquire(blocking_timeout=2 * SLACK)
 
@@ -328,16 +336,12 @@ def test_a_renewal_changes_hands(deployment: Deployment, clock) -> None:
     line, stay = Waiters(lambda: renewed(deployment, on_lost=lambda *_: told.append("heir"))), Stay()
     holder = Holder(renewed(deployment))
     line.join(0, inside=stay)
-    eventually(
-        lambda: (
-            [token_on(server) for server in deployment.servers] == [holder.token] * len(deployment.servers)
-        )
-    )
+    eventually(lambda: tokens_on(deployment.servers) == [holder.token] * len(deployment.servers))
     line.listens()
     old = holder.lease
     holder.let_go().result()
     lease = stay.inside()
-    eventually(lambda: {token_on(server) for server in deployment.servers} == {lease.value})
+    eventually(lambda: set(tokens_on(deployment.servers)) == {lease.value})
     assert (old.held, old.ended, old.left()) == (False, True, 0)
     assert not old.lost.is_set()
     age(deployment)
@@ -390,9 +394,7 @@ def test_the_renewal_is_that_of_the_new_holder(deployment: Deployment, clock, ho
     lease = stay.inside()
     assert lease.token != holder.token
     assert lease.left() > (19 if heir_is == "fixed" else 29) - E
-    eventually(
-        lambda: [token_on(server) for server in deployment.servers] == [lease.token] * len(deployment.servers)
-    )
+    eventually(lambda: tokens_on(deployment.servers) == [lease.token] * len(deployment.servers))
     second = Witness(deployment)
     age(deployment)
     clock(10.6)
@@ -754,9 +756,7 @@ def test_a_thread_that_has_ended_holds_nothing(
     else:
         eventually(lambda: is_young(deployment))
         lock.release()
-        eventually(
-            lambda: [token_on(server) for server in deployment.servers] == [None] * len(deployment.servers), 1
-        )
+        eventually(lambda: tokens_on(deployment.servers) == [None] * len(deployment.servers), 1)
 
 
 # ---- holders that compute ----
@@ -773,7 +773,7 @@ def test_a_holder_that_computes_is_renewed(deployment: Deployment) -> None:
             sum(range(10_000))
         assert lock.held
         assert count(lease) >= 4
-        eventually(lambda: {token_on(server) for server in deployment.servers} == {lease.token})
+        eventually(lambda: set(tokens_on(deployment.servers)) == {lease.token})
     nothing_left(deployment.servers)
 
 

@@ -18,6 +18,7 @@ from redbolt._base.clock import now_ns
 from redbolt._holders import loss_notifier as losses
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
+from tests.support.all_nodes import ask_all
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import E
 from tests.support.monitor import Monitor
@@ -105,8 +106,7 @@ def quiet(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) ->
 
 
 def delete(deployment: Deployment) -> None:
-    for server in deployment.servers:
-        raw(server, "DEL", NAME)
+    ask_all(deployment.servers, "DEL", NAME)
 
 
 def somebody_else(deployment: Deployment) -> None:

@@ -78,7 +78,6 @@ def test_a_renewal_restores_the_token_on_a_node_that_lost_it(
     assert (kept.renewal.lost, kept.renewal.failed, kept.renewal.maybe_written) == (0, 0, 0b11111)
     kept.renewal.stop()
     assert ask(engine, RELEASE, TOKEN).deleted >= 3
-    settled(engine)
     assert tokens(valkeys) == [None] * 5
 
 
@@ -86,7 +85,6 @@ def test_nodes_that_never_had_it_get_it_too(engine: Engine, valkeys: LocalNodes,
     for node in valkeys[0], valkeys[1]:
         raw(node, "SET", KEY, "foreign", "PX", 60_000)
     kept = keep(engine)
-    settled(engine)
     had = kept.renewal.maybe_written
     for node in valkeys[0], valkeys[1]:
         raw(node, "DEL", KEY)
@@ -122,12 +120,10 @@ def test_a_foreign_token_is_never_overwritten(engine: Engine, valkeys: LocalNode
     for times in range(1, 3):
         clock(DUE)
         kept.renewed(times)
-    settled(engine)
     assert tokens(valkeys) == [TOKEN, b"foreign", TOKEN, b"foreign", TOKEN]
     assert life(valkeys[1]) > 500
     kept.renewal.stop()
     ask(engine, RELEASE, TOKEN)
-    settled(engine)
     assert tokens(valkeys) == [None, b"foreign", None, b"foreign", None]
 
 

@@ -20,6 +20,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNode, LocalNodes
 
+from .all_nodes import ask_all
 from .async_in_thread import LoopThread, LoopThreadLock
 from .clients import SLACK
 from .proxy import FaultProxy
@@ -366,7 +367,7 @@ def _look(server: LocalNode, *argv: str) -> bytes:
 
 def values(servers: Sequence[LocalNode], name: str) -> list[bytes | None]:
     """The value of a key on each server."""
-    replies = [_look(server, "GET", name) for server in servers]
+    replies = ask_all(servers, "GET", name, read=_look)
     return [None if reply == NIL else reply.partition(b"\r\n")[2][:-2] for reply in replies]
 
 

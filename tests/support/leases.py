@@ -11,6 +11,7 @@ from redbolt._redis.commands import ACQUIRE, EXTEND, Command
 from redbolt._redis.quorum import GRANTED, drift_ns
 from tests.support.requests import Grant
 
+from .all_nodes import ask_all
 from .clients import SLACK, eventually, raw
 from .requests import KEY, LIMIT, TOKEN, attempt
 
@@ -119,4 +120,4 @@ def life(target: object, key: bytes = KEY) -> float:
 
 def tokens(targets: Iterable[object], key: bytes = KEY) -> list[bytes | None]:
     """The value of a key on each server."""
-    return [raw(target, "GET", key) for target in targets]  # type: ignore[arg-type]
+    return ask_all(targets, "GET", key)

@@ -8,7 +8,8 @@ from typing import Any
 
 from redbolt.lease import Lease
 
-from .clients import SLACK, eventually, raw
+from .all_nodes import ask_all
+from .clients import SLACK, eventually
 from .leases import settled
 from .waiters import AnyLock
 from .waiting import NAME, Deployment
@@ -65,12 +66,12 @@ def once_more(lock: AnyLock | Lease, then: int) -> None:
 
 def age(deployment: Deployment, name: str = NAME, ttl_ms: int = 12_000) -> None:
     """Shorten the TTL of the keys to match the library's moved clock; the servers' clock cannot be moved."""
-    found = [raw(server, "PEXPIRE", name, ttl_ms) for server in deployment.servers]
+    found = ask_all(deployment.servers, "PEXPIRE", name, ttl_ms)
     assert sum(found) > len(found) // 2
 
 
 def lives(deployment: Deployment, name: str = NAME) -> list[int]:
-    return [raw(server, "PTTL", name) for server in deployment.servers]
+    return ask_all(deployment.servers, "PTTL", name)
 
 
 def is_young(deployment: Deployment, name: str = NAME, lease: float = 30) -> bool:

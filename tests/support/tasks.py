@@ -17,14 +17,15 @@ from redbolt.asyncio import Lock, RedLock, ReentrantLock
 from redbolt.lease import Lease
 from redbolt.local import LocalNode
 
+from .all_nodes import ask_all_async
 from .clients import SLACK, HasAddress, raw
 from .event_loops import run, soon
 from .proxy import Direction, FaultProxy
 from .waiting import LOCK_TYPES, NAME, Deployment
 
 __all__ = [
-    "AnyLock", "AnyThreadLock", "Cut", "Hand", "Tasks", "all_answered", "connections", "in_tasks", "lease_of",
-    "otherwise", "refused",
+    "AnyLock", "AnyThreadLock", "Cut", "Hand", "Tasks", "all_answered", "connections", "delete", "in_tasks",
+    "lease_of", "otherwise", "refused",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -123,6 +124,11 @@ async def all_answered(lock: AnyLock) -> None:
     """Wait for nodes that are slower than the quorum: after a jump of the clock they would be left out."""
     token = lease_of(lock).value
     await soon(lambda: not lock._engine.pending(token), what="all nodes have answered")
+
+
+async def delete(deployment: Tasks) -> None:
+    """Delete the key on all servers."""
+    await ask_all_async(deployment.servers, "DEL", NAME)
 
 
 async def otherwise(call: Callable[[], Coroutine[Any, Any, T]]) -> T:

@@ -18,6 +18,7 @@ from redbolt._redis.commands import (
 )
 from redbolt.lease import Lease
 
+from .all_nodes import ask_all
 from .clients import SLACK, HasAddress, eventually, raw
 from .requests import InBackground
 from .waiting import NAME, let_go
@@ -31,6 +32,7 @@ __all__ = [
     "left",
     "nothing_left",
     "token_on",
+    "tokens_on",
     "writes",
 ]
 
@@ -127,11 +129,17 @@ def token_on(server: HasAddress, name: str = NAME) -> bytes | None:
     return value
 
 
+def tokens_on(servers: Iterable[HasAddress], name: str = NAME) -> list[bytes | None]:
+    """`token_on` for each server."""
+    return ask_all(servers, name, read=token_on)
+
+
 def left(servers: Iterable[HasAddress]) -> dict[str, list[bytes]]:
     """The keys on each server that has any, without Redisson's unlock latches, which may stay until they
     expire.
     """
-    found = {server.url: raw(server, "KEYS", "*") for server in servers}
+    servers = list(servers)
+    found = dict(zip([server.url for server in servers], ask_all(servers, "KEYS", "*"), strict=True))
     locks = {url: [key for key in keys if not key.startswith(LATCH)] for url, keys in found.items()}
     return {url: keys for url, keys in locks.items() if keys}
 

@@ -58,12 +58,6 @@ class Witness:
         await renewed(self.lease, seen + 1)
 
 
-def delete(deployment: Tasks) -> None:
-    """Delete the key on all servers."""
-    for server in deployment.servers:
-        raw(server, "DEL", NAME)
-
-
 async def _ends(deployment: Tasks, clock: Clock, lease: Lease) -> None:
     """Check that a lease is not renewed any more."""
     before = renewals(lease)

@@ -11,10 +11,10 @@ import pytest
 from redbolt import Lease, LockLost, LockNotOwned, LockTimeout
 from redbolt.asyncio import Lock
 from redbolt.local import LocalNodes
-from tests.asyncio.leases.helpers import DUE, END, GONE, RAN_OUT, UNANSWERED, Clock, Witness, delete
+from tests.asyncio.leases.helpers import DUE, END, GONE, RAN_OUT, UNANSWERED, Clock, Witness
 from tests.support.clients import raw
 from tests.support.event_loops import soon, turns
-from tests.support.tasks import Cut, Tasks, all_answered, in_tasks, refused
+from tests.support.tasks import Cut, Tasks, all_answered, delete, in_tasks, refused
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME
 
@@ -105,7 +105,7 @@ async def lose(deployment: Tasks, way: str, clock: Clock) -> None:
     """Make a lease be lost: its key is deleted, or it runs out."""
     await turns()
     if way == "deleted":
-        delete(deployment)
+        await delete(deployment)
         clock(DUE)
     else:
         clock(30)
@@ -140,7 +140,7 @@ async def test_the_body_is_cancelled_when_the_lease_is_lost(
     await no_cancel_is_left()
     await losing
     if held:
-        delete(deployment)
+        await delete(deployment)
         with pytest.raises(LockLost):
             await lock.release()
     assert lock.lease is None
@@ -185,7 +185,7 @@ async def test_a_lease_that_is_lost_in_the_last_moment(deployment: Tasks, clock:
             await asyncio.sleep(0)
             clock(30)
     await no_cancel_is_left()
-    delete(deployment)
+    await delete(deployment)
 
 
 @in_tasks
@@ -283,7 +283,7 @@ async def test_a_cancellation_by_others_wins(plain: Tasks, clock: Clock, held: b
         assert task.cancelling() == 1
         assert order == (before or ["cancelled"]), f"after {after} turns"
         came.update(order)
-        delete(plain)
+        await delete(plain)
     assert came == {"lost", "cancelled"}
 
 
@@ -451,7 +451,7 @@ async def test_a_guard_with_a_time_limit(
                 await body()
     await soon(lambda: order)
     await no_cancel_is_left()
-    delete(plain)
+    await delete(plain)
 
 
 @in_tasks

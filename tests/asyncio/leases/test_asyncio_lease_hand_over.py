@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from redbolt import Lease, LockError, LockLost, LockNotOwned
-from tests.asyncio.leases.helpers import DUE, GONE, Clock, Told, _ends, delete, renewed
+from tests.asyncio.leases.helpers import DUE, GONE, Clock, Told, _ends, renewed
 from tests.support.event_loops import soon, turns
 from tests.support.requests import InBackground
-from tests.support.tasks import AnyLock, Tasks, in_tasks, lease_of, otherwise
+from tests.support.tasks import AnyLock, Tasks, delete, in_tasks, lease_of, otherwise
 from tests.support.waiters import nothing_left, token_on
 
 
@@ -116,7 +116,7 @@ async def test_a_lease_cannot_be_adopted(deployment: Tasks, clock: Clock) -> Non
     with pytest.raises(LockError, match="was not handed over"):
         await otherwise(lambda: _adopt(other, lease))
     lease.hand_over()
-    delete(deployment)
+    await delete(deployment)
     clock(DUE)
     await soon(lambda: lease.lost_reason)
     with pytest.raises(LockLost, match=GONE):
@@ -137,7 +137,7 @@ async def test_who_holds_the_lock_adopts_no_other_lease(plain: Tasks) -> None:
     """The other lease was acquired after the key of the first one was deleted."""
     mine, theirs = plain.lock(), plain.lock()
     await mine.acquire()
-    delete(plain)
+    await delete(plain)
     lease = await otherwise(lambda: handed(theirs))
     with pytest.raises(LockError, match="is held by this caller already"):
         mine.adopt(lease)
@@ -149,7 +149,7 @@ async def test_a_loss_is_reported_to_the_lock_that_adopted_the_lease(deployment:
     lease = await otherwise(lambda: handed(deployment.lock(timeout=None, on_lost=first.note)))
     lock = deployment.lock(timeout=None, on_lost=second.note)
     lock.adopt(lease)
-    delete(deployment)
+    await delete(deployment)
     clock(DUE)
     assert await second.once() == (lease, GONE)
     assert not first.calls

@@ -24,14 +24,13 @@ from tests.asyncio.leases.helpers import (
     Told,
     Witness,
     _ends,
-    delete,
     renewals,
     renewed,
 )
 from tests.support.clients import SLACK
 from tests.support.event_loops import soon, turns
 from tests.support.renewing import age, is_young
-from tests.support.tasks import AnyLock, Cut, Hand, Tasks, in_tasks, lease_of, otherwise, refused
+from tests.support.tasks import AnyLock, Cut, Hand, Tasks, delete, in_tasks, lease_of, otherwise, refused
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME
 
@@ -186,7 +185,7 @@ async def test_a_loss_is_waited_for(deployment: Tasks, clock: Clock, loop_kind: 
     assert lost.reason == ""
     waiting = [asyncio.create_task(one.wait()) for one in (lost, lock.lost, lease_of(lock).lost, lost)]
     await turns(5)
-    delete(deployment)
+    await delete(deployment)
     assert not any(task.done() for task in waiting)
     clock(DUE)
     assert await asyncio.gather(*waiting) == [True] * 4
@@ -216,7 +215,7 @@ async def test_a_lease_that_runs_out_is_waited_for(deployment: Tasks, clock: Clo
     clock(9.5)
     assert await asyncio.wait_for(waiting, 5 * SLACK) is True
     assert lock.lost.reason == RAN_OUT
-    delete(deployment)
+    await delete(deployment)
 
 
 @pytest.mark.parametrize("timeout", [None, 30], ids=["renewed", "fixed"])
@@ -296,13 +295,13 @@ async def test_on_lost_is_called_once_in_the_event_loop(
     await lock.acquire()
     lease = lease_of(lock)
     if way == "deleted":
-        delete(deployment)
+        await delete(deployment)
         clock(DUE)
     else:
         clock(30)
     assert await told.once() == (lease, GONE if way == "deleted" else RAN_OUT)
     assert not lock.held
-    delete(deployment)
+    await delete(deployment)
     with pytest.raises(LockLost):
         await lock.release()
     async with lock:
@@ -338,7 +337,7 @@ async def test_an_on_lost_that_fails_is_logged(
 
     lock = plain.lock(timeout=None, on_lost=fails if form == "function" else fails_later)
     await lock.acquire()
-    delete(plain)
+    await delete(plain)
     clock(DUE)
     await soon(lambda: [one for one in caplog.records if one.name == "redbolt"])
     await asyncio.sleep(0.02)

@@ -33,8 +33,3 @@ class Quiet:
 async def everywhere(deployment: Tasks) -> None:
     """Wait until each server has the key, also those that were not needed for the quorum."""
     await soon(lambda: all(raw(server, "EXISTS", NAME) for server in deployment.servers))
-
-
-def delete(deployment: Tasks) -> None:
-    """Delete the key on all servers."""
-    deployment.stranger.ask(["DEL", NAME])

@@ -17,10 +17,10 @@ from redbolt import (
 )
 from redbolt.asyncio import ReentrantLock
 from redbolt.local import LocalNode, LocalNodes
-from tests.asyncio.locks.helpers import Quiet, delete, everywhere
+from tests.asyncio.locks.helpers import Quiet, everywhere
 from tests.support.clients import SLACK, raw
 from tests.support.event_loops import run, turns
-from tests.support.tasks import LIMIT, Cut, Hand, Tasks, in_tasks, lease_of, otherwise, refused
+from tests.support.tasks import LIMIT, Cut, Hand, Tasks, delete, in_tasks, lease_of, otherwise, refused
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME, OWNER
 
@@ -56,7 +56,7 @@ async def test_releasing_an_expired_lease_does_not_free_the_next_holders_lock(
     await first.inside()
     await everywhere(deployment)
     clock(1)
-    delete(deployment)  # as the server does when the TTL is over
+    await delete(deployment)  # as the server does when the TTL is over
     second = Hand(deployment.lock() if deployment.lock_type == "ReentrantLock" else lock)
     lease = await second.inside()
     with pytest.raises(LockLost):
@@ -257,11 +257,11 @@ async def test_an_acquire_after_a_loss_resets_the_hold_count(reentrant: Tasks) -
     lock = reentrant.lock()
     await lock.acquire()
     await lock.acquire()
-    delete(reentrant)
+    await delete(reentrant)
     assert await lock.acquire() is True
     assert lock.hold_count == 1  # type: ignore[union-attr]
     await lock.acquire()
-    delete(reentrant)
+    await delete(reentrant)
     with pytest.raises(LockLost):
         await lock.release()
     assert lock.lease is None

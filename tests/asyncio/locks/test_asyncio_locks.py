@@ -26,10 +26,10 @@ from redbolt import (
 )
 from redbolt.asyncio import Lock, Locker, RedLock
 from redbolt.local import LocalNode, LocalNodes
-from tests.asyncio.locks.helpers import Quiet, delete, everywhere
+from tests.asyncio.locks.helpers import Quiet, everywhere
 from tests.support.clients import PATIENT, SLACK, raw
 from tests.support.event_loops import turns
-from tests.support.tasks import LIMIT, AnyLock, Cut, Tasks, all_answered, in_tasks, lease_of, refused
+from tests.support.tasks import LIMIT, AnyLock, Cut, Tasks, all_answered, delete, in_tasks, lease_of, refused
 from tests.support.waiters import nothing_left
 from tests.support.waiting import LOCK_TYPES, NAME, OWNER
 
@@ -155,16 +155,16 @@ async def test_a_lease_that_is_lost(
     await lock.acquire()
     await everywhere(deployment)
     if way == "deleted":
-        delete(deployment)
+        await delete(deployment)
     else:
         clock(11)
         if call == "release":
-            delete(deployment)  # as the server does when the TTL is over
+            await delete(deployment)  # as the server does when the TTL is over
     with pytest.raises(LockLost):
         await getattr(lock, call)(*[1][: call == "extend"])
     assert not lock.held
     assert await lock.owned() is False
-    delete(deployment)
+    await delete(deployment)
 
 
 @pytest.mark.slow
@@ -300,7 +300,7 @@ async def test_a_block_that_cannot_begin(deployment: Tasks) -> None:
         assert str(caught.value).startswith(
             f"lock '{NAME}' was not acquired in the time given: somebody else holds it: "
         )
-    delete(deployment)
+    await delete(deployment)
     found = "string" if deployment.lock_type == "ReentrantLock" else "list"
     command = ["SET", NAME, "text"] if found == "string" else ["RPUSH", NAME, "text"]
     deployment.stranger.ask(command)
@@ -337,7 +337,7 @@ async def test_a_block_whose_lock_is_lost(
 
     async def strike(lock: AnyLock) -> None:
         if way == "deleted":
-            delete(plain)
+            await delete(plain)
         elif way == "ran out":
             clock(11)
         else:
@@ -346,21 +346,21 @@ async def test_a_block_whose_lock_is_lost(
     with pytest.raises(LockNotOwned, match=text):
         async with plain.lock() as lock:
             await strike(lock)
-    delete(plain)
+    await delete(plain)
     with pytest.raises(ZeroDivisionError) as caught:
         async with plain.lock() as lock:
             await strike(lock)
             1 / 0
     (note,) = caught.value.__notes__
     assert note.startswith("and the lock was not released cleanly: ")
-    delete(plain)
+    await delete(plain)
     caplog.clear()
     async with plain.lock(raise_on_release_error=False) as lock:
         await strike(lock)
     (record,) = [one for one in caplog.records if one.name == "redbolt"]
     assert record.levelno == logging.WARNING
     assert "was not released cleanly" in record.getMessage()
-    delete(plain)
+    await delete(plain)
 
 
 @in_tasks

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from tests.support.clients import SLACK
-from tests.support.waiters import AnyLock, token_on
+from tests.support.waiters import AnyLock, tokens_on
 from tests.support.waiting import Deployment
 
 LONG = 5.0 * SLACK
 
 
 def tokens(deployment: Deployment) -> list[bytes | None]:
-    return [token_on(server) for server in deployment.servers]
+    return tokens_on(deployment.servers)
 
 
 def renewed(deployment: Deployment, timeout: float = 10, **options: Any) -> AnyLock:
