@@ -1,6 +1,7 @@
 """The scene in which a rule is checked."""
 
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
@@ -15,13 +16,18 @@ def twemproxy_shards(request, valkeys):
 
 
 @pytest.fixture
-def scene(request, engine_kind, case, monkeypatch):
-    deployment, lock_type, callers = case
+def servers(request, engine_kind, case, monkeypatch):
+    deployment = case[0]
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
-    with (
-        closing(deployment.connect(request.getfixturevalue(deployment.fixture))) as servers,
-        closing(Scene(lock_type, servers, deployment.offers, callers)) as made,
-    ):
+    with closing(deployment.connect(request.getfixturevalue(deployment.fixture))) as made:
+        yield made
+
+
+@pytest.fixture
+def scene(servers, case):
+    deployment, lock_type, callers = case
+    lock_type = replace(lock_type, features=deployment.features(lock_type))
+    with closing(Scene(lock_type, servers, deployment.offers, callers)) as made:
         yield made
 
 

@@ -7,15 +7,23 @@ import redbolt
 import redbolt.compat.redis_py
 from tests.support.clients import PATIENT
 
+WATCHED = frozenset({"on_lost", "max_hold"})
+RENEWED = WATCHED | {"extend", "renewal"}
+SINGLE = RENEWED | {"guard", "hand_over"}
+REENTRANT = SINGLE | {"re-entry"}
+FENCE_OPTION = frozenset({"fence", "fence=True"})
+
 
 @dataclass(frozen=True)
 class LockType:
     """How to make a lock with the default settings, and where its documented behaviour is special.
 
     Attributes:
-        make: ``make(api, servers, name)``, where ``api`` is a module such as `redbolt.asyncio`. By default,
-            the class called ``name`` is called with the servers, the name and ``arguments``.
+        make: ``make(api, servers, name, **options)``, where ``api`` is a module such as `redbolt.asyncio`. By
+            default, the class called ``name`` is called with the servers, the name and ``arguments``.
         needs: what the servers must offer.
+        features: what it offers on Redis: "re-entry", "extend", "guard", "hand_over", "on_lost", "max_hold"
+            and "fence". "fence=True": the fence needs that option. "renewal": its default lease is renewed.
         block: gives the context manager of a lock object, if that is not the object itself.
         holders: how many may hold it at once; None for any number.
         rival: the type that it excludes, if that is not its own.
@@ -27,6 +35,7 @@ class LockType:
     make: Callable | None = None
     arguments: dict = field(default_factory=dict)
     needs: str = "locks"
+    features: frozenset[str] = SINGLE
     block: Callable | None = None
     holders: int | None = 1
     rival: str | None = None
@@ -36,23 +45,26 @@ class LockType:
     def address(self, servers):
         return servers.urls if self.needs == "quorum" else servers.urls[0]
 
-    def new(self, api, servers, name):
+    def new(self, api, servers, name, **options):
         if self.make is not None:
-            return self.make(api, servers, name)
-        return getattr(api, self.name)(self.address(servers), name, **self.arguments)
+            return self.make(api, servers, name, **options)
+        return getattr(api, self.name)(self.address(servers), name, **self.arguments, **options)
 
 
-def lock(api, servers, name):
-    return api.Lock(servers.urls[0], name)
+def lock(api, servers, name, **options):
+    return api.Lock(servers.urls[0], name, **options)
 
 
 def side(which):
-    return lambda api, servers, name: getattr(api.ReadWriteLock(servers.urls[0], name), which)
+    def make(api, servers, name, **options):
+        return getattr(api.ReadWriteLock(servers.urls[0], name, **options), which)
+
+    return make
 
 
 def multi(second):
-    return lambda api, servers, name: api.MultiLock(
-        lock(api, servers, name), second(api, servers, f"{name}2")
+    return lambda api, servers, name, **options: api.MultiLock(
+        lock(api, servers, name, **options), second(api, servers, f"{name}2", **options)
     )
 
 
@@ -65,26 +77,28 @@ def transaction(lock):
     return lock.transaction(f"{lock.name}:data" if "{" in lock.name else f"{{{lock.name}}}:data")
 
 
-def compat(api, servers, name):
+def compat(api, servers, name, **options):
     if api is redbolt:
-        return servers.client.lock(name, lock_class=redbolt.compat.redis_py.Lock)
-    return servers.async_client.lock(name, lock_class=redbolt.compat.redis_py.AsyncLock)
+        return servers.client.lock(name, lock_class=redbolt.compat.redis_py.Lock, **options)
+    return servers.async_client.lock(name, lock_class=redbolt.compat.redis_py.AsyncLock, **options)
 
 
 TYPES = [
-    LockType("Lock"),
-    LockType("RedLock", arguments={"node_timeout": PATIENT}, needs="quorum"),
-    LockType("ReentrantLock"),
-    LockType("ReentrantRedLock", arguments={"node_timeout": PATIENT}, needs="quorum"),
-    LockType("FairLock", needs="redis"),
-    LockType("FencedLock", needs="redis", permanent=(1, 1)),
-    LockType("read", side("read"), holders=None, rival="write"),
-    LockType("write", side("write")),
+    LockType("Lock", features=SINGLE | FENCE_OPTION),
+    LockType("RedLock", arguments={"node_timeout": PATIENT}, needs="quorum", features=SINGLE | FENCE_OPTION),
+    LockType("ReentrantLock", features=REENTRANT),
+    LockType("ReentrantRedLock", arguments={"node_timeout": PATIENT}, needs="quorum", features=REENTRANT),
+    LockType("FairLock", needs="redis", features=REENTRANT),
+    LockType("FencedLock", needs="redis", features=REENTRANT | {"fence"}, permanent=(1, 1)),
+    LockType("read", side("read"), features=REENTRANT, holders=None, rival="write"),
+    LockType("write", side("write"), features=REENTRANT),
     LockType("Semaphore", arguments={"permits": 2}, holders=2, permanent=(2, 1)),
-    LockType("PlainSemaphore", plain_semaphore, needs="redis", leased=False, permanent=(1, 1)),
-    LockType("MultiLock", multi(lock)),
-    LockType("mixed MultiLock", multi(side("write"))),
-    LockType("compat", compat, needs="redis", permanent=(1, 0)),
-    LockType("transaction", lock, needs="redis", block=transaction),
+    LockType(
+        "PlainSemaphore", plain_semaphore, needs="redis", features=frozenset(), leased=False, permanent=(1, 1)
+    ),
+    LockType("MultiLock", multi(lock), features=RENEWED | FENCE_OPTION),
+    LockType("mixed MultiLock", multi(side("write")), features=RENEWED),
+    LockType("compat", compat, needs="redis", features=frozenset({"extend"}), permanent=(1, 0)),
+    LockType("transaction", lock, needs="redis", features=RENEWED | FENCE_OPTION, block=transaction),
 ]
 BY_NAME = {lock_type.name: lock_type for lock_type in TYPES}

@@ -1,6 +1,7 @@
 """Threads or tasks that enter a lock and stay until the test lets them go, so that a rule is written once."""
 
 import asyncio
+import inspect
 import threading
 import uuid
 from concurrent.futures import FIRST_COMPLETED, Future, wait
@@ -9,9 +10,11 @@ from functools import cached_property
 
 import redbolt
 from tests.conformance.lock_types import BY_NAME
-from tests.conformance.ways import WAYS
+from tests.conformance.ways import DECORATOR, WAYS
+from tests.support.actors import Actor
 from tests.support.async_in_thread import LoopThread
 from tests.support.clients import SLACK
+from tests.support.owners import TaskOwner, ThreadOwner
 
 LIMIT = 10 * SLACK
 
@@ -24,18 +27,19 @@ class Visit:
         may_leave: the block ends when this is done, and raises its exception if it has one.
         ended: its result is the exception that reached the caller, or None.
         held: the lock's ``held`` at the beginning and at the end of the block, where it has one.
+        lock: the lock object, unless a decorator makes it.
     """
 
     def __init__(self, scene, way, kept, name=None):
         self.scene, self.way, self.kept, self.name = scene, way, kept, name or scene.name
         self.entered, self.may_leave, self.ended = Future(), Future(), Future()
-        self.held = []
+        self.held, self.lock = [], None
 
     def __repr__(self):
-        return f"<{self.way.threads.__name__}, {'kept' if self.kept else 'new'} object>"
+        return f"<{(self.way.threads or self.way.tasks).__name__}, {'kept' if self.kept else 'new'} object>"
 
     def manager(self):
-        lock = self.scene.kept_lock if self.kept else self.scene.lock(self.name)
+        lock = self.lock = self.scene.kept_lock if self.kept else self.scene.lock(self.name)
         return lock if self.scene.type.block is None else self.scene.type.block(lock)
 
     def decorated(self):
@@ -50,12 +54,31 @@ class Visit:
         self.held += [lock.held] if has_held else []
 
     def body(self, lock):
+        signal = self.may_leave
         with self._inside(lock):
-            self.may_leave.result()
+            while order := signal.result():
+                call, outcome, signal = order
+                try:
+                    outcome.set_result(call(self.lock))
+                except Exception as error:
+                    outcome.set_exception(error)
 
     async def async_body(self, lock):
+        signal = self.may_leave
         with self._inside(lock):
-            await asyncio.wrap_future(self.may_leave)
+            while order := await asyncio.wrap_future(signal):
+                call, outcome, signal = order
+                try:
+                    result = call(self.lock)
+                    outcome.set_result(await result if inspect.isawaitable(result) else result)
+                except Exception as error:
+                    outcome.set_exception(error)
+
+    def do(self, call):
+        """The result of ``call(lock)``, which the holder runs inside its block. A task awaits it."""
+        signal, self.may_leave, outcome = self.may_leave, Future(), Future()
+        signal.set_result((call, outcome, self.may_leave))
+        return outcome.result(LIMIT)
 
     @contextmanager
     def recorded(self):
@@ -89,6 +112,7 @@ class Scene:
 
     Attributes:
         entries: each way that fits, with the kept object and with a new one: the arguments of `start`.
+        object_entries: those in which the caller has the lock object.
     """
 
     def __init__(self, lock_type, servers, offers, callers, prefix="order"):
@@ -96,13 +120,27 @@ class Scene:
         self.rival = BY_NAME[lock_type.rival or lock_type.name]
         self.ways = [way for way in WAYS if way.needs in offers and way.fits(lock_type)]
         self.entries = [(way, kept) for way in self.ways for kept in (True, False)]
+        self.object_entries = [(way, kept) for way, kept in self.entries if way is not DECORATOR]
+        self.offers, self._options = offers, {}
         self._api = getattr(servers, callers)
         self._loop = LoopThread() if callers == "tasks" else None
         self._visits, self._threads = [], []
         self.kept_lock = self.lock(self.name)
 
+    def use(self, **options):
+        """Give these options to all locks from now on, except to rivals."""
+        self._options = options
+        self.kept_lock = self.lock(self.name)
+        vars(self).pop("kept_function", None)
+
     def lock(self, name):
-        return self.type.new(self._api, self.servers, name)
+        return self.type.new(self._api, self.servers, name, **self._options)
+
+    @contextmanager
+    def caller(self):
+        """Another thread or task, which ends with the block."""
+        with TaskOwner() if self._loop else ThreadOwner() as owner:
+            yield Actor(owner)
 
     def function(self):
         def work(name, body):
@@ -111,7 +149,7 @@ class Scene:
         async def async_work(name, body):
             await body(None)
 
-        options = {"lock_class": getattr(self._api, self.type.name), **self.type.arguments}
+        options = {"lock_class": getattr(self._api, self.type.name), **self.type.arguments, **self._options}
         locked = redbolt.locked(self.type.address(self.servers), "{name}", **options)
         return locked(async_work if self._loop else work)
 
@@ -134,25 +172,29 @@ class Scene:
             with visit.recorded():
                 visit.way.threads(visit, visit.body)
 
-    def start(self, way, kept):
+    def start(self, way, kept, name=None):
         """Begin a visit in a new thread or task."""
-        visit = Visit(self, way, kept)
+        visit = Visit(self, way, kept, name)
         self._visits.append(visit)
         self._threads.append(threading.Thread(target=self.run, args=([visit],), daemon=True))
         self._threads[-1].start()
         return visit
 
-    def enter(self, way, kept):
-        visit = self.start(way, kept)
+    def enter(self, way, kept, name=None):
+        visit = self.start(way, kept, name)
         assert inside([visit]), visit
         return visit
 
+    def enter_side_by_side(self, ways):
+        """A visit for each way, each with a name of its own."""
+        return [self.enter(way, False, f"{self.name}:{number}:") for number, way in enumerate(ways)]
+
     @contextmanager
-    def rivals(self):
+    def rivals(self, name=None):
         """Take all that is free without waiting, as somebody else. Yields the number of holders."""
         with ExitStack() as stack:
             locks = [
-                self.rival.new(self.servers.threads, self.servers, self.name)
+                self.rival.new(self.servers.threads, self.servers, name or self.name)
                 for _ in range(self.rival.holders)
             ]
             yield len([stack.callback(lock.release) for lock in locks if self.try_to_take(lock)])
@@ -160,8 +202,8 @@ class Scene:
     def try_to_take(self, lock):
         return lock.acquire(blocking=False)
 
-    def is_free(self):
-        with self.rivals() as count:
+    def is_free(self, name=None):
+        with self.rivals(name) as count:
             return count == self.rival.holders
 
     def close(self):

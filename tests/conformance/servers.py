@@ -1,5 +1,6 @@
 """The servers on which the rules are checked. A new deployment is one more line in `DEPLOYMENTS`."""
 
+import time
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,35 +13,57 @@ import redbolt
 import redbolt.asyncio
 import redbolt.asyncio.zookeeper
 import redbolt.zookeeper
+from tests.support.all_nodes import wait_for_writes
 
 
 class RedisServers:
     """The URLs that locks get, and direct access to the ``nodes`` that store their keys."""
 
     threads, tasks = redbolt, redbolt.asyncio
+    notices_loss_after = 11  # seconds: a holder learns of it from its next renewal
 
     def __init__(self, nodes, urls=None):
         self.urls = urls or [node.url for node in nodes]
-        self._stores = [redis.Redis.from_url(node.url) for node in nodes]
+        self._nodes, self._stores = nodes, [redis.Redis.from_url(node.url) for node in nodes]
         self.client = self._stores[0]
         self.async_client = redis.asyncio.Redis.from_url(nodes[0].url)
 
+    def wait_for_writes(self):
+        """Also needed before the clock is moved, which would time out the nodes that have yet to answer."""
+        wait_for_writes(self._nodes)
+
+    def _current_stores(self):
+        self.wait_for_writes()
+        return self._stores
+
     def permanent_keys(self):
-        return [key for store in self._stores for key in store.scan_iter() if store.pttl(key) == -1]
+        return [key for store in self._current_stores() for key in store.scan_iter() if store.pttl(key) == -1]
+
+    def lifetime(self, name):
+        """The seconds for which the servers keep a lease of this name."""
+        found = [0]
+        for store in self._current_stores():
+            for key in store.scan_iter(f"*{name}*"):
+                found.append(store.pttl(key) / 1000)
+                if store.type(key) == b"zset":  # the permits of a semaphore, by their ends
+                    found += [
+                        end / 1000 - time.time() for _, end in store.zrange(key, 0, -1, withscores=True)
+                    ]
+        return max(found)
 
     def snapshot(self):
-        return [{key: store.dump(key) for key in store.scan_iter()} for store in self._stores]
+        return [{key: store.dump(key) for key in store.scan_iter()} for store in self._current_stores()]
 
     def restore(self, snapshot):
         """Replace all data, in one step on each server."""
-        for store, data in zip(self._stores, snapshot, strict=True):
+        for store, data in zip(self._current_stores(), snapshot, strict=True):
             steps = store.pipeline().flushall()
             for key, value in data.items():
                 steps.restore(key, 30_000, value)
             steps.execute()
 
     def erase(self):
-        for store in self._stores:
+        for store in self._current_stores():
             store.flushall()
 
     def close(self):
@@ -53,7 +76,7 @@ class Endpoint(RedisServers):
 
     def __init__(self, url, nodes=(), connect=None):
         self.urls = [url]
-        self._stores = [redis.Redis.from_url(node.url) for node in nodes]
+        self._nodes, self._stores = nodes, [redis.Redis.from_url(node.url) for node in nodes]
         self.erase()
         self.client, self.async_client = (
             connect(library) if connect else library.Redis.from_url(url, protocol=2)
@@ -84,6 +107,7 @@ class Endpoint(RedisServers):
 
 class ZooKeeperServers:
     threads, tasks = redbolt.zookeeper, redbolt.asyncio.zookeeper
+    notices_loss_after = 0  # a holder watches its node
 
     def __init__(self, ensemble):
         folder = uuid.uuid4().hex
@@ -91,6 +115,9 @@ class ZooKeeperServers:
         self._client = KazooClient(ensemble.url.removeprefix("zk://"))
         self._client.start()
         self._client.ensure_path(self._root)
+
+    def wait_for_writes(self):
+        """A call returns when its writes are committed, so none is pending."""
 
     def _nodes(self):
         folders = [f"{self._root}/{name}" for name in self._client.get_children(self._root)]
@@ -119,6 +146,14 @@ class ZooKeeperServers:
         redbolt.zookeeper.close()
 
 
+def features_on_zookeeper(lock_type):
+    """A session takes the place of leases, each holder has a fence, and the sides are not reentrant."""
+    lacks = {"extend", "renewal", "hand_over", "fence=True"}
+    if lock_type.name in ("read", "write"):
+        lacks.add("re-entry")
+    return lock_type.features - lacks | {"fence"}
+
+
 @dataclass(frozen=True)
 class Deployment:
     """Servers of one kind.
@@ -129,12 +164,14 @@ class Deployment:
             other types for one server, and the engines. "quorum": independent servers. "keys": a test can
             read and replace the data. "moved blocks": a block may end in another thread or task.
             "decorator": `redbolt.locked` takes the URL. "flat memory": nothing is kept for a free name.
+        features: gives the `LockType.features` that a type has on these servers.
     """
 
     fixture: str
     connect: Callable
     offers: set[str]
     markers: tuple[str, ...] = ()
+    features: Callable = lambda lock_type: lock_type.features
 
 
 REDIS = {"locks", "redis", "keys", "moved blocks", "decorator", "flat memory"}
@@ -142,7 +179,9 @@ REDIS = {"locks", "redis", "keys", "moved blocks", "decorator", "flat memory"}
 ELSEWHERE = {"locks", "redis", "sampled"}
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
-    Deployment("zookeepers", ZooKeeperServers, REDIS - {"redis"}, markers=("peers",)),
+    Deployment(
+        "zookeepers", ZooKeeperServers, REDIS - {"redis"}, markers=("peers",), features=features_on_zookeeper
+    ),
     Deployment("twemproxy_shards", Endpoint.of_proxy, ELSEWHERE | {"keys"}, markers=("slow",)),
     Deployment("sentinel_failover", Endpoint.of_sentinels, ELSEWHERE | {"keys"}, markers=("slow",)),
     Deployment("kvrocks", Endpoint, ELSEWHERE, markers=("slow",)),

@@ -79,6 +79,17 @@ async def async_calls(visit, body):
         await lock.release()
 
 
+async def guard(visit, body):
+    lock = visit.manager()
+    async with lock.guard():
+        await body(lock)
+
+
+async def guard_in_block(visit, body):
+    async with visit.manager() as lock, lock.guard():
+        await body(lock)
+
+
 class Way(NamedTuple):
     threads: Callable
     tasks: Callable
@@ -94,12 +105,15 @@ class Way(NamedTuple):
         return self._replace(threads=larger(self.threads.__code__), tasks=larger(self.tasks.__code__))
 
 
+STATEMENT = Way(statement, async_statement)
 EXIT_STACK = Way(exit_stack, async_exit_stack)
+DECORATOR = Way(decorator, decorator, "decorator", lambda lock_type: lock_type.make is None)
+GUARDS = [Way(None, guard), Way(None, guard_in_block)]
 WAYS = [
-    Way(statement, async_statement),
+    STATEMENT,
     EXIT_STACK,
     # As in redis-py, the token of a compat lock belongs to the thread.
     Way(generator, async_generator, "moved blocks", lambda lock_type: lock_type.name != "compat"),
-    Way(decorator, decorator, "decorator", lambda lock_type: lock_type.make is None),
+    DECORATOR,
     Way(calls, async_calls, fits=lambda lock_type: lock_type.block is None),
 ]
