@@ -10,14 +10,14 @@ import codecs
 import copy
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from inspect import iscoroutine
 from typing import Any, NamedTuple
 
 from redbolt.errors import quoted
 
-__all__ = ["PLAIN", "KeyForm", "is_for_asyncio", "is_stock", "key_form"]
+__all__ = ["PLAIN", "KeyForm", "check_data_key", "is_for_asyncio", "is_stock", "key_form"]
 
 _LIBRARIES = frozenset({"redis", "valkey"})
 _ENCODING = ("command_packer", "encoder_class", "encoding", "encoding_errors")
@@ -49,6 +49,15 @@ class KeyForm(NamedTuple):
         """Whether the client changes even a plain ASCII name."""
         return bool(self.hidden or self.before or self.after)
 
+    def encoded(self, name: str | bytes) -> bytes:
+        """A name in the client's encoding; in UTF-8 if the client cannot have a key of this name."""
+        if isinstance(name, bytes):
+            return name
+        try:
+            return name.encode(self.encoding, self.errors)
+        except UnicodeEncodeError:
+            return name.encode()
+
     def check(self, name: str | bytes, key: bytes) -> None:
         """Check that a redbolt lock and the client's own lock of the same name exclude each other.
 
@@ -71,11 +80,7 @@ class KeyForm(NamedTuple):
             raise ValueError(
                 f"this client puts {prefix} before each key, {apart}: give the lock prefix={prefix}, too"
             )
-        try:
-            theirs = name if isinstance(name, bytes) else name.encode(self.encoding, self.errors)
-        except UnicodeEncodeError:
-            return  # the client cannot have a lock of this name
-        if theirs != encoded:
+        if (theirs := self.encoded(name)) != encoded:
             raise ValueError(
                 f"this client encodes names in {self.encoding}, {apart}: give the name, and a prefix=, as"
                 f" bytes in that encoding: {theirs!r}"
@@ -83,6 +88,31 @@ class KeyForm(NamedTuple):
 
 
 PLAIN = KeyForm()
+
+
+def check_data_key(forms: Sequence[KeyForm], key: str | bytes) -> None:
+    """Check that one of the clients of a transaction's locks can mean this key, which is sent as it is.
+
+    Raises:
+        ValueError: each of them would use another key. The message says which one to give instead.
+    """
+    if PLAIN in forms:
+        return
+    sent = PLAIN.encoded(key)
+    if any(sent.startswith(form.before) and form.encoded(key) == sent for form in forms):
+        return
+    form = forms[0]
+    theirs = form.encoded(key)
+    if theirs.startswith(form.before):
+        raise ValueError(
+            f"this client encodes names in {form.encoding}, and a transaction in UTF-8: give the key"
+            f" {quoted(key)} as bytes in that encoding: {theirs!r}"
+        )
+    whole = form.before + theirs
+    raise ValueError(
+        f"this client puts {quoted(form.before)} before each key, and a transaction does not: give the key"
+        f" {quoted(key)} as it is on the server: {quoted(whole) if theirs == sent else repr(whole)}"
+    )
 
 
 def is_for_asyncio(client: Any) -> bool:

@@ -74,18 +74,20 @@ class Call(Generic[L]):
         if name is not None:
             self._find_queue(lock)
             last = name.last_read
-        if last is not None and last[0] is lock._engine and last[1] == keys:
-            _, _, self.keys, self.items, self.commands = last
+        forms = [each._profile.nodes[0].key_form for each in locks]
+        if last is not None and last[0] is lock._engine and last[1] == keys and last[2] == forms:
+            _, _, _, self.keys, self.items, self.commands = last
         else:
-            self.keys = DataKeys(lock._engine, [each._key for each in locks])
+            self.keys = DataKeys(lock._engine, [each._key for each in locks], forms)
             self.items = self.keys.items(keys)
             self.commands = reading(self.items)
             # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.
             if name is not None and _STRINGS.issuperset(map(type, keys)):
-                name.last_read = lock._engine, tuple(keys), self.keys, self.items, self.commands
+                name.last_read = lock._engine, tuple(keys), forms, self.keys, self.items, self.commands
         self.decode = decode is not None and check_bool(decode, "decode")
-        if decode is None and lock._profile.nodes[0].key_form.decodes:
-            _warn_of_bytes()
+        for form in forms:
+            if decode is None and form.decodes:
+                _warn_of_bytes()
 
     def _find_queue(self, lock: RedisLock) -> None:
         """Note where the last waiter waits, if that is a transaction on an equal lock."""

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from redbolt._base.arguments import MAX_KEY
+from redbolt._clients.key_names import KeyForm, check_data_key
 from redbolt._engine import Engine, is_of_slot
 from redbolt._redis.keys import RESULT, check_braces
 from redbolt._redis.packing import pack_command
 from redbolt._transaction.commands import GET, HGET, MAX_BYTES, MAX_KEYS, SISMEMBER, TYPE, Item
 from redbolt.errors import quoted
-from redbolt.node import check_key
 
 __all__ = ["DataKeys", "Field", "Key", "Member", "Value", "described", "encoded", "reading"]
 
@@ -58,13 +58,14 @@ class DataKeys:
         lock_key: the key of the first lock, for messages.
     """
 
-    __slots__ = ("_checked", "_engine", "_locks", "lock_key")
+    __slots__ = ("_checked", "_engine", "_forms", "_locks", "lock_key")
 
-    def __init__(self, engine: Engine, locks: Sequence[bytes]) -> None:
+    def __init__(self, engine: Engine, locks: Sequence[bytes], forms: Sequence[KeyForm]) -> None:
         if is_of_slot(engine):
             check_braces(locks[0])
         self._engine = engine
         self._locks = locks
+        self._forms = forms  # of the locks' own clients: an engine serves all clients of its server
         self._checked: dict[object, Item] = {}
         self.lock_key = locks[0]
 
@@ -83,7 +84,7 @@ class DataKeys:
         if not name or len(name) > MAX_KEY:
             raise ValueError(f"a key must have from 1 to {MAX_KEY} bytes, not {len(name)}")
         if not name.startswith(RESULT):  # the user's client never reads those
-            check_key(engine.nodes, key, name)
+            check_data_key(self._forms, key)
         if is_of_slot(engine) and not engine.has(name):
             raise ValueError(
                 f"{quoted(name)} is in another slot of the cluster than the lock {quoted(self.lock_key)}:"
