@@ -1,7 +1,7 @@
 """The sales of `tests.history.books` by processes with one caller each and default settings.
 
-They wait in the queue on the server, and their transactions begin on reservations. Meanwhile the queue is
-evicted, subscriptions end, messages are late, and processes are stopped and killed.
+They wait in the queue on the server. Meanwhile the queue is evicted, subscriptions end, messages are late,
+and processes are stopped and killed.
 """
 
 from __future__ import annotations
@@ -15,10 +15,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from subprocess import Popen
 from typing import Any
-from unittest import mock
 
 from redbolt import Lock, LockError
-from redbolt._waiting.server_queue import Ticket, keys_of_queue
+from redbolt._waiting.server_queue import keys_of_queue
 from tests.history.books import Books
 from tests.history.clerk import LOCK, Clerk, main
 from tests.history.found import Found
@@ -27,7 +26,7 @@ from tests.support.clients import raw
 
 __all__ = ["play_hot_lock"]
 
-LEAST = {"written": 50, "reservation-used": 10, "reservation-exchanged": 10, "evicted": 1}
+LEAST = {"written": 50, "messages to waiters": 20, "evicted": 1}
 
 
 class _Trouble(Trouble):
@@ -61,6 +60,12 @@ class _Books(Books):
     title, module = "transactions on a hot lock", "hot_lock"
     trouble, least = _Trouble, LEAST
 
+    def end(self) -> Found:
+        found = super().end()
+        published = raw(self._node, "INFO", "commandstats").get("cmdstat_publish", {})
+        found.seen["messages to waiters"] = published.get("calls", 0)
+        return found
+
 
 class _Clerk(Clerk):
     callers = 1
@@ -80,18 +85,8 @@ class _Clerk(Clerk):
             time.sleep(random.uniform(0, 0.8))
 
     def run(self) -> None:
-        """Sell, and tell what comes of each reservation."""
-        begin = Ticket._begin
-
-        def told(*arguments: Any) -> bool:
-            has_begun = begin(*arguments)
-            what = "reservation-used" if has_begun else "reservation-exchanged"
-            self.tell(f"{self.name}.{time.monotonic_ns()}", what)
-            return has_begun
-
-        with mock.patch.object(Ticket, "_begin", told):
-            threading.Thread(target=self.give_up_waiting).start()
-            super().run()
+        threading.Thread(target=self.give_up_waiting).start()
+        super().run()
 
 
 def play_hot_lock(seconds: float, mistake: str | None) -> Found:
