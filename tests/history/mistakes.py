@@ -11,7 +11,7 @@ from unittest import mock
 from redbolt._operations import fence
 from redbolt._pure import engine, loop_connections
 from redbolt._redis.commands import ACQUIRE, HAND_OFF, MULTI_ACQUIRE, Command
-from tests.simulation.mutants import MUTANTS, QUEUE_MUTANTS, sent_as
+from tests.simulation.mutants import LATE_UNDO_MUTANTS, MUTANTS, QUEUE_MUTANTS, sent_as
 
 __all__ = ["MISTAKES", "QUEUE_MISTAKES", "REMOVAL_MISTAKES"]
 
@@ -67,8 +67,10 @@ REMOVAL_MISTAKES = {
 QUEUE_MISTAKES = ("blind-quit",)
 """Those that `tests.history.hot_lock` detects. The queue's others need the exact times of the simulation."""
 
+_ONLY_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS} - {*QUEUE_MISTAKES}
+
 MISTAKES = {
-    **{name: one for name, one in MUTANTS.items() if name not in QUEUE_MUTANTS or name in QUEUE_MISTAKES},
+    **{name: one for name, one in MUTANTS.items() if name not in _ONLY_SIMULATED},
     **REMOVAL_MISTAKES,
     "own-key": _own_key,
 }

@@ -11,7 +11,7 @@ from unittest import mock
 
 from redbolt._base.clock import now_ns
 from redbolt._profile import options
-from redbolt._pure import engine, loop_connections, maintenance, renewals, request, resp
+from redbolt._pure import engine, loop_connections, maintenance, pool, renewals, request, resp
 from redbolt._redis.commands import (
     COMMIT,
     QUEUE_CALL,
@@ -29,7 +29,7 @@ from redbolt._transaction.commit import Commit
 from redbolt._transaction.update import Update, _Run
 from redbolt._waiting import server_queue
 
-__all__ = ["MUTANTS", "QUEUE_MUTANTS", "TRANSACTION_MUTANTS", "mutated", "sent_as"]
+__all__ = ["LATE_UNDO_MUTANTS", "MUTANTS", "QUEUE_MUTANTS", "TRANSACTION_MUTANTS", "mutated", "sent_as"]
 
 _Patches = Iterator[contextlib.AbstractContextManager[object]]
 
@@ -75,6 +75,11 @@ def _own_key() -> _Patches:
 def _blind_delete() -> _Patches:
     """A release deletes the key, whatever its value is."""
     yield from sent_as(RELEASE, b"DEL", 0, 1)
+
+
+def _vote_before_undo() -> _Patches:
+    """A node votes on a renewal although an undo may still delete the token there."""
+    yield mock.patch.object(pool.Pool, "has_late_undo", return_value=False)
 
 
 def _changed(scripts: tuple[Command, ...], old: bytes, new: bytes) -> _Patches:
@@ -210,12 +215,15 @@ TRANSACTION_MUTANTS: dict[str, Callable[[], _Patches]] = {
     "guessed-outcome": _guessed_outcome,
 }
 """Those that only transactions can find."""
+LATE_UNDO_MUTANTS: dict[str, Callable[[], _Patches]] = {"vote-before-undo": _vote_before_undo}
+"""Those that need a stalled connection and a long lease."""
 MUTANTS: dict[str, Callable[[], _Patches]] = {
     "quorum": _quorum,
     "validity": _validity,
     "drift": _drift,
     "own-key": _own_key,
     "blind-delete": _blind_delete,
+    **LATE_UNDO_MUTANTS,
     **TRANSACTION_MUTANTS,
     **QUEUE_MUTANTS,
 }

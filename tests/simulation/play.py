@@ -15,6 +15,7 @@ moment, and other clients that try exactly when the keys expire.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any
 
 import redbolt.asyncio
@@ -27,7 +28,7 @@ from .data import Commands
 from .scene import LIMIT, Outcome, Scene
 from .world import MS, Server, Violation
 
-__all__ = ["play"]
+__all__ = ["Play", "play"]
 
 NAME = b"name"
 FASTEST = 1.0099  # the highest permitted rate of a node's clock relative to ours: just below the drift factor
@@ -39,12 +40,17 @@ MOST_IN_WAITING = 250  # per waiter, second and node: some retry after 50 ms at 
 class Play(Scene):
     """The state of one run."""
 
+    node_counts: Sequence[int] = range(1, 8)
+    leases_ms = (200, 500, 1000, 2000)
+    renewed_share = 0.3
+    renewed_holds = (0.0, 2.0)  # the shortest and the longest, in leases
+
     def __init__(self, seed: int, events: int, mutant: str | None = None) -> None:
         super().__init__(seed, events)
         rng = self.rng
-        self.of = rng.randint(1, 7)
+        self.of = rng.choice(self.node_counts)
         self.quorum = self.of // 2 + 1
-        self.lease_ms = rng.choice((200, 500, 1000, 2000))
+        self.lease_ms = rng.choice(self.leases_ms)
         self.forgets = rng.random() < 0.3  # nodes may lose their data, and are then not trusted for a while
         self.leases: list[Lease] = []
         self.released: dict[bytes, int] = {}
@@ -117,7 +123,7 @@ class Play(Scene):
         rng = self.rng
         own = 0
         while not self.over:
-            lock = self.lock(client, renew=rng.random() < 0.3, sleep=rng.choice((0.05, 0.2)))
+            lock = self.lock(client, renew=rng.random() < self.renewed_share, sleep=rng.choice((0.05, 0.2)))
             wait = rng.choice((0.0, 0.02, self.lease_ms / 500))
             token = None
             if rng.random() < 0.2:  # an explicit token, which may be used again
@@ -163,7 +169,8 @@ class Play(Scene):
             while lock.held:
                 await asyncio.sleep(max(1e-6, lock.left()))
         else:
-            await asyncio.sleep(rng.uniform(0, (2 if renewed else 0.5) * self.lease_ms / 1000))
+            shortest, longest = self.renewed_holds if renewed else (0.0, 0.5)
+            await asyncio.sleep(rng.uniform(shortest * self.lease_ms / 1000, longest * self.lease_ms / 1000))
         self.let_go(lock)
         begun = world.now
         self.calls += 1

@@ -6,7 +6,7 @@ import errno
 import select
 import socket
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from .world import MS, Server, World
@@ -29,6 +29,8 @@ class Socket:
         self._inbox: deque[bytes] = deque()
         self._ended = self._closed = self._finished = False
         self._last_up = self._last_down = 0
+        self._resets_on_close = False
+        self._stalled: deque[Callable[[], object]] | None = None  # the messages that a stall holds back
         world.sockets[self.fd] = self
 
     # ---- called by the library ----
@@ -39,8 +41,8 @@ class Socket:
     def setblocking(self, flag: bool) -> None:
         pass
 
-    def setsockopt(self, *option: int) -> None:
-        pass
+    def setsockopt(self, level: int, option: int, value: object) -> None:
+        self._resets_on_close |= (level, option) == (socket.SOL_SOCKET, socket.SO_LINGER)
 
     def getsockname(self) -> tuple[str, int]:
         return "127.0.0.1", self.fd
@@ -82,7 +84,7 @@ class Socket:
         assert server is not None
         whole, sent_ns = bytes(data), world.now
         self._last_up = max(self._last_up, world.now + server.up_ns())
-        world.at(self._last_up, lambda: server.through(lambda: server.arrive(self, whole, sent_ns)))
+        world.at(self._last_up, lambda: self._through(lambda: server.arrive(self, whole, sent_ns)))
         return len(data)
 
     def recv(self, size: int) -> bytes:
@@ -112,15 +114,15 @@ class Socket:
             elif server.paused:
                 world.at(world.now + 10 * MS, end)
 
-        world.at(self._last_up, lambda: server.through(end))
+        world.at(self._last_up, lambda: self._through(end))
 
     def close(self) -> None:
-        """The server still executes data on its way, unless the socket has unread input."""
+        """The server still executes data on its way, unless the socket has unread input or is reset."""
         if self._closed:
             return
         self._closed = True
         server = self._server
-        if server is not None and self._inbox:
+        if server is not None and (self._inbox or self._resets_on_close):
             server.connections.pop(self, None)
         if server is not None and self.channels:
             self.world.at(self.world.now + server.up_ns(), lambda: server.through(self.channels.clear))
@@ -145,7 +147,7 @@ class Socket:
                 self._inbox.append(data)
                 self._stir()
 
-        world.at(self._last_down, lambda: server.through(come))
+        world.at(self._last_down, lambda: self._through(come))
 
     def reset_by_server(self) -> None:
         """Reset the connection at once, before data that is still on its way to the client."""
@@ -156,6 +158,31 @@ class Socket:
     def _be_ended(self) -> None:
         self._ended = True
         self._stir()
+
+    # ---- the network ----
+
+    def stall(self) -> None:
+        """Hold back the messages of this connection only, in both directions, until `resume` is called."""
+        if self._stalled is None:
+            self._stalled = deque()
+
+    def resume(self, resets: bool) -> None:
+        """End a stall: deliver the messages that were held back, or drop them and reset the connection."""
+        assert self._server is not None
+        held, self._stalled = self._stalled or (), None
+        if resets:
+            self._server.connections.pop(self, None)
+            self.reset_by_server()
+        else:
+            for call in held:
+                self._through(call)
+
+    def _through(self, call: Callable[[], object]) -> None:
+        assert self._server is not None
+        if self._stalled is None:
+            self._server.through(call)
+        else:
+            self._stalled.append(call)
 
     # ---- polls ----
 

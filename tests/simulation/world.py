@@ -89,6 +89,7 @@ class Server:
         grants_own: a deliberate mistake: SET NX succeeds if the key already holds the same token.
         up_ns, down_ns: return the delay of each message to the server, and from it.
         cut: the network holds all messages back until `mend` is called.
+        on_create: called with each connection that creates a key, before it gets its reply.
         on_publish: called with each subscriber, the message, and a function that sends it.
         forgot_ns: when it last lost its data.
     """
@@ -106,6 +107,7 @@ class Server:
         self.up_ns: Callable[[], int] = lambda: 0
         self.down_ns: Callable[[], int] = lambda: 0
         self.on_write: Callable[[bytes, int], object] = lambda token, sent_ns: None
+        self.on_create: Callable[[Socket], object] = lambda peer: None
         self.on_publish: Callable[..., object] = lambda peer, message, send: send()
         self._scripts: dict[bytes, bytes] = {}
         self._backlog: deque[tuple[Socket, bytes, int]] = deque()  # received, and not yet executed
@@ -207,6 +209,8 @@ class Server:
     def store(self, peer: Socket | None, key: bytes, value: Any, end_ms: int = NEVER_MS) -> None:
         """Set or delete a key."""
         if value is not None:
+            if peer is not None and self.get(key) is None:
+                self.on_create(peer)
             self.keys[key] = value, end_ms
         elif self.keys.pop(key, None) is None:
             return
