@@ -5,11 +5,14 @@ The scenarios are those of the redis-py tests.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import pytest
+import redis
+import redis.asyncio
 import valkey
 import valkey.asyncio.lock
 import valkey.lock
@@ -124,3 +127,56 @@ def test_retries_are_those_of_the_client(engine_kind: str, nodes: LocalNodes) ->
         with pytest.raises(ERRORS.ConnectionError):
             redis_py.Lock(client, "name", engine=engine_kind).acquire(blocking=False)
     assert made == [1, 2, 3]
+
+
+# ---- both libraries in one process ----
+
+
+def derived(base):
+    """A class that has no scripts yet."""
+    return type("Derived", (base,), dict.fromkeys(("lua_release", "lua_extend", "lua_reacquire")))
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_scripts_load_themselves_for_each_library(engine_kind, valkey, order):
+    kind = derived(redis_py.Lock)
+    for library in (redis.Redis, _Client)[::order]:
+        with library.from_url(valkey.url) as client:
+            lock = kind(client, "name", timeout=9, engine=engine_kind)
+            lock.acquire(token="t")
+            client.script_flush()
+            assert lock.lua_extend(keys=["name"], args=["t", 1000, "0"], client=client) == 1
+            assert lock.lua_reacquire(keys=["name"], args=["t", 9000], client=client) == 1
+            assert lock.lua_release(keys=["name"], args=["t"], client=client) == 1
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_scripts_of_a_subclass_load_themselves_for_each_library(engine_kind, valkey, order):
+    class Own(redis_py.AsyncLock):
+        LUA_RELEASE_SCRIPT = "redis.call('INCR', 'releases') return redis.call('DEL', KEYS[1])"
+
+    async def cycles():
+        for library in (redis.asyncio.Redis, _AsyncClient)[::order]:
+            async with library.from_url(valkey.url) as client, Own(client, "name", engine=engine_kind):
+                await client.script_flush()
+
+    asyncio.run(cycles())
+    assert raw(valkey, "GET", "releases") == b"2"
+
+
+def test_the_own_lock_of_a_library_does_not_get_the_scripts_of_the_other(valkey):
+    class Prefixing(_Client):
+        def execute_command(self, command, *words, **options):
+            if command == "SET":
+                words = (f"shop:{words[0]}", *words[1:])
+            elif command == "EVALSHA":
+                words = (*words[:2], f"shop:{words[2]}", *words[3:])
+            return super().execute_command(command, *words, **options)
+
+    kind = derived(redis_py.Lock)
+    with redis.Redis.from_url(valkey.url) as first, Prefixing.from_url(valkey.url) as second:
+        kind(first, "name")
+        with kind(second, "name"):
+            assert first.exists("shop:name")
+            first.script_flush()
+        assert not first.exists("shop:name")

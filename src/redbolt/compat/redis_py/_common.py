@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, ClassVar, Generic, Literal, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary
 
 from redis.exceptions import LockError
 
@@ -34,7 +35,7 @@ from redbolt._redis.commands import (
 from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt.compat.redis_py import _route
 from redbolt.compat.redis_py._errors import BEHIND, error_of
-from redbolt.compat.redis_py._library import REDIS, hand_to_own_lock, library_for
+from redbolt.compat.redis_py._library import REDIS, SCRIPTS, hand_to_own_lock, library_for
 
 __all__ = ["Common", "Plan", "Question", "Steps"]
 
@@ -61,6 +62,9 @@ def _text(command: Command) -> str:
 
 _RELEASE, _EXTEND, _REACQUIRE = _text(RELEASE), _text(ADD_TIME), _text(SET_TIME)
 _OURS = {"lua_release": _RELEASE, "lua_extend": _EXTEND, "lua_reacquire": _REACQUIRE}
+
+_twins: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+"""For the script of a class, the same one of the other library."""
 
 
 @lru_cache(maxsize=64)
@@ -144,13 +148,16 @@ class Common(ABC, Generic[C]):
         """`Lock` or `AsyncLock`: this class or its base class."""
 
     def register_scripts(self) -> None:
-        """Register the scripts that this class does not have yet, with ``redis.register_script``."""
+        """Register the scripts that this class does not have yet, with ``redis.register_script``. If the
+        class has those of the other library, the lock gets its own.
+        """
         cls = type(self)
         if (
             cls.LUA_RELEASE_SCRIPT is _RELEASE
             and cls.LUA_EXTEND_SCRIPT is _EXTEND
             and cls.LUA_REACQUIRE_SCRIPT is _REACQUIRE
-            and not (cls.lua_release is None or cls.lua_extend is None or cls.lua_reacquire is None)
+            and type(cls.lua_release).__module__ == self._library.scripts
+            and not (cls.lua_extend is None or cls.lua_reacquire is None)
         ):
             return
         for name, ours in _OURS.items():
@@ -158,6 +165,12 @@ class Common(ABC, Generic[C]):
             # A subclass may have its own text although the script of the base class is already registered.
             if script is None or (text != ours and getattr(script, "script", None) == ours):
                 setattr(cls, name, self.redis.register_script(text))
+            elif (module := type(script).__module__) in SCRIPTS and module != self._library.scripts:
+                # A script loads itself only after the NoScriptError of its own library.
+                twin = _twins.get(script) or _twins.setdefault(
+                    script, self.redis.register_script(script.script)
+                )
+                setattr(self, name, twin)
 
     # ---- names and tokens ----
 

@@ -17,7 +17,7 @@ from redis import exceptions
 
 from redbolt._engine import EngineChoice
 
-__all__ = ["REDIS", "Library", "hand_to_own_lock", "library_for"]
+__all__ = ["REDIS", "SCRIPTS", "Library", "hand_to_own_lock", "library_for"]
 
 
 class Library(NamedTuple):
@@ -33,19 +33,22 @@ class Library(NamedTuple):
     is_older: bool
     """Whether its locks lack later changes of redis-py: they clear the token before they send the release, an
     extension that leaves no time deletes the key, and errors of the asyncio lock do not name it."""
+    scripts: str
+    """The module of its classes for scripts."""
 
 
 _own_locks: dict[str, Any] = {path: import_module(path).Lock for path in ("redis.lock", "redis.asyncio.lock")}
 """The libraries' own lock classes, kept here because a program may replace them with redbolt's."""
 
 _FREE = "Cannot release a lock that's not owned or is already unlocked."
-REDIS = Library("redis", exceptions, exceptions.RedisError, _FREE, False)
+SCRIPTS = "redis.commands.core", "valkey.commands.core"
+REDIS = Library("redis", exceptions, exceptions.RedisError, _FREE, False, SCRIPTS[0])
 
 
 @cache
 def _valkey() -> Library:
     theirs = sys.modules["valkey.exceptions"]
-    return Library("valkey", theirs, theirs.ValkeyError, "Cannot release an unlocked lock", True)
+    return Library("valkey", theirs, theirs.ValkeyError, "Cannot release an unlocked lock", True, SCRIPTS[1])
 
 
 def library_for(client: object, for_asyncio: bool) -> Library | None:
@@ -98,5 +101,9 @@ def _with_methods_of(theirs: type, kind: Any, ours: Any) -> type:
     scripts = dict.fromkeys(("lua_release", "lua_extend", "lua_reacquire"))  # each class registers its own
     place = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "__doc__": kind.__doc__}
     own = type(ours.__name__, (ours,), {**names, **scripts, **place})
-    _classes[theirs, kind] = own if kind is ours else type(kind.__name__, (kind, own), place)
+    for name in list(scripts):  # a subclass keeps what it has put there, but not what a client has registered
+        script, text = getattr(kind, name), getattr(kind, f"{name.upper()}_SCRIPT")
+        if script is not None and getattr(script, "script", None) != text:
+            del scripts[name]
+    _classes[theirs, kind] = own if kind is ours else type(kind.__name__, (kind, own), {**scripts, **place})
     return _classes[theirs, kind]
