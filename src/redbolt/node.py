@@ -7,17 +7,16 @@ import math
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeAlias, Union
+from typing import Any, TypeAlias, Union
 
 from redbolt._clients.client_types import GlideConfiguration, RedisClient, gives_settings, is_cluster, refusal
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
+from redbolt._clients.host_lists import identity_of
 from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, is_stock
+from redbolt._clients.providers import needs_loop
 from redbolt._clients.settings import settings_of_client, settings_of_url
 from redbolt._clients.urls import several_servers
-
-if TYPE_CHECKING:
-    pass
 
 __all__ = ["Node", "NodeLike", "as_node", "as_nodes", "check_key", "with_grace", "with_own_names"]
 
@@ -26,7 +25,6 @@ NodeLike: TypeAlias = Union[str, "Node", RedisClient, GlideConfiguration]
 
 # A script, because the reply of INFO itself is long.
 _UPTIME = b"return tonumber(string.match(redis.call('INFO','server'),'uptime_in_seconds:(-?%d+)'))"
-_LOOPBACK = {"localhost": "127.0.0.1", "::1": "127.0.0.1"}
 # Old servers repeat the arguments of an unknown command in the error.
 _REPEATED = r"(?i:(unknown command\W+(?:AUTH|HELLO)\b\W?).*)"
 
@@ -129,8 +127,7 @@ class Node:
             return self.discovery.identity
         if self.path is not None:
             return self.path, 0
-        host = self.host.lower()
-        return _LOOPBACK.get(host, host), self.port
+        return identity_of(self.host, self.port)
 
     def handshake(
         self, hello: bool = True, name: bool = True, push: bool = False, tracking: bool = False
@@ -254,6 +251,8 @@ def _node_of_client(client: Any) -> Node:
     node = Node.from_client(client)
     if pool is None or not is_stock(client):  # a custom class may change key names differently each time
         return node
+    if needs_loop(node):  # the next lock may be created in that loop
+        return node
     # The settings refer to the pool, so a table of ours would keep it alive.
     pool._redbolt = type(client), pool.connection_class, dict(pool.connection_kwargs), node
     return node
@@ -268,8 +267,10 @@ def _node_of_cluster(client: Any) -> Node:
     source, seeds = found
     settings = seeds, source.connection_class, dict(source.connection_kwargs)
     known: tuple[object, Node] | None = getattr(client, "_redbolt", None)
-    if known is None or known[0] != settings:
-        known = client._redbolt = settings, Node.from_client(client)
+    if known is None or known[0] != settings or known[1].key_form.is_changed:  # a prefix may change
+        known = settings, Node.from_client(client)
+        if not needs_loop(known[1]):
+            client._redbolt = known
     return known[1]
 
 

@@ -141,7 +141,7 @@ def derived(base):
 def test_scripts_load_themselves_for_each_library(engine_kind, valkey, order):
     kind = derived(redis_py.Lock)
     for library in (redis.Redis, _Client)[::order]:
-        with library.from_url(valkey.url) as client:
+        with library(valkey.host, valkey.port) as client:
             lock = kind(client, "name", timeout=9, engine=engine_kind)
             lock.acquire(token="t")
             client.script_flush()
@@ -174,9 +174,10 @@ def test_the_own_lock_of_a_library_does_not_get_the_scripts_of_the_other(valkey)
             return super().execute_command(command, *words, **options)
 
     kind = derived(redis_py.Lock)
-    with redis.Redis.from_url(valkey.url) as first, Prefixing.from_url(valkey.url) as second:
+    with redis.Redis(valkey.host, valkey.port) as first, Prefixing(valkey.host, valkey.port) as second:
         kind(first, "name")
         with kind(second, "name"):
             assert first.exists("shop:name")
             first.script_flush()
         assert not first.exists("shop:name")
+        first.connection_pool.disconnect()  # the scripts keep the client, and redis-py 5.0 does not close it

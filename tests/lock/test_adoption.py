@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import glide
 import pytest
 import redis
 import redis.asyncio.connection
@@ -428,3 +429,8 @@ def test_a_client_is_read_once_and_again_when_its_settings_have_changed() -> Non
     assert as_node(client).dialer is not None
     with pytest.raises(TypeError, match="pipeline"):
         as_node(client.pipeline())
+
+
+def test_a_configuration_of_valkey_glide_checks_the_host_name_with_each_redis_py() -> None:
+    given = glide.GlideClientConfiguration([glide.NodeAddress("example.org")], use_tls=True)
+    assert as_node(given).dialer.make().check_hostname

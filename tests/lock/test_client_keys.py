@@ -195,3 +195,14 @@ def test_nodes_are_equal_whatever_clients_make_of_names(base: Any) -> None:
     odd, plain = as_node(prefix_commands(base)()), as_node(base())
     assert odd == plain == Node()
     assert hash(odd) == hash(plain)
+
+
+def test_the_check_closes_nothing_of_the_client() -> None:
+    class Closing(prefix_commands(redis.Redis)):  # type: ignore[misc]
+        def close(self) -> None:
+            closed.append(self)
+
+    closed: list[object] = []
+    client = Closing()
+    assert key_form(client) == KeyForm(before=b"tenant1:")
+    assert closed == []

@@ -526,3 +526,25 @@ def test_a_removed_server_and_a_missing_password(engine_kind, is_stopped) -> Non
         ask(heir, "CONFIG", "SET", "requirepass", "example")
         with pytest.raises(SetupError):
             Lock(f"cluster://{heir.host}:{heir.port}", "b", engine=engine_kind).acquire(blocking_timeout=5)
+
+
+@pytest.mark.parametrize("base", [redis.RedisCluster, valkey.ValkeyCluster, redis.asyncio.RedisCluster])
+def test_a_cluster_client_that_changes_keys(cluster, base):
+    class Prefixing(base):
+        tenant = "shop:"
+
+        def execute_command(self, *words, **options):
+            if words[0] == "SET":
+                words = ("SET", self.tenant + words[1], *words[2:])
+            return super().execute_command(*words, **options)
+
+    client = Prefixing(cluster[0].host, cluster[0].port, encoding="latin-1")
+    with pytest.raises(ValueError, match="give the lock prefix='shop:'"):
+        redbolt.asyncio.Lock(client, "name")
+    with pytest.raises(ValueError, match="encodes names in latin-1"):
+        redbolt.asyncio.Lock(client, "größe", prefix="shop:")
+    with pytest.raises(ValueError, match=r"'shop:\{a\}:stock'"):
+        redbolt.asyncio.Lock(client, "{a}", prefix="shop:").transaction("{a}:stock")
+    client.tenant = "bank:"
+    with pytest.raises(ValueError, match="give the lock prefix='bank:'"):
+        redbolt.asyncio.Lock(client, "name", prefix="shop:")

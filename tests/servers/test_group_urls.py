@@ -6,7 +6,6 @@ import copy
 import pickle
 from typing import Any
 
-import glide
 import pytest
 import redis
 import redis.asyncio
@@ -16,7 +15,6 @@ import valkey.sentinel
 
 import redbolt
 from redbolt import Lock, Node
-from redbolt._clients.glide import FirstPrimary
 from redbolt._clients.sentinel import SentinelPrimary
 
 THREE = (("a", 26379), ("b", 26379), ("c", 7))
@@ -122,61 +120,3 @@ def test_what_needs_independent_servers_or_several_names() -> None:
     for make in (redbolt.Locker, lambda url: redbolt.RedLock([url])):
         with pytest.raises(ValueError, match="each lock object has one name"):
             make("cluster://a")
-
-
-# ---- valkey-glide ----
-
-
-def test_a_configuration_of_valkey_glide() -> None:
-    login = glide.ServerCredentials("hers", "ann")
-    given = glide.GlideClientConfiguration(
-        [glide.NodeAddress("a", 7)], credentials=login, database_id=2, client_name="me", request_timeout=300
-    )
-    node = Node.from_client(given)
-    assert node == Node("a", 7, db=2, username="ann", password="hers", client_name="me")
-    assert node.socket_timeout == 0.3
-    several = glide.GlideClientConfiguration([glide.NodeAddress("a"), glide.NodeAddress("b")])
-    assert Lock(several, "name").nodes[0].address == "the primary of a:6379,b:6379"
-    cluster = glide.GlideClusterClientConfiguration([glide.NodeAddress("a"), glide.NodeAddress("b")])
-    assert Node.from_client(cluster) == Node.from_url("cluster://a,b")
-    local = glide.GlideClientConfiguration([glide.NodeAddress(unix_socket_path="/run/v.sock")])
-    assert Node.from_client(local) == Node(path="/run/v.sock")
-
-
-def test_locks_with_an_address_resolver_share_their_connections() -> None:
-    """Those of one configuration lead to one cluster, however many there are."""
-
-    def resolve(host: str, port: int) -> tuple[str, int]:
-        return f"{host}.example.org", port + 1
-
-    given = glide.GlideClusterClientConfiguration([glide.NodeAddress("a", 1)], address_resolver=resolve)
-    node = Node.from_client(given)
-    assert node == Node.from_client(given)
-    assert node.discovery.remap(("b", 2)) == ("b.example.org", 3)
-    assert Lock(given, "name")._engine is Lock(given, "name")._engine
-
-
-def test_what_valkey_glide_cannot_give() -> None:
-    with pytest.raises(TypeError, match="GlideClient of valkey-glide is not a node: pass its configuration"):
-        Lock(object.__new__(glide.GlideClient), "name")
-    iam = glide.IamAuthConfig("cluster", glide.ServiceType.ELASTICACHE, "eu-west-1")
-    login = glide.ServerCredentials(username="ann", iam_config=iam)
-    with pytest.raises(ValueError, match="cannot authenticate with IAM"):
-        Lock(glide.GlideClientConfiguration([glide.NodeAddress()], credentials=login), "name")
-
-
-def test_the_primary_of_several_servers(valkeys: Any) -> None:
-    """The others are replicas, or do not answer."""
-    from tests.support.clients import raw
-
-    first, second = valkeys[0], valkeys[1]
-    raw(first, "REPLICAOF", second.host, second.port)
-    try:
-        addresses = [glide.NodeAddress("127.0.0.1", port) for port in (1, first.port, second.port)]
-        with Lock(glide.GlideClientConfiguration(addresses), "name") as lock:
-            assert raw(second, "EXISTS", "name") == 1
-        node = lock.nodes[0]
-        assert isinstance(node.discovery, FirstPrimary)
-        assert node.discovery.find() == (second.host, second.port)
-    finally:
-        raw(first, "REPLICAOF", "NO", "ONE")

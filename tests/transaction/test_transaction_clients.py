@@ -66,10 +66,11 @@ async def test_each_lock_follows_its_own_client(data, plain_first, settings, key
 @in_both
 async def test_keys_that_were_checked_for_another_client_are_checked_again(data):
     plain, odd = lock_of(data, name="shop:lock"), lock_of(data, Tenant)
-    async with data.block("stock", lock=plain):
-        plain.transaction("stock")
-        with pytest.raises(ValueError, match="'shop:stock'"):
-            odd.transaction("stock")
+    for _ in range(2):
+        async with data.block("stock", lock=plain):
+            assert plain.lease.held
+            with pytest.raises(ValueError, match="'shop:stock'"):
+                odd.transaction("stock")
 
 
 @in_both

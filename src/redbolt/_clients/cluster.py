@@ -88,7 +88,13 @@ def cluster_of_client(client: Any) -> tuple[Any, ClusterSeeds] | None:
         getattr(manager, "address_remap", None),
     )
     connect = getattr(client, "get_redis_connection", None) or getattr(client, "get_valkey_connection", None)
-    return (known[0] if connect is None else connect(known[0]).connection_pool), seeds
+    if connect is None:
+        return known[0], seeds
+    # For a node without a pool, the client would create one, and register it with its credential provider.
+    for node in known:
+        if made := getattr(node, "redis_connection", None) or getattr(node, "valkey_connection", None):
+            return made.connection_pool, seeds
+    return connect(known[0]).connection_pool, seeds
 
 
 class Group(NamedTuple):

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
-from redis.exceptions import RedisError
+from redis.exceptions import RedisError, ResponseError
+from redis.utils import str_if_bytes
 
 from redbolt._clients.cluster import ClusterSeeds, open_connection
 from redbolt._clients.discovery import Login
-from redbolt._clients.host_lists import Address, listed
+from redbolt._clients.host_lists import Address, identity_of, listed
+from redbolt._clients.pinned import PinnedConnection
+from redbolt._clients.tls_settings import with_name_check
 from redbolt._redis.server_errors import is_setup_fault, text_of
 
-__all__ = ["FirstPrimary", "Source", "source_of_glide"]
+__all__ = ["FirstPrimary", "NamedPrimary", "Source", "source_of_glide"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,19 +49,72 @@ class FirstPrimary:
     def find(self) -> Address:
         """Ask each server for its role."""
         problem = "none of them is a primary"
-        for address in self.addresses:
-            connection = open_connection(self.node, address)
+        addresses = list(self.addresses)
+        for address in addresses:
             try:
-                connection.connect()
-                connection.send_command("ROLE")
-                if connection.read_response()[0] in ("master", b"master"):
-                    return address
+                primary = self._ask(address)
             except (RedisError, OSError) as error:
                 if not is_setup_fault(problem):  # else another server that is down would hide it
                     problem = self.node.scrubbed(text_of(error))
-            finally:
-                connection.disconnect()
+                continue
+            if primary == address:
+                return address
+            if primary is not None and primary not in addresses:
+                addresses.append(primary)
         raise LookupError(f"no primary was found: {problem}")
+
+    def _ask(self, address: Address) -> Address | None:
+        """The address itself if it is that of a primary; else another one to ask, or None."""
+        return address if _primary_of(self.node, address) is None else None
+
+
+@dataclass(frozen=True, slots=True)
+class NamedPrimary(FirstPrimary):
+    """As `FirstPrimary`, but a replica also leads to the server that it follows.
+
+    Args:
+        remap: converts an address that a replica names into one that can be reached; None: they are equal.
+    """
+
+    remap: Callable[[Address], Address] | None = field(default=None, repr=False)
+
+    @property
+    def identity(self) -> tuple[str, int]:
+        """With one address, that of a URL with this address."""
+        return identity_of(*self.addresses[0]) if len(self.addresses) == 1 else (self.label, 0)
+
+    def _ask(self, address: Address) -> Address | None:
+        try:
+            primary = _primary_of(self.node, address)
+        except ResponseError:
+            if len(self.addresses) > 1:
+                raise
+            return address  # it does not tell its role; as a replica, it would refuse the lock
+        if primary is None:
+            return address
+        primary = primary if self.remap is None else self.remap(primary)
+        return None if primary == address else primary
+
+
+def _primary_of(node: Login, address: Address) -> Address | None:
+    """The server that a replica follows; None for a primary."""
+    connection = open_connection(node, address)
+    try:
+        connection.connect()
+        try:
+            connection.send_command("ROLE")
+            role, host, port = [*connection.read_response(), ""][:3]
+        except ResponseError:  # a user of valkey-glide needs only the right to INFO
+            connection.send_command("INFO", "REPLICATION")
+            info = dict(re.findall(r"(\w+):(\S*)", str_if_bytes(connection.read_response())))
+            role, host, port = (info.get(name, "") for name in ("role", "master_host", "master_port"))
+    finally:
+        connection.disconnect()
+    if str_if_bytes(role) == "master":
+        return None
+    if str_if_bytes(role) != "slave":
+        raise ResponseError(f"{listed([address])} is neither a primary nor a replica")
+    return str_if_bytes(host), int(port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,19 +126,22 @@ class _Remap:
     resolve: Callable[[str, int], tuple[str, int]]
 
     def __call__(self, address: Address) -> Address:
-        host, port = self.resolve(*address)
+        try:
+            host, port = self.resolve(*address)
+        except Exception:  # valkey-glide then uses the address as it is, too
+            return address
         return host, port
 
 
 @dataclass
 class Source:
-    """How to connect: a class of redis-py and its arguments. With several servers also their
-    addresses, or those of a cluster.
+    """How to connect: a class of redis-py and its arguments. With several servers also what finds their
+    primary with a login, or the addresses of a cluster.
     """
 
     connection_class: type
     connection_kwargs: dict[str, Any]
-    addresses: tuple[Address, ...] = ()
+    primary: Callable[[Login], FirstPrimary] | None = None
     seeds: ClusterSeeds | None = None
 
 
@@ -90,14 +151,40 @@ def source_of_glide(given: Any) -> Source:
     Raises:
         ValueError: a setting has no equivalent. The message says what to give instead.
     """
+    if not given.addresses:
+        raise ValueError("this configuration has no addresses: give it the NodeAddress of a server")
+    if getattr(given, "read_only", False):
+        raise ValueError("a lock writes, and this configuration has read_only=True: give one without that")
+    kind, settings = _tls(given) if given.use_tls else (Connection, {})
+    settings |= _settings(given)
+    is_cluster = "Cluster" in type(given).__name__
+    paths = [getattr(place, "unix_socket_path", None) for place in given.addresses]
+    if any(paths) and (given.use_tls or is_cluster):
+        raise ValueError("a unix socket has no TLS and leads to no cluster: give a host and a port")
+    if paths[0] is not None:
+        return Source(UnixDomainSocketConnection, {**settings, "path": paths[0]})
     resolve = getattr(given, "address_resolver", None)
-    places = [(place.host, place.port) for place in given.addresses]
-    if resolve is not None:
-        places = [tuple(resolve(*place)) for place in places]
-    settings: dict[str, Any] = {"host": places[0][0], "port": places[0][1]}
-    settings |= {"db": given.database_id or 0, "client_name": given.client_name}
-    if given.request_timeout is not None:
+    remap = None if resolve is None else _Remap(resolve)
+    places = [(one.host, one.port) for one, path in zip(given.addresses, paths, strict=True) if path is None]
+    addresses = tuple(places if remap is None else map(remap, places))
+    settings["host"], settings["port"] = addresses[0]
+    if is_cluster:
+        return Source(kind, settings, seeds=ClusterSeeds(tuple(sorted(addresses)), remap))
+    mode = getattr(getattr(given, "node_discovery_mode", None), "name", "STANDARD")
+    if mode == "DISCOVER_ALL":
+        return Source(kind, settings, partial(NamedPrimary, addresses, remap=remap))
+    if mode == "STATIC" or len(addresses) == 1:
+        return Source(kind, settings)
+    return Source(kind, settings, partial(FirstPrimary, addresses))
+
+
+def _settings(given: Any) -> dict[str, Any]:
+    """The database, name, time limits and login, as options of redis-py."""
+    settings: dict[str, Any] = {"db": given.database_id or 0, "client_name": given.client_name}
+    if given.request_timeout:
         settings["socket_timeout"] = given.request_timeout / 1000
+    if connect_ms := getattr(given.advanced_config, "connection_timeout", None):
+        settings["socket_connect_timeout"] = connect_ms / 1000
     login = given.credentials
     if login is not None:
         if getattr(login, "iam_config", None) is not None:
@@ -105,29 +192,25 @@ def source_of_glide(given: Any) -> Source:
                 "a lock cannot authenticate with IAM: give a redis-py client with a credential provider"
             )
         settings |= {"username": login.username, "password": login.password}
-    path = getattr(given.addresses[0], "unix_socket_path", None)
-    if path is not None:
-        return Source(UnixDomainSocketConnection, {**settings, "path": path})
-    kind: type = Connection
-    if given.use_tls:
-        kind = SSLConnection
-        settings |= _tls(getattr(given.advanced_config, "tls_config", None))
-    if "Cluster" in type(given).__name__:
-        remap = None if resolve is None else _Remap(resolve)
-        return Source(kind, settings, seeds=ClusterSeeds(tuple(sorted(places)), remap))
-    return Source(kind, settings, tuple(places) if len(places) > 1 else ())
+    return settings
 
 
-def _tls(given: Any) -> dict[str, Any]:
-    """The TLS options of redis-py."""
-    if given is None:
-        return {}
+def _tls(configuration: Any) -> tuple[type, dict[str, Any]]:
+    """The connection class and the TLS options of redis-py."""
+    given = getattr(configuration.advanced_config, "tls_config", None)
     if getattr(given, "client_cert_pem", None):
         raise ValueError("a lock needs its certificate as a file: give client_cert_path and client_key_path")
-    options: dict[str, Any] = {"ssl_cert_reqs": "none"} if given.use_insecure_tls else {}
-    if given.root_pem_cacerts:
-        options["ssl_ca_data"] = given.root_pem_cacerts.decode()
+    options: dict[str, Any] = {}
     for option, name in (("ssl_certfile", "client_cert_path"), ("ssl_keyfile", "client_key_path")):
         if getattr(given, name, None) is not None:
             options[option] = os.fspath(getattr(given, name))
-    return options
+    if getattr(given, "use_insecure_tls", None):
+        return SSLConnection, {**options, "ssl_cert_reqs": "none"}
+    options = with_name_check(options)
+    pinned = getattr(given, "root_pem_cacerts", None)
+    if pinned is None:
+        return SSLConnection, options
+    if b"-----BEGIN" not in pinned:
+        raise ValueError("root_pem_cacerts has no certificate: give one as PEM, or None to trust the system")
+    text = pinned.decode("ascii", "ignore")  # `ssl` takes nothing else, and a bundle may have comments
+    return PinnedConnection, {**options, "ssl_ca_data": text}

@@ -9,9 +9,11 @@ from urllib.parse import parse_qsl, unquote, urlencode
 
 from redbolt._clients.urls import split_urls
 
-__all__ = ["Address", "HostList", "host_name", "listed", "read_host_list"]
+__all__ = ["Address", "HostList", "host_name", "identity_of", "listed", "read_host_list"]
 
 Address = tuple[str, int]
+
+_LOOPBACK = {"localhost": "127.0.0.1", "::1": "127.0.0.1"}
 
 
 class HostList(NamedTuple):
@@ -77,6 +79,12 @@ def read_host_list(url: str, scheme: str, port: int, form: str) -> HostList | No
 def listed(addresses: Iterable[Address]) -> str:
     """The addresses as in a URL."""
     return ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in addresses)
+
+
+def identity_of(host: str, port: int) -> Address:
+    """A value that is equal for all spellings of an address."""
+    host = host.lower()
+    return _LOOPBACK.get(host, host), port
 
 
 def host_name(text: str) -> str:

@@ -8,19 +8,30 @@ from __future__ import annotations
 
 import codecs
 import copy
+import logging
 import os
 import sys
-from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, lru_cache, partial
 from inspect import iscoroutine
 from typing import Any, NamedTuple
 
 from redbolt.errors import quoted
 
-__all__ = ["PLAIN", "KeyForm", "check_data_key", "is_for_asyncio", "is_stock", "key_form"]
+__all__ = [
+    "PLAIN",
+    "KeyForm",
+    "check_data_key",
+    "is_for_asyncio",
+    "is_stock",
+    "key_form",
+    "key_form_in_cluster",
+    "warn_of_compression",
+]
 
 _LIBRARIES = frozenset({"redis", "valkey"})
 _ENCODING = ("command_packer", "encoder_class", "encoding", "encoding_errors")
+_ROUTING = ("nodes_manager", "commands_parser")
 _WRITING = frozenset({
     "__getattribute__", "_construct_command_packer", "_send_packed_command", "pack_command", "pack_commands",
     "send_command", "send_packed_command",
@@ -35,6 +46,7 @@ class KeyForm(NamedTuple):
         before, after: the prefix and suffix that the client adds to each name.
         hidden: True if the key does not contain the name at all.
         decodes: True if the client also decodes replies with its encoding.
+        compresses: True if the client compresses long values.
     """
 
     encoding: str = "utf-8"
@@ -43,6 +55,7 @@ class KeyForm(NamedTuple):
     after: bytes = b""
     hidden: bool = False
     decodes: bool = False
+    compresses: bool = False
 
     @property
     def is_changed(self) -> bool:
@@ -115,6 +128,15 @@ def check_data_key(forms: Sequence[KeyForm], key: str | bytes) -> None:
     )
 
 
+@cache  # once in a process
+def warn_of_compression() -> None:
+    """Log that a transaction does not read values as a client that compresses them does."""
+    logging.getLogger("redbolt").warning(
+        "this configuration of valkey-glide compresses values, but a transaction reads them as they are"
+        " stored: keep its strings below min_compression_size, or write them without compression"
+    )
+
+
 def is_for_asyncio(client: Any) -> bool:
     """Return whether a client is for asyncio."""
     return _is_of_asyncio(type(client))  # type: ignore[arg-type]
@@ -155,7 +177,17 @@ def key_form(client: Any) -> KeyForm:
     """Find out how a client writes key names. If its settings do not determine this, a copy of the client
     sends a harmless ``SET`` over a connection without a server.
     """
-    settings: Mapping[str, Any] = client.connection_pool.connection_kwargs
+    probe = None if is_stock(client) else partial(_sent_key, client)
+    return _form(client.connection_pool.connection_kwargs, probe)
+
+
+def key_form_in_cluster(client: Any, settings: Mapping[str, Any]) -> KeyForm:
+    """As `key_form`, for a cluster client whose connections have these settings."""
+    is_own = not _overrides(type(client)).isdisjoint(("execute_command", "set"))
+    return _form(settings, partial(_routed_key, client) if is_own else None)
+
+
+def _form(settings: Mapping[str, Any], sent_key: Callable[[str], bytes | None] | None) -> KeyForm:
     encoding, errors = settings.get("encoding") or "utf-8", settings.get("encoding_errors") or "strict"
     try:
         if codecs.lookup(encoding).name == "utf-8":
@@ -163,9 +195,9 @@ def key_form(client: Any) -> KeyForm:
     except (LookupError, TypeError):
         encoding = "utf-8"  # the client itself cannot use it
     before, after, hidden = b"", b"", False
-    if not is_stock(client):
+    if sent_key is not None:
         name = f"redbolt:{os.urandom(8).hex()}"
-        sent = _sent_key(client, name)
+        sent = sent_key(name)
         if sent is not None:
             before, found, after = sent.partition(name.encode(encoding, errors))
             hidden = not found
@@ -180,28 +212,64 @@ def _sent_key(client: Any, name: str) -> bytes | None:
     nowhere = None
     try:
         nowhere = _Nowhere(client.connection_pool, is_for_asyncio(client))
-        copied = copy.copy(client)
-        for wrapped in [name for name in vars(copied) if callable(getattr(type(copied), name, None))]:
-            delattr(copied, wrapped)  # it is bound to the original client, and would use its connections
+        copied = _unwrapped(copy.copy(client))
+        copied.close = lambda: None  # its end must not close what it shares with the client
         copied.connection_pool, copied.connection = nowhere, None
         for single in ("_single_connection_client", "single_connection_client"):
             if hasattr(copied, single):
                 setattr(copied, single, False)
-        # Such a key does not exist, so this would change nothing even if a server got it.
-        answer = copied.set(name, "", xx=True, px=1)
-        if iscoroutine(answer):
-            try:
-                answer.send(None)
-            except StopIteration:
-                pass
-            finally:
-                answer.close()
+        _set(copied, name)
         return nowhere.key()
     except Exception:  # a derived class may need something that is missing here
         return None
     finally:
         if nowhere is not None:
             nowhere.end()
+
+
+def _routed_key(client: Any, name: str) -> bytes | None:
+    """As `_sent_key`, for a cluster client: the key with which it calls its library's `execute_command`."""
+    try:
+        copied: Any = object.__new__(_recording(type(client)))  # type: ignore[arg-type]
+        # Without the client's servers, a call that is not recorded fails.
+        vars(copied).update({key: value for key, value in vars(client).items() if key not in _ROUTING})
+        _set(_unwrapped(copied), name)
+        return bytes(client.get_encoder().encode(copied._recorded_key))
+    except Exception:  # a derived class may need something that is missing here
+        return None
+
+
+@lru_cache
+def _recording(kind: type) -> type:
+    """A subclass in which the library's `execute_command` only records the key."""
+
+    def record(self: Any, command: str, key: str | bytes, *args: object, **options: object) -> Any:
+        self._recorded_key = key
+        return _soon(True) if _is_of_asyncio(kind) else True
+
+    library = next(base for base in kind.__mro__ if base.__module__.partition(".")[0] in _LIBRARIES)
+    recorder = type("Recorder", (library,), {"execute_command": record})
+    return type(kind.__name__, (kind, recorder), {"__del__": lambda self: None})
+
+
+def _unwrapped(copied: Any) -> Any:
+    """The copy of a client, without methods that were replaced on the object."""
+    for wrapped in [name for name in vars(copied) if callable(getattr(type(copied), name, None))]:
+        delattr(copied, wrapped)  # it is bound to the original client, and would use its connections
+    return copied
+
+
+def _set(copied: Any, name: str) -> None:
+    """Call ``set`` on the copy of a client, for threads or for asyncio."""
+    # Such a key does not exist, so this would change nothing even if a server got it.
+    answer = copied.set(name, "", xx=True, px=1)
+    if iscoroutine(answer):
+        try:
+            answer.send(None)
+        except StopIteration:
+            pass
+        finally:
+            answer.close()
 
 
 class _Nowhere:

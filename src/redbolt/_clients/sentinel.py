@@ -18,6 +18,8 @@ from redis.retry import Retry
 from redis.utils import str_if_bytes
 
 from redbolt._clients.host_lists import Address, host_name, listed, read_host_list
+from redbolt._clients.key_names import is_for_asyncio
+from redbolt._clients.providers import with_borrowed_provider
 from redbolt._clients.tls_settings import with_name_check
 from redbolt._clients.urls import option_names, read_url
 from redbolt._redis.server_errors import is_setup_fault, text_of
@@ -275,7 +277,7 @@ def primary_of_pool(pool: Any, neutral: frozenset[str]) -> tuple[str, dict[str, 
         return None
     if manager.min_other_sentinels or getattr(manager, "_force_master_ip", None):
         return None
-    given: Mapping[str, Any] = manager.sentinel_kwargs
+    given = with_borrowed_provider(manager.sentinel_kwargs, is_for_asyncio(manager))
     options = {name: value for name, value in given.items() if value is not None and name not in neutral}
     places = [client.connection_pool.connection_kwargs for client in manager.sentinels]
     sentinels = tuple(sorted((str(place["host"]), int(place["port"])) for place in places))

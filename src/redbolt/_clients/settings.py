@@ -29,7 +29,9 @@ from redbolt._clients.client_types import (
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Login
 from redbolt._clients.fakes import fake_settings, is_fake
-from redbolt._clients.key_names import PLAIN, KeyForm, key_form
+from redbolt._clients.key_names import KeyForm, key_form, key_form_in_cluster
+from redbolt._clients.pinned import PinnedConnection
+from redbolt._clients.providers import with_borrowed_provider
 from redbolt._clients.tls_settings import TlsSettings, with_name_check
 from redbolt._clients.urls import check_single, normalized, option_names, read_url
 
@@ -114,15 +116,17 @@ def settings_of_client(client: Any, login: Callable[..., Login]) -> dict[str, An
 
 
 def _settings_of_glide(given: Any, login: Callable[..., Login]) -> dict[str, Any]:
-    from redbolt._clients.glide import FirstPrimary, source_of_glide  # here: few programs need it
+    from redbolt._clients.glide import source_of_glide  # here: few programs need it
 
     source = source_of_glide(given)
     settings = _connection(given, source.connection_class, source.connection_kwargs)
+    if getattr(getattr(given, "compression", None), "enabled", False):
+        settings["key_form"] = KeyForm(compresses=True)
     if source.seeds is not None:
         settings |= {"discovery": source.seeds, "host": "cluster"}
         settings.pop("port")
-    elif source.addresses:
-        settings["discovery"] = FirstPrimary(source.addresses, login(**settings))
+    elif source.primary is not None:
+        settings["discovery"] = source.primary(login(**settings))
     return settings
 
 
@@ -142,7 +146,7 @@ def _settings_of_cluster(client: Any) -> dict[str, Any]:
         if getattr(settings.get(name), "__self__", None) is client:
             del settings[name]
     library = "valkey" if type(client).__name__.startswith("Valkey") else "redis"
-    form = KeyForm(decodes=True) if settings.get("decode_responses") else PLAIN
+    form = key_form_in_cluster(client, settings)
     found_settings = _connection(client, source.connection_class, settings)
     return {**found_settings, "discovery": seeds, "library": library, "key_form": form}
 
@@ -213,6 +217,7 @@ def _outside_of_loops(kind: type, settings: Mapping[str, Any]) -> tuple[type, Ma
         if get is None or get is CredentialProvider.get_credentials or iscoroutinefunction(get):
             name = type(provider).__name__
             raise ValueError(f"a lock asks a credential provider by get_credentials(), which {name} lacks")
+    settings = with_borrowed_provider(settings, for_asyncio=True)
     return twin, {name: value for name, value in settings.items() if name != "parser_class"}
 
 
@@ -247,7 +252,7 @@ def _tried(dialer: Dialer, owner: str) -> Dialer:
 def _obstacle(kind: type, settings: Mapping[str, Any]) -> str | None:
     """Return the setting that only the client's own connection class can honour, or None."""
     modules = [module for module, _ in connection_modules()]
-    if kind in [module.SSLConnection for module in modules]:
+    if kind is PinnedConnection or kind in [module.SSLConnection for module in modules]:
         return "TLS"
     if kind not in [x for module in modules for x in (module.Connection, module.UnixDomainSocketConnection)]:
         return f"the client's connection class {kind.__name__}"
@@ -275,7 +280,7 @@ def _dialer(kind: type, settings: Mapping[str, Any], what: str) -> Dialer:
     for name in ("driver_info", "lib_name", "lib_version"):
         if name in arguments:
             arguments[name] = None
-    if kind is SSLConnection or arguments.get("protocol", 0) is None:
+    if kind in (SSLConnection, PinnedConnection) or arguments.get("protocol", 0) is None:
         arguments["protocol"] = arguments.get("protocol") or 2  # with the default, no HELLO is needed
     return Dialer(kind, tuple(arguments.items()), what)
 

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 
 import redis
 
+from redbolt._clients.pinned import PinnedConnection
+
 __all__ = ["TlsSettings", "with_name_check"]
 
 _HONOURED = frozenset({
@@ -56,15 +58,15 @@ class TlsSettings(NamedTuple):
         password = getattr(connection, "certificate_password", None)
         if any(name.startswith("ssl_") for name in names - _HONOURED) or callable(password):
             return None
-        system = ssl.get_default_verify_paths()
+        system = None if isinstance(connection, PinnedConnection) else ssl.get_default_verify_paths()
         least = getattr(connection, "ssl_min_version", None)
         least = ssl.TLSVersion.TLSv1_2 if least is None else ssl.TLSVersion(least)
         return cls(
             ca_file=_path(connection.ca_certs),
             ca_path=_path(getattr(connection, "ca_path", None)),
             ca_data=_pem(getattr(connection, "ca_data", None)),
-            system_file=_path(system.cafile),
-            system_path=_path(system.capath),
+            system_file=_path(system and system.cafile),
+            system_path=_path(system and system.capath),
             certificate=_path(connection.certfile),
             key=_path(connection.keyfile),
             password=_text(password),
@@ -76,7 +78,7 @@ class TlsSettings(NamedTuple):
 
 
 def with_name_check(settings: dict[str, Any]) -> dict[str, Any]:
-    """The TLS settings of a URL, with the check of the host name that redis-py 5 omits by default."""
+    """TLS settings with the check of the host name, which redis-py 5 omits by default."""
     if not redis.__version__.startswith("5.") or settings.get("ssl_cert_reqs") in ("none", ssl.CERT_NONE):
         return settings
     return {"ssl_check_hostname": True, **settings}

@@ -8,6 +8,7 @@ from functools import cache
 from typing import Any, Generic, TypeVar
 
 from redbolt._base.arguments import check_bool
+from redbolt._clients.key_names import warn_of_compression
 from redbolt._engine.drivers import LockSpec
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions
@@ -88,6 +89,8 @@ class Call(Generic[L]):
         for form in forms:
             if decode is None and form.decodes:
                 _warn_of_bytes()
+            if form.compresses and keys:
+                warn_of_compression()
 
     def _find_queue(self, lock: RedisLock) -> None:
         """Note where the last waiter waits, if that is a transaction on an equal lock."""

@@ -1,0 +1,20 @@
+"""TLS connections that trust only the authorities that they are given."""
+
+from __future__ import annotations
+
+import ssl
+
+from redis.connection import Connection, SSLConnection
+
+__all__ = ["PinnedConnection"]
+
+
+class PinnedConnection(SSLConnection):
+    """Trusts ``ssl_ca_data`` instead of the system's authorities. redis-py would trust both."""
+
+    def _connect(self) -> ssl.SSLSocket:
+        context = ssl.create_default_context(cadata=self.ca_data)
+        if self.certfile:
+            context.load_cert_chain(self.certfile, self.keyfile)
+        with Connection._connect(self) as plain:  # type: ignore[no-untyped-call]
+            return context.wrap_socket(plain, server_hostname=self.host)  # it takes over the descriptor
