@@ -528,6 +528,7 @@ cdef void forget_conn_set(Engine_* e, ConnectionSet* cs) noexcept nogil:
     while link[0] != cs:
         link = &link[0].next
     link[0] = cs.next
+    e.idle_ns = max(e.idle_ns, cs.used_ns)
 
 
 cdef int take_retired() noexcept nogil:

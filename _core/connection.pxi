@@ -5,7 +5,10 @@ cdef enum:
     CHUNK = 16_384
     MOST_BACKLOG = 262_144      # bytes of unanswered commands
     MOST_LINE_BACKLOG = 4_194_304       # the same for a connection that all tasks of an event loop share
+    FULL_BACKLOG = 2_097_152    # beyond this, the requests of a loop wait; the rest is for commands that cannot wait
+    REPLY_WEIGHT = 8192         # what the replies to the companions of a loop request add to it: they may be long
     MOST_FED = 1_048_576        # bytes of one reply; redbolt._engine.MAX_REPLY
+    MOST_VALUE = 1_015_808      # redbolt._engine.MAX_VALUE
     MOST_CHUNKS_READ = 8        # before other connections are read
     MOST_RETIRED = 32
     HANDSHAKE_LOGIN = -1        # an error ends the connection
@@ -25,6 +28,8 @@ cdef int64_t TRUSTED_NS = 2_000_000_000     # a connection without replies for l
 cdef int64_t SHORTEST_PROBE_NS = 10_000_000
 cdef int64_t LONGEST_PROBE_NS = 250_000_000
 cdef char* PING = b"*1\r\n$4\r\nPING\r\n"
+cdef bytes _too_long = b"-%b\r\n" % _engine.TOO_LONG.encode()
+cdef const char* TOO_LONG = _too_long       # the reply that replaces a value of more than MOST_VALUE bytes
 cdef char* ASKING = b"*1\r\n$6\r\nASKING\r\n"
 
 
@@ -163,8 +168,10 @@ cdef void conn_queue(Connection* conn, const char* bytes, size_t length) noexcep
 
 
 cdef bint conn_add(Connection* conn, size_t length, PendingReply* reply_slot) noexcept nogil:
-    """Record a pending reply and reserve room for its command; False if the backlog is full or memory is short."""
-    if conn.slots and conn.backlog + length > conn.most_backlog:
+    """Record a pending reply and reserve room for its command; False if the backlog is full or memory is short.
+    A loop request has waited for its room.
+    """
+    if conn.backlog > conn.most_backlog and reply_slot.loop_request == NULL:
         return False
     reply_slot.size = <uint32_t>length
     if not text_reserve(&conn.out, length if conn.tls == NULL else 2 * length + TLS_ROOM) or not conn_push(conn, reply_slot):
@@ -197,7 +204,7 @@ cdef void conn_reset(Connection* conn) noexcept nogil:
     conn.state = CLOSED
     conn.out.length = 0
     conn.first = conn.slots = 0
-    conn.backlog = conn.fed = 0
+    conn.backlog = conn.fed = conn.skips = 0
     memset(conn.proven, 0, sizeof(conn.proven))
     conn.shaking = conn.extended = 0
     conn.has_replied = conn.has_unproven = 0
@@ -710,7 +717,7 @@ cdef void conn_read(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept no
     cdef char[CHUNK] chunk
     cdef ssize_t size
     cdef int chunks = 0
-    while conn.state >= HANDSHAKE and chunks < MOST_CHUNKS_READ:
+    while conn.state >= HANDSHAKE and chunks < MOST_CHUNKS_READ * (16 if conn.skips else 1):
         chunks += 1
         size = recv(conn.fd, chunk, sizeof(chunk), MSG_DONTWAIT)
         if size < 0 and errno == EINTR:
@@ -775,6 +782,14 @@ cdef void conn_take_replies(
 ) noexcept nogil:
     """Process bytes of the protocol. The mutex is held."""
     cdef void* reply
+    if conn.skips > <uint64_t>size:
+        conn.skips -= size
+        return
+    if conn.skips:
+        redisReaderFeed(conn.reader, TOO_LONG, strlen(TOO_LONG))
+        chunk += conn.skips
+        size -= conn.skips
+        conn.skips = 0
     conn.fed += size
     if conn.fed > MOST_FED:
         conn_fail(e, cs, conn, b"the reply is too long for any lock", False)
@@ -787,6 +802,8 @@ cdef void conn_take_replies(
             conn_fail(e, cs, conn, rb_reader_error(conn.reader), False)
             return
         if reply == NULL:
+            if conn.slots and slot_at(conn, 0).command == COMPANION:
+                conn.skips = rb_reader_drop(conn.reader, MOST_VALUE)
             return
         if conn.reply.broken:
             conn_fail(e, cs, conn, b"Bad bulk string value", False)

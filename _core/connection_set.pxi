@@ -7,6 +7,7 @@ cdef Engine_* engine_new(int nodes) noexcept nogil:
         return NULL
     rb_mutex_init(&e.mutex)
     e.nodes = nodes
+    e.idle_ns = rb_now_ns()
     e.node = <NodeState**>calloc(nodes, sizeof(NodeState*))
     if e.node == NULL:
         free(e)

@@ -192,6 +192,7 @@ cdef struct Connection:
     int topic_room
     uint8_t[MOST_COMMANDS] proven  # a bit per variant: answered on this connection
     size_t fed                  # bytes since the last complete reply
+    uint64_t skips              # bytes still to come of a value that is too long
     rb_tls* tls                 # its TLS session, or NULL
     redisReader* reader
     rb_reply reply
@@ -201,7 +202,7 @@ cdef struct Connection:
     uint32_t slots
     uint32_t room
     size_t backlog              # bytes of unanswered commands
-    size_t most_backlog         # upper limit of `backlog`
+    size_t most_backlog         # beyond this, no command is added
 
 cdef struct NodeState:
     int refs
@@ -319,6 +320,7 @@ cdef struct Engine_:
     uint64_t waiting            # a bit per node whose connection renewals wait for (renewal_mutex)
     size_t[MOST_NODES] queued_bytes  # bytes to send when the connection is ready (renewal_mutex)
     int64_t used_ns
+    int64_t idle_ns             # when it was created, or the last use of the connection sets that it no longer has
     Engine_* next               # in the agent's list
 
 cdef struct RetiredConnection:

@@ -126,10 +126,12 @@ cdef class Engine:
             end_renewal_set(self.e)
             pthread_mutex_unlock(&agent_mutex)
             close_idle(self.e)
-            for i in range(self.e.nodes):
-                node_free(self.e.node[i])
-            free(self.e.node)
-            free(self.e)
+        for i in range(self.e.nodes):
+            if self.e.node[i].discovery != NULL and rb_load(&self.e.node[i].refs) == 1:
+                Py_DECREF(<object>self.e.node[i].discovery)  # else a thread without the GIL frees the node
+            node_free(self.e.node[i])
+        free(self.e.node)
+        free(self.e)
 
     @property
     def kind(self):
@@ -140,6 +142,27 @@ cdef class Engine:
     def in_use(self):
         """Whether it was not closed, or was used since."""
         return self.generation != rb_generation or self.e.used_at == self.e.closings
+
+    def idle_since_ns(self):
+        """When it was last used; None while it has work."""
+        cdef int64_t since_ns = 0
+        if self.generation == rb_generation:
+            with nogil:
+                pthread_mutex_lock(&self.e.mutex)
+                since_ns = idle_since(self.e)
+                pthread_mutex_unlock(&self.e.mutex)
+        return None if since_ns == MAX_NS else since_ns
+
+    def disconnect(self):
+        """Retire the connections that nothing uses, unless it has work."""
+        if self.generation == rb_generation:
+            with nogil:
+                pthread_mutex_lock(&self.e.mutex)
+                if idle_since(self.e) != MAX_NS:
+                    close_stack(self.e, &self.e.idle)
+                    close_stack(self.e, &self.e.idle_trackers[0])
+                    close_stack(self.e, &self.e.idle_trackers[1])
+                pthread_mutex_unlock(&self.e.mutex)
 
     def votes(self, bytes commands=None, int count=0, int least=0):
         """An empty result."""
@@ -481,6 +504,23 @@ cdef void delist(Engine_* e) noexcept nogil:
         link = &link[0].next
     if link[0] != NULL:
         link[0] = e.next
+
+
+cdef int64_t idle_since(Engine_* e) noexcept nogil:
+    """When the engine was last used; MAX_NS while it has a lease, a pending reply or an undo. Its mutex is held."""
+    cdef ConnectionSet* cs = e.all
+    cdef int64_t since_ns = e.idle_ns
+    cdef int i
+    while cs != NULL:
+        since_ns = max(since_ns, cs.used_ns)
+        for i in range(e.nodes):
+            if cs.conn[i].slots:
+                return MAX_NS
+        cs = cs.next
+    for i in range(e.nodes):  # a retired connection refers to its node, until that has its undos
+        if rb_load(&e.node[i].refs) > 1 or e.node[i].pending_undos:
+            return MAX_NS
+    return MAX_NS if rb_load(&e.lease_count) else since_ns
 
 
 cdef void close_idle(Engine_* e) noexcept nogil:

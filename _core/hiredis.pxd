@@ -22,6 +22,7 @@ cdef extern from "reply.h" nogil:
     redisReader* rb_reader(rb_reply*)
     const char* rb_reader_error(redisReader*)
     size_t rb_reader_kept(redisReader*)
+    uint64_t rb_reader_drop(redisReader*, size_t)
     void redisReaderFree(redisReader*)
     int redisReaderFeed(redisReader*, const char*, size_t)
     int redisReaderGetReply(redisReader*, void**)

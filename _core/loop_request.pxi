@@ -261,10 +261,11 @@ cdef void note_late(ConnectionSet* cs, Connection* conn) noexcept nogil:
 cdef void loop_advance(Engine_* e, ConnectionSet* cs, int i, short events) noexcept nogil:
     """Process events of one connection; its output is sent at once."""
     cdef Connection* conn = &cs.conn[i]
-    cdef bint shaky = conn.state < READY
+    cdef bint was_full, shaky = conn.state < READY
     if shaky:
         pthread_mutex_lock(&e.mutex)
     pthread_mutex_lock(&conn.mutex)
+    was_full = conn.backlog > FULL_BACKLOG
     conn.gathers = 1
     if shaky and events:
         extend_connecting(cs, conn)
@@ -274,6 +275,8 @@ cdef void loop_advance(Engine_* e, ConnectionSet* cs, int i, short events) noexc
         if conn.state == READY:
             send_waiting(cs, conn)
         cs.late |= late_tags(conn)
+    elif was_full and conn.backlog <= FULL_BACKLOG:
+        use_room(cs, conn)
     if conn.gathers > 1:
         conn_flush(conn)
     conn.gathers = 0
@@ -334,6 +337,32 @@ cdef void send_waiting(ConnectionSet* cs, Connection* conn) noexcept nogil:
         if c.request.asked >> conn.node & 1:
             send_if_ready(&c.request, conn)
         c = c.next
+
+
+cdef void use_room(ConnectionSet* cs, Connection* conn) noexcept nogil:
+    """Send the requests that have waited for room, as far as it lasts. The node has replied, so the time limits of
+    all of them begin again. The connection's mutex is held.
+    """
+    cdef int64_t now = rb_now_ns()
+    cdef LoopRequest* c = cs.requests
+    while c != NULL and c.due_ns:  # the last one may not have begun yet
+        if c.request.asked >> conn.node & 1 and is_sendable(&c.request, conn):
+            c.due_ns = max(c.due_ns, now + c.request.node_timeout_ns)
+            if prepared[c.request.command].tries and conn.has_unproven and conn.backlog <= FULL_BACKLOG:
+                resend_unproven(conn)
+            send_if_ready(&c.request, conn)
+        c = c.next
+
+
+cdef void send_earlier(Request* r, Connection* conn) noexcept nogil:
+    """Send the writes that wait for room and have to precede ``r``, which does not wait."""
+    cdef LoopRequest* c = r.conn_set.requests
+    pthread_mutex_lock(&conn.mutex)
+    while c != NULL and conn.backlog > FULL_BACKLOG:
+        if c.request.tag == r.follows and c.request.asked >> conn.node & 1 and is_sendable(&c.request, conn):
+            request_send(&c.request, conn, safe_variant(conn, c.request.command))
+        c = c.next
+    pthread_mutex_unlock(&conn.mutex)
 
 
 cdef void loop_flush(Engine_* e, ConnectionSet* cs) noexcept nogil:
@@ -439,6 +468,8 @@ cdef void loop_queue(Request* r) noexcept nogil:
     make_undo(r)
     loop_begin(r)
     for i in range(e.nodes):
+        if r.follows:
+            send_earlier(r, &r.conn_set.conn[i])
         loop_ask(r, e.order[i])
     finish_request(r)
     packed_free(r.undo)

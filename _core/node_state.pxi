@@ -2,6 +2,7 @@
 # has to get.
 
 from cpython.buffer cimport PyBUF_WRITABLE, PyBuffer_Release, PyObject_GetBuffer
+from cpython.ref cimport Py_DECREF, Py_INCREF
 
 import os
 from dataclasses import replace
@@ -28,8 +29,6 @@ cdef bytes AGE = (
 )
 
 
-cdef dict known_discoveries = {}    # they are never freed, because threads without the GIL refer to them
-
 
 cdef NodeState* node_new(object node) except NULL:
     cdef NodeState* state = <NodeState*>calloc(1, sizeof(NodeState))
@@ -46,8 +45,8 @@ cdef NodeState* node_new(object node) except NULL:
         state.next_connect_ns = <int64_t*>shared.buf
         PyBuffer_Release(&shared)  # it stays where it is
         if node.discovery is not None:
-            known_discoveries.setdefault(node.discovery, node.discovery)
-            state.discovery = <void*>known_discoveries[node.discovery]
+            Py_INCREF(node.discovery)  # see `Engine.__dealloc__`
+            state.discovery = <void*>node.discovery
         elif node.path is not None:
             text = node.path.encode()
             state.is_unix = 1

@@ -138,4 +138,19 @@ static inline const char *rb_reader_error(redisReader *reader) { return reader->
 
 static inline size_t rb_reader_kept(redisReader *reader) { return reader->len - reader->pos; }
 
+/* If the incomplete reply is a string of more than `most` bytes, drop what has arrived of it, and return how many of
+ * its bytes are still to come. Otherwise return 0. */
+static inline uint64_t rb_reader_drop(redisReader *reader, size_t most) {
+    if (reader->ridx != 0 || reader->task[0]->type != REDIS_REPLY_STRING) return 0;
+    const char *head = reader->buf + reader->pos; /* the length; hiredis has checked it if its line is complete */
+    size_t kept = rb_reader_kept(reader), digits = 0;
+    uint64_t length = 0;
+    for (; digits < kept && digits < 19 && head[digits] >= '0' && head[digits] <= '9'; digits++)
+        length = 10 * length + (uint64_t)(head[digits] - '0');
+    if (length <= most || kept < digits + 2 || memcmp(head + digits, "\r\n", 2)) return 0;
+    reader->pos = reader->len;
+    reader->ridx = -1;
+    return digits + 2 + length + 2 - kept;
+}
+
 #endif

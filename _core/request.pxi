@@ -136,6 +136,8 @@ cdef bint expect_companions(Request* r, Connection* conn, const PendingReply* re
     companion.command = COMPANION
     companion.variant = reply_slot.variant
     for i in range(r.companion_count):
+        if companion.loop_request != NULL and i == r.companion_count - 1:
+            companion.size = REPLY_WEIGHT
         if not conn_push(conn, &companion):
             return False
         if companion.loop_request != NULL:
@@ -196,10 +198,15 @@ cdef bint put_with_ttl(Request* r, Connection* conn, int variant, PendingReply* 
     return True
 
 
+cdef inline bint is_sendable(const Request* r, const Connection* conn) noexcept nogil:
+    """Whether the request has still to be sent on this connection, and that is ready."""
+    return conn.state == READY and not conn.drains and r.vote[conn.node] == OPEN and not r.sent >> conn.node & 1
+
+
 cdef inline void send_if_ready(Request* r, Connection* conn) noexcept nogil:
     cdef int i = conn.node
     cdef int variant
-    if conn.state == READY and not conn.drains and r.vote[i] == OPEN and not r.sent >> i & 1:
+    if is_sendable(r, conn) and (r.loop_request == NULL or conn.backlog <= FULL_BACKLOG):
         variant = r.engine.node[i].variant[r.command] if r.waits else safe_variant(conn, r.command)
         request_send(r, conn, variant)
 
@@ -547,7 +554,8 @@ cdef void finish_request(Request* r) noexcept nogil:
             if r.vote[i] == OPEN and r.asked >> i & 1:
                 snprintf(
                     cause, sizeof(cause), b"no %s within %lld ms",
-                    b"answer" if r.sent >> i & 1 else b"connection", <long long>(r.node_timeout_ns // MS),
+                    b"answer" if r.sent >> i & 1 or cs.conn[i].backlog > FULL_BACKLOG else b"connection",
+                    <long long>(r.node_timeout_ns // MS),
                 )  # fmt: skip
                 set_fault(r, i, cause)
                 node_is_unresponsive(e.node[i], cause)

@@ -9,14 +9,15 @@ import pytest
 from redis import Redis
 
 from redbolt import Node
-from redbolt._engine import Settings, engine_for
+from redbolt._engine import MAX_VALUE, TOO_LONG, Settings, engine_for
 from redbolt._engine.event_loop import loop_engine
-from redbolt._redis.commands import ACQUIRE, COMMIT, IS_OWNER, REENTRANT_ACQUIRE, RELEASE
+from redbolt._redis.commands import ACQUIRE, COMMIT, EXISTS, IS_OWNER, REENTRANT_ACQUIRE, RELEASE
 from redbolt._redis.packing import MAX_PACKED, pack_arguments, pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt.local import LocalNodes
-from tests.support.clients import HasAddress, raw
+from tests.support.clients import HasAddress, eventually, raw
 from tests.support.proxy import FaultProxy
+from tests.support.waiting import calls
 
 SECOND = 10**9
 KEY = b"lock"
@@ -48,6 +49,18 @@ def test_each_kind_of_reply(engine_kind: str, valkey: Any) -> None:
     assert (number, none, len(long), incremented, listed) == (b"7", None, 200_000, 8, None)
     assert isinstance(error, str)
     assert error.startswith("WRONGTYPE")
+
+
+@pytest.mark.parametrize("size", [MAX_VALUE + 1, 2_000_000, 20_000_000])
+def test_a_value_that_is_too_long_is_skipped(engine_kind: str, valkey: Any, size: int) -> None:
+    raw(valkey, "SETRANGE", "longest", MAX_VALUE - 1, "x")
+    raw(valkey, "SETRANGE", "longer", size - 1, "x")
+    raw(valkey, "SET", "short", 7)
+    engine = engine_of(engine_kind, valkey.url)
+    votes = engine.votes(*get(b"longest", b"longer", b"longer", b"short", b"longest", b"longer"))
+    assert engine.attempt(votes, KEY, None, Settings(60_000, 1, 0, 20 * SECOND))
+    found = [len(reply) if isinstance(reply, bytes) else reply for reply in votes.replies()[0]]
+    assert found == [MAX_VALUE, TOO_LONG, TOO_LONG, 1, MAX_VALUE, TOO_LONG]
 
 
 @pytest.mark.parametrize("command", [ACQUIRE, REENTRANT_ACQUIRE])
@@ -103,6 +116,26 @@ def test_many_at_once_in_an_event_loop(engine_kind: str, valkey: Any) -> None:
         assert [each.replies() for each in votes] == [[[b"value", None]]] * 20
 
     asyncio.run(main())
+
+
+def test_a_burst_of_reads_waits_for_room(engine_kind: str, valkey: Any) -> None:
+    """Their replies may be long, so only some are under way at once."""
+
+    async def main() -> int:
+        engine = loop_engine(engine_of(engine_kind, valkey.url))
+        await engine.round(engine.votes(), EXISTS, KEY, (), 1, 20 * SECOND)
+        all_votes = [engine.votes(*get(b"data")) for _ in range(1000)]
+        futures = [engine.round(votes, EXISTS, KEY, (), 1, 20 * SECOND) for votes in all_votes]
+        await asyncio.sleep(0)
+        eventually(lambda: calls(valkey, "get") > before + 200)
+        sent = calls(valkey, "get") - before
+        await asyncio.gather(*futures)
+        assert all(votes.replies() == [[None]] for votes in all_votes)
+        return sent
+
+    before = calls(valkey, "get")
+    raw(valkey, "SET", KEY, "token")
+    assert asyncio.run(main()) < 600
 
 
 def test_a_release_reports_its_delete_if_an_attempt_follows_at_once(engine_kind: str, node: Any) -> None:

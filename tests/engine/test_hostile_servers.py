@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from redbolt import Lock, close
-from redbolt._engine import Engine
+from redbolt._engine import Engine, Settings
+from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import FAULT, NO, YES
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import anew, attempt, by_name, causes, said
@@ -199,6 +200,17 @@ def test_a_reply_without_end_is_cut_off(engine_of, start: bytes, block: bytes) -
             assert "no answer" not in causes(votes)[0]
             assert time.monotonic() - started < 1.5 * SLACK
             eventually(lambda: said(attempt(engine, token=b"later")) == [YES])
+
+
+@pytest.mark.slow
+def test_a_value_without_end_is_skipped_until_the_time_is_over(engine_of) -> None:
+    script = [expect("SET"), expect("GET"), flood(b"+OK\r\n$9000000000000000000\r\n", b"x" * 65_536, [])]
+    with ScriptedNode([*script, ignore_rest()], answer=by_name(SET=OK, EVAL=b":0\r\n")) as node:
+        engine = engine_of(node.url)
+        votes = engine.votes(pack_command((b"GET", b"data")), 1)
+        with memory_grows_at_most(16):
+            assert not engine.attempt(votes, b"lock", None, Settings(1_000, 1, 0, 300_000_000))
+        assert causes(votes) == ["no answer within 300 ms"]
 
 
 @pytest.mark.parametrize(

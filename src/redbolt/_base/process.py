@@ -45,7 +45,7 @@ thread_kind = threading.local
 
 _patch_hooks: list[Callable[[], object]] = []
 _numbers = itertools.count(1)
-_client_ids: dict[Hashable, bytes] = {}
+_client_bits = uuid.uuid4().int
 _next_connects: dict[Hashable, memoryview] = {}
 
 
@@ -127,9 +127,10 @@ number: Callable[[], int] = _numbers.__next__
 
 
 def client_id(nodes: Hashable) -> bytes:
-    """The id under which this process holds locks on these nodes: a random UUID, created once."""
-    known = _client_ids.get(nodes)
-    return known or _client_ids.setdefault(nodes, str(uuid.uuid4()).encode())
+    """The id under which this process holds locks on these nodes: a random UUID that does not change. It is
+    computed, since a table would keep every login.
+    """
+    return str(uuid.UUID(int=_client_bits ^ (hash(nodes) % 2**62))).encode()
 
 
 def next_connect_ns(server: Hashable) -> memoryview:
@@ -177,11 +178,11 @@ def fork_is_pending() -> bool:
 
 def forked() -> None:
     """Reset the state of this module and call the fork hooks, in a child."""
-    global _pid, generation, _owner
+    global _pid, generation, _owner, _client_bits
     _pid = _getpid()
     generation += 1
     _owner = ThreadLocal(_numbers.__next__)
-    _client_ids.clear()
+    _client_bits = uuid.uuid4().int
     for hook in _hooks:
         hook()
 

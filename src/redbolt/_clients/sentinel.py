@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from queue import Empty, Queue
 from typing import Any, Final, TypeAlias
@@ -24,7 +24,7 @@ from redbolt._clients.tls_settings import with_name_check
 from redbolt._clients.urls import option_names, read_url
 from redbolt._redis.server_errors import is_setup_fault, text_of
 
-__all__ = ["SentinelPrimary", "on_find", "primary_of_pool", "read_sentinel_url"]
+__all__ = ["SentinelPrimary", "forget_primaries", "on_find", "primary_of_pool", "read_sentinel_url"]
 
 _log = logging.getLogger("redbolt")
 _PORT: Final = 26379
@@ -53,6 +53,14 @@ _hooks: dict[SentinelPrimary, Callable[[], object]] = {}
 def on_find(primary: SentinelPrimary, hook: Callable[[], object]) -> None:
     """Call ``hook()`` each time that this primary was found. It replaces an earlier hook."""
     _hooks[primary] = hook
+
+
+def forget_primaries(keep: Container[object]) -> None:
+    """Forget what is known of all primaries, except those to ``keep``."""
+    for primary in list(_hooks):
+        if primary not in keep:
+            for known in (_reporters, _answered, _epochs, _switches, _refusals, _hooks):
+                known.pop(primary, None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +120,8 @@ class SentinelPrimary:
                 break
         _reporters.pop(self, None)
         _epochs[self], _answered[self] = epoch, sentinel
-        if self in _hooks:
-            _hooks[self]()
+        if (hook := _hooks.get(self)) is not None:
+            hook()
         return found
 
     def _ask(self) -> _Answer:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, Final
 
 import redis
@@ -103,10 +103,11 @@ def watch(primary: SentinelPrimary, on_switch: Callable[[], object]) -> None:
             made.start()
 
 
-def end_watches() -> None:
-    """End all threads of this module."""
-    while _watches:
-        _watches.popitem()[1].end()
+def end_watches(keep: Container[object] = ()) -> None:
+    """End the threads of this module, except those for the primaries to ``keep``."""
+    for primary in list(_watches):
+        if primary not in keep and (ended := _watches.pop(primary, None)) is not None:
+            ended.end()
 
 
 process.on_fork(_watches.clear)

@@ -9,10 +9,12 @@ from redbolt._engine.contract import (
     MAILBOX,
     MAX_KEY,
     MAX_REPLY,
+    MAX_VALUE,
     MESSAGE,
     NODE_READY,
     RAN_OUT,
     READABLE,
+    TOO_LONG,
     TRACKING_LOST,
     TTL_REPORTED,
     UNANSWERED,
@@ -30,7 +32,7 @@ from redbolt._engine.contract import (
     common_order,
 )
 from redbolt._engine.factory import chosen, engine_for, is_of_slot
-from redbolt._engine.registry import close_engines, engines, on_close
+from redbolt._engine.registry import close_engines, engines, on_close, on_idle
 from redbolt._engine.settings import AttemptSettings, Settings
 
 __all__ = [
@@ -41,10 +43,12 @@ __all__ = [
     "MAILBOX",
     "MAX_KEY",
     "MAX_REPLY",
+    "MAX_VALUE",
     "MESSAGE",
     "NODE_READY",
     "RAN_OUT",
     "READABLE",
+    "TOO_LONG",
     "TRACKING_LOST",
     "TTL_REPORTED",
     "UNANSWERED",
@@ -71,4 +75,5 @@ __all__ = [
     "engines",
     "is_of_slot",
     "on_close",
+    "on_idle",
 ]

@@ -157,7 +157,7 @@ class Cluster:
             sleep_until(now_ns() + min(lengths_ns) // _CHECKS, unless=lambda: self._renewing is not thread)
 
 
-_clusters: dict[Node, Cluster] = {}
+_clusters: weakref.WeakValueDictionary[Node, Cluster] = weakref.WeakValueDictionary()  # engines keep them
 
 
 def cluster_of(node: Node) -> Cluster:
@@ -166,7 +166,7 @@ def cluster_of(node: Node) -> Cluster:
 
 
 def _after_fork() -> None:
-    for cluster in _clusters.values():
+    for cluster in list(_clusters.values()):
         cluster.after_fork()
 
 

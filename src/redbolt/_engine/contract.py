@@ -49,8 +49,10 @@ Processes and limits
 
 10. A forked child uses no connection, no agent and no buffered token of its parent.
     `test_a_forked_child_makes_connections_of_its_own`, `test_tokens_are_different_after_a_fork`
-11. The client holds no more than `MAX_REPLY` bytes of a reply, whatever a node sends.
-    `test_a_reply_without_end_is_cut_off`
+11. The client holds no more than `MAX_REPLY` bytes of a reply, whatever a node sends. A longer reply ends
+    the connection, except that a further command gets the error `TOO_LONG` for a string of more than
+    `MAX_VALUE` bytes, which is skipped within the time of its request.
+    `test_a_reply_without_end_is_cut_off`, `test_a_value_that_is_too_long_is_skipped`
 
 Renewal
 
@@ -68,8 +70,10 @@ Event loops
 14. The connections of an event loop never block it. Commands of one turn of the loop are sent with one write
     per node, when `LoopConnections.flush` is called. An undo is sent at once, since the loop may have no next
     turn; so is a single command, if the last turn had only one, too. Only the loop's thread reads the
-    connections. The loop stops listening to a descriptor before that is closed. Rules 1 to 11 hold as for
-    threads. `test_what_is_asked_in_one_turn_is_one_packet_for_each_node`,
+    connections. The loop stops listening to a descriptor before that is closed. While a connection has 2 MB
+    of unanswered commands, further rounds wait in their order; their time limits begin again whenever replies
+    make room. A round with further commands counts 8 KB more, for their replies. Rules 1 to 11 hold as for
+    threads. `test_what_is_asked_in_one_turn_is_one_packet_for_each_node`, `test_a_burst_waits_for_room`,
     `test_cancelling_an_attempt_sends_its_undo_without_waiting_for_the_loop`
 
 Errors and idle connections
@@ -111,10 +115,12 @@ __all__ = [
     "MAILBOX",
     "MAX_KEY",
     "MAX_REPLY",
+    "MAX_VALUE",
     "MESSAGE",
     "NODE_READY",
     "RAN_OUT",
     "READABLE",
+    "TOO_LONG",
     "TRACKING_LOST",
     "TTL_REPORTED",
     "UNANSWERED",
@@ -134,6 +140,10 @@ __all__ = [
 
 MAX_REPLY = 1_048_576
 """Most bytes of one reply; the connection to a server that sends more is closed."""
+MAX_VALUE = MAX_REPLY - 32_768  # the next replies may arrive together with its end
+"""Most bytes of a string that answers a further command; a longer one is skipped."""
+TOO_LONG: Final = "the value is too long"
+"""The error that a further command gets in place of such a string."""
 
 
 # Events of a key tracker; see `KeyTracker.wait`.
@@ -480,6 +490,12 @@ class Engine(Protocol):
         """New connections for an event loop; they are opened when first used. With ``tracking`` True or False
         they are also a tracker, as `key_tracker` gives it; its events go to `LoopAdapter.notify`.
         """
+
+    def idle_since_ns(self) -> int | None:
+        """When it was created or last used; None while it renews a lease, awaits a reply or owes an undo."""
+
+    def disconnect(self) -> None:
+        """If it is idle, retire the connections that no thread, tracker or event loop has in use."""
 
     def close(self) -> None:
         """Retire all connections, also those that trackers have left. The engine may be used again

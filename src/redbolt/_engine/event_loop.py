@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import weakref
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from redbolt._base import process
@@ -12,6 +14,7 @@ from redbolt._engine import (
     Engine,
     is_of_slot,
     on_close,
+    on_idle,
 )
 from redbolt._engine.loop_engine import LoopEngine
 from redbolt._engine.loop_state import Loop
@@ -94,6 +97,15 @@ def _close() -> None:
             loop.close()
 
 
+def _drop(is_surplus: Callable[[Engine], bool]) -> None:
+    """Have the loops let go of surplus engines."""
+    _sweep()
+    for loop in list(_loops):
+        there = loop.loop
+        if there is not None and there.is_running():
+            loop.soon(partial(loop.drop, is_surplus))
+
+
 def _after_patch() -> None:
     """Once threads are greenlets, loops reconnect with the pure engine."""
     global _is_patched
@@ -108,6 +120,7 @@ def _run_all_timers() -> None:
 
 
 on_close(_close)
+on_idle(_drop)
 process.on_patch(_after_patch)
 on_wake_sleepers(_run_all_timers)
 process.on_fork(_loops.clear)

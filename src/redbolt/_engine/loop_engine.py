@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from redbolt._engine import (
     Engine,
     LoopConnections,
@@ -14,15 +16,18 @@ __all__ = ["LoopEngine"]
 
 
 class LoopEngine:
-    """An engine for the tasks of one loop: its requests are futures and never block."""
+    """An engine for the tasks of one loop: its requests are futures and never block.
+
+    Attributes:
+        end: retires the connections for good. It does not refer to this object.
+    """
 
     __slots__ = (
         "__weakref__",
-        "_adapter",
         "_boards",
-        "_connections",
         "attempt",
         "cancel",
+        "end",
         "engine",
         "key_id",
         "loop",
@@ -50,9 +55,10 @@ class LoopEngine:
 
     def _begin(self) -> None:
         """Create the loop's connections. They are opened at their first use."""
-        self._adapter = adapter = LoopAdapter(self.loop)
-        self._connections = connections = self.engine.loop_connections(adapter)
+        adapter = LoopAdapter(self.loop)
+        connections = self.engine.loop_connections(adapter)
         adapter.serve(connections)
+        self.end = partial(_retire, connections, adapter, self._boards)
         self.attempt = connections.attempt
         self.round = connections.round
         self.cancel = connections.cancel
@@ -72,16 +78,13 @@ class LoopEngine:
 
     def close(self) -> None:
         """Retire the connections; later requests open new ones."""
-        connections, adapter = self._connections, self._adapter
+        end = self.end
         self._begin()
-        self._retire(connections, adapter)
+        end()
 
-    def end(self) -> None:
-        """Retire the connections for good."""
-        self._retire(self._connections, self._adapter)
 
-    def _retire(self, connections: LoopConnections, adapter: LoopAdapter) -> None:
-        connections.close()
-        adapter.end()
-        for board in self._boards.values():
-            board.close()
+def _retire(connections: LoopConnections, adapter: LoopAdapter, boards: dict[bool, Board]) -> None:
+    connections.close()
+    adapter.end()
+    for board in boards.values():
+        board.close()

@@ -198,6 +198,19 @@ class Loop:
         for engine in list(self.engines.values()):
             engine.close()
 
+    def drop(self, is_surplus: Callable[[Engine], bool]) -> None:
+        """Retire the connections to surplus engines that no task uses. Only in the loop's thread."""
+        for at in reversed(range(len(self.idle_mailboxes))):
+            if is_surplus(self.idle_mailboxes[at].engine.engine):
+                self.idle_mailboxes.pop(at).close()
+        for engine in list(filter(is_surplus, self.engines)):
+            end = self.engines[engine].end
+            survivor = weakref.ref(self.engines.pop(engine))()
+            if survivor is None:
+                end()
+            else:
+                self.engines[engine] = survivor
+
     def close_at_shutdown(self) -> None:
         """Retire the connections when the loop shuts down: `asyncio.run` closes all asynchronous generators,
         and this registers one.

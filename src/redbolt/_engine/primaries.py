@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from redbolt._clients.sentinel import SentinelPrimary, on_find
+from redbolt._clients.sentinel import SentinelPrimary, forget_primaries, on_find
 from redbolt._clients.switches import end_watches, watch
-from redbolt._engine.registry import engines, is_in_use, on_close
+from redbolt._engine.registry import engines, is_in_use, on_close, on_freed
 from redbolt.node import Node
 
 __all__ = ["expect_switches"]
@@ -30,4 +30,11 @@ def _look_up(primary: SentinelPrimary) -> None:
             engine.look_up()
 
 
+def _forget_unused() -> None:
+    used = {node.discovery for engine in engines() for node in engine.nodes}
+    end_watches(used)
+    forget_primaries(used)
+
+
 on_close(end_watches)
+on_freed(_forget_unused)

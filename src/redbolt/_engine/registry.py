@@ -1,21 +1,42 @@
-"""The engines of this process, and how they are closed."""
+"""The engines of this process, and how they are closed and freed.
+
+Each login has an engine of its own, and some programs have a new one for each request. So of the idle engines
+for the same servers and databases, only the most recently used ones are kept. The others lose their
+connections, and are freed as soon as no lock refers to them.
+"""
 
 from __future__ import annotations
 
+import os
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
+from operator import itemgetter
+from typing import Final
 
 from redbolt._base import process
+from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._engine.contract import Engine
 from redbolt.node import Node
 
-__all__ = ["close_engines", "engines", "get_or_create", "is_in_use", "on_close"]
+__all__ = ["close_engines", "engines", "get_or_create", "is_in_use", "on_close", "on_freed", "on_idle"]
+
+_IDLE_NS: Final = 30_000_000_000
+_CHECK_NS: Final = 2_000_000_000
+_FEW: Final = 3  # idle engines that stay connected for any time
+_MOST_CONNECTED: Final = 32  # those that stay connected for `_IDLE_NS`
+_MOST_KEPT: Final = (
+    256  # those that are kept for `_IDLE_NS`, so that many regular logins do not evict one another
+)
+_END_S: Final = 0.1  # longest wait for the end of the thread
 
 _lock = threading.RLock()  # reentrant: a signal handler may create a lock while its thread creates one
-_engines: dict[tuple[str, tuple[Node, ...]], Engine] = {}
+_engines: dict[Hashable, dict[tuple[Node, ...], Engine]] = {}  # by kind, servers and databases
 _all: weakref.WeakSet[Engine] = weakref.WeakSet()  # includes closed engines that only older locks use
 _closing: list[Callable[[], object]] = []
+_idling: list[Callable[[Callable[[Engine], bool]], object]] = []
+_freeing: list[Callable[[], object]] = []
+_sweeper: threading.Thread | None = None  # runs while some servers have more than `_FEW` engines
 
 
 def get_or_create(
@@ -23,11 +44,16 @@ def get_or_create(
 ) -> Engine:
     """The open engine of a kind for these nodes; ``create(kind, nodes)`` is called if there is none."""
     with _lock:
-        engine = _engines.get((kind, nodes))
-        if engine is None:
-            engine = _engines[kind, nodes] = create(kind, nodes)
-            _all.add(engine)
-        return engine
+        logins = _engines.setdefault((kind, *[(node.identity, node.db) for node in nodes]), {})
+        if (engine := logins.get(nodes)) is not None:
+            return engine
+        engine = logins[nodes] = create(kind, nodes)
+        _all.add(engine)
+        if len(logins) > _FEW:
+            _start_sweeper()
+    if len(logins) > _MOST_CONNECTED:
+        _sweep(logins, _MOST_CONNECTED)
+    return engine
 
 
 def engines() -> list[Engine]:
@@ -55,6 +81,7 @@ def close_engines() -> None:
         hook()
     for engine in engines:
         engine.close()
+    _end_sweeper()
 
 
 def on_close(hook: Callable[[], object]) -> None:
@@ -62,10 +89,105 @@ def on_close(hook: Callable[[], object]) -> None:
     _closing.append(hook)
 
 
+def on_idle(hook: Callable[[Callable[[Engine], bool]], object]) -> None:
+    """Call ``hook(is_surplus)``, in any thread, when caches have to let go of some idle engines."""
+    _idling.append(hook)
+
+
+def on_freed(hook: Callable[[], object]) -> None:
+    """Call ``hook()`` when idle engines were freed. No engine is created meanwhile."""
+    _freeing.append(hook)
+
+
+# ---- surplus engines ----
+
+
+def _sweep(logins: dict[tuple[Node, ...], Engine], most_connected: int) -> None:
+    """Disconnect the surplus ones among the engines for the same servers, and free those that are old."""
+    long_ago_ns = now_ns() - _IDLE_NS
+    surplus: weakref.WeakSet[Engine] = weakref.WeakSet()
+    old = []
+    for rank, (since_ns, reference) in enumerate(_idle_ones(logins)[_FEW:], _FEW):
+        is_old = rank >= _MOST_KEPT or since_ns <= long_ago_ns
+        if (is_old or rank >= most_connected) and (engine := reference()) is not None:
+            engine.disconnect()
+            surplus.add(engine)
+            if is_old:
+                old.append(engine.nodes)
+            del engine
+    if surplus:
+        for hook in _idling:  # the engine of a cluster slot goes with that of its server
+            hook(lambda engine: getattr(engine, "inner", engine) in surplus)
+    if old:
+        _free(logins, old)
+
+
+def _idle_ones(logins: dict[tuple[Node, ...], Engine]) -> list[tuple[int, weakref.ref[Engine]]]:
+    """The idle engines, each with the time of its last use, the latest first."""
+    idle = [
+        (since_ns, weakref.ref(engine))
+        for engine in list(logins.values())
+        if (since_ns := engine.idle_since_ns()) is not None
+    ]
+    return sorted(idle, key=itemgetter(0), reverse=True)
+
+
+def _free(logins: dict[tuple[Node, ...], Engine], old: list[tuple[Node, ...]]) -> None:
+    """Free those of the engines that are still idle and to which nothing else refers."""
+    with _lock:
+        for nodes in old:
+            if nodes in logins and logins[nodes].idle_since_ns() is not None:
+                survivor = weakref.ref(logins.pop(nodes))()
+                if survivor is not None:
+                    logins[nodes] = survivor
+        for hook in _freeing:
+            hook()
+
+
+def _start_sweeper() -> None:
+    """Start the thread if it does not run. The mutex is held."""
+    global _sweeper
+    if (_sweeper is None or not _sweeper.is_alive()) and not process.is_subinterpreter():
+        _sweeper = threading.Thread(target=_keep_sweeping, name="redbolt-idle", daemon=True)
+        try:
+            _sweeper.start()
+        except RuntimeError:  # the process can start no more threads
+            _sweeper = None
+
+
+def _keep_sweeping() -> None:
+    global _sweeper
+    while True:
+        sleep_until(now_ns() + _CHECK_NS, unless=_is_ended)
+        with _lock:
+            if _is_ended():
+                return
+            crowded = [logins for logins in _engines.values() if len(logins) > _FEW]
+            if not crowded:
+                _sweeper = None
+                return
+        while crowded:
+            _sweep(crowded.pop(), _MOST_KEPT)
+
+
+def _is_ended() -> bool:
+    return _sweeper is not threading.current_thread()
+
+
+def _end_sweeper() -> None:
+    """End the thread, also before a fork, of which Python would warn. The next new engine starts another."""
+    global _sweeper
+    thread, _sweeper = _sweeper, None
+    if thread is not None and thread.is_alive() and thread is not threading.current_thread():
+        wake_sleepers()
+        thread.join(_END_S)
+
+
 def _new_mutex() -> None:
     global _lock
     _lock = threading.RLock()
 
 
+os.register_at_fork(before=_end_sweeper)
 process.on_fork(_new_mutex)
 process.on_patch(_new_mutex)  # the old one cannot distinguish greenlets

@@ -293,5 +293,10 @@ class SlotEngine:
     def loop_connections(self, adapter: LoopAdapter, tracking: bool | None = None) -> LoopConnections:
         return self.inner.loop_connections(adapter, tracking)
 
+    def idle_since_ns(self) -> int | None:
+        return self.inner.idle_since_ns()
+
     def close(self) -> None:
         """Do nothing: the engines of the servers are closed separately."""
+
+    disconnect = close

@@ -130,7 +130,8 @@ class SlotLoopEngine:
         """A key tracker for a task that waits at ``wake_event``."""
         return _LoopTracker(self, lambda engine: self._of_loop(engine).tracker(tracking, wake_event))  # type: ignore[arg-type]
 
-    def close(self) -> None:
+    @staticmethod
+    def close() -> None:
         """Do nothing: the loop closes its connections to the servers separately."""
 
     end = close

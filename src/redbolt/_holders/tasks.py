@@ -191,10 +191,9 @@ class TaskHolders:
             return self._all, number_of(task), loop_engine(self._engine)
         task_state = self._cells.of(task)
         caller = task_state.caller
-        if caller is None:
-            caller = task_state.caller = number_of(task), weakref.ref(loop_engine(self._engine))
-        engine = caller[1]()
-        assert engine is not None  # the loop runs
+        if caller is None or (engine := caller[1]()) is None:  # the loop drops idle ones
+            engine = loop_engine(self._engine)
+            caller = task_state.caller = number_of(task), weakref.ref(engine)
         return task_state, caller[0], engine
 
     def is_inside(self, lease: Lease) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
 from redbolt._base.redirects import redirects
-from redbolt._engine import Engine, chosen, is_of_slot, on_close
+from redbolt._engine import Engine, chosen, is_of_slot, on_close, on_idle
 from redbolt._profile.layout import Layout, StringLayout, settings_for
 from redbolt._profile.options import DRIFT_FACTOR, DefaultTimeout, LockOptions, polling
 from redbolt.node import Node, with_grace, with_own_names
@@ -133,4 +133,5 @@ def profile_for(
 
 
 on_close(known.clear)
+on_idle(lambda is_surplus: known.clear())
 process.on_fork(known.clear)

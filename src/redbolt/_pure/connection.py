@@ -77,7 +77,6 @@ __all__ = [
     "IDLE_NS",
     "MOST_BACKLOG",
     "NO_SIGNAL",
-    "ONE",
     "READY",
     "RESOLVING",
     "RETIRED",
@@ -85,13 +84,13 @@ __all__ = [
 ]  # fmt: skip
 
 MOST_BACKLOG: Final = 262_144  # bytes of unanswered commands
-ONE: Final = 2 * _engine.MAX_KEY + 1024  # the longest command, in bytes
 IDLE_NS: Final = 2_000_000_000
 """A connection that was idle for longer must answer a PING before a request uses it; see `handshake.ask`."""
 _LEAST_SILENCE_NS = 1_000_000_000
 _DIAL_NS = 25_000_000_000  # the limit for a dial, which has its own timeouts
 _ASKING = b"*1\r\n$6\r\nASKING\r\n"
 _READ = 16_384
+_SKIP = 524_288  # bytes of one read within a value that is skipped
 NO_SIGNAL: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
 
 CLOSED_BY_PROGRAM: Final = "the program has closed its descriptor"
@@ -130,8 +129,8 @@ class Connection(Opening):
         "wrong",
     )  # fmt: skip
 
-    most_backlog = MOST_BACKLOG
-    calm = MOST_BACKLOG - ONE  # up to this backlog, any command may be added
+    most_backlog = MOST_BACKLOG  # beyond this, no command is added
+    full_backlog = MOST_BACKLOG  # beyond this, no request is sent
 
     def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
         Opening.__init__(self, conn_set, node, now, node_timeout_ns)
@@ -284,10 +283,12 @@ class Connection(Opening):
         self.unanswered.append((ignored, 0, 0))
         self.out += _ASKING
 
-    def expect_companions(self, request: Request, companions: Companions) -> bytes:
-        """Queue the pending replies to the companions of a request, and return what to send."""
+    def expect_companions(self, request: Request, companions: Companions, size: int = 0) -> bytes:
+        """Queue the pending replies to the companions of a request, and return what to send. The last one
+        takes ``size`` off the backlog.
+        """
         companion = Companion(request, companions, self.node.index)
-        self.unanswered.extend([(companion, 0, 0)] * companions.count)
+        self.unanswered.extend([(companion, 0, 0)] * (companions.count - 1) + [(companion, 0, size)])
         return companions.data
 
     def hold(self, request: Request, variant: int, data: bytes) -> None:
@@ -366,7 +367,7 @@ class Connection(Opening):
 
     def _receive(self, current: Request | None) -> None:
         try:
-            data = self.sock.recv(_READ)  # type: ignore[union-attr]
+            data = self.sock.recv(_SKIP if self.reader.skips > _SKIP else _READ)  # type: ignore[union-attr]
         except (BlockingIOError, InterruptedError):
             return
         except OSError as error:
@@ -421,6 +422,8 @@ class Connection(Opening):
                 self.run.seen_ns = max(self.run.seen_ns, self.fresh_until_ns - IDLE_NS)
         if self.reader.fault is not None:
             self.end(self.reader.fault, BROKEN)
+        elif unanswered and isinstance(unanswered[0][0], Companion):
+            self.reader.skip_long_value()
 
     def _take_push(self, push: Reply) -> None:
         """Process a push: report a notification, or remove the pending reply of a subscription."""

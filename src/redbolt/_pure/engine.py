@@ -293,6 +293,20 @@ class Engine:
         process.check_process()
         return LoopConnections(self, self._pool, self._order, host, tracking)
 
+    def idle_since_ns(self) -> int | None:
+        """Return when it was last used; None while it has work."""
+        process.check_process()
+        return self._pool.idle_since_ns()
+
+    def disconnect(self) -> None:
+        """Retire the connections that nothing uses, unless it has work."""
+        process.check_process()
+        try:
+            self._pool.disconnect()
+        except BaseException:
+            self._pool.unlock()
+            raise
+
     def close(self) -> None:
         """Retire all connections that no request and no key tracker is using."""
         try:
@@ -315,7 +329,7 @@ class Engine:
         """Queue a command that is sent with the next one."""
         with conn_set.lock:
             for conn in conn_set.conns:
-                if conn is not None and conn.state == READY and conn.backlog <= conn.calm:
+                if conn is not None and conn.state == READY and conn.backlog <= conn.most_backlog:
                     conn.busy = True
                     self._post_on(conn, request, now)
                     conn.busy = False
@@ -382,7 +396,7 @@ class Engine:
                     conn is None
                     or conn.state != READY
                     or conn.fresh_until_ns < now
-                    or conn.backlog > conn.calm
+                    or conn.backlog > conn.full_backlog
                     or conn.has_unproven
                     or node.unresponsive
                     or node.pending_undos
@@ -463,7 +477,11 @@ class Engine:
         conn_set.register(conn)
 
     def _send(self, conn_set: ConnectionSet, conn: Connection, request: Request) -> None:
-        """Send the command on a ready connection, after the deletes that must precede it."""
+        """Send the command on a ready connection, after the deletes that must precede it. If the
+        connection is full, a request of an event loop continues to wait.
+        """
+        if conn.backlog > conn.full_backlog and isinstance(request, LoopRequest):
+            return
         node = conn.node
         with conn_set.lock:
             now = now_ns()
@@ -473,7 +491,7 @@ class Engine:
                 conn.resend_unproven()
             variant = node.variants[request.command.index]
             data = request.command.packers[variant](request.arguments)
-            if conn.backlog + len(data) > conn.most_backlog and conn.unanswered:
+            if conn.backlog > conn.most_backlog and not isinstance(request, LoopRequest):
                 request.count_vote(node.index, (FAULT, 0, "too many unanswered commands"))
             elif request.command.extends and self._pool.has_late_undo(conn, request.key, request.token):
                 request.count_vote(node.index, LATE_UNDO)
@@ -509,7 +527,7 @@ class Engine:
             if found == WAITING:
                 left = request.due_ns - ended
                 if left <= 0:
-                    self.time_out(request)
+                    self.time_out(conn_set, request)
                     found = verdict(request.yes, request.no, request.open, size, quorum)
                 timeout = min(_SLICE_MS, -(-left // 1_000_000))
         if request.generation != process.generation:
@@ -523,10 +541,13 @@ class Engine:
         votes.verdict = found
 
     def on_events(self, conn_set: ConnectionSet, conn: Connection, request: Request, events: int) -> None:
-        """Continue with a connection that is being opened, has data to send, or was closed."""
+        """Continue with a connection that is being opened, is full, has data to send, or was closed."""
         conn.proceed(now_ns(), events)
         if events & ~select.POLLOUT and conn.open():
+            backlog = conn.backlog
             conn.receive(request)
+            if backlog > conn.full_backlog >= conn.backlog:
+                conn_set.restart_waiting(conn.node.index)
         self.follow_up(conn_set, conn, request)
 
     def track_on(
@@ -562,7 +583,7 @@ class Engine:
             with conn_set.lock:
                 conn.busy = True
                 conn.send_pending_undos(now)
-                if conn.backlog + len(ttl_query.data) <= conn.most_backlog:
+                if conn.backlog <= conn.most_backlog:
                     conn.fresh_until_ns = now + IDLE_NS
                     conn.ask_ttl(ttl_query, channel)
                 else:
@@ -593,7 +614,7 @@ class Engine:
             due_ns = min(slot[0].due_ns for slot in conn.unanswered.copy())
         if due_ns > now:
             return due_ns
-        if conn.open() and _is_readable(conn.fd):
+        if conn.open() and not conn.reader.skips and _is_readable(conn.fd):
             return now  # read first what has arrived
         # In other cases, the node may have answered on another connection.
         if not conn.lost and not conn.answer_by_ns:
@@ -664,11 +685,13 @@ class Engine:
                     conn.give_up()
                     self._pool.clean_up_after(conn)
 
-    def time_out(self, request: Request) -> None:
+    def time_out(self, conn_set: ConnectionSet, request: Request) -> None:
         """Count a fault for each node that has not answered, and mark it as unresponsive."""
         for index, answer in enumerate(request.answers):
             if answer is None:
-                what = "answer" if request.written[index] is not None else "connection"
+                conn = conn_set.conns[index]
+                is_full = conn is not None and conn.backlog > conn.full_backlog
+                what = "answer" if request.written[index] is not None or is_full else "connection"
                 cause = f"no {what} within {request.node_timeout_ns // 1_000_000} ms"
                 request.count_vote(index, (FAULT, 0, cause))
                 self._nodes[index].mark_unresponsive(cause)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import select
 from typing import TYPE_CHECKING
 
-from redbolt._pure.connection import HANDSHAKE, NO_SIGNAL, ONE, READY, Connection
+from redbolt._pure.connection import HANDSHAKE, NO_SIGNAL, READY, Connection
 from redbolt._pure.request import Request, TtlQuery
 
 if TYPE_CHECKING:
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 __all__ = ["LoopConnection"]
 
 _MOST_OF_ALL = 4_194_304  # bytes of unanswered commands; all tasks of a loop share the connection
+_REPLY_WEIGHT = 8192  # what the replies to the companions of a request add to that: they may be long
 
 
 class LoopConnection(Connection):
@@ -22,7 +23,7 @@ class LoopConnection(Connection):
 
     __slots__ = ("stuck",)
     most_backlog = _MOST_OF_ALL
-    calm = _MOST_OF_ALL - ONE
+    full_backlog = _MOST_OF_ALL // 2  # requests wait; the rest is for commands that cannot wait
 
     def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
         Connection.__init__(self, conn_set, node, now, node_timeout_ns)
@@ -44,7 +45,9 @@ class LoopConnection(Connection):
         self.unanswered.append((request, variant, size))
         self.out += data
         if request.companions is not None:
-            self.out += self.expect_companions(request, request.companions)
+            weight = len(request.companions.data) + _REPLY_WEIGHT
+            self.out += self.expect_companions(request, request.companions, weight)
+            size += weight
         if ttl_query is not None:
             self.unanswered.append((ttl_query, 0, len(ttl_query.data)))
             self.out += ttl_query.data

@@ -337,7 +337,7 @@ class LoopConnections:
         if conn_set is None or conn is None:
             return
         try:
-            if conn.state == READY:
+            if conn.state == READY and conn.backlog <= conn.full_backlog:
                 conn.receive(None)
                 if conn.state != READY:
                     self._engine.follow_up(conn_set, conn, self._placeholder)
@@ -402,7 +402,7 @@ class LoopConnections:
             self.catch_up()  # the loop may have been busy: replies that arrived in time count
             for request in self.requests():
                 if request.due_ns <= now:
-                    self._engine.time_out(request)
+                    self._engine.time_out(conn_set, request)
             next_ns = self._engine.go_on(conn_set, self._placeholder, now)
             # An interrupt of the loop may have lost the scheduled `flush`.
             if conn_set.flush_is_due:
@@ -560,8 +560,8 @@ class LoopConnections:
                     conn.busy = False
 
     def _go_on(self, conn_set: ConnectionSet, conn: Connection, events: int) -> None:
-        """Continue with a connection that is being opened or has data to send. Commands that wait for it are
-        sent at once.
+        """Continue with a connection that is being opened, is full or has data to send. Commands that wait
+        for it are sent at once.
         """
         self._wait_for_connections(conn_set)
         self._engine.on_events(conn_set, conn, self._placeholder, events)

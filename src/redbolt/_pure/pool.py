@@ -68,7 +68,7 @@ class Pool:
         self.conn_sets: set[ConnectionSet] = set()
         self.connections: set[Connection] = set()  # all that may have a socket
         self.retired: list[Connection] = []
-        self.used_ns = 0  # end of the last request
+        self.used_ns = now_ns()  # end of the last request
         self.closed_ns = 0  # when it was closed; 0 if it was used since
 
     def after_fork(self) -> None:
@@ -349,14 +349,35 @@ class Pool:
                 return
             time.sleep(0.0005)
 
+    def idle_since_ns(self) -> int | None:
+        """Return when it was last used; None while it has a lease, a pending reply or an undo."""
+        conn_sets = self.conn_sets.copy()
+        if (
+            self.renewals.keeps()
+            or self.maintenance.owes()
+            or any(conn.unanswered or conn.carried for conn in self.connections.copy())
+            or any(node.pending_undos for node in self.nodes)
+        ):
+            return None
+        return max([self.used_ns, *[conn_set.used_ns for conn_set in conn_sets]])
+
+    def disconnect(self) -> None:
+        """Retire the connections of all idle connection sets, unless it has work."""
+        with self.lock:
+            if self.idle_since_ns() is not None:
+                self._dismiss_idle()
+
+    def _dismiss_idle(self) -> None:
+        for conn_set in [*self.idle, *self.idle_trackers[0], *self.idle_trackers[1]]:
+            if conn_set.owner is None:
+                self.dismiss(conn_set)
+
     def close(self) -> None:
         """Retire the connections of all idle connection sets, and end all renewals."""
         with self.lock:
             self.maintenance.send_undos(now_ns())  # while there are connections to send it on
             self.closed_ns = now_ns()
-            for conn_set in [*self.idle, *self.idle_trackers[0], *self.idle_trackers[1]]:
-                if conn_set.owner is None:
-                    self.dismiss(conn_set)
+            self._dismiss_idle()
         for node in self.nodes:
             node.find_again()
         self._doubt_old()

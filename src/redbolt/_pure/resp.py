@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
-from redbolt._engine import MAILBOX, MAX_KEY, MAX_REPLY
+from redbolt._engine import MAILBOX, MAX_KEY, MAX_REPLY, MAX_VALUE, TOO_LONG
 from redbolt._redis.commands import COMMANDS, Command, Decoder
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import FAULT, NO, YES
@@ -108,6 +108,7 @@ COMMON: Final[dict[bytes, tuple[Reply]]] = {
 """The replies that nearly all reads return, complete."""
 
 _NUMBER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_STRING_HEAD = re.compile(rb"\$([0-9]{1,19})\r\n")
 _TYPES = frozenset(b"+-:$=*%~>|,#(_")
 _BREAKS = re.compile(rb"[\r\n]")
 
@@ -130,10 +131,12 @@ class Reader:
         "_scanned",
         "_values",
         "fault",
+        "skips",
     )
 
     def __init__(self) -> None:
         self.fault: str | None = None
+        self.skips = 0  # bytes still to come of a value that is too long
         self._buffer = b""
         self._scanned = 0  # no line ends before this offset
         self._missing = 0  # values that are still missing from the open list
@@ -146,11 +149,23 @@ class Reader:
 
     def feed(self, data: bytes) -> Sequence[Reply]:
         """Return the replies that ``data`` completes. Set ``fault`` if it is not RESP, or too long."""
+        if self.skips:
+            data, self.skips = data[self.skips :], max(0, self.skips - len(data))
+            return () if self.skips else [(ERROR, TOO_LONG.encode()), *self._cut(data)]
         if not self._buffer and not self._missing:
             common = COMMON.get(data)
             if common is not None:
                 return common
         return self._cut(self._buffer + data)
+
+    def skip_long_value(self) -> None:
+        """If the incomplete reply is a string of more than `MAX_VALUE` bytes, drop it as it arrives. Its
+        reply is then the error `TOO_LONG`.
+        """
+        head = None if self._missing else _STRING_HEAD.match(self._buffer)
+        if head is not None and int(head[1]) > MAX_VALUE:
+            self.skips = head.end() + int(head[1]) + 2 - len(self._buffer)
+            self._buffer, self._scanned = b"", 0
 
     def _cut(self, buffer: bytes) -> list[Reply]:
         replies: list[Reply] = []

@@ -14,9 +14,9 @@ from redbolt._base import process
 from redbolt._base.events import Source
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import Errors
-from redbolt._engine import Votes
+from redbolt._engine import TOO_LONG, Votes
 from redbolt._engine.drivers import Sender, Step
-from redbolt._engine.outcomes import causes, unavailable_error
+from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served, redirection
 from redbolt._holders.blocks import leave_context
 from redbolt._holders.reports import ReleaseReport
@@ -89,8 +89,6 @@ class HeldLocks:
                     f"lock {lock_state.key!r} was lost before its data could be read", lock_state.key
                 )
             if votes.verdict != GRANTED:
-                if any("too long" in cause for cause in causes(engine, votes).values()):
-                    raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes: its keys hold more")
                 raise unavailable_error(engine, votes, lock_state.spec, "cannot read the data of")
         if (
             not lease.held
@@ -229,6 +227,8 @@ def data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) -
     size = 0
     for item, value in zip(items, votes.replies()[0][-len(items) :], strict=False):
         if isinstance(value, str):
+            if value == TOO_LONG:
+                raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes: its keys hold more")
             raise errors.TransactionError(
                 f"the transaction on lock {quoted(key)} cannot read {described(item)}: {value}",
                 key,

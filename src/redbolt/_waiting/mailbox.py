@@ -7,13 +7,13 @@ lock needs neither a connection nor a subscription.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
-from redbolt._engine import MAILBOX, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event, on_close
+from redbolt._engine import MAILBOX, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event, on_close, on_idle
 from redbolt._engine.drivers import Listen, OpenTracker, Sender, Step
 from redbolt._redis.timeouts import longest_ns
 
@@ -138,13 +138,14 @@ def _take(idle: list[Mailbox], mailbox: Mailbox) -> bool:
     return True
 
 
-def _close() -> None:
+def _close(is_surplus: Callable[[Any], bool] = lambda engine: True) -> None:
     for mailbox in _idle[:]:
-        if _take(_idle, mailbox):
+        if is_surplus(mailbox.engine) and _take(_idle, mailbox):
             mailbox.close()
 
 
 on_close(_close)
+on_idle(_close)
 process.on_fork(_idle.clear)
 process.on_fork(_unused_channels.clear)
 process.on_patch(_idle.clear)

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, on_offset
-from redbolt._engine import Engine, Votes, common_order, on_close
+from redbolt._engine import Engine, Votes, common_order, on_close, on_idle
 from redbolt._engine.drivers import LockSpec
 from redbolt._waiting.line import new_line
 from redbolt._waiting.outage import Outage
@@ -380,6 +380,7 @@ def _after_fork() -> None:
 
 
 on_close(_hot.clear)
+on_idle(lambda is_surplus: _hot.difference_update([each for each in _hot.copy() if is_surplus(each.engine)]))
 process.on_fork(_hot.clear)
 on_offset(_on_offset)
 process.on_fork(_after_fork)

@@ -113,6 +113,44 @@ async def test_thousands_of_tasks_may_ask_in_one_turn(engine_of, valkey) -> None
 
 
 @on_loop
+async def test_a_burst_waits_for_room(engine_of, valkey) -> None:
+    """Commands stay in their order, also an undo, which does not wait."""
+    asker = Asker(engine_of(valkey.url))
+    await asker.attempt(b"first")
+    tokens = [b"%03d" % number + b"t" * 60_000 for number in range(200)]
+    asked = [asker.attempt(token[:3], token, lease=60.0, limit=20.0) for token in tokens]
+    second = asker.attempt(b"199", b"late", lease=60.0, limit=20.0)
+    undone = asker.attempt(b"undone", b"token", lease=60.0, limit=20.0)
+    asker.line.undo(b"undone", b"token")
+    assert {votes.verdict for votes in await asyncio.gather(*asked, undone)} == {GRANTED}
+    assert (await second).no == 1
+    await soon(lambda: not raw(valkey, "EXISTS", "undone"))
+
+
+@on_loop
+async def test_the_time_limit_of_a_request_that_waits_begins_again_with_replies(engine_of, clock) -> None:
+    """The node takes 10 seconds for each of two commands that fill the connection."""
+    gates = [threading.Event(), threading.Event()]
+    script = [expect("SET"), send(OK)]
+    for gate in gates:
+        script += [Step("wait", lambda peer, gate=gate: gate.wait(30)), expect("SET"), send(OK)]
+    with ScriptedNode([*script, serve(by_name(SET=OK))]) as node:
+        asker = Asker(engine_of(node.url))
+        await asker.attempt()
+        tokens = [b"%03d" % number + b"t" * 60_000 for number in range(50)]
+        asked = [asker.attempt(token[:3], token, lease=600.0, limit=300.0) for token in tokens]
+        last = asker.attempt(b"last", None, lease=600.0, limit=15.0)
+        for gate, one in zip(gates, asked, strict=False):
+            clock(10)
+            await turns(3)
+            gate.set()
+            await one
+        assert (await last).verdict == GRANTED
+        await asyncio.gather(*asked)
+        asker.close()
+
+
+@on_loop
 async def test_each_turn_is_flushed_once_and_an_idle_one_never(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         asker = Asker(engine_of(node.url))

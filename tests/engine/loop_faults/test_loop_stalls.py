@@ -254,8 +254,8 @@ async def test_loop_connections_replace_an_unresponsive_connection(engine_of, cl
 async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_command(
     engine_of, valkey, loop_kind: str
 ) -> None:
-    """Unanswered commands are limited: beyond the limit a request fails at once, and nothing of it is sent.
-    Cancelled attempts are undone, and all others are answered when the server continues.
+    """Unanswered commands are limited: beyond the limit a request waits, and nothing of it is sent. Cancelled
+    attempts are undone, and all others are answered when the server continues.
     """
     engine = engine_of(valkey.url)
     asker = Asker(engine)
@@ -268,18 +268,14 @@ async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_com
             for token in tokens:
                 asked.append(asker.attempt(token[:3], token, limit=LONG))
                 await turns(1)
-            refused = [one for one in asked if one.future.done()]
-            kept = [one for one in asked if one not in refused]
-            assert refused
-            assert len(kept) > 3
-            for one in refused:
-                assert (await one).verdict == UNDECIDED
-                assert (causes(one.votes), one.votes.maybe_written) == (["too many unanswered commands"], 0)
-            for one in kept[:3]:
+            hasty = await asker.attempt(b"hasty", limit=SHORT)
+            assert (causes(hasty), hasty.maybe_written) == (["no answer within 250 ms"], 0)
+            assert not any(one.future.done() for one in asked)
+            for one in asked[:3] + asked[-3:]:
                 asker.cancel(one)
-    for one in kept[3:]:
+    for one in asked[3:-3]:
         assert (await one).verdict == GRANTED
-    keys = sorted(one.votes.token[:3] for one in kept[3:])
+    keys = sorted(one.votes.token[:3] for one in asked[3:-3])
     await soon(lambda: sorted(raw(valkey, "KEYS", "*")) == keys)
     await soon(lambda: not any(engine.pending(one.votes.token) for one in asked))
 

@@ -10,7 +10,7 @@ from importlib import import_module
 from typing import Any, Final, TypeAlias
 
 from redbolt._clients.client_types import gives_settings, is_pipeline
-from redbolt._engine import Engine, EngineChoice, chosen, on_close
+from redbolt._engine import Engine, EngineChoice, chosen, on_close, on_idle
 from redbolt.compat.redis_py._library import Library, library_for
 from redbolt.compat.redis_py._shortcuts import PURE, Shortcuts
 from redbolt.node import Node, _node_of_client
@@ -84,3 +84,4 @@ def _remember(cache: dict[Any, Any], key: object, value: object) -> None:
 
 
 on_close(_routes.clear)
+on_idle(lambda is_surplus: _routes.clear())

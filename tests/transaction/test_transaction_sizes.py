@@ -1,0 +1,106 @@
+"""A large value or a burst of large commits harms no other caller on the same connection."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import redbolt
+from redbolt._idempotent.runs import record_key
+from tests.support.event_loops import run
+from tests.support.transactions import Data, in_both
+
+TOO_LARGE = "reads at most 200,000 bytes"
+HUGE = b"x" * 2_000_000
+
+
+def client_ids(data: Data) -> set[bytes]:
+    """The connections to the server, without the one that asks."""
+    listing = data.ask("CLIENT", "LIST")
+    lines = (listing.encode() if isinstance(listing, str) else listing).splitlines()
+    return {line.split()[0] for line in lines if b"cmd=client|list" not in line}
+
+
+@pytest.mark.parametrize("when", ["start", "fetch"])
+@pytest.mark.parametrize("item", ["huge", ("hash", "field")], ids=["GET", "HGET"])
+@in_both
+async def test_a_huge_value_fails_its_reader_and_keeps_the_connection(data: Data, item, when: str) -> None:
+    data.ask("SET", "huge", HUGE)
+    data.ask("HSET", "hash", "field", HUGE)
+    key = item if isinstance(item, str) else redbolt.Field(*item)
+
+    async def read() -> None:
+        async with data.block(*[key][: when == "start"]) as tx:
+            fetched = tx.fetch(key)
+            if data.api == "tasks":
+                await fetched
+
+    async with data.block("small"):
+        pass
+    before = client_ids(data)
+    with pytest.raises(ValueError, match=TOO_LARGE):
+        await read()
+    assert data.is_free()
+    assert client_ids(data) == before
+
+
+def test_a_commit_succeeds_although_the_next_holder_reads_a_huge_value(queue) -> None:
+    queue.data.ask("SET", "huge", HUGE)
+
+    def reader(tx) -> None:
+        raise AssertionError("it has no data")
+
+    reader.keys = ("huge",)
+    with queue.first("small") as tx:
+        waiter = queue.add(reader)
+        tx["small"] = "written"
+    with pytest.raises(ValueError, match=TOO_LARGE):
+        waiter.result()
+    assert queue.data.ask("STRLEN", "small") == len("written")
+    assert queue.data.is_free()
+
+
+def test_tasks_on_other_locks_do_not_notice_a_huge_value(engine_kind: str, lock_type: str, valkey) -> None:
+    data = Data("tasks", engine_kind, valkey, lock_type)
+    data.ask("SET", "huge", HUGE)
+    data.ask("SET", record_key(b"paid"), HUGE)
+
+    @redbolt.idempotent(valkey.url, "paid", engine=engine_kind)
+    async def pay() -> int:
+        return 1
+
+    async def other(number: int) -> None:
+        for _ in range(5):
+            async with data.lock(f"other:{number}"):
+                pass
+
+    async def main() -> list[object]:
+        huge = data.lock().update(lambda tx: None, "huge")
+        results = await asyncio.gather(huge, pay(), *map(other, range(10)), return_exceptions=True)
+        await redbolt.asyncio.close()
+        return results
+
+    results = run(main)
+    assert [type(result) for result in results[:2]] == [ValueError, ValueError]
+    assert results[2:] == [None] * 10
+
+
+def test_a_burst_of_large_commits(data: Data) -> None:
+    """The server does not know the script yet, so the first commits are sent twice."""
+    data.limit, numbers, value = 30, range(60), "x" * 190_000
+
+    def write(number: int) -> object:
+        return data.lock(f"lock:{number}").update(lambda tx: tx.set(f"data:{number}", value))
+
+    async def in_tasks() -> None:
+        await asyncio.gather(*map(write, numbers))
+        await redbolt.asyncio.close()
+
+    if data.api == "tasks":
+        run(in_tasks)
+    else:
+        with ThreadPoolExecutor(20) as threads:
+            list(threads.map(write, numbers))
+    assert {data.ask("STRLEN", f"data:{number}") for number in numbers} == {len(value)}
