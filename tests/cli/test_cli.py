@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack, suppress
+from itertools import product
 
 import pytest
 from click.testing import CliRunner, Result
@@ -16,6 +17,7 @@ from redis import Redis, ResponseError
 from redis.crc import key_slot
 
 import redbolt
+import redbolt.compat.redis_py
 from redbolt._cli.commands import cli
 from redbolt._cli.parameters import Url
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
@@ -133,14 +135,21 @@ def test_ls_on_a_quorum_without_one_server(call, valkeys: LocalNodes) -> None:
         assert f"127.0.0.1:{node.port}: 'order:17'" in done.output
 
 
-@pytest.mark.parametrize("expires", [False, True])
+OF_OTHER_LIBRARIES = [
+    ("SET", UUID), ("SET", "a" * 40), ("SET", "Zy9" * 7 + "x"), ("SET", "c29tZXRoaW5nIHJhbmRvbQ=="),
+    ("HSET", f"{UUID}:7", 2), ("HSET", "mode", "read", f"{UUID}:7", 1),
+    ("HSET", "mode", "write", f"{UUID}:7:write", 1),
+]  # fmt: skip
+DATA = [
+    ("SET", ""), ("SET", 5), ("RPUSH", UUID), ("SADD", UUID), ("ZADD", 1, UUID),
+    ("HSET", f"{UUID}:7", "text"),
+    ("HSET", f"{UUID}:7", 2, "mode", b"\xff"), ("HSET", f"{UUID}:7", 2, "name", "Ann"),
+]  # fmt: skip
+
+
 @pytest.mark.parametrize(
-    "data",
-    [
-        ("SET", UUID), ("SET", "a" * 40), ("SET", ""), ("RPUSH", UUID), ("SADD", UUID), ("ZADD", 1, UUID),
-        ("HSET", f"{UUID}:7", 2), ("HSET", f"{UUID}:7", "text"), ("HSET", f"{UUID}:7", 2, "mode", b"\xff"),
-    ],
-)  # fmt: skip
+    ("data", "expires"), [*product(DATA, [True]), *product(DATA + OF_OTHER_LIBRARIES, [False])]
+)
 def test_data_is_at_most_a_guess_and_stays(call, valkey: LocalNode, data, expires: bool) -> None:
     raw(valkey, data[0], "data", *data[1:])
     if expires:
@@ -163,11 +172,41 @@ def test_a_lock_with_a_custom_token(call, valkey: LocalNode, token) -> None:
     assert lock.holder() is None
 
 
-def test_locks_of_redsync(call, valkey: LocalNode) -> None:
-    raw(valkey, "SET", "job", "c29tZXRoaW5nIHJhbmRvbQ==", "PX", 60_000)
+@pytest.mark.every_case
+@pytest.mark.parametrize("lock", OF_OTHER_LIBRARIES)
+def test_unlock_releases_expiring_locks_of_other_libraries(call, valkey: LocalNode, lock) -> None:
+    raw(valkey, lock[0], "job", *lock[1:])
+    raw(valkey, "EXPIRE", "job", 600)
     assert call("who", "job").exit_code == 0
-    assert call("unlock", "job", "--yes", "--force").exit_code == 0
+    assert call("unlock", "job", "--yes").exit_code == 0
     assert raw(valkey, "EXISTS", "job") == 0
+
+
+WITHOUT_LABEL = {
+    "Locker": lambda client: redbolt.Locker(client).acquire("job", timeout=600),
+    "RedLock.lock": lambda client: redbolt.RedLock([client]).lock("job", 600_000),
+    "token=": lambda client: redbolt.Lock(client, "job", 600).acquire(token=UUID),
+    "compat": lambda client: redbolt.compat.redis_py.Lock(client, "job", 600).acquire(),
+    "redis-py": lambda client: client.lock("job", 600).acquire(),
+}
+
+
+@pytest.mark.parametrize("way", WITHOUT_LABEL)
+def test_unlock_releases_tokens_without_a_label(call, valkey: LocalNode, way) -> None:
+    with Redis.from_url(valkey.url) as client:
+        assert WITHOUT_LABEL[way](client)
+    assert call("unlock", "job", "--yes").exit_code == 0
+    assert raw(valkey, "EXISTS", "job") == 0
+
+
+def test_unlock_on_a_quorum_leaves_the_data_of_one_server(call, valkeys: LocalNodes) -> None:
+    raw(valkeys[0], "SET", "job", 5)
+    for node in list(valkeys)[1:]:
+        raw(node, "SET", "job", UUID, "EX", 600)
+    done = call("unlock", "job", "--yes", *[part for node in valkeys for part in ("--node", node.url)])
+    assert done.exit_code == 0
+    assert f"{valkeys[0].port} may be data" in done.stderr
+    assert [raw(node, "EXISTS", "job") for node in valkeys] == [1, 0, 0, 0, 0]
 
 
 @pytest.mark.parametrize("command", ["who", "watch", "unlock", "ls"])

@@ -232,7 +232,7 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
 @node_option
 @json_option
 @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
-@click.option("--force", is_flag=True, help="Also delete a key that is only guessed to be a lock.")
+@click.option("--force", is_flag=True, help="Also delete a key that may be data.")
 def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, force: bool) -> None:
     """Release the lock NAME, whoever holds it.
 
@@ -242,19 +242,23 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
     if not any(one.kind for one in found):
         _show_held(found, as_json)
         sys.exit(_code(found))
-    if not force and any(one.guess for one in found):
-        _show_held(found, as_json)
-        raise click.UsageError(
-            f"{quoted(name)} has no redbolt label and may be data. If it is a lock, add --force"
+    locks = [(url, one) for url, one in zip(nodes, found, strict=True) if one.kind]
+    if not force and (data := [one.node for _, one in locks if one.needs_force]):
+        advice = (
+            f"{quoted(name)} on {', '.join(data)} may be data, since it is not a random token that expires."
+            " If it is a lock, add --force"
         )
+        locks = [(url, one) for url, one in locks if not one.needs_force]
+        if not locks:
+            _show_held(found, as_json)
+            raise click.UsageError(advice)
+        _say(advice, err=True)
     if not yes:
         for one in found:
             _say(f"{one.node}: {one}", err=True)
         click.confirm("Release it? Its holder may keep working", abort=True, err=True)
     done = []
-    for url, held in zip(nodes, found, strict=True):
-        if held.kind is None:
-            continue
+    for url, held in locks:
         try:
             done.append({"node": held.node, "released": admin_for(url).evict(url, name, held)})
         except (RedboltError, redis.RedisError, ValueError) as error:

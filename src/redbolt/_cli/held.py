@@ -30,6 +30,7 @@ class Held:
         other: the type of the key, if it is not a lock.
         error: why the server could not say.
         guess: the key blocks a lock of this name, but has no redbolt label, so it may be data.
+        needs_force: it is a guess, and not a random token or a Redisson lock that expires.
         rests_until, next_run, last_run: of a job: when it may run again, when it is due, and when its last
             successful run began.
     """
@@ -50,6 +51,7 @@ class Held:
     other: str | None = None
     error: str | None = None
     guess: bool = False
+    needs_force: bool = False
     rests_until: str | None = None
     next_run: str | None = None
     last_run: str | None = None

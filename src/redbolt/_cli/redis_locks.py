@@ -81,6 +81,7 @@ def read(client: Any, node: str, names: list[bytes]) -> list[Held]:
             _read_owner(client, held, names[at], value[1])
         if held.kind is not None:
             held.other, held.left = None, None if left_ms < 0 else left_ms / 1000
+            held.needs_force |= held.guess and (held.left is None or not _looks_like_lock(held))
     return found
 
 
@@ -108,8 +109,8 @@ def _read_owner(client: Any, held: Held, name: bytes, fields: dict[bytes, bytes]
         return
     held.kind = "reentrant" if mode is None else mode.decode()
     set_holder(held, owner)
-    has_other_fields = any(field != b"mode" and not _OWNER.fullmatch(field) for field in fields)
-    held.guess = held.host is None or has_other_fields
+    held.needs_force = any(field != b"mode" and not _OWNER.fullmatch(field) for field in fields)
+    held.guess = held.host is None or held.needs_force
     held.holds, held.waiting = int(fields[owner]), waiting or None
     held.others = size - 2 if held.kind == "read" and size > 2 else None  # without the mode and this one
 
