@@ -28,7 +28,7 @@ from redbolt._profile.keywords import ZooKeeperConnectKeywords, ZooKeeperKeyword
 from redbolt._profile.options import waiting_of_several, with_timeout
 from redbolt._zookeeper.address import ServersLike, read_address
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase
-from redbolt._zookeeper.holding import SessionLock
+from redbolt._zookeeper.holding import SessionLock, hold_count
 from redbolt._zookeeper.multi import MultiBase
 from redbolt._zookeeper.recipe import Contender
 from redbolt._zookeeper.session import close_sessions as close
@@ -185,6 +185,7 @@ class ReentrantLock(Lock):
     """A `Lock` that the thread that holds it may acquire again, through any object with the same name."""
 
     _is_reentrant = True
+    hold_count = hold_count
 
 
 class Semaphore(PermitsBase, Lock):

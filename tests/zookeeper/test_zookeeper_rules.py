@@ -33,9 +33,12 @@ def command(url, *words):
 def test_a_reentrant_lock_counts_holds_through_any_object(people):
     locks, one, two = [people.lock("ReentrantLock") for _ in range(2)], people.new(), people.new()
     assert all(one.do(lock.acquire) for lock in locks)
-    for lock in locks:
+    assert two.do(lambda: locks[0].hold_count) == 0
+    for left, lock in zip((1, 0), locks, strict=True):
         assert not two.do(lambda: locks[0].acquire(blocking=False))
+        assert one.do(lambda: [each.hold_count for each in locks]) == [left + 1] * 2
         one.do(lock.release)
+    assert one.do(lambda: locks[0].hold_count) == 0
     assert not two.do(locks[0].locked)
 
 

@@ -23,7 +23,7 @@ from redbolt._zookeeper.claims import Claim, Member
 from redbolt._zookeeper.recipe import Contender, Waiter
 from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError, quoted
 
-__all__ = ["SessionLock", "enter_blocks"]
+__all__ = ["SessionLock", "enter_blocks", "hold_count"]
 
 # By servers, folder, owner and kind: what callers hold through any lock object.
 _claims: weakref.WeakValueDictionary[tuple[str, str, int, str], Claim] = weakref.WeakValueDictionary()
@@ -198,6 +198,15 @@ class SessionLock(ZooKeeperBase):
             yield self.release
         else:
             yield from release_block(block, release, self._lost_error)
+
+
+def _hold_count(lock: SessionLock) -> int:
+    """How many times the caller holds the lock, according to the local clock; 0 if it does not."""
+    mine = lock._mine()
+    return mine.count if mine is not None and mine.held else 0
+
+
+hold_count = property(_hold_count)
 
 
 def enter_blocks(anchor: object, members: list[Member]) -> None:

@@ -26,7 +26,7 @@ from redbolt._holders.tasks import holders_of_name, holders_of_object, running_t
 from redbolt._profile.keywords import ZooKeeperConnectKeywords
 from redbolt._zookeeper.address import ServersLike
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase
-from redbolt._zookeeper.holding import SessionLock
+from redbolt._zookeeper.holding import SessionLock, hold_count
 from redbolt._zookeeper.multi import MultiBase
 from redbolt._zookeeper.recipe import Waiter
 from redbolt.errors import LockError, LockLost
@@ -238,6 +238,7 @@ class ReentrantLock(Lock):
     """A `Lock` that the task that holds it may acquire again, through any object with the same name."""
 
     _is_reentrant = True
+    hold_count = hold_count
 
 
 class Semaphore(PermitsBase, Lock):
