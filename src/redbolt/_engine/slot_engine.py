@@ -31,6 +31,7 @@ from redbolt._engine.contract import (
 from redbolt._engine.drivers import Round
 from redbolt._engine.settings import AttemptSettings, Grant, KeySettings, Settings
 from redbolt._engine.slot_fast_path import SlotFastPath
+from redbolt._engine.slot_parts import needs_parts, parts_of
 from redbolt._engine.slot_renewal import SlotRenewal
 from redbolt._engine.topology import Address, MakeEngine, Topology
 from redbolt._redis.commands import COMMANDS, IN_CLUSTER, QUEUE_JOIN, RELEASE, Command
@@ -157,9 +158,14 @@ class SlotEngine:
         return False
 
     def round_again(self, request: Round, move_ns: int = MOVE_NS) -> None:
-        """Repeat a round that found no quorum, if a server has said where it belongs."""
-        for engine in self._tries(request.votes, request.node_timeout_ns, move_ns):
+        """Repeat a round that found no quorum, if a server has said where it belongs, or send it in parts."""
+        tries = self._tries(request.votes, request.node_timeout_ns, move_ns)
+        while not needs_parts(request):
+            if (engine := next(tries, None)) is None:
+                return
             engine.round(*request)
+        for part in parts_of(request):
+            self.round(*part)
 
     def _tries(self, votes: Votes, limit_ns: int, move_ns: int = 0) -> Iterator[Engine]:
         started_ns = votes.started_ns
@@ -270,6 +276,8 @@ class SlotEngine:
         until_ns: int,
         wake_event: WakeEvent | None = None,
     ) -> Renewal:
+        if settings.renew is not None:
+            settings = settings._replace(renew=IN_CLUSTER.get(settings.renew.index, settings.renew))
         renewal = SlotRenewal(self, key, token, settings, until_ns, wake_event)
         renewal.begin(grant)
         self.renewals.add(renewal)

@@ -7,10 +7,11 @@ from typing import Any
 
 from redbolt._base.clock import now_ns
 from redbolt._engine.contract import AttemptArguments, Engine, Event, Votes
-from redbolt._engine.drivers import Tracker, WakeEvent
+from redbolt._engine.drivers import Round, Tracker, WakeEvent
 from redbolt._engine.loop_engine import LoopEngine
 from redbolt._engine.loop_state import Loop
 from redbolt._engine.slot_engine import UNDO_PAUSE_NS, SlotEngine, awaits_undo, patience_ns
+from redbolt._engine.slot_parts import needs_parts, parts_of
 from redbolt._engine.slot_tracker import SlotTracker
 from redbolt._redis.commands import IN_CLUSTER, RELEASE, Command
 from redbolt._redis.server_errors import MOVE_NS
@@ -66,6 +67,10 @@ class SlotLoopEngine:
             except BaseException:
                 there.cancel(votes)
                 raise
+            if method == "round" and needs_parts(request := Round(votes, *arguments)):
+                for part in parts_of(request):
+                    await self.round(*part)
+                return None
             started_ns = started_ns or votes.started_ns
             step = self.engine.next_try(votes, started_ns, limit_ns, MOVE_NS if method == "round" else 0)
             if step is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from redbolt._base.clock import now_ns
 from redbolt._engine.contract import (
     Renewal,
     WakeEvent,
@@ -75,11 +76,12 @@ class SlotRenewal:
         if command is None:
             return
         arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
+        started_ns = now_ns()  # the votes may be those of its last part
         self._engine.inner.round(votes, *arguments)
         self._engine.round_again(Round(votes, *arguments), move_ns=0)  # other leases are due, too
         if votes.verdict == GRANTED and not self.is_stopped:
-            valid_until_ns = validity_end_ns(votes.started_ns, length_ms, drift_ns)
-            self._inner.note(votes.started_ns, length_ms, min(valid_until_ns, self._until_ns))
+            valid_until_ns = validity_end_ns(started_ns, length_ms, drift_ns)
+            self._inner.note(started_ns, length_ms, min(valid_until_ns, self._until_ns))
 
     def stop(self) -> None:
         """Stop renewing."""

@@ -21,6 +21,7 @@ from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import PermitLayout
 from redbolt._redis.command import DERIVES_KEYS
 from redbolt._redis.commands import PERMIT_COUNT
+from redbolt._redis.keys import tagged
 from redbolt._redis.packing import pack_command
 from redbolt.errors import quoted
 from redbolt.lease import Lease
@@ -56,7 +57,7 @@ class _SpecWithTotal(LockSpec):
     __slots__ = ()
 
     def votes(self, engine: Sender, commands: bytes = b"", count: int = 0) -> Votes:
-        holders = (b"%b:timeout" if b"{" in self.key else b"{%b}:timeout") % self.key
+        holders = tagged(self.key) + b":timeout"
         total = pack_command((b"EVAL", DERIVES_KEYS + _TOTAL, b"1", self.key, holders))
         return super().votes(engine, total + commands, count + 1)
 

@@ -81,17 +81,17 @@ def _set_ttl(
     drift = drift_ns(length_ms, options.drift_factor)
     if validity_end_ns(0, length_ms, drift) <= 0:
         raise ValueError(f"{length_ms} ms leave no validity: clock drift alone takes more")
-    lease.shorten(validity_end_ns(now, length_ms, drift))
+    valid_until_ns = validity_end_ns(now, length_ms, drift)  # a cluster may get the command in parts
+    lease.shorten(valid_until_ns)
     votes = lock_state.spec.confirmed(engine)
     command, args = lock_state.layout.extend(lease, length_ms)
     try:
         yield Round(votes, command, lock_state.key, args, options.quorum, options.node_timeout_ns)
     except BaseException:
-        lease.note_unanswered(now, validity_end_ns(now, length_ms, drift))
+        lease.note_unanswered(now, valid_until_ns)
         raise
-    valid_until_ns = validity_end_ns(votes.started_ns, length_ms, drift)
     if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
-        lease.renew(votes.started_ns, length_ms, valid_until_ns)
+        lease.renew(now, length_ms, valid_until_ns)
         return True
     if votes.verdict == REFUSED or (votes.verdict == GRANTED and not lease.held):
         lease.lose()
@@ -100,5 +100,5 @@ def _set_ttl(
             f"lock {lock_state.key!r} is lost: its token is gone from the servers", lock_state.key
         )
     if votes.maybe_written:
-        lease.note_unanswered(votes.started_ns, valid_until_ns)
+        lease.note_unanswered(now, valid_until_ns)
     raise unavailable_error(engine, votes, lock_state.spec, "cannot extend")

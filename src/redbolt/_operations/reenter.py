@@ -45,16 +45,17 @@ def _set_count(
         if renewal is not None:
             renewal.pause()
             yield from wait_for_renewal(lease, now_ns() + longest_ns(spec.node_timeout_ns))
-        lease.shorten(validity_end_ns(now_ns(), spec.lease_ms, spec.drift_ns))
+        started_ns = now_ns()  # a cluster may get the command in parts
+        valid_until_ns = validity_end_ns(started_ns, spec.lease_ms, spec.drift_ns)
+        lease.shorten(valid_until_ns)
         votes = engine.votes()
         command, args = lock_state.layout.extend(lease, spec.lease_ms)
         yield Round(votes, command, spec.key, args, spec.quorum, spec.node_timeout_ns)
-        valid_until_ns = validity_end_ns(votes.started_ns, spec.lease_ms, spec.drift_ns)
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
-            lease.renew(votes.started_ns, spec.lease_ms, valid_until_ns)
+            lease.renew(started_ns, spec.lease_ms, valid_until_ns)
             start_renewal()
         elif votes.verdict == UNDECIDED and votes.maybe_written:
-            lease.note_unanswered(votes.started_ns, valid_until_ns)
+            lease.note_unanswered(started_ns, valid_until_ns)
         return votes
     finally:
         if renewal is not None and lease.renewal is renewal:

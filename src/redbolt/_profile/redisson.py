@@ -164,7 +164,7 @@ class FairLayout(RedissonLayout):
         self.extra = (b"0",)
 
     def release(self, lease: Lease) -> CommandCall:
-        return FAIR_RELEASE, (lease.value,)
+        return FAIR_RELEASE, (lease.value, b"0")
 
     def force_unlock(self) -> CommandCall:
         return FAIR_FORCE_UNLOCK, (b"",)

@@ -126,22 +126,38 @@ local function publish(channel, message)
 end
 """
 _UNLESS_MOVING = b"\nif is_apart('redbolt_commit:', '') then return MOVING end\n"
+_KEYS_FROM_ARGV = b"local KEYS = {KEYS[1]}\nfor i = 2, %b do KEYS[i] = table.remove(ARGV, 1) end\n"
 
 
 def in_cluster(commands: Sequence[Command]) -> dict[int, Command]:
-    """The commands that take the place of others in a cluster, by the index of those. There, Redisson listens
-    only to what is published in the slot of the channel (``SPUBLISH``, since Redis 7). And a commit waits
-    while its slot moves: the server would stop it halfway, at a key that it has deleted and writes again.
-    """
+    """The commands that take the place of others in a cluster, by the index of those."""
     found: dict[int, Command] = {}
     for command in commands:
-        _, text, *words = command.variants[-1]
-        if not command.tries and isinstance(text, bytes) and _PUBLISH in text:
-            if command.packed_argument:
-                text = _code("same_server.lua") + _UNLESS_MOVING + text
-            variants = _of_text(_PUBLISH_TWICE + text.replace(_PUBLISH, b"publish("), *words)
+        if variants := _variants_in_cluster(command):
             found[command.index] = replace(command, index=len(commands) + len(found), variants=variants)
     for command in found.values():
         if command.undo >= 0:
             command.undo = found[command.undo].index
     return found
+
+
+def _variants_in_cluster(command: Command) -> tuple[tuple[Part, ...], ...]:
+    """The variants of a command for a cluster; none if they are the usual ones."""
+    _, text, *words = command.variants[-1]
+    if command.tries or not isinstance(text, bytes):
+        return ()
+    if command.writes and not command.deletes and b"is_apart(" in text:
+        # The agent leaves a lease to the cluster's thread when a renewal gets ASK.
+        return _of_text(text.replace(b"'TRYAGAIN ", b"'ASK "), *words)
+    if _PUBLISH not in text:
+        return ()
+    key_count = words[0]
+    if command.packed_argument:
+        # A commit waits while its slot moves: the server would stop it halfway, at a key that it has deleted
+        # and writes again.
+        text = _code("same_server.lua") + _UNLESS_MOVING + text
+    elif key_count != b"1":
+        # A moving slot refuses a script unless all its declared keys exist, which a channel never does.
+        text, words[0] = _KEYS_FROM_ARGV % key_count + text, b"1"
+    # Redisson listens only to what is published in the slot of the channel (SPUBLISH, since Redis 7).
+    return _of_text(_PUBLISH_TWICE + text.replace(_PUBLISH, b"publish("), *words)

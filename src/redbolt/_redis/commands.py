@@ -17,6 +17,7 @@ __all__ = [
     "COUNT_UNDO",
     "DELETE_RECEIPT",
     "EXISTS",
+    "EXPIRE",
     "EXTEND",
     "FAIR_ACQUIRE",
     "FAIR_FORCE_UNLOCK",
@@ -31,13 +32,16 @@ __all__ = [
     "MULTI_ACQUIRE",
     "MULTI_RELEASE",
     "ONCE_ACQUIRE",
+    "ONCE_RECORD",
     "ONCE_RELEASE",
     "ONCE_RESTS",
     "PERMIT_ACQUIRE",
     "PERMIT_COUNT",
+    "PERMIT_END",
     "PERMIT_NONE_FREE",
     "PERMIT_RELEASE",
     "PERMIT_RENEW",
+    "PERMIT_SET_END",
     "QUEUE_CALL",
     "QUEUE_JOIN",
     "QUEUE_LEAVE",
@@ -332,12 +336,19 @@ FAIR_ACQUIRE = Command(
     tries=True,
     undo=42,
 )
-# Arguments: 1 owner.
+# Arguments: 1 owner, 2 as that of its acquire, or 0 if it has no place in the queue.
 FAIR_RELEASE = Command(
-    42, "fair release", Decoder.GONE, script("fair_release", 1), native=0, writes=True, deletes=True, undo=42
+    42,
+    "fair release",
+    Decoder.GONE,
+    script("fair_release", 1, 2),
+    native=0,
+    writes=True,
+    deletes=True,
+    undo=42,
 )
 # Arguments: 1 empty.
-FAIR_FORCE_UNLOCK = Command(43, "fair force unlock", Decoder.FLAG, script("fair_release", 1), native=0)
+FAIR_FORCE_UNLOCK = Command(43, "fair force unlock", Decoder.FLAG, script("fair_release", 1, b"0"), native=0)
 # Arguments: 1 owners, a line each, 2 for how many ms they keep their places.
 FAIR_KEEP = Command(57, "fair keep", Decoder.TEXT, script("fair_keep", 1, 2), native=0)
 
@@ -470,6 +481,17 @@ QUEUE_QUIT, QUEUE_LEAVE, QUEUE_CALL = (
 
 SERVER_TIME = Command(58, "server time", Decoder.TEXT, script("server_time"), native=0)
 
+# ---- for one key of a lock alone, while a cluster has its keys on two servers ----
+
+# Arguments: 1 TTL in ms.
+EXPIRE = Command(59, "expire", Decoder.FLAG, ((b"PEXPIRE", KEY, 1),))
+# The key has the ends of a semaphore's permits. Arguments: 1 and 2 as those of PERMIT_RENEW.
+PERMIT_SET_END = Command(60, "permit set end", Decoder.FLAG, script("permit_end", 1, 2), native=0)
+# The same key. Arguments: 1 id, 2 channel.
+PERMIT_END = Command(61, "permit end", Decoder.GONE, script("permit_end", 1, b"-1", 2), native=0)
+# The key is the second one of ONCE_RELEASE, and the arguments are its others.
+ONCE_RECORD = Command(62, "once record", Decoder.GONE, script("once_release", 1, 2, 3, 4, 5, 6), native=0)
+
 _COMMANDS: tuple[Command, ...] = (
     ACQUIRE,
     RELEASE,
@@ -530,6 +552,10 @@ _COMMANDS: tuple[Command, ...] = (
     QUEUE_CALL,
     FAIR_KEEP,
     SERVER_TIME,
+    EXPIRE,
+    PERMIT_SET_END,
+    PERMIT_END,
+    ONCE_RECORD,
 )
 
 IN_CLUSTER: Final = in_cluster(_COMMANDS)

@@ -2,10 +2,15 @@
 
 from redbolt.errors import quoted
 
-__all__ = ["RESULT", "check_braces", "has_stray_braces", "related_key"]
+__all__ = ["RESULT", "check_braces", "has_stray_braces", "related_key", "tagged"]
 
 RESULT = b"redbolt_result:"
 """How the key of an idempotent function's result begins."""
+
+
+def tagged(key: bytes) -> bytes:
+    """A key with a hash tag, so that names that contain it are in its cluster slot."""
+    return key if b"{" in key else b"{%b}" % key
 
 
 def related_key(purpose: str, key: bytes) -> bytes:

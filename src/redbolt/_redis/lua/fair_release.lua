@@ -1,10 +1,11 @@
 -- include now.lua
 -- Release a fair lock for good, or leave its queue, and wake the first one there if the lock is free. Without an owner,
 -- release it whoever holds it; a key of another type is an error then.
--- KEYS[1] the lock's key   ARGV[1] the owner, who never comes back, or empty   reply: 1 released, 0 absent or somebody else's
+-- KEYS[1] the lock's key   ARGV[1] the owner, who never comes back, or empty   ARGV[2] 0 if it has no place
+-- reply: 1 released, 0 absent or somebody else's
 -- What is written stays, also if this user may not publish: hence pcall.
 -- include same_server.lua
-if is_apart('redisson_lock__channel:', '') then return MOVING end
+local is_moving = is_apart('redisson_lock__channel:', '')
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'
 local released
 if ARGV[1] == '' then
@@ -12,18 +13,25 @@ if ARGV[1] == '' then
 else
   released = redis.call('hdel', KEYS[1], ARGV[1])
 end
-if redis.call('zrem', 'redisson_lock_timeout:' .. name, ARGV[1]) == 1 then
-  redis.call('lrem', 'redisson_lock_queue:' .. name, 1, ARGV[1])
+local queue, places = 'redisson_lock_queue:' .. name, 'redisson_lock_timeout:' .. name
+local channel = 'redisson_lock__channel:' .. name .. ':'
+if is_moving then  -- the two keys of the queue may be apart, so they stay as they are
+  local first = released == 1 and redis.pcall('lindex', queue, 0)
+  if type(first) == 'string' then
+    redis.pcall('publish', channel .. first, 0)
+  end
+  return released == 0 and ARGV[2] ~= '0' and MOVING or released
+end
+if redis.call('zrem', places, ARGV[1]) == 1 then
+  redis.call('lrem', queue, 1, ARGV[1])
 end
 if redis.call('exists', KEYS[1]) == 0 then
-  local queue, places = 'redisson_lock_queue:' .. name, 'redisson_lock_timeout:' .. name
   local first = redis.call('lindex', queue, 0)
   while first and tonumber(redis.call('zscore', places, first) or now) <= now do  -- it is gone
     redis.call('zrem', places, first)
     redis.call('lpop', queue)
     first = redis.call('lindex', queue, 0)
   end
-  local channel = 'redisson_lock__channel:' .. name .. ':'
   if first and redis.pcall('publish', channel .. first, 0) == 0 and string.find(first, '@', 1, true) then
     -- This waiter of redbolt may be dead. One of Redisson behind it would sleep until the end of the released lease.
     local latest = redis.call('zrange', places, -1, -1, 'WITHSCORES')[2]

@@ -4,6 +4,7 @@
 -- ARGV[3] milliseconds   reply: 1 acquired, 0 somebody else writes
 local key, owner = KEYS[1], ARGV[1]
 -- include reader_groups.lua
+if is_moving then return MOVING end
 local group = string.sub(ARGV[2], 2)
 local kind = redis.call('type', key).ok
 local mode = kind == 'hash' and redis.call('hget', key, 'mode')

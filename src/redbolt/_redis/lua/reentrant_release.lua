@@ -2,10 +2,10 @@
 -- KEYS[1] the lock's key   KEYS[2] its channel   KEYS[3] the latch of this release
 -- ARGV[1] the owner, who never comes back   ARGV[2] life of the latch in milliseconds
 -- reply: 1 released, 0 absent or somebody else's
--- What is written stays, also if this user may not publish: hence pcall.
+-- What is written stays, also if this user may not publish, or a moving slot refuses the latch: hence pcall.
 if redis.call('hdel', KEYS[1], ARGV[1]) == 1 then
   redis.pcall('publish', KEYS[2], 0)
   redis.pcall('set', KEYS[3], 1, 'PX', ARGV[2])
   return 1
 end
-return redis.call('exists', KEYS[3])
+return redis.pcall('exists', KEYS[3]) == 1 and 1 or 0

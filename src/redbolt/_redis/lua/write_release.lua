@@ -1,7 +1,8 @@
 -- Release the write side, and wake those who wait. If it reads as well, it goes on reading, and the lock lives as
 -- long as it does.
 -- KEYS[1] the lock's key   ARGV[1] the owner   reply: 1 released, 0 absent or somebody else's
--- What is written stays, also if this user may not publish: hence pcall.
+-- What is written stays, also if this user may not publish: hence pcall. While the slot moves, no group of readers
+-- is admitted: its keys may be on the other server.
 local key = KEYS[1]
 -- include reader_groups.lua
 if redis.call('hdel', key, ARGV[1]) == 0 then
@@ -12,7 +13,7 @@ if redis.call('hlen', key) > 1 then
   local longest, fields = 0, redis.call('hgetall', key)
   for i = 1, #fields, 2 do
     for hold = 1, tonumber(fields[i + 1]) or 0 do
-      longest = math.max(longest, redis.call('pttl', name .. ':' .. fields[i] .. ':rwlock_timeout:' .. hold))
+      longest = math.max(longest, left_of(fields[i], hold) or redis.call('pttl', key))
     end
   end
   if longest > 0 then
@@ -21,7 +22,7 @@ if redis.call('hlen', key) > 1 then
 else
   redis.call('del', key)
 end
-for _, group in ipairs(redis.call('hkeys', waiting)) do
+for _, group in ipairs(is_moving and {} or redis.call('hkeys', waiting)) do
   admit(group)
   redis.call('hdel', waiting, group)
 end

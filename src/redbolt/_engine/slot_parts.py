@@ -1,0 +1,96 @@
+"""Releases and renewals whose keys a moving slot has on two servers.
+
+No script can reach both. So such a command is sent in parts, each for one key, which follows ``ASK`` as the
+key of a plain lock does. The parts are in an order in which it is safe to stop after any of them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from redbolt._engine.drivers import Round
+from redbolt._redis.commands import (
+    EXPIRE,
+    IN_CLUSTER,
+    MULTI_RELEASE,
+    ONCE_RECORD,
+    ONCE_RELEASE,
+    PERMIT_END,
+    PERMIT_RELEASE,
+    PERMIT_RENEW,
+    PERMIT_SET_END,
+    READ_RENEW,
+    RELEASE,
+    WRITE_RENEW,
+)
+from redbolt._redis.keys import related_key, tagged
+from redbolt._redis.quorum import FAULT, GRANTED
+from redbolt._redis.server_errors import REDIRECTION
+
+__all__ = ["needs_parts", "parts_of"]
+
+
+def _renew_reader(request: Round) -> Iterator[Round]:
+    """The reader's own key comes first, since a release by another reader shortens the lock to its TTL."""
+    owner, length_ms = request.args
+    own_key = b"%b:%b:rwlock_timeout:1" % (tagged(request.key), owner)
+    yield request._replace(command=EXPIRE, key=own_key, args=(length_ms,))
+    yield request._replace(command=WRITE_RENEW)  # it shortens the lock only for its sole owner
+
+
+def _renew_permit(request: Round) -> Iterator[Round]:
+    yield request._replace(command=PERMIT_SET_END, key=tagged(request.key) + b":timeout")
+
+
+def _release_permit(request: Round) -> Iterator[Round]:
+    args = request.args[0], related_key("redisson_sc", request.key)
+    yield request._replace(command=PERMIT_END, key=tagged(request.key) + b":timeout", args=args)
+
+
+def _release_job(request: Round) -> Iterator[Round]:
+    """The run is recorded while the lock still keeps others out."""
+    token, record, *numbers = request.args
+    yield request._replace(command=ONCE_RECORD, key=record, args=(token, *numbers))
+    yield request._replace(command=RELEASE, args=(token,))
+
+
+def _release_each(request: Round) -> Iterator[Round]:
+    token, *others = request.args
+    lost = []
+    for key in dict.fromkeys((request.key, *others)):
+        yield (release := request._replace(command=RELEASE, key=key, args=(token,)))
+        if not request.votes.deleted:
+            lost.append(release)
+    yield from lost[:1]  # again, since the caller sees only the last votes
+
+
+_PARTS: Final[dict[int, Callable[[Round], Iterator[Round]]]] = {
+    IN_CLUSTER.get(command.index, command).index: parts
+    for command, parts in (
+        (READ_RENEW, _renew_reader),
+        (PERMIT_RENEW, _renew_permit),
+        (PERMIT_RELEASE, _release_permit),
+        (ONCE_RELEASE, _release_job),
+        (MULTI_RELEASE, _release_each),
+    )
+}
+
+
+def needs_parts(request: Round) -> bool:
+    """Whether a server has refused a request because its keys are apart, and it can be sent in parts."""
+    if request.command.index not in _PARTS:
+        return False
+    [(vote, text)] = request.votes.outcomes()
+    found = re.search(REDIRECTION, text) if vote == FAULT else None
+    return found is not None and found[1] in ("TRYAGAIN", "ASK") and found[3] is None
+
+
+def parts_of(request: Round) -> Iterator[Round]:
+    """The rounds that replace a request, until one is not granted. They fill the votes of the request."""
+    for part in _PARTS[request.command.index](request):
+        request.votes.asking = False  # type: ignore[attr-defined]
+        yield part
+        if request.votes.verdict != GRANTED:
+            return
