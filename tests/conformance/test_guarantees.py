@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import redbolt
+from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 
 TESTS = Path(__file__).parents[1]
@@ -84,6 +85,43 @@ def test_a_multi_lock_waits_for_the_server_of_each_member(engine_kind, valkeys):
     assert 1.5 * limit < time.monotonic() - started < 3 * limit
     for node in nodes:
         node.resume()
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+def test_the_release_of_an_inner_hold_behind_a_renewal_ends_in_time(engine_kind, valkey):
+    limit = 0.6 * SLACK
+    lock = redbolt.ReentrantLock(
+        valkey.url, "name", 6 * limit, renew=True, engine=engine_kind, node_timeout=limit
+    )
+    assert lock.acquire()
+    assert lock.acquire()
+    valkey.pause()
+    eventually(lambda: lock.lease.renewal.awaits_quorum)
+    started = time.monotonic()
+    lock.release()
+    assert time.monotonic() - started < 1.5 * limit
+    valkey.resume()
+    lock.release()
+
+
+def test_a_holder_of_each_type_on_a_server_that_is_out_of_memory(engine_kind, server):
+    with LocalNodes(server=server) as (node,):
+        r = redbolt.connect(node.url, timeout=60, engine=engine_kind)
+        locks = [r.reentrant_lock("a"), r.fair_lock("b"), r.fenced_lock("c"), r.semaphore("d", 1)]
+        locks += [r.read_write_lock("e").read, r.read_write_lock("f").write]
+        assert all(lock.acquire() for lock in locks)
+        raw(node, "CONFIG", "SET", "maxmemory", 1)
+        for lock in locks:
+            assert lock.extend(600)
+            assert lock.left() > 600
+            lock.release()
+            assert not lock.locked()
+
+
+def test_a_name_that_holds_data_is_taken(engine_kind, valkey):
+    raw(valkey, "RPUSH", "name", "data")
+    assert not redbolt.Lock(valkey.url, "name", engine=engine_kind).acquire(blocking=False)
 
 
 def test_a_reader_is_refused_while_a_writer_waits(engine_kind, valkey):

@@ -69,7 +69,8 @@ class Use(NamedTuple):
         if self.plain:
             return [command(*self.plain)]
         digest = hashlib.sha1(self.script).hexdigest()
-        return [command("EVALSHA", digest, *self.call), command("EVAL", self.script, *self.call)]
+        forms = [command("EVALSHA", digest, *self.call), command("EVAL", self.script, *self.call)]
+        return forms[1:] if self.program is ADD_TIME else forms  # it must not run twice
 
 
 def uses(key: bytes = KEY, owner: bytes = OWNER, channel: bytes = CHANNEL, latch: bytes = LATCH) -> list[Use]:
@@ -94,6 +95,7 @@ def uses(key: bytes = KEY, owner: bytes = OWNER, channel: bytes = CHANNEL, latch
 
 USES = uses()
 SCRIPTS = [use for use in USES if use.call]
+BY_DIGEST = [use for use in SCRIPTS if use.program is not ADD_TIME]
 TRIES = [use for use in USES if use.program.tries]
 USED: dict[Command, Use] = {use.program: use for use in USES}
 
@@ -301,7 +303,7 @@ def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of,
             eventually(lambda engine=engine: not engine.pending(OWNER), what="it is undone")  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("use", SCRIPTS, ids=str)
+@pytest.mark.parametrize("use", BY_DIGEST, ids=str)
 def test_a_fallback_may_be_cut_anywhere(engine_of, use: Use) -> None:
     for position in anew(range(1, len(NO_SCRIPT), 4)):
         refusal = split(NO_SCRIPT, position, pause=0.0003)
@@ -310,7 +312,7 @@ def test_a_fallback_may_be_cut_anywhere(engine_of, use: Use) -> None:
             assert [one.name for one in node.received()] == ["EVALSHA", "EVAL"]
 
 
-@pytest.mark.parametrize("use", SCRIPTS, ids=str)
+@pytest.mark.parametrize("use", BY_DIGEST, ids=str)
 def test_a_user_who_may_run_whole_scripts_alone(engine_of, use: Use) -> None:
     denied = error("NOPERM User worker has no permissions to run the 'evalsha' command")
     with ScriptedNode(answer=by_name(EVALSHA=denied, EVAL=b":1\r\n")) as node:

@@ -20,7 +20,7 @@ from redbolt._operations.state import LockState
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._profile.options import NEVER, AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED, drift_ns, validity_end_ns
-from redbolt._redis.timeouts import longest_ns
+from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt.errors import SetupError
 from redbolt.lease import Hold, Lease, Terms
 from redbolt.retry import Retry
@@ -44,7 +44,10 @@ def _set_count(
     try:
         if renewal is not None:
             renewal.pause()
-            yield from wait_for_renewal(lease, now_ns() + longest_ns(spec.node_timeout_ns))
+        if renewal is not None and renewal.awaits_quorum:
+            begun_ns = now_ns()
+            yield from wait_for_renewal(lease, begun_ns + longest_ns(spec.node_timeout_ns))
+            spec = spec._replace(node_timeout_ns=shortened_ns(spec.node_timeout_ns, now_ns() - begun_ns))
         started_ns = now_ns()  # a cluster may get the command in parts
         valid_until_ns = validity_end_ns(started_ns, spec.lease_ms, spec.drift_ns)
         lease.shorten(valid_until_ns)

@@ -9,7 +9,17 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Any, TypeAlias
 
-__all__ = ["DERIVES_KEYS", "KEY", "Command", "Decoder", "Part", "in_cluster", "script", "script_of_any"]
+__all__ = [
+    "DERIVES_KEYS",
+    "KEY",
+    "Command",
+    "Decoder",
+    "Part",
+    "in_cluster",
+    "script",
+    "script_of_any",
+    "unrepeatable",
+]
 
 Part: TypeAlias = bytes | int
 """A part of a command: literal bytes, or the number of an argument. 0 is the key. A negative number: that
@@ -89,6 +99,13 @@ def script(name: str, *argv: Part, keys: tuple[Part, ...] = ()) -> tuple[tuple[P
     return _variants(name, b"%d" % (1 + len(keys)), KEY, *keys, *argv)
 
 
+def unrepeatable(name: str, *argv: Part) -> tuple[tuple[Part, ...]]:
+    """A script that must not run twice, as one that adds to a number. It has only ``EVAL``: an error that a
+    proxy makes up after the server has executed one variant would be answered with the next one.
+    """
+    return script(name, *argv)[1:]
+
+
 def script_of_any(name: str) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
     """A script with any number of keys and arguments: argument 2 is how many keys, argument 3 the rest."""
     return _variants(name, 2, KEY, -3)
@@ -160,4 +177,5 @@ def _variants_in_cluster(command: Command) -> tuple[tuple[Part, ...], ...]:
         # A moving slot refuses a script unless all its declared keys exist, which a channel never does.
         text, words[0] = _KEYS_FROM_ARGV % key_count + text, b"1"
     # Redisson listens only to what is published in the slot of the channel (SPUBLISH, since Redis 7).
-    return _of_text(_PUBLISH_TWICE + text.replace(_PUBLISH, b"publish("), *words)
+    variants = _of_text(_PUBLISH_TWICE + text.replace(_PUBLISH, b"publish("), *words)
+    return variants[-len(command.variants) :]

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from redbolt._redis.command import KEY, Command, Decoder, Part, in_cluster, script, script_of_any
+from redbolt._redis.command import (
+    KEY,
+    Command,
+    Decoder,
+    Part,
+    in_cluster,
+    script,
+    script_of_any,
+    unrepeatable,
+)
 
 __all__ = [
     "ACQUIRE",
@@ -114,7 +123,7 @@ ACQUIRE_FOREVER = Command(
     6, "acquire forever", Decoder.OK, ((b"SET", KEY, 1, b"NX"),), writes=True, tries=True, undo=1
 )
 # Arguments: 1 token, 2 ms to add (or, with 3 = 1, to set), 4 = 1 to delete the key if no time would be left.
-ADD_TIME = Command(7, "add time", Decoder.FLAG, script("add_time", 1, 2, 3, 4), native=0, writes=True)
+ADD_TIME = Command(7, "add time", Decoder.FLAG, unrepeatable("add_time", 1, 2, 3, 4), native=0, writes=True)
 # Arguments: 1 token, 2 remaining TTL in ms.
 SET_TIME = Command(8, "set time", Decoder.FLAG, _EXTEND_SCRIPTS, native=0, writes=True)
 
@@ -321,7 +330,7 @@ LATCH_WAIT = Command(
     39, "latch wait", Decoder.FLAG, script("latch_wait", 1, 2), native=0, writes=True, tries=True, undo=1
 )
 # Arguments: 1 "set", "down" or "get", 2 the count.
-LATCH_COUNT = Command(40, "latch count", Decoder.TEXT, script("latch_count", 1, 2), native=0)
+LATCH_COUNT = Command(40, "latch count", Decoder.TEXT, unrepeatable("latch_count", 1, 2), native=0)
 
 # ---- a reentrant lock with a queue on the server: the layout of Redisson's RFairLock ----
 
@@ -386,14 +395,14 @@ COUNT_ACQUIRE = Command(
     46,
     "count acquire",
     Decoder.FLAG,
-    script("count_acquire", 1, 2, 3),
+    unrepeatable("count_acquire", 1, 2, 3),
     native=0,
     writes=True,
     tries=True,
     undo=50,
 )
 # Arguments: 1 "set", "add" or "get", 2 the number.
-COUNT_CHANGE = Command(47, "count change", Decoder.TEXT, script("count_change", 1, 2), native=0)
+COUNT_CHANGE = Command(47, "count change", Decoder.TEXT, unrepeatable("count_change", 1, 2), native=0)
 
 # ---- a string key with a token, and a second key that remembers when the job has run: `redbolt.once` ----
 

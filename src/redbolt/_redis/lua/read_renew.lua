@@ -7,7 +7,10 @@ local name = string.find(key, '{', 1, true) and key or '{' .. key .. '}'
 if redis.call('hexists', key, owner) == 0 then
   return 0
 end
-redis.call('set', name .. ':' .. owner .. ':rwlock_timeout:1', 1, 'PX', ARGV[2])
+local own_key = name .. ':' .. owner .. ':rwlock_timeout:1'
+if redis.call('pexpire', own_key, ARGV[2]) == 0 then  -- a server that is out of memory refuses SET as a first write
+  redis.call('set', own_key, 1, 'PX', ARGV[2])
+end
 if redis.call('pttl', key) < tonumber(ARGV[2]) then
   redis.call('pexpire', key, ARGV[2])
 end

@@ -4,6 +4,7 @@
 if redis.call('hexists', KEYS[1], ARGV[1]) == 0 then
   return 0
 end
-redis.call('hset', KEYS[1], ARGV[1], ARGV[3])
+-- In this order it works on a server that is out of memory, which refuses only the first write of a script.
 redis.call('pexpire', KEYS[1], ARGV[2])
+redis.call('hset', KEYS[1], ARGV[1], ARGV[3])
 return 1
