@@ -164,6 +164,19 @@ def test_the_other_reader_keeps_the_lock(scene, first):
     assert scene.is_free("read")
 
 
+def test_a_reader_whose_own_key_is_on_the_other_server_is_not_taken_for_dead(scene):
+    leaving, staying, do = scene.lock("read"), scene.lock("read", 60), scene.actors.new().do
+    scene.do(leaving.acquire)
+    do(staying.acquire)
+    owner, has_moved = do(lambda: staying.lease.value).decode(), scene.has_moved
+    scene.has_moved = lambda key, name: has_moved(name, name) != (f":{owner}:" in key)
+    scene.begin()
+    scene.do(leaving.release)
+    scene.finish()
+    assert not scene.is_free("read")
+    do(staying.release)
+
+
 def test_the_queue_of_a_fair_lock_stays(scene):
     lock = scene.lock("fair")
     queue, places = f"redisson_lock_queue:{scene.name}", f"redisson_lock_timeout:{scene.name}"
