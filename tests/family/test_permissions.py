@@ -80,12 +80,18 @@ def use(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: L
     options: dict[str, Any] = {"engine": engine_kind, "node_timeout": 2, "sleep": 60}
     if lock_type != "Lock":
         options["waiting"] = waiting
+    by_channel = options.get("waiting") == "channel" or lock_type == "FairLock"
+    signs = {"cmdstat_pttl", "cmdstat_subscribe" if by_channel else "cmdstat_client|tracking"}
+
+    def it_waits() -> None:
+        eventually(lambda: signs <= set(raw(node, "INFO", "commandstats")), what=f"the server has {signs}")
+
     if lock_type == "CountDownLatch":
         latch = redbolt.CountDownLatch(url, "name", **options)
         assert latch.set_count(1)
         thread = threading.Thread(target=latch.wait)
         thread.start()
-        eventually(lambda: latch._lock._queue.waiters)
+        it_waits()
         latch.count_down()
     elif lock_type == "PlainSemaphore":
         seats = redbolt.PlainSemaphore(url, "name", **options)
@@ -94,7 +100,7 @@ def use(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: L
         with seats:
             thread = threading.Thread(target=seats.acquire)
             thread.start()
-            eventually(lambda: seats._lock._queue.waiters)
+            it_waits()
     else:
         if lock_type == "Semaphore":
             options["permits"] = 1
@@ -111,7 +117,7 @@ def use(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: L
             other = waiter.read if lock_type == "ReadWriteLock" else waiter
             thread = threading.Thread(target=lambda: other.acquire() and other.release())
             thread.start()
-            eventually(lambda: lock_type == "FairLock" or "cmdstat_pttl" in raw(node, "INFO", "commandstats"))
+            it_waits()
         thread.join(5 * SLACK)
         use_further(lock_type, lock, other, node)
     thread.join(5 * SLACK)
