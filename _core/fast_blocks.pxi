@@ -230,7 +230,7 @@ cdef class FastBlock:
         return max(0, until_ns - rb_now_ns()) / 1e9
 
     cpdef bint end(self, lock) except -1:
-        """End the block and the renewal, if all that is left to do is to delete the token."""
+        """End the block, if all that is left to do is to delete the token or to commit."""
         cdef FastBlocks b = self.blocks
         cdef dict attributes = vars_of(lock)
         if self.generation != rb_generation or not b.is_same_process() or not b.has_plain_methods(attributes):
@@ -242,7 +242,10 @@ cdef class FastBlock:
         self.is_open, self.has_ended = False, True
         self.unlist()
         del attributes["_fast_block"]
-        self.stop()
+        if self.in_transaction:
+            self.anchor = self.kept_lock = None
+        else:
+            self.stop()
         if not self.is_of_task and get_value(b.context) is self:
             PyContextVar_Set(b.context, self.outer)
         return True

@@ -47,17 +47,11 @@ cdef inline void lease_free(RenewedLease* k) noexcept nogil:
 
 # ---- due times ----
 
-cdef inline int64_t timed_ms(const RenewedLease* k) noexcept nogil:
-    """The lease length by which the next renewal is timed: that of a reservation, if it has begun as one."""
-    cdef int64_t valid_ms = (k.valid_until_ns - k.started_ns) // MS
-    return valid_ms if not k.renewed and 0 < 16 * valid_ms < k.lease_ms else k.lease_ms
-
-
 cdef inline int64_t too_late_ns(const RenewedLease* k) noexcept nogil:
     """When the lease is lost if it is not renewed before."""
     if k.command < 0:
         return k.valid_until_ns
-    return give_up(k.valid_until_ns, timed_ms(k), k.node_timeout_ns)
+    return give_up(k.valid_until_ns, k.lease_ms, k.node_timeout_ns)
 
 
 cdef inline int64_t capped_validity(const RenewedLease* k, int64_t started_ns, int64_t valid_until_ns) noexcept nogil:
@@ -86,8 +80,6 @@ cdef int64_t usually_due_ns(const RenewedLease* k) noexcept nogil:
     cdef int64_t ends_ns = k.started_ns + k.length_ms * MS
     cdef int64_t due = renewal_due(ends_ns, k.lease_ms)
     cdef int64_t sure_ns = k.valid_until_ns + max(k.drift_ns, (k.drift_ns // k.lease_ms + 1) * k.length_ms)
-    if timed_ms(k) < k.lease_ms:
-        sure_ns = k.valid_until_ns
     if sure_ns < ends_ns:
         due = min(due, k.started_ns + (sure_ns - k.started_ns) // 3)
     if not k.renewed and ~k.maybe_written & (bit_of(k.engine.nodes - 1) * 2 - 1):

@@ -372,7 +372,10 @@ class Lease:
     def found_lost(self) -> str:
         """The reason if the lease was found lost, other than by its expiry on the local clock; else empty."""
         renewal = self.renewal
-        reason = (0 if renewal is None else renewal.lost) or self._lost
+        reason = 0 if renewal is None else renewal.lost
+        if reason == GONE and self.in_transaction and self.release_unknown:
+            reason = 0  # the commit may have deleted the token; its reply tells
+        reason = reason or self._lost
         return _REASONS[reason] if reason else ""
 
     @property

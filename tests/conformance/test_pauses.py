@@ -186,6 +186,4 @@ def test_a_pause_of_a_second_loses_nothing(servers, case):
 @pytest.mark.parametrize(("engine_kind", "case"), CASES)
 def test_a_pause_of_a_second_loses_nothing_after_a_wait_behind_other_processes(servers, case):
     _, lock_types, callers = case
-    # Such a transaction begins on a reservation, which is shorter than the pause; see docs/transactions.md.
-    lock_types = [lock_type for lock_type in lock_types if lock_type.name != "transaction"]
     check_pauses(lock_types, servers, callers, WAITS)

@@ -22,7 +22,6 @@ import redbolt.asyncio
 from redbolt import FingerprintMismatch, LockError, LockLost, LockTimeout, ResultUnavailable
 from redbolt._idempotent import runs
 from redbolt._idempotent.records import MAX_NAME, MAX_RESULT
-from redbolt._waiting.queue_format import keys_of_queue
 from redbolt.local import LocalCluster, LocalSentinels, isolated_locks
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import run
@@ -312,22 +311,6 @@ def test_after_a_killed_process_the_next_caller_runs(make, valkey):
     assert subprocess.run([sys.executable, "-c", code]).returncode == -9
     assert raw(valkey, "PEXPIRE", "pay:17", 100)  # instead of waiting for the whole lease
     assert make()() == 1
-
-
-@pytest.mark.slow
-def test_a_waiter_asks_for_no_start_on_a_reservation(make, valkey):
-    """A ticket that ends in a digest lets a transaction begin on a lease of half a second."""
-    raw(valkey, "SET", "pay:17", "other")
-    _, sleepers = keys_of_queue(b"pay:17")
-    with ThreadPoolExecutor(2) as pool:
-        try:
-            # Another URL stands for another process.
-            calls = [pool.submit(make(client=url)) for url in (valkey.url, valkey.unix_url)]
-            waiting = eventually(lambda: raw(valkey, "HVALS", sleepers), 20)
-        finally:
-            raw(valkey, "DEL", "pay:17")
-        assert [call.result() for call in calls] == [1, 1]
-    assert not re.search(rb" [0-9a-f]{40}", waiting[0])
 
 
 @pytest.mark.slow

@@ -142,13 +142,31 @@ MUTANTS = (
     ),
     _both(
         "a transaction writes over a change that it has not seen",
-        Change("src/redbolt/_transaction/script.py", "if changes.touches(item[1]):", "if False:"),
+        Change("src/redbolt/_transaction/transaction.py", "if changes.touches(item[1])]", "if False]"),
         tests=(f"{UPDATES}::test_a_restock_during_a_batch_counts",),
     ),
     _both(
         "an update does not see the changes of its batch",
-        Change("src/redbolt/_transaction/transaction.py", "if self._earlier is not None:", "if False:"),
+        Change("src/redbolt/_transaction/batch.py", "if use is None else", "if True else"),
         tests=(f"{UPDATES}::test_waiting_functions_run_in_order_and_commit_once",),
+    ),
+    _both(
+        "any error of a commit counts as a refusal",
+        Change(
+            "src/redbolt/_transaction/commit.py",
+            "return False if len(copies) == 2 and",
+            "return False if len(copies) == 1 or",
+        ),
+        tests=("tests/transaction/test_outcomes.py::test_an_error_of_a_proxy_writes_a_batch_once",),
+    ),
+    _both(
+        "a reservation counts as a lease",
+        Change(
+            "src/redbolt/_waiting/server_queue.py",
+            "exchange = Settings(spec.lease_ms,",
+            "exchange = Settings(self._reserved_ms,",
+        ),
+        tests=("tests/server_queue/test_turns.py::test_a_transaction_begins_with_a_full_lease",),
     ),
     _both(
         "an update returns although its commit was refused",

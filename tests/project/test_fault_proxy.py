@@ -149,6 +149,15 @@ def test_drop_reply_executes_the_command_but_loses_its_reply(
     assert client.is_reset()
 
 
+def test_an_error_replaces_the_reply_of_an_executed_command(proxy: FaultProxy, client: Client) -> None:
+    proxy.replace_reply("ERR Connection timed out", containing=b"OK")
+    assert client.ask("PING") == PONG
+    assert client.ask("SET", "name", "value") == b"-ERR Connection timed out\r\n"
+    assert client.ask("GET", "name") == b"$5\r\nvalue\r\n"
+    assert client.ask("LLEN", "name").startswith(b"-WRONGTYPE")
+    assert (proxy.replies_lost, proxy.errors) == (1, {b"WRONGTYPE": 1})
+
+
 def test_after_a_dropped_reply_the_connection_can_continue_or_be_reset(
     proxy: FaultProxy, client: Client, node: LocalNode
 ) -> None:

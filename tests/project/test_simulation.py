@@ -45,7 +45,7 @@ def test_transactions() -> None:
 @pytest.mark.slow
 def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
     seen = sum((play_hot_lock(seed).seen for seed in range(6)), Counter[str]())
-    assert seen["begun on a reservation"] >= 10
+    assert seen["told 'reserved'"] >= 10
     faults = {"messages late", "messages lost", "frozen", "evicted", "foreign holders"}
     assert faults | {"told 'first'", "told 'again'"} <= set(seen)
 

@@ -71,7 +71,7 @@ def test_fair_shares_at_few_requests(shop, lock_type):
     assert len(shares) == WORKERS
     assert min(shares.values()) >= 0.7 * max(shares.values())
     # A release and the command that leaves the queue are one request.
-    assert commands < (10 if "Semaphore" in lock_type else 5 if lock_type in TYPES else 3.8)
+    assert commands < (10 if "Semaphore" in lock_type else 5 if lock_type in TYPES else 4.8)
 
 
 @pytest.mark.timing
@@ -117,6 +117,17 @@ def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
     finish(shop.sellers(theirs, 3, old_release.environment(), sales=1), 15)
     shop.next_sales(50)
     shop.end(sellers)
+
+
+@pytest.mark.optional
+@pytest.mark.parametrize("theirs", ["Lock", "transaction", "update"])
+def test_an_earlier_release_shares_the_queue(shop, theirs):
+    """Its transactions ask for data with their reservation, and get none."""
+    ours, earlier = shop.busy("transaction"), shop.sellers(theirs, 3, old_release.environment("d879968"))
+    eventually(lambda: len(set(shop.ask("LRANGE", "sellers", -200, -1))) == WORKERS + 3, 30)
+    shop.next_sales(200)
+    finish(earlier)
+    shop.end(ours)
 
 
 @pytest.mark.peers

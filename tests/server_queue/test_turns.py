@@ -124,10 +124,8 @@ def test_a_holder_that_has_lost_its_lease_gives_up_its_place(rivals):
 
 
 @pytest.fixture
-def sellers(rivals, monkeypatch):
+def sellers(rivals):
     """A transaction that has the hot lock, and one that waits for it."""
-    monkeypatch.setattr(server_queue, "_FRESH_NS", 400_000_000)
-    monkeypatch.setattr(server_queue, "_NEAR_NS", 400_000_000)
     rivals.transaction(warm := rivals.new()).got.result(LIMIT)["{name}other"] = 1
     warm.commit()  # the server knows the script now
     second, first = rivals.holder(), rivals.transaction(rivals.new())
@@ -150,33 +148,29 @@ def test_a_transaction_sees_what_the_one_before_has_written(rivals, sellers, val
     rivals.listed(0)
 
 
-@pytest.mark.timing
-def test_a_transaction_outlasts_the_reservation_on_which_it_began(rivals, sellers):
+def test_a_transaction_begins_with_a_full_lease(rivals, sellers):
     first, second = sellers
     first.got.result()[STOCK] = 1
     first.commit()
-    tx = second.got.result(LIMIT)
-    assert [rivals.ask("GET", "name")] == rivals.ask("ZRANGE", TICKETS, 0, -1)
-    eventually(lambda: 20_000 < rivals.ask("PTTL", "name") < 29_400)
-    assert second.do(second.lock.left) > 20
-    tx[STOCK] = int(tx[STOCK]) + 1
+    second.got.result(LIMIT)
+    assert rivals.ask("PTTL", "name") > 15_000
+    assert second.do(second.lock.left) > 15
     second.commit()
-    assert rivals.ask("GET", STOCK) == b"2"
 
 
-@pytest.mark.timing
-def test_a_reservation_with_data_stays_although_nobody_seems_to_listen(rivals, sellers):
-    """PUBLISH does not count subscribers on replicas and on other nodes of a cluster, but reaches them."""
+def test_a_message_carries_no_data(rivals, sellers):
+    """Not even to a waiter of an earlier release, which asks for it by a digest."""
     first, second = sellers
     [ticket] = rivals.ask("HKEYS", SLEEPERS)
-    mailbox, rest = rivals.ask("HGET", SLEEPERS, ticket).split(b" ", 1)
-    rivals.ask("HSET", SLEEPERS, ticket, b"redbolt_mailbox:0 " + rest)
-    first.got.result()["{name}other"] = 2
-    first.commit()
-    rivals.ask("PUBLISH", mailbox, b"%b reserved %b=:" % (ticket, rest.split()[0]))
-    second.got.result(LIMIT)
-    assert rivals.ask("GET", "name") == ticket
+    assert rivals.ask("HGET", SLEEPERS, ticket).split(b" ")[-1] == b""
+    rivals.ask("HSET", SLEEPERS, ticket, rivals.ask("HGET", SLEEPERS, ticket) + b"a" * 40)
+    first.got.result()[STOCK] = "secret"
+    with Monitor(rivals.server) as monitor:
+        first.commit()
+        assert second.got.result(LIMIT)[STOCK] == b"secret"
+        messages = [words[2] for words in monitor.seen() if words[0] == ".PUBLISH"]
     second.commit()
+    assert [message.split(" ", 1)[1] for message in messages] == ["reserved "]
 
 
 @pytest.fixture(scope="module")

@@ -4,10 +4,10 @@ The sales, conditions and faults are those of `tests.simulation.transactions`. I
 waiters are late or lost, processes freeze, the queue is evicted, and a client without a queue takes the lock.
 
 -   While the lease of a block is valid, the key has its token, and does not expire before the lease does.
+-   No block begins on a reservation.
 -   Nobody removes the key of the client without a queue.
 -   The keys of the queue always have a time to live.
--   After the faults, waiters that freeze or die together delay the others once, by at most a second, and a
-    transaction that has begun on a reservation can outlast it.
+-   After the faults, waiters that freeze or die together delay the others once, by at most a second.
 """
 
 from __future__ import annotations
@@ -112,7 +112,8 @@ class HotLock(Ledger):
 
     async def hold(self, lease: Any) -> None:
         self.leases.append(lease)
-        self.seen["begun on a reservation"] += lease.token in self.reserved
+        if lease.token in self.reserved:
+            raise Violation(f"{lease} is only a reservation")
         self.look()
         try:
             if self.overslept:  # hold the lock when their messages arrive
@@ -175,18 +176,16 @@ class HotLock(Ledger):
         absent = range(clients, clients + self.rng.choice((1, 6)))
         living = range(absent.stop, absent.stop + 3)
         await self.pass_absent_waiters(absent, living)
-        if self.has_default_leases:
-            await asyncio.gather(*[self.take_turns(client, 4, 1.0) for client in living])
         await super().finish(clients)
 
-    async def take_turns(self, client: int, turns: int, last_seconds: float = 0.001) -> None:
-        for seconds in [0.001] * (turns - 1) + [last_seconds]:
+    async def take_turns(self, client: int, turns: int) -> None:
+        for _ in range(turns):
             async with self.lock(client).transaction(NUMBER) as tx:
                 self.leases.append(tx.lease)
-                await asyncio.sleep(seconds)
+                await asyncio.sleep(0.001)
                 self.leases.remove(tx.lease)
                 if not tx.lease.held:
-                    raise Violation(f"nothing fails any more, and a lock is lost within {seconds} s")
+                    raise Violation("nothing fails any more, and a lock is lost")
 
     async def pass_absent_waiters(self, absent: range, living: range) -> None:
         """The first waiters freeze or die; those behind them must not wait for each of them."""

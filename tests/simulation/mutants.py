@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from functools import partial
+from functools import partial, partialmethod
 from typing import Any
 from unittest import mock
 
@@ -24,10 +24,9 @@ from redbolt._redis.commands import (
     Part,
 )
 from redbolt._redis.quorum import verdict
-from redbolt._transaction.changes import Changes
+from redbolt._transaction.batch import Batch, Run
 from redbolt._transaction.commit import Commit
-from redbolt._transaction.update import Update, _Run
-from redbolt._waiting import server_queue
+from redbolt._transaction.update import Update
 
 __all__ = ["LATE_UNDO_MUTANTS", "MUTANTS", "QUEUE_MUTANTS", "TRANSACTION_MUTANTS", "mutated", "sent_as"]
 
@@ -122,23 +121,21 @@ def _no_rollback() -> _Patches:
 
 def _blind_batch() -> _Patches:
     """A function does not see the changes of those before it in its batch."""
-    execute = _Run._execute
+    yield mock.patch.object(Batch, "view", partialmethod(_stored_view, Batch.view))
 
-    def alone(self: _Run, data: Any, earlier: Changes) -> None:
-        execute(self, data, Changes())
-        self._first_reply = earlier.replies
 
-    yield mock.patch.object(_Run, "_execute", alone)
+def _stored_view(self: Batch, view: Any, call: Any, stored: Any) -> Any:
+    return view(self, call, stored) and stored
 
 
 def _refused_basis() -> _Patches:
     """The exception of a function reaches its caller although the batch that it has read from was refused."""
-    execute, result = _Run._execute, Update.result
+    execute, result = Run._execute, Update.result
 
-    def remember(self: _Run, *arguments: Any) -> None:
+    def remember(self: Run, *arguments: Any) -> None:
         execute(self, *arguments)
-        if self._error is not None and not self._needs_server:
-            vars(self._update).setdefault("first_error", self._error)
+        if self._error is not None:
+            vars(self._caller).setdefault("first_error", self._error)
 
     def first_result(self: Update) -> Any:
         try:
@@ -146,7 +143,7 @@ def _refused_basis() -> _Patches:
         except Exception as error:
             raise vars(self).get("first_error", error) from None
 
-    yield mock.patch.object(_Run, "_execute", remember)
+    yield mock.patch.object(Run, "_execute", remember)
     yield mock.patch.object(Update, "result", first_result)
 
 
@@ -158,21 +155,6 @@ def _guessed_outcome() -> _Patches:
         return bool(self.written)
 
     yield mock.patch.object(Commit, "was_written", guess)
-
-
-def _validity_from_message() -> _Patches:
-    """The validity of a reservation is counted from its message."""
-    yield mock.patch.object(server_queue, "validity_end_ns", _valid_from_now)
-
-
-def _stale_reservation() -> _Patches:
-    """A transaction begins on a reservation that was made before its last join."""
-    begin = server_queue.Ticket._begin
-
-    def renumbered(self: server_queue.Ticket, waiter: Any, message: bytes, granted: Any) -> bool:
-        return begin(self, waiter, b"%d" % self._joins + message.lstrip(b"0123456789"), granted)
-
-    yield mock.patch.object(server_queue.Ticket, "_begin", renumbered)
 
 
 def _blind_reservation() -> _Patches:
@@ -196,8 +178,6 @@ def _endless_queue() -> _Patches:
 
 
 QUEUE_MUTANTS: dict[str, Callable[[], _Patches]] = {
-    "validity-from-message": _validity_from_message,
-    "stale-reservation": _stale_reservation,
     "blind-reservation": _blind_reservation,
     "blind-quit": _blind_quit,
     "no-roll-call": _no_roll_call,

@@ -39,6 +39,8 @@ class ReplyFault:
     keep: int
     then: Literal["silence", "reset", "pass"]
     after: int = 0  # number of matching replies that pass first
+    containing: bytes = b""  # only a reply with these bytes matches
+    instead: bytes = b""  # what the client gets in its place
 
 
 class Link:

@@ -15,7 +15,7 @@ import socket
 import struct
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from types import TracebackType
@@ -43,7 +43,8 @@ class FaultProxy:
         accepted: the time at which each connection was accepted, by ``time.monotonic()``.
         bytes_up, bytes_down: the number of bytes forwarded to the server and to the client.
         replies: the number of replies read from the server.
-        replies_lost: the number of replies that ``drop_reply`` and ``cut_reply`` have removed or cut.
+        replies_lost: the number of replies that were dropped, cut or replaced.
+        errors: how many of the server's replies were errors, by their code, such as ``b"LOADING"``.
     """
 
     def __init__(self, upstream: HasAddress | tuple[str, int] | str) -> None:
@@ -56,6 +57,7 @@ class FaultProxy:
             credentials = head + at
         self.accepted: list[float] = []
         self.bytes_up = self.bytes_down = self.replies = self.replies_lost = 0
+        self.errors: Counter[bytes] = Counter()
         self.host = "127.0.0.1"
         self._clear_faults()
         self._links: list[Link] = []
@@ -108,6 +110,19 @@ class FaultProxy:
     def cut_reply(self, keep: int, command: str | None = None) -> None:
         """Forward only the first ``keep`` bytes of the next reply (to ``command``, if given), then reset."""
         fault = ReplyFault(command and command.upper(), keep, "reset")
+        self._call(lambda: self._reply_faults.append(fault))
+
+    def replace_reply(
+        self, error: str, containing: bytes = b"", then: Literal["reset", "pass"] = "pass"
+    ) -> None:
+        """Answer with an error in place of the next reply, as a proxy does whose own time limit has passed.
+
+        Args:
+            error: its text, such as "ERR Connection timed out".
+            containing: replace only a reply with these bytes; default: any reply.
+            then: "pass" (default) forwards later replies; "reset" resets the connection.
+        """
+        fault = ReplyFault(None, 0, then, containing=containing, instead=f"-{error}\r\n".encode())
         self._call(lambda: self._reply_faults.append(fault))
 
     def reset_connections(self) -> None:
@@ -298,7 +313,10 @@ class FaultProxy:
         """Forward a reply, unless a fault applies to it; ``command`` is None for a push message."""
         faults = self._reply_faults if command is not None else []
         self.replies += command is not None
-        fault = next((one for one in faults if one.command in (None, command)), None)
+        if reply.startswith(b"-"):
+            self.errors[reply.split()[0][1:]] += 1
+        matching = (one for one in faults if one.command in (None, command) and one.containing in reply)
+        fault = next(matching, None)
         if fault is None or fault.after:
             if fault is not None:
                 fault.after -= 1
@@ -306,11 +324,12 @@ class FaultProxy:
             return
         self._reply_faults.remove(fault)
         self.replies_lost += 1
-        if fault.keep:
-            self._add(link, link.down, reply[: fault.keep])
+        sent = fault.instead or reply[: fault.keep]
+        if sent:
+            self._add(link, link.down, sent)
         if fault.then == "reset":
-            self._add(link, link.down, Mark.RESET, _CUT_PAUSE if fault.keep else 0.0)
-        link.lossy = True
+            self._add(link, link.down, Mark.RESET, _CUT_PAUSE if sent else 0.0)
+        link.lossy |= not fault.instead
         link.mute = fault.then != "pass"
 
     def _add(self, link: Link, flow: Flow, item: bytes | Mark, pause: float = 0.0) -> None:

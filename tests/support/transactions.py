@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Coroutine
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Any
 
@@ -17,7 +18,10 @@ from .clients import SLACK, HasAddress, eventually, raw
 from .event_loops import run
 from .requests import InBackground
 
-__all__ = ["LIMIT", "LOCK_TYPES", "NAME", "WAYS", "Data", "Queued", "commit_by_hand", "free", "in_both"]
+__all__ = [
+    "LIMIT", "LOCK_TYPES", "NAME", "WAYS", "Data", "Queued", "SoldOut", "commit_by_hand", "free", "in_both",
+    "outcomes", "sell", "user",
+]  # fmt: skip
 
 WAYS = ("threads", "tasks")
 LOCK_TYPES = ("Lock", "ReentrantLock")
@@ -154,10 +158,12 @@ class Queued:
         return self._start(in_thread, in_task, not self.data.is_free())
 
     def update(self, function, *keys, waits=True, **options):
-        """Start an update, and wait until it stands in line."""
+        """Start an update, and wait until it stands in line. Its lock has the options ``function.lock``."""
 
         def call():
-            return self.data.lock(timeout=None).update(function, *keys, **options)
+            return self.data.lock(**{"timeout": None} | getattr(function, "lock", {})).update(
+                function, *keys, **options
+            )
 
         return self._start(call, call, waits)
 
@@ -174,9 +180,48 @@ class Queued:
             self._desk.close()
 
 
+class SoldOut(Exception):
+    pass
+
+
+def sell(tx):
+    left = int(tx["stock"] or 0)
+    if left < 1:
+        raise SoldOut
+    tx["stock"] = left - 1
+    return left - 1
+
+
+def outcomes(queue, *functions, keys=("stock",)):
+    """Let the functions wait together. Returns what each caller gets: a result, or the class of an error."""
+    with queue.first():
+        pending = [queue.update(function, *getattr(function, "keys", keys)) for function in functions]
+        queue.data.ask("CONFIG", "RESETSTAT")
+    found = []
+    for one in pending:
+        try:
+            found.append(one.result(30))
+        except Exception as error:
+            found.append(type(error))
+    free(queue.data.server)
+    return found
+
+
+@contextmanager
+def user(data, *rules):
+    """Let the locks of ``data`` log in as a user with these ACL rules, whose name is "weak"."""
+    data.ask("ACL", "SETUSER", "weak", "reset", "on", ">secret", *rules)
+    data.url = data.url.replace("redis://", "redis://weak:secret@")
+    try:
+        yield
+    finally:
+        data.ask("ACL", "DELUSER", "weak")
+
+
 def commit_by_hand(server, changes, number=1, seen=None, edit=lambda text: text):
     """Run the script of a commit for the holder "token", perhaps with an edited text. Returns its reply."""
-    script = Script(changes, seen or {}, 1)
+    changes.expected = {(item, value, False): None for item, value in (seen or {}).items()}
+    script = Script(changes, 1)
     _, keys, packed = script.arguments(number, [b"receipt"], [b"token", b"", b"", b""])
     words = packed[4:].split(b"\r\n")[1::2]
     return raw(server, "EVAL", edit(script.command.variants[1][1]), keys, NAME, *words)

@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 
-from redbolt import LockError, ReleaseUnconfirmed, SetupError, TransactionError
-from redbolt._transaction.commit import _is_final
+from redbolt import Field, LockError, ReleaseUnconfirmed, SetupError, TransactionError
 from redbolt.local import LocalNode
 from tests.support.clients import eventually, raw
-from tests.support.transactions import NAME, Data, in_both
+from tests.support.transactions import NAME, Data, in_both, user
 
 MOST = 200_000
 
@@ -245,22 +244,6 @@ async def test_no_memory(data: Data) -> None:
     assert data.ask("EXISTS", "key") == 0
 
 
-@pytest.mark.parametrize(
-    ("cause", "final"),
-    [
-        ("OOM command not allowed when used memory > 'maxmemory'.", True),
-        ("@user_script: 69: -OOM command not allowed when used memory > 'maxmemory'.", True),  # Redis 5 and 6
-        ("@user_script: 72: The user executing the script can't run this command or subcommand", True),
-        ("@user_script: 72: -MISCONF Redis is configured to save RDB snapshots, but", False),
-        ("-LOADING Redis is loading the dataset in memory", False),
-        ("no answer within 300 ms", False),
-    ],
-)
-def test_errors_after_which_nobody_asks_again(cause: str, final: bool) -> None:
-    """Else the caller waits for ten seconds, and learns nothing."""
-    assert _is_final(cause) is final
-
-
 RIGHTS: dict[str, tuple[list[str], str]] = {
     "may not write the data": (["~*guard*", "%R~key", "&*", "+@all"], "NOPERM|ACL"),
     "may not see the data": (["~*guard*", "&*", "+@all"], "NOPERM|ACL"),
@@ -298,3 +281,68 @@ def test_missing_rights(api: str, engine_kind: str, lock_type: str, valkey: Loca
         use(data=Data(api, engine_kind, valkey, lock_type, url))
     finally:
         raw(valkey, "ACL", "DELUSER", "weak")
+
+
+@in_both
+async def test_the_error_names_the_rights_that_a_counter_in_a_hash_needs(data: Data) -> None:
+    data.ask("HSET", "sold", "chairs", 1)
+    with user(data, "~*", "&*", "+@all", "-hget", "-dump"):
+        with pytest.raises(SetupError, match="HINCRBY beside other writes needs HGET and HSET"):
+            async with data.block() as tx:
+                tx["key"] = 1
+                tx.run("HINCRBY", "sold", "chairs", 1)
+    assert (data.ask("GET", "key"), data.ask("HGET", "sold", "chairs")) == (None, b"1")
+
+
+# ---- what a script cannot undo or pass on ----
+
+
+@pytest.mark.parametrize("end_ms", [2**63 - 1, 2**63 - 500, 10**17 + 10**13, 253_402_300_799_000])
+def test_a_key_that_practically_never_expires_is_restored(engine_kind: str, node: LocalNode, end_ms) -> None:
+    data = Data("threads", engine_kind, node)
+    data.ask("MSET", "log", "first", "name", "no number")
+    data.ask("PEXPIREAT", "log", end_ms)
+    with pytest.raises(TransactionError, match="not an integer"), data.lock().transaction() as tx:
+        tx.run("APPEND", "log", ", second")
+        tx.run("INCR", "name")
+    assert data.ask("GET", "log") == b"first"
+    assert abs(data.ask("PEXPIRETIME", "log") - end_ms) < 10_000
+
+
+@in_both
+async def test_no_command_follows_one_that_cannot_be_undone(data: Data) -> None:
+    data.ask("SET", "key", 1)
+    for command in (("SPUBLISH", "channel", 1), ("copy", "key", "copy", "db", 1)):
+        for later in (lambda tx: tx.run("INCR", "key"), lambda tx: tx.__delitem__(Field("hash", "f"))):
+            with pytest.raises(ValueError, match="cannot be undone if a later command fails"):
+                async with data.block() as tx:
+                    tx.run(*command)
+                    later(tx)
+    assert "db1" not in data.ask("INFO", "keyspace")
+    async with data.block() as tx:
+        tx.run("COPY", "key", "db")
+        tx.run("COPY", "key", "copy", "DB", 1)
+        tx["key"] = 2
+    assert tx.results == [1, 1]
+
+
+@in_both
+async def test_wide_bit_fields_are_exact(data: Data) -> None:
+    operations = [
+        *("SET", "i64", 0, -(2**63) + 1, "GET", "i64", 0, "INCRBY", "i64", 0, 2**60 + 2, "GET", "u8", 0),
+        *("OVERFLOW", "FAIL", "SET", "u63", "#2", 2**63 - 1, "INCRBY", "u63", "#2", 1),
+        *("incrby", "u63", "#2", -32_769, "SET", "u63", 126, 5, "GET", "u54", 3, "GET", "i64", 640),
+    ]
+    async with data.block() as tx:
+        tx.run("BITFIELD", "key", *operations)
+        tx.run("BITFIELD_RO", "key", "GET", "i64", 0)
+    expected = data.ask("BITFIELD", "direct", *operations), data.ask("BITFIELD", "direct", "GET", "i64", 0)
+    assert tx.results == list(expected)
+
+
+@in_both
+async def test_another_number_that_is_rounded_is_not_passed_on(data: Data) -> None:
+    data.ask("SET", "key", 1, "PXAT", 2**63 - 1)
+    with pytest.raises(ReleaseUnconfirmed, match=r"was written, but .* PEXPIRETIME is above 2\^53"):
+        async with data.block() as tx:
+            tx.run("PEXPIRETIME", "key")

@@ -13,35 +13,8 @@ from redbolt._transaction.update import MAX_BATCH, MAX_RUNS
 from tests.support.clients import raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.transactions import NAME, Queued, free
+from tests.support.transactions import NAME, Queued, SoldOut, free, outcomes, sell
 from tests.support.waiting import calls
-
-
-class SoldOut(Exception):
-    pass
-
-
-def sell(tx):
-    left = int(tx["stock"] or 0)
-    if left < 1:
-        raise SoldOut
-    tx["stock"] = left - 1
-    return left - 1
-
-
-def outcomes(queue, *functions, keys=("stock",)):
-    """Let the functions wait together. Returns what each caller gets: a result, or the class of an error."""
-    with queue.first():
-        pending = [queue.update(function, *getattr(function, "keys", keys)) for function in functions]
-        queue.data.ask("CONFIG", "RESETSTAT")
-    found = []
-    for one in pending:
-        try:
-            found.append(one.result(30))
-        except Exception as error:
-            found.append(type(error))
-    free(queue.data.server)
-    return found
 
 
 def test_waiting_functions_run_in_order_and_commit_once(queue):

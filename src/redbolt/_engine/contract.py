@@ -266,8 +266,7 @@ class Renewal(Protocol):
     The agent renews in rounds; `redbolt._redis.quorum` says when. If a quorum says yes, the lease is valid
     for longer, unless it had ended before. If a quorum says no, the lease is lost (GONE), and the rest of the
     token is deleted. After any other result the agent tries again, until it is too late. A lease that is not
-    renewed, but only watched, is lost at the end of its validity. If the first validity is less than a
-    sixteenth of the lease, the first renewal is timed as for a lease of that length.
+    renewed, but only watched, is lost at the end of its validity.
     """
 
     @property

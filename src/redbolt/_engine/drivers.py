@@ -90,8 +90,7 @@ class LockSpec(NamedTuple):
     that somebody waits. ``retry_ns``: a waiter tries at least that often, although no change was reported; 0:
     it does not. ``methods`` are the ways of waiting, best first; empty for the usual ones. ``confirmation``
     is the packed command that waits for replicas, and how many have to confirm a write; empty for none.
-    ``has_queue``: its waiters join the queue on the server. ``is_renewed``: the agent renews its leases.
-    ``errors`` are the classes that the lock raises.
+    ``has_queue``: its waiters join the queue on the server. ``errors`` are the classes that the lock raises.
     """
 
     key: bytes
@@ -112,7 +111,6 @@ class LockSpec(NamedTuple):
     methods: tuple[str, ...] = ()
     confirmation: tuple[bytes, int] | tuple[()] = ()
     has_queue: bool = False
-    is_renewed: bool = False
     errors: Errors = PLAIN
 
     def votes(self, engine: Sender, commands: bytes = b"", count: int = 0) -> Votes:

@@ -86,7 +86,9 @@ class FastBlock(Protocol):
         """Seconds of validity, if the caller is directly inside the block. 0.0: the lease has to be asked."""
 
     def end(self, lock: object) -> bool:
-        """End the block and its renewal. False, and nothing is changed, if it has to be promoted."""
+        """End the block. False, and nothing is changed, if it has to be promoted. The renewal ends, too,
+        except that of a transaction, which lasts until its commit is written.
+        """
 
     def release(self, sender: Sender) -> Any:
         """Send the delete, after `end`. A task awaits the result."""

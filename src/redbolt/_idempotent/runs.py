@@ -1,8 +1,4 @@
-"""Gets the record of a name: reads it, or produces and stores it in a transaction.
-
-The transactions fetch the record instead of naming it at the start. Otherwise the queue on the server would
-send results by pub/sub, and a function could begin on a short reservation instead of a full lease.
-"""
+"""Gets the record of a name: reads it, or produces and stores it in a transaction."""
 
 from __future__ import annotations
 
@@ -82,8 +78,8 @@ def run_once(lock: SyncLock, produce: Callable[[], bytes], keep: float) -> bytes
     """Wait for the lock, and return the record. If there is none, produce it and store it for ``keep``."""
     key, tx = record_key(lock._key), None
     try:
-        with lock.transaction(decode=False) as tx:
-            record: bytes | None = tx.fetch(key)
+        with lock.transaction(key, decode=False) as tx:
+            record: bytes | None = tx[key]
             if record is None:
                 record = produce()
                 tx.set(key, record, keep)
@@ -98,8 +94,8 @@ async def run_once_async(lock: AsyncLock, produce: Callable[[], Awaitable[bytes]
     key, tx = record_key(lock._key), None
     try:
         async with AsyncExitStack() as block:
-            tx = await block.enter_async_context(lock.transaction(decode=False))
-            record: bytes | None = await tx.fetch(key)
+            tx = await block.enter_async_context(lock.transaction(key, decode=False))
+            record: bytes | None = tx[key]
             if record is None:
                 record = await produce()
                 tx.set(key, record, keep)

@@ -370,8 +370,9 @@ class SyncLock(LockBase):
 
             left = lock.update(sell, "stock:42")
 
-        The holder of the lock runs the functions of all that wait in this process, and commits them together.
-        If a key has changed meanwhile, they run again with fresh values.
+        The holder of the lock runs the functions of the threads that wait in this process, and commits them
+        together; one that calls ``tx.run`` runs alone. If a key has changed meanwhile, they run again with
+        fresh values.
 
         Args:
             function: gets a `redbolt.Transaction`. It must be short and touch nothing else, since it may run

@@ -120,7 +120,6 @@ class LockState:
             retry_ns=layout.retry_ms * 1_000_000,
             confirmation=options.replicas.command() if options.replicas else (),
             has_queue=layout.has_queue and options.local_queue and options.waiting in (None, "queue"),
-            is_renewed=terms.renewed,
             errors=options.errors,
         )
         self.queue = self._new_queue()

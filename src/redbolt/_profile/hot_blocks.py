@@ -8,7 +8,7 @@ algorithm, but holds the lock as a fast block. Its key has a queue, and rule 1 o
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
@@ -19,16 +19,30 @@ from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.fast_blocks import holders
 from redbolt._profile.options import AcquireOptions
 from redbolt._profile.python_blocks import PythonBlock, has_plain_methods
-from redbolt._redis.quorum import REFUSED
+from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.names import queues_of
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.server_queue import Outcome
 from redbolt._waiting.turn import wait_for_turn
 from redbolt._waiting.waiter import Reader, Waiter
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
 __all__ = ["HotBlock", "enter_hot"]
+
+
+class _Outcome(NamedTuple):
+    """The result of a wait that has ended without an attempt, in the form of the votes of one."""
+
+    token: bytes
+    started_ns: int
+    valid_until_ns: int
+    maybe_written: int
+    verdict: int = GRANTED
+    yes: int = 0
+
+    @property
+    def ended_ns(self) -> int:
+        return self.started_ns
 
 
 class HotBlock(PythonBlock):
@@ -43,7 +57,7 @@ class HotBlock(PythonBlock):
     def take(self, got: Any) -> None:
         """Keep the votes of the grant."""
         if isinstance(got, Lease):  # a holder in the process has come between, and hands the lock off
-            lease, got = got, Outcome(got.value, got.started_ns, got.valid_until_ns, [], got.maybe_written)
+            lease, got = got, _Outcome(got.value, got.started_ns, got.valid_until_ns, got.maybe_written)
             lease.end()
         self.votes = got
 
@@ -82,7 +96,7 @@ def enter_hot(
     if not spec.has_queue:
         return False
     started_ns = now_ns()
-    refusal: Any = Outcome(b"", started_ns, 0, [], 0, REFUSED)
+    refusal: Any = _Outcome(b"", started_ns, 0, 0, REFUSED)
     block.queue, block.spec, block.votes = queue, spec, refusal
     begun.append(block)
     waiter = Waiter(spec, engine, block.caller.owner, True, reader, block.label)

@@ -159,7 +159,10 @@ class PythonBlock:
             self._is_open, self.has_ended = False, True
             del lock.__dict__["_fast_block"]
             holders.pop(self.key, None)
-        self._stop()
+        if self.in_transaction:
+            self.anchor = self._kept_lock = None
+        else:
+            self._stop()
         if innermost.get() is self:  # type: ignore[comparison-overlap]
             innermost.set(self.outer)
         return True

@@ -234,16 +234,11 @@ class Renewal:
 
     # ---- for the agent ----
 
-    def _timed_ms(self) -> int:
-        """The lease length that times the next renewal: that of a reservation, if it began as one."""
-        valid_ms = (self.validity[2] - self.validity[0]) // _MS
-        return valid_ms if not self.renewed and 0 < 16 * valid_ms < self.lease_ms else self.lease_ms
-
     def give_up_ns(self) -> int:
         """When the lease is given up as lost if nothing extends it."""
         if self.command is None:
             return self.validity[2]
-        return give_up_ns(self.validity[2], self._timed_ms(), self.node_timeout_ns)
+        return give_up_ns(self.validity[2], self.lease_ms, self.node_timeout_ns)
 
     def gains(self, now: int) -> bool:
         """Say whether a renewal would extend the validity."""
@@ -268,8 +263,6 @@ class Renewal:
         if not self.renewed and ~self.maybe_written & self.renewals.all_nodes:
             due_ns = min(due_ns, started_ns + self.lease_ms * _MS // 30)
         sure_ns = until_ns + self.drift_ns * max(length_ms, self.lease_ms) // self.lease_ms
-        if self._timed_ms() < self.lease_ms:
-            sure_ns = until_ns
         return due_ns if sure_ns >= ends_ns else min(due_ns, started_ns + (sure_ns - started_ns) // 3)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-__all__ = ["MAX_PACKED", "pack_arguments", "pack_command", "unpack_commands"]
+__all__ = ["MAX_PACKED", "pack_arguments", "pack_command"]
 
 MAX_PACKED = 250_000
 """Most bytes of the arguments that `pack_arguments` joins; it fits into a connection's backlog."""
@@ -30,16 +30,3 @@ def pack_arguments(words: Sequence[bytes]) -> bytes:
     are, in four bytes, and the arguments as they are sent.
     """
     return _joined(len(words).to_bytes(4, "little"), words)
-
-
-def unpack_commands(packed: bytes) -> list[list[bytes]]:
-    """Return the words of commands that `pack_command` has packed."""
-    commands: list[list[bytes]] = []
-    while packed:
-        line, _, packed = packed.partition(b"\r\n")
-        if line.startswith(b"*"):
-            commands.append([])
-        else:
-            commands[-1].append(packed[: int(line[1:])])
-            packed = packed[int(line[1:]) + 2 :]
-    return commands

@@ -16,6 +16,7 @@ __all__ = [
     "REDIRECTION",
     "TABLE",
     "Meaning",
+    "is_refusal",
     "is_setup_fault",
     "lacks_hello",
     "meaning_of",
@@ -113,6 +114,15 @@ def wants_next_variant(meaning: Meaning, answered: bool) -> bool:
 def passes(meaning: Meaning) -> bool:
     """Return whether an error says nothing about which commands the node knows and permits."""
     return meaning in (Meaning.VARIANT_NOW, Meaning.PASSING, Meaning.OTHER_SERVER)
+
+
+def is_refusal(error: bytes) -> bool:
+    """Return whether an error is one with which a server itself refuses a command, and would do so again: it
+    is not known or permitted, or there is no memory. After an error that is not in `TABLE`, such as the
+    timeout of a proxy, the command may have been executed.
+    """
+    lacks_memory = error.startswith(b"OOM ") or b" -OOM " in error  # in a script, before Redis 7.0
+    return lacks_memory or meaning_of(error) in (Meaning.VARIANT, Meaning.SETUP)
 
 
 _NOT_OF_HELLO = (b"WRONGPASS", b"DENIED")

@@ -126,6 +126,8 @@ class AsyncTransaction(BlockTransaction[Text_co]):
 
 
 class _Update(Update):
+    is_of_thread = False
+
     def perform(self, steps: Callable[[Sender], Generator[Step, Any, T]]) -> Coroutine[Any, Any, T]:
         return _perform(self.call, steps)
 

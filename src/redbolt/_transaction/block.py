@@ -96,7 +96,7 @@ class BlockTransaction(Transaction[Text_co]):
     ) -> Generator[Step, Any, None]:
         """Acquire the lock, unless that is done, and read the data."""
         call, first = self._call, locks.first
-        reader = QueueEntry(call) if call.items else None  # without one it never begins on a reservation
+        reader = QueueEntry(call)
         report = AcquireReport(self._lock, first.state, self._began_ns) if self._began_ns else None
         if not first.leases:
             options = call.options or self._lock._acquire_options()
@@ -138,7 +138,7 @@ class BlockTransaction(Transaction[Text_co]):
 
     def _end(self, engine: Sender, error: BaseException | None) -> Generator[Step, Any, None]:
         """End the block, which has raised ``error`` or nothing."""
-        changes, self._data = self._changes, None
+        changes, data, self._data = self._changes, self._data, None
         try:
             if error is not None or not changes.size:
                 self._held().end_blocks()
@@ -146,6 +146,7 @@ class BlockTransaction(Transaction[Text_co]):
                     self._held().check_holder()
             else:
                 changes.check_size()
+                self._expect_unchanged(data or {})
                 if self._locks is None and (receipt_name := self._prepare_fast_commit()):
                     commit: Any = self._commit
                     fast = self._begun[0]
@@ -155,6 +156,8 @@ class BlockTransaction(Transaction[Text_co]):
                     )
                     if commit.written:
                         receipt_names.append(receipt_name)
+                        if fast.renewal is not None:
+                            fast.renewal.stop()
                     if not commit.written or (fast.is_wanted() if is_hot else fast.key in names):
                         self._held().conclude(engine, commit)
                 else:
@@ -162,7 +165,7 @@ class BlockTransaction(Transaction[Text_co]):
                     locks.end_blocks()
                     locks.check_holder()
                     commit = self._commit = Commit(locks.first.lock_state.spec)
-                    yield from locks.commit(engine, commit, changes, self._seen)
+                    yield from locks.commit(engine, commit, changes)
                 if self._asked:
                     self._take_results(commit.replies())
                 return
@@ -175,7 +178,7 @@ class BlockTransaction(Transaction[Text_co]):
     def _prepare_fast_commit(self) -> bytes:
         """End the fast block for its commit. Returns the name of the receipt; empty if it is promoted."""
         fast, lock, name = self._begun[0], self._lock, unused_receipt_name()
-        script, receipt = Script(self._changes, self._seen, 1), related_key("redbolt_commit", fast.key) + name
+        script, receipt = Script(self._changes, 1), related_key("redbolt_commit", fast.key) + name
         channel = b"" if fast.layout is None else fast.layout.channel
         arguments = script.arguments(1, (receipt,), (fast.value, channel, b"", b""))
         if not fast.end(lock):

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from enum import Enum
 from typing import Final, TypeAlias
 
 from redbolt._transaction.commands import (
     ASSIGN,
+    ASSIGN_FIELD,
     DELETE,
     GET,
     HGET,
@@ -18,8 +20,11 @@ from redbolt._transaction.commands import (
     Words,
     assignments,
     changed_keys,
+    is_irreversible,
     keys_of,
+    makes_permanent,
 )
+from redbolt.errors import quoted
 
 __all__ = ["UNCHANGED", "UNKNOWN", "Changes", "Effect", "combined"]
 
@@ -48,14 +53,18 @@ class Changes:
         commands: all writes in order, if they are more than ``writes`` can say; else empty.
         replies: how many of the commands have a reply.
         size: about how many bytes are written.
+        expected: what must be on the server for that: an item, its value, and whether its key may have
+            expired instead.
     """
 
-    __slots__ = ("_effects", "commands", "replies", "size", "writes")
+    __slots__ = ("_effects", "_irreversible", "commands", "expected", "replies", "size", "writes")
 
     def __init__(self) -> None:
         self.writes: dict[bytes, bytes | None] = {}
         self.commands: list[Words] = []
         self.replies = self.size = 0
+        self.expected: dict[tuple[Item, bytes | None, bool], None] = {}
+        self._irreversible = b""  # the name of such a command
         self._effects: dict[bytes, dict[Item, Effect]] = {}  # of the commands, by key
 
     def __bool__(self) -> bool:
@@ -71,18 +80,27 @@ class Changes:
         self.writes[key] = value
 
     def run(self, command: Words) -> None:
-        """Add a command."""
+        """Add a command. Raises ValueError if it may fail after one that cannot be undone."""
+        has_reply = command[0] not in (ASSIGN, DELETE)
+        if has_reply and self._irreversible:
+            raise ValueError(
+                f"{quoted(self._irreversible)} cannot be undone if a later command fails: make it the last"
+                " command of the transaction"
+            )
+        if is_irreversible(command):
+            self._irreversible = command[0]
         if not self.commands:
             self.commands = assignments(self.writes)
             for earlier in self.commands:
                 self._note(earlier)
         self.commands.append(command)
         self._note(command)
-        self.replies += command[0] not in (ASSIGN, DELETE)
+        self.replies += has_reply
         self.size += sum(map(len, command))
 
     def extend(self, later: Changes) -> None:
         """Add the changes of the next transaction."""
+        self.expected |= later.expected
         if later.commands:
             for command in later.commands:
                 self.run(command)
@@ -93,6 +111,14 @@ class Changes:
     def touches(self, key: bytes) -> bool:
         """Whether the value of a key is written."""
         return key in self.writes or key in self._effects
+
+    def permanent(self, keys: Iterable[bytes]) -> set[bytes]:
+        """Those of the keys that would come back without a time to live, if they had expired."""
+        by_key: dict[bytes, list[Words]] = {key: [] for key in keys}
+        for command in self.commands or assignments(self.writes):
+            for key in by_key.keys() & keys_of(command):
+                by_key[key].append(command)
+        return {key for key, commands in by_key.items() if makes_permanent(key, commands)}
 
     def effect_on(self, item: Item) -> Effect:
         """What the changes do to an item."""
@@ -113,7 +139,7 @@ class Changes:
             new = self._added((GET, key), rest[0] if rest else b"1", 1 if name.startswith(b"I") else -1)
         elif name == b"HINCRBY" and len(rest) == 2:
             new = self._added((HGET, key, rest[0]), rest[1], 1)
-        elif name in (b"HSET", b"HMSET"):
+        elif name in (ASSIGN_FIELD, b"HSET", b"HMSET"):
             new = {(HGET, key, field): value for field, value in zip(rest[::2], rest[1::2], strict=False)}
         elif name in (b"HSETNX", b"HINCRBYFLOAT"):
             new = {(HGET, key, *rest[:1]): UNKNOWN}

@@ -1,17 +1,18 @@
-"""The commands of a transaction: which are permitted, their keys, and their replies."""
+"""The commands of a transaction: which are permitted, their keys, and what they do to those."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, TypeAlias
 
 from redbolt.errors import quoted
 
 __all__ = [
-    "ASSIGN", "DELETE", "GET", "HGET", "MAX_BYTES", "MAX_KEYS", "SISMEMBER", "TYPE", "Data", "Item", "Reply",
-    "Words", "assignments", "changed_keys", "check_command", "keys_of", "results_of", "types_of",
+    "ASSIGN", "ASSIGN_FIELD", "DELETE", "GET", "HGET", "MAX_BYTES", "MAX_KEYS", "PTTL", "SISMEMBER", "Data",
+    "Item", "Words", "assignments", "changed_keys", "check_command", "is_irreversible", "keys_of",
+    "makes_permanent", "types_of",
 ]  # fmt: skip
 
 MAX_KEYS: Final = 1_000
@@ -20,22 +21,24 @@ MAX_BYTES: Final = 200_000
 """Most bytes that one transaction reads, and most that it writes, keys included."""
 ASSIGN: Final = b"="
 """The command of RUN_AND_COMMIT that sets a string."""
+ASSIGN_FIELD: Final = b"H="
+"""The command of RUN_AND_COMMIT that sets a field of a hash."""
 DELETE: Final = b"-"
 """The command of RUN_AND_COMMIT that deletes a key."""
 
 GET: Final = b"GET"
 HGET: Final = b"HGET"
 SISMEMBER: Final = b"SISMEMBER"
-TYPE: Final = b"TYPE"
+PTTL: Final = b"PTTL"
 
 Words: TypeAlias = tuple[bytes, ...]
 """A command and its arguments."""
 Item: TypeAlias = Words
-"""A value that a transaction can read, as the command that reads it: GET, HGET, SISMEMBER or TYPE."""
+"""A value that a transaction can read, as the command that reads it: GET, HGET, SISMEMBER or PTTL."""
 Data: TypeAlias = dict[Item, bytes | None]
-"""Values on the server."""
-Reply: TypeAlias = "bytes | int | list[Reply] | None"
-"""The reply to a command of `Transaction.run`."""
+"""Values on the server. That of PTTL is the time at which the key expires, by `now_ns`; empty if it does not,
+and None if there is no such key. It is left out if the server has not told it.
+"""
 
 _REFUSED: Final = frozenset(
     b"AUTH BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN CLIENT CONFIG DISCARD EVAL EVALSHA"
@@ -52,7 +55,7 @@ _NUMBERED: Final = frozenset(
 def check_command(words: Sequence[bytes]) -> None:
     """Raise ValueError if a command cannot be part of a transaction."""
     name = words[0].upper() if words else b""
-    if name in _REFUSED or name in (b"", ASSIGN, DELETE):
+    if name in _REFUSED or name in (b"", ASSIGN, ASSIGN_FIELD, DELETE):
         raise ValueError(f"{quoted(name)} cannot be part of a transaction: it is not a data command")
     if name in _NUMBERED:
         raise ValueError(f"{quoted(name)} cannot be part of a transaction: its keys are not at a fixed place")
@@ -60,6 +63,12 @@ def check_command(words: Sequence[bytes]) -> None:
         raise ValueError(f"{quoted(name)} needs a key: tx.run({quoted(name)}, key, ...)")
     if len(words) > MAX_KEYS:
         raise ValueError(f"a command of a transaction has at most {MAX_KEYS} words, not {len(words)}")
+
+
+def is_irreversible(command: Words) -> bool:
+    """Whether a command has an effect outside the keys of its database, which no rollback can undo."""
+    name = command[0].upper()
+    return name == b"SPUBLISH" or (name == b"COPY" and b"DB" in map(bytes.upper, command[3:]))
 
 
 def assignments(writes: Mapping[bytes, bytes | None]) -> list[tuple[bytes, ...]]:
@@ -130,7 +139,7 @@ _TYPES: Final = {
     name: letter
     for letter, names in {
         b"c": b"= DECR DECRBY GET GETDEL INCR INCRBY INCRBYFLOAT PFADD PSETEX SET SETEX SETNX STRLEN",
-        b"h": b"HDEL HEXISTS HGET HGETALL HINCRBY HINCRBYFLOAT HLEN HMGET HMSET HSET HSETNX",
+        b"h": b"H= HDEL HEXISTS HGET HGETALL HINCRBY HINCRBYFLOAT HLEN HMGET HMSET HSET HSETNX",
         b"l": b"LLEN LPOP LPUSH LPUSHX LRANGE LREM LTRIM RPOP RPUSH RPUSHX",
         b"s": b"SADD SCARD SISMEMBER SPOP SREM",
         b"z": b"ZADD ZCARD ZINCRBY ZPOPMAX ZPOPMIN ZRANK ZREM ZREMRANGEBYRANK ZREMRANGEBYSCORE ZSCORE",
@@ -176,31 +185,48 @@ def _depends_on_content(name: bytes, command: Words) -> bool:
     )
 
 
-def results_of(receipt: bytes, commands: Sequence[tuple[bytes, ...]]) -> list[Reply]:
-    """The replies to those commands that were given to `Transaction.run`, from the receipt."""
-    results: list[Reply] = []
-    at = receipt.index(b"\n") + 1
+_CREATE: Final = frozenset(
+    b"= APPEND DECR DECRBY H= HINCRBY HINCRBYFLOAT HMSET HSET HSETNX INCR INCRBY INCRBYFLOAT LPUSH PFADD"
+    b" RPUSH SADD SET SETBIT SETNX XADD ZADD ZINCRBY".split()
+)
+_REMOVE: Final = frozenset(
+    b"HDEL LPOP LREM LTRIM RPOP SPOP SREM ZPOPMAX ZPOPMIN ZREM ZREMRANGEBYRANK ZREMRANGEBYSCORE".split()
+)
+_TTL_OPTIONS: Final = frozenset((b"EX", b"PX", b"EXAT", b"PXAT"))
+_IF_EXISTS: Final = frozenset((b"XX", b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE", b"NOMKSTREAM"))
+_ABSENT, _EXPIRING, _PERMANENT = range(3)
+
+
+def makes_permanent(key: bytes, commands: Iterable[Words]) -> bool:
+    """Whether these commands on a key that does not exist may leave it without a time to live."""
+    states = {_ABSENT}
     for command in commands:
-        reply, at = _decoded(receipt, at)
-        if command[0] not in (ASSIGN, DELETE):
-            results.append(reply)
-    return results
+        states = {after for state in states for after in _after(state, key, command)}
+    return _PERMANENT in states
 
 
-def _decoded(text: bytes, at: int) -> tuple[Reply, int]:
-    """One reply, as ``transaction_run.lua`` writes it, and where the next one begins."""
-    kind = text[at : at + 1]
-    if kind == b"_":
-        return None, at + 1
-    end = text.index(b"\n", at)
-    number = int(text[at + 1 : end])
-    at = end + 1
-    if kind == b":":
-        return number, at
-    if kind == b"*":
-        replies = []
-        for _ in range(number):
-            reply, at = _decoded(text, at)
-            replies.append(reply)
-        return replies, at
-    return text[at : at + number], at + number
+def _after(state: int, key: bytes, command: Words) -> set[int]:
+    """The states that a key may have after a command."""
+    name = command[0].upper()
+    options = set(map(bytes.upper, command[3 if name in (ASSIGN, b"SET") else 2 :]))
+    if name in (*_DELETES, b"GETDEL"):
+        return {_ABSENT}
+    if name in (b"SETEX", b"PSETEX") or (name == ASSIGN and options):
+        return {_EXPIRING}
+    if name in _EXPIRES or (name == b"GETEX" and options & _TTL_OPTIONS):
+        if state == _ABSENT or (state == _PERMANENT and options & {b"XX", b"GT"}):
+            return {state}
+        return {_EXPIRING, _ABSENT} if changed_keys(command) else {_EXPIRING}
+    if name == b"PERSIST" or (name == b"GETEX" and options):
+        return {_ABSENT if state == _ABSENT else _PERMANENT}
+    if key not in changed_keys(command):
+        return {state}
+    if name in _REMOVE:
+        return {state, _ABSENT}
+    if name not in _CREATE:
+        return {_ABSENT, _EXPIRING, _PERMANENT}
+    after = {_PERMANENT if state == _ABSENT else state}
+    if name == b"SET" and b"KEEPTTL" not in options and (state == _ABSENT or b"NX" not in options):
+        after = {_EXPIRING} if options & _TTL_OPTIONS else {_PERMANENT}
+        after |= {_ABSENT} if options & {b"EXAT", b"PXAT"} else set()  # that time may be past
+    return after | {state} if options & _IF_EXISTS else after

@@ -6,7 +6,6 @@ its sender after a lost reply, or any caller whose writes it carries after the s
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Generator, Sequence
 from copy import copy
@@ -18,9 +17,10 @@ from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
 from redbolt._engine.redirected import redirection
 from redbolt._redis.packing import MAX_PACKED, pack_command
-from redbolt._redis.quorum import GRANTED, SHORTFALL, UNDECIDED
-from redbolt._redis.server_errors import is_setup_fault, meaning_of, passes
-from redbolt._transaction.commands import Reply, Words, results_of
+from redbolt._redis.quorum import GRANTED, SHORTFALL
+from redbolt._redis.server_errors import is_refusal, is_setup_fault
+from redbolt._transaction.commands import Words
+from redbolt._transaction.replies import Reply, results_of
 from redbolt._transaction.script import Script
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Reader
@@ -36,7 +36,34 @@ _RESOLVE_NS: Final = 10_000_000_000  # how long to ask for the outcome
 _RECEIPT_NS: Final = 19_000_000_000  # a receipt lives for a second more
 _PAUSE_NS: Final = 2_000_000
 _LONGEST_PAUSE_NS: Final = 100_000_000
-_FEW_REPLICAS: Final = SHORTFALL.partition("%")[0]
+_NOT_REPLICATED: Final = (SHORTFALL.partition("%")[0], "ERR WAIT")
+_UNRECORDED: Final = "UNRECORDED "
+
+
+def has_committed(copies: Sequence[Votes], latest: Votes, age_ns: int) -> bool | None:
+    """Whether a commit has been written: True, False if it is proven that no copy ever will be, else None.
+
+    The status of the script decides, since its receipt covers all copies. An error decides only if it is the
+    server's own refusal of the first copy, and of the second as well: the first may have been about the
+    replicas, or about the next holder's key, and the script of the second would have found the receipt.
+
+    Args:
+        copies: the votes of each time that it was sent, answered or not.
+        latest: those of them that have just ended.
+        age_ns: the time since the first one was sent.
+    """
+    if latest.verdict != GRANTED:
+        return False if len(copies) == 2 and all(is_refusal(_text(one).encode()) for one in copies) else None
+    status = _text(latest)
+    if status.startswith(_UNRECORDED) and len(copies) > 1:
+        return None
+    if status.removeprefix(_UNRECORDED) == "LOST" and age_ns >= _RECEIPT_NS:
+        return None
+    return status == "DONE"
+
+
+def _text(votes: Votes) -> str:
+    return votes.outcomes()[0][1]
 
 
 class Commit:
@@ -45,16 +72,15 @@ class Commit:
     Attributes:
         written: whether the server has written the data; None while that is not known.
         error: why it has not, why that is not known, or that too few replicas have confirmed it.
-        requests: how often the commit was sent.
+        copies: the votes of each time that it was sent.
     """
 
     def __init__(self, spec: LockSpec) -> None:
         self.written: bool | None = None
         self.error: LockError | None = None
-        self.requests = 0
+        self.copies: list[Votes] = []
         self._arguments: Words = ()
         self._receipt: bytes | int | str | None = None
-        self._replies: list[Reply] | None = None
         self._spec = spec
         self._thread = threading.get_ident()
 
@@ -92,21 +118,25 @@ class Commit:
                 commands, count, successor = commands + successor.commands, count + successor.count, None
             waits = spec.confirmation and not shortfall
             votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
-            self.requests += 1
+            self.copies.append(votes)
             yield Round(votes, self._script.command, spec.key, self._arguments, 1, spec.node_timeout_ns)
-            text = votes.outcomes()[0][1]
+            text, age_ns = _text(votes), now_ns() - self._sent_ns
+            written = has_committed(self.copies, votes, age_ns)
             if self.written is not None:  # another caller was faster
                 break
-            if text == "DONE" and self._script.commands and redirection(votes) and now_ns() < until_ns:
+            if written and self._script.commands and redirection(votes) and now_ns() < until_ns:
                 continue  # the receipt has the replies, and may be on another server by now
-            if votes.verdict != UNDECIDED or (not waits and _is_final(text)):
-                self._conclude(votes, text, shortfall)
+            if written is not None:
+                self._conclude(written, votes, shortfall)
                 return votes
-            if waits and (_is_final(text) or text.startswith(_FEW_REPLICAS)):
-                shortfall = text  # perhaps an error of the script: its answer comes without the replicas
+            if waits and (text.startswith(_NOT_REPLICATED) or is_refusal(text.encode())):
+                shortfall = text  # it hides the status of the script, which comes without the replicas
+            elif votes.verdict == GRANTED and age_ns >= _RECEIPT_NS:
+                self.error = self._unknown("the server remembers that for 20 seconds only")
+                break
             elif now_ns() >= until_ns:
-                why = "; ".join(causes(engine, votes).values()) or "in time"
-                self.error = self._unknown(f"the server did not answer: {why}")
+                why = "; ".join(causes(engine, votes).values()) or text or "no answer in time"
+                self.error = self._unknown(f"the server did not tell: {why}")
                 break
             else:
                 yield Sleep(now_ns() + pause_ns)
@@ -121,7 +151,7 @@ class Commit:
             leaving = None
         votes = yield from self.resolve(engine, leaving)
         if ticket is not None:
-            ticket.leave(engine, queue, votes if leaving is not None and self.requests == 1 else None)
+            ticket.leave(engine, queue, votes if leaving is not None and len(self.copies) == 1 else None)
 
     def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
         """Find out whether the data was written.
@@ -141,18 +171,15 @@ class Commit:
         """Whether the request has room to read the data of the next holder."""
         return len(self._arguments[2]) + len(self._receipt_key) + len(successor.commands) < MAX_PACKED
 
-    def _conclude(self, votes: Votes, text: str, shortfall: str) -> None:
-        """Read the answer of the server. `written` is set last, since other threads watch it."""
-        if text == "DONE":
+    def _conclude(self, written: bool, votes: Votes, shortfall: str) -> None:
+        """Record the outcome. `written` is set last, since other threads watch it."""
+        if written:
             if self._script.commands:
                 self._receipt = votes.replies()[0][0]
             self.error = self._written_but(shortfall) if shortfall else None
-            self.written = True
-        elif text == "LOST" and now_ns() - self._sent_ns >= _RECEIPT_NS:
-            self.error = self._unknown("the server remembers that for 20 seconds only")
         else:
-            self.error = self._refusal(votes, text)
-            self.written = False
+            self.error = self._refusal(votes, _text(votes).removeprefix(_UNRECORDED))
+        self.written = written
 
     def check(self) -> None:
         """Raise the error, if there is one. Each caller gets an object of its own."""
@@ -165,15 +192,15 @@ class Commit:
         Raises:
             ReleaseUnconfirmed: they cannot be read.
         """
-        if self._replies is None:
-            receipt = self._receipt
-            if not isinstance(receipt, bytes) or b"\n" not in receipt:
-                why = "they have more than 1,000,000 bytes" if isinstance(receipt, bytes) else receipt
-                raise self._written_but(
-                    f"the replies to its commands cannot be read: {why or 'the server has deleted them'}"
-                )
-            self._replies = results_of(receipt, self._script.commands)
-        return self._replies
+        receipt = self._receipt
+        if isinstance(receipt, bytes):
+            try:
+                return results_of(receipt, self._script.commands)
+            except OverflowError as error:
+                receipt = str(error)
+        raise self._written_but(
+            f"the replies to its commands cannot be read: {receipt or 'the server has deleted them'}"
+        )
 
     # ---- errors ----
 
@@ -187,7 +214,7 @@ class Commit:
             )
         outcome, number, *reason = text.split(" ", 2)
         if outcome == "FAILED":
-            return self._failure(reason[0], script.keys_of_command(int(number)) or script.keys)
+            return self._failure(reason[0], script.keys_of_command(int(number)))
         changed = script.key_with(int(number))
         error = self._spec.errors.TransactionConflict(
             f"{quoted(changed)} has expired or was changed after the transaction on lock {quoted(key)} had"
@@ -215,13 +242,3 @@ class Commit:
         return self._spec.errors.ReleaseUnconfirmed(
             f"whether the transaction on lock {key!r} was written is not known: {why}", key
         )
-
-
-def _is_final(cause: str) -> bool:
-    """Whether a cause is an error of the server that will not pass soon, so the command was not executed."""
-    # Before Redis 7.0, the error of a command in a script begins with its place there.
-    place = re.match(r"@user_script: ?\d+: ?-?", cause)
-    text = cause[place.end() :] if place else cause.lstrip("-")
-    code = text.partition(" ")[0]
-    is_error = place is not None or code.isupper()
-    return is_error and (code == "OOM" or not passes(meaning_of(text.encode())))

@@ -123,13 +123,13 @@ class HeldLock(Acquisition):
 
     def begin_commit(self) -> Words:
         """Take the lease from its holder, and reserve the next waiter. Returns the lock's words in the
-        script.
+        script. The lease is renewed until the commit is written, since the server may refuse or delay that.
         """
         lock_state, lease, queue = self.lock_state, self.lease, self.lock_state.queue
         hands_off = queue.waiters and queue.handoffs < lock_state.options.max_handoffs and lease.held
         queue.is_busy = True
+        lease.release_unknown = lease.held  # one that is lost stays so
         lock_state.forget(self.state, lease)
-        lease.abandon()
         waiter = queue.reserve(self._successor) if hands_off else None
         if waiter is None:
             return lease.value, lock_state.spec.channel, b"", b""
@@ -148,8 +148,11 @@ class HeldLock(Acquisition):
 
     def cancel_release(self) -> None:
         """The server has refused the commit, and the lock is still held."""
-        queue = self.lock_state.queue
-        queue.lease = self.lease
+        lock_state, lease, queue = self.lock_state, self.lease, self.lock_state.queue
+        lease.release_unknown = False
+        if lease.on_lost is not None:
+            lock_state.report_loss(lease)
+        queue.lease = lease
         queue.is_busy = False
         self._next_token = b""
         self._return_successor()

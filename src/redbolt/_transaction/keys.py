@@ -11,7 +11,7 @@ from redbolt._clients.key_names import KeyForm, check_data_key
 from redbolt._engine import Engine, is_of_slot
 from redbolt._redis.keys import RESULT, check_braces
 from redbolt._redis.packing import pack_command
-from redbolt._transaction.commands import GET, HGET, MAX_BYTES, MAX_KEYS, SISMEMBER, TYPE, Item
+from redbolt._transaction.commands import GET, HGET, MAX_BYTES, MAX_KEYS, PTTL, SISMEMBER, Item
 from redbolt.errors import quoted
 
 __all__ = ["DataKeys", "Field", "Key", "Member", "Value", "described", "encoded", "reading"]
@@ -98,17 +98,22 @@ class DataKeys:
         return item
 
     def items(self, keys: Sequence[object]) -> dict[Item, None]:
-        """The items to read, in order and each once. ``keys`` may also be one iterable of keys."""
+        """The items to read, in order and each once, and if there is room when their keys expire. ``keys``
+        may also be one iterable of keys.
+        """
         if len(keys) == 1 and not isinstance(keys[0], _SINGLE) and isinstance(keys[0], Iterable):
             keys = tuple(keys[0])
         if len(keys) > MAX_KEYS:
             raise ValueError(f"a transaction has at most {MAX_KEYS} keys, not {len(keys)}")
         items: dict[Item, None] = {}
+        size = 0
         for key in keys:
             item = self.item(key)
-            items[item] = None
-            if item[0] is not GET:  # a field that is absent does not show whether its hash has expired
-                items[TYPE, item[1]] = None
+            items[PTTL, item[1]] = items[item] = None
+            size += 2 * len(item[1]) + len(item[-1]) + 64
+        if size > MAX_BYTES:  # a hash or set needs it more: an absent field does not show that it has expired
+            strings = {(PTTL, item[1]) for item in items if item[0] is GET}
+            return {item: None for item in items if item not in strings}
         return items
 
 

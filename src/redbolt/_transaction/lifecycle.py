@@ -23,7 +23,7 @@ from redbolt._holders.reports import ReleaseReport
 from redbolt._profile.layout import related_key
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._transaction.changes import Changes
-from redbolt._transaction.commands import MAX_BYTES, TYPE, Data, Item
+from redbolt._transaction.commands import MAX_BYTES, PTTL, Data, Item
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.held_lock import HeldLock
 from redbolt._transaction.keys import described, reading
@@ -129,7 +129,6 @@ class HeldLocks:
         engine: Sender,
         commit: Commit,
         changes: Changes,
-        seen: Data,
         on_written: Callable[[], None] | None = None,
     ) -> Generator[Step, Any, None]:
         """Write the changes and pass the locks on. If the server refuses the data, the locks stay held.
@@ -140,7 +139,7 @@ class HeldLocks:
             ValueError: the request is too long; nothing was sent.
             LockError: see `Commit.error`.
         """
-        script = Script(changes, seen, len(self.locks))
+        script = Script(changes, len(self.locks))
         self._commits += 1
         self._receipt_name = self._receipt_name or unused_receipt_name()
         keys: list[bytes] = []
@@ -181,7 +180,7 @@ class HeldLocks:
         if commit.written:
             self._is_held = False
             for lock in self.locks:
-                lock.pass_on(engine, votes if commit.requests == 1 else None, reader)
+                lock.pass_on(engine, votes if len(commit.copies) == 1 else None, reader)
         elif commit.written is None or isinstance(commit.error, LockLost):
             if commit.written is not None and len(self.locks) == 1:
                 self.first.lease.lose()
@@ -226,6 +225,12 @@ def data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) -
     data: Data = {}
     size = 0
     for item, value in zip(items, votes.replies()[0][-len(items) :], strict=False):
+        if item[0] is PTTL:
+            if value in (-1, -2):
+                data[item] = b"" if value == -1 else None
+            elif isinstance(value, int):
+                data[item] = b"%d" % (votes.started_ns + value * 1_000_000)
+            continue
         if isinstance(value, str):
             if value == TOO_LONG:
                 raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes: its keys hold more")
@@ -234,8 +239,7 @@ def data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) -
                 key,
             )
         data[item] = value = b"%d" % value if isinstance(value, int) else value
-        if item[0] is not TYPE:
-            size += len(item[-1]) + len(value or b"")
+        size += len(item[-1]) + len(value or b"")
     if size > MAX_BYTES:
         raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes, not {size:,}")
     return data

@@ -8,7 +8,8 @@ from hashlib import sha1
 from redbolt._redis.commands import COMMIT, RUN_AND_COMMIT, Command
 from redbolt._redis.packing import MAX_PACKED, pack_arguments
 from redbolt._transaction.changes import Changes
-from redbolt._transaction.commands import ASSIGN, DELETE, MAX_BYTES, Data, Words, keys_of, types_of
+from redbolt._transaction.commands import ASSIGN, DELETE, MAX_BYTES, Words, keys_of, types_of
+from redbolt._transaction.replies import as_sent
 
 __all__ = ["Script"]
 
@@ -17,8 +18,7 @@ class Script:
     """The part of a commit that describes its data.
 
     Args:
-        changes: what is written.
-        seen: the values that were read. Those of the keys that are written must be unchanged.
+        changes: what is written, and what it expects.
         locks: how many locks guard the data.
 
     Attributes:
@@ -31,7 +31,7 @@ class Script:
 
     command: Command
 
-    def __init__(self, changes: Changes, seen: Data, locks: int) -> None:
+    def __init__(self, changes: Changes, locks: int) -> None:
         self.commands = changes.commands
         self._first = first = locks + 2  # the number of the first key of the data in KEYS
         if changes.commands:
@@ -49,15 +49,12 @@ class Script:
         self.keys = list(numbers)
         checks: list[bytes] = []
         fields: list[bytes] = []
-        for item, value in seen.items():
-            if changes.touches(item[1]):
-                digest = value or b""
-                if value is not None and not (
-                    len(value) < 16 and value.isdigit()
-                ):  # a count is its own digest
-                    digest = sha1(value, usedforsecurity=False).hexdigest().encode()
-                checks.append(b"%d:%.1b:%.16b" % (numbers[item[1]], item[0], digest))
-                fields += item[2:]
+        for item, value, may_expire in changes.expected:
+            digest = value or b""
+            if value is not None and not (len(value) < 16 and value.isdigit()):  # a count is its own digest
+                digest = sha1(value, usedforsecurity=False).hexdigest().encode()
+            checks.append(b"%d:%.1b:%.16b%b" % (numbers[item[1]], item[0], digest, b"?" * may_expire))
+            fields += item[2:]
         self._checks = b" ".join(checks)
         self._words = fields + words
 
@@ -87,7 +84,9 @@ class Script:
         return self.keys[number - self._first]
 
     def keys_of_command(self, number: int) -> list[bytes]:
-        """The keys of the command with this number, from 1."""
+        """The keys of the command with this number, from 1; all keys for 0."""
+        if not number:
+            return self.keys
         return keys_of(self.commands[number - 1]) if self.commands else [self.keys[number - 1]]
 
 
@@ -104,5 +103,6 @@ def _for_commands(commands: Sequence[Words], first: int) -> tuple[dict[bytes, in
             at_risk = len(numbers)
             for key in keys_of(command):
                 numbers.setdefault(key, first + len(numbers))
+            command = as_sent(command)[0]
         words += (b"%d" % len(command), *command)
     return numbers, [b"%d" % at_risk, types_of(commands) if at_risk else b"", *words]

@@ -74,7 +74,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
         fast, call, engine = self._fast_blocks(), self._call, self._lock._engine
         try:
             is_fast = fast is not None and fast.enter(self._lock, self._begun, call.commands, len(call.items))
-            if fast is not None and not self._begun and call.queue is None and call.items:
+            if fast is not None and not self._begun and call.queue is None:
                 reader = Reader(call.commands, len(call.items))
                 is_fast = enter_hot(self._lock, self._begun, call.options, reader)
             if is_fast and self._take_data():
@@ -102,6 +102,8 @@ class SyncTransaction(BlockTransaction[Text_co]):
 
 
 class _Update(Update):
+    is_of_thread = True
+
     def perform(self, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
         engine = self.call.locks[0]._engine
         return run(steps(engine), engine)

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Generic, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, overload
 
 from redbolt._base.arguments import Seconds, milliseconds
-from redbolt._transaction.changes import UNCHANGED, UNKNOWN, Changes, combined
+from redbolt._base.clock import now_ns
+from redbolt._transaction.changes import UNCHANGED, Changes, combined
 from redbolt._transaction.commands import (
     ASSIGN,
+    ASSIGN_FIELD,
     GET,
     HGET,
+    PTTL,
     SISMEMBER,
-    TYPE,
     Data,
     Item,
     check_command,
@@ -24,6 +26,8 @@ from redbolt.errors import quoted
 from redbolt.lease import Lease
 
 __all__ = ["Text_co", "Transaction"]
+
+_COMMIT_NS: Final = 1_000_000_000  # a key that expires so soon may be gone when the commit arrives
 
 if TYPE_CHECKING:  # type checkers bundle typing_extensions; `typing` has defaults only since Python 3.13
     from typing_extensions import TypeVar
@@ -58,14 +62,12 @@ class Transaction(ABC, Generic[Text_co]):
         self._named = named
         self._decode = decode
         self._data: Data | None = None  # what the server has given; None while the transaction does not run
-        self._earlier: Changes | None = None  # of the transactions before this one in its batch
-        self._needs_server = False  # whether it has asked for a value that only the commit of those can tell
         self._changes = Changes()
         self._seen: Data = {}  # the values of the server that it has used
         self._asked: list[int] = []  # which replies are results
 
     def __repr__(self) -> str:
-        keys = ", ".join([described(item) for item in self._named if item[0] is not TYPE])
+        keys = ", ".join([described(item) for item in self._named if item[0] is not PTTL])
         return f"<{type(self).__name__} of {keys or 'no keys'} on lock {quoted(self._keys.lock_key)}>"
 
     @property
@@ -95,16 +97,8 @@ class Transaction(ABC, Generic[Text_co]):
                     f"{described(item)} was not named at the start: name it there, or in a 'with' block read"
                     f" it by tx.fetch({described(item)})"
                 )
-            if self._earlier is not None:
-                earlier = self._earlier.effect_on(item)
-                value = earlier if value is UNCHANGED else combined(earlier, value)
-                if value is UNKNOWN:
-                    self._needs_server = True
-            if value is UNCHANGED or isinstance(value, int):
-                stored = self._seen[item] = data[item]
-                if item[0] is not GET and (kind := data[TYPE, item[1]]) != b"none":
-                    self._seen[TYPE, item[1]] = kind
-                value = stored if value is UNCHANGED else combined(stored, value)
+            stored = self._seen[item] = data[item]
+            value = stored if value is UNCHANGED else combined(stored, value)
         if value is not None and not isinstance(value, bytes):
             raise RuntimeError(
                 f"{described(item)} cannot be read after tx.run has changed its key, since the command runs"
@@ -122,7 +116,7 @@ class Transaction(ABC, Generic[Text_co]):
         if item[0] is GET:
             self._changes.assign(item[1], encoded(value))
         elif item[0] is HGET:
-            self._changes.run((b"HSET", *item[1:], encoded(value)))
+            self._changes.run((ASSIGN_FIELD, *item[1:], encoded(value)))
         elif isinstance(value, bool):
             self._changes.run((b"SADD" if value else b"SREM", *item[1:]))
         else:
@@ -169,8 +163,8 @@ class Transaction(ABC, Generic[Text_co]):
         check_command(words)
         for key in keys_of(words):
             self._keys.item(key)
-        self._asked.append(self._changes.replies)
         self._changes.run(words)
+        self._asked.append(self._changes.replies - 1)
 
     # ---- afterwards ----
 
@@ -186,9 +180,27 @@ class Transaction(ABC, Generic[Text_co]):
             ReleaseUnconfirmed: the server does not answer, or the commit is older than 20 seconds.
         """
 
-    def _take_results(self, replies: Sequence[Any], first: int = 0) -> None:
-        """Keep the replies to `run`. Those of this transaction begin at the index ``first``."""
-        results = [replies[first + index] for index in self._asked]
+    def _expect_unchanged(self, data: Data) -> None:
+        """Have the commit check what was read from the keys that it writes. A key that was due to expire may
+        be gone, unless it would come back without a time to live.
+        """
+        changes, due = self._changes, set()
+        checked = [(item, value) for item, value in self._seen.items() if changes.touches(item[1])]
+        for item, _ in checked:
+            end = data.get((PTTL, item[1]), b"0")
+            if end and int(end) <= now_ns() + _COMMIT_NS:
+                due.add(item[1])
+        if due:
+            due -= changes.permanent(due)
+        for item, value in checked:
+            key = item[1]
+            changes.expected[item, value, key in due] = None
+            if item[0] is not GET and data.get((PTTL, key)) is not None:  # an absent field shows no expiry
+                changes.expected[(PTTL, key), b"1", key in due] = None
+
+    def _take_results(self, replies: Sequence[Any]) -> None:
+        """Keep the replies to `run`."""
+        results = [replies[index] for index in self._asked]
         self.results = _as_text(results) if self._decode else results
 
 

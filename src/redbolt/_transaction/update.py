@@ -1,12 +1,13 @@
 """A transaction as a function that may be repeated: ``lock.update``.
 
 Each caller waits in the queue of the lock. The one that gets the lock runs its own function and those of the
-waiters behind it, each on the changes of those before, and commits once. These rules hold:
+waiters behind it, each on the changes of those before, and commits once; see `redbolt._transaction.batch`.
+These rules hold:
 
-1. The data is read after all callers of the batch have begun to wait.
+1. The data of the waiters is read after they have begun to wait.
 2. A caller gets its result or exception only when the server has confirmed the batch.
-3. If the server refuses the batch, its waiters get their places back, and half of it is repeated with fresh
-   data. So an error of the server reaches a caller only when its function has run alone.
+3. If a batch fails, its waiters get their places back, and each of its functions runs again alone. So an
+   error of the server reaches a caller only when its function has run alone.
 4. If the holder is interrupted, each waiter finds out the outcome itself, and waits again if nothing was
    written.
 """
@@ -18,23 +19,22 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
 from contextvars import copy_context
 from functools import partial
-from types import CoroutineType
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from redbolt._base import events, process
 from redbolt._base.clock import now_ns
-from redbolt._base.interrupts import is_interrupt
 from redbolt._engine import Votes
 from redbolt._engine.drivers import OpenTracker, Sender, Step
 from redbolt._holders.reports import AcquireReport, outcome_of_release
 from redbolt._holders.states import leases_of
 from redbolt._operations.acquire import raise_timeout
+from redbolt._transaction.batch import PLAIN_ONLY, Batch, Run
 from redbolt._transaction.call import Call, QueueEntry
-from redbolt._transaction.changes import Changes
-from redbolt._transaction.commands import MAX_BYTES, MAX_KEYS, Data, Item
+from redbolt._transaction.commands import MAX_KEYS, Data, Item
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Transaction
+from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import wait_for_turn
 from redbolt._waiting.waiter import Waiter
 from redbolt.errors import LockError, SetupError, TransactionConflict, TransactionError
@@ -47,49 +47,6 @@ MAX_BATCH: Final = 128
 MAX_RUNS: Final = 64
 """How often the holder runs its function before it gives up on a key that keeps changing."""
 _NOT_PLAIN: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-_PLAIN_ONLY: Final = (
-    "update() takes a plain function, not a coroutine or generator function: it may run again, and in another"
-    " thread. For code that awaits, use 'async with lock.transaction(...)'"
-)
-
-
-class _Run(Transaction):
-    """One run of a function: what it reads and writes, and its result."""
-
-    def __init__(self, update: Update, commit: Commit) -> None:
-        call = update.call
-        Transaction.__init__(self, call.keys, call.items, call.decode)
-        self._update = update
-        self._commit = commit
-        self._began_ns = now_ns() if events.observers else 0
-        self._result: Any = None
-        self._error: BaseException | None = None
-        self._first_reply = 0
-        self._is_in_batch = False
-
-    def _execute(self, data: Data, earlier: Changes) -> None:
-        """Run the function on the data of the server and the changes of the batch so far."""
-        self._data, self._earlier, self._first_reply = data, earlier, earlier.replies
-        try:
-            result = self._result = self._update.context.run(self._update.function, self)
-            if type(result) is CoroutineType:
-                result.close()
-                raise TypeError(_PLAIN_ONLY)
-            self._changes.check_size()
-        except BaseException as error:
-            if is_interrupt(error):  # it is meant for this thread, whoever owns the function
-                raise
-            self._error, self._changes, self._asked = error, Changes(), []
-        finally:
-            self._data = self._earlier = None
-
-    def _add_to(self, changes: Changes, seen: Data) -> None:
-        changes.extend(self._changes)
-        seen |= self._seen
-        self._is_in_batch = True
-
-    def was_written(self) -> Any:
-        return self._update.perform(self._update.was_written)
 
 
 class Update(ABC):
@@ -98,7 +55,13 @@ class Update(ABC):
     Args:
         function: the function that the user passed.
         call: the other arguments.
+
+    Attributes:
+        is_alone: whether the function is kept out of batches.
     """
+
+    is_of_thread: ClassVar[bool]
+    """Whether the caller is a thread, and not a task."""
 
     def __init__(self, function: Callable[[Transaction], Any], call: Call[Any]) -> None:
         code = getattr(function.func if type(function) is partial else function, "__code__", None)
@@ -107,10 +70,11 @@ class Update(ABC):
                 f"update() takes a function and then its keys, not {type(function).__name__} first"
             )
         if inspect.iscoroutinefunction(function) if code is None else code.co_flags & _NOT_PLAIN:
-            raise TypeError(_PLAIN_ONLY)
+            raise TypeError(PLAIN_ONLY)
         self.function = function
         self.call = call
         self.context = copy_context()
+        self.is_alone = call.acquire_all is not None
         self.locks: HeldLocks | None = None
         self._entry: QueueEntry | None = None
         self._waiter: Waiter | None = None  # of `follow`
@@ -214,7 +178,7 @@ class Update(ABC):
             report.returned(True)
         ending = locks.release_report(self.call.locks) if events.observers else None
         try:
-            yield from self._lead(engine, locks, entry)
+            has_run = yield from self._lead(engine, locks, entry)
         except (LockError, ValueError) as error:
             self._dismiss()
             yield from locks.release(engine, error)
@@ -223,8 +187,11 @@ class Update(ABC):
             raise
         if ending is not None:
             ending.ended()
+        if not has_run:
+            self.locks = self._entry = self._waiter = self._commit = None
+            yield from self.steps(engine, open_tracker, None)
 
-    def _report_served(self, run: _Run) -> None:
+    def _report_served(self, run: Run) -> None:
         """Report a caller whose function the holder has run: it has held the lock from then on."""
         lock, ran_ns, error = self.call.locks[0], run._began_ns or now_ns(), run._commit.error
         events.report("acquired", lock, self._started_ns, ended_ns=ran_ns)
@@ -252,7 +219,7 @@ class Update(ABC):
         self._has_written = run._changes.size > 0
         self._entry = self._waiter = None  # so that no cycle of references stays
         if run._asked:
-            run._take_results(run._commit.replies(), run._first_reply)
+            run._take_results(run._commit.replies())
         if run._error is not None:
             raise run._error
         return run._result
@@ -274,95 +241,108 @@ class Update(ABC):
 
     # ---- the holder ----
 
-    def _lead(self, engine: Sender, locks: HeldLocks, entry: QueueEntry) -> Generator[Step, Any, None]:
-        """Run and commit a batch that begins with the own function."""
-        most = MAX_BATCH - 1 if len(locks.locks) == 1 else 0
+    def _lead(self, engine: Sender, locks: HeldLocks, entry: QueueEntry) -> Generator[Step, Any, bool]:
+        """Run and commit a batch that begins with the own function. False if the functions of others have
+        used up the lease: the caller has to acquire the lock again.
+        """
+        reader: QueueEntry | None = entry
         for runs in range(1, MAX_RUNS + 1):
-            waiters, items = self._waiting_behind(locks, most)
             commit = self._commit = Commit(locks.first.lock_state.spec)
+            data = yield from locks.read(engine, self.call.items, reader)
+            run = entry.run = Run(self, commit)
+            run._execute(data)
+            batch, reader = Batch(run, data), None
+            if batch.is_open and not self.is_alone:
+                yield from self._serve_waiters(engine, locks, commit, batch)
+            if self._served and not locks.first.lease.held:
+                self._break_up()
+                locks.abort(engine)
+                return False
             try:
-                data = yield from locks.read(engine, items, None if waiters or runs > 1 else entry)
-                changes, seen = self._run_batch(engine, locks, commit, entry, waiters, data)
                 locks.check_holder()
-                if changes:
-                    yield from locks.commit(engine, commit, changes, seen, self._dismiss)
+                if batch.changes:
+                    yield from locks.commit(engine, commit, batch.changes, self._dismiss)
                 else:  # all results come from values that the server has given under the lock
                     commit.written = True
                 break
-            except (LockError, ValueError) as error:
-                is_refusal = isinstance(error, (TransactionError, SetupError)) or not isinstance(
-                    error, LockError
-                )
-                if (
-                    not is_refusal
-                    or runs == MAX_RUNS
-                    or not (waiters or isinstance(error, TransactionConflict))
-                ):
+            except (TransactionError, SetupError, ValueError) as error:
+                if not self._served and (runs == MAX_RUNS or not isinstance(error, TransactionConflict)):
                     raise
-            self._dismiss()
-            most = len(waiters) // 2
+            self._break_up()
         self._dismiss()
-        assert entry.run is not None
-        yield from locks.release(engine, entry.run._error)
+        yield from locks.release(engine, run._error)
+        return True
 
-    def _waiting_behind(
-        self, locks: HeldLocks, most: int
-    ) -> tuple[list[tuple[Waiter, QueueEntry]], dict[Item, None]]:
-        """The updates at the front of the queue that may join the batch, and all that the batch reads."""
-        lock_state, items = locks.first.lock_state, dict(self.call.items)
-        found: list[tuple[Waiter, QueueEntry]] = []
-        for waiter in lock_state.queue.front(most):
-            entry = waiter.reader
-            if not isinstance(entry, QueueEntry) or entry.update is None:
-                break
-            if waiter.spec.confirmation != lock_state.spec.confirmation:
-                break
-            if waiter.spec.errors is not lock_state.errors:  # all callers get the error of the commit
-                break
-            if len(items) + entry.count > MAX_KEYS:
-                break
-            if entry.call.items is not self.call.items:
-                items |= entry.call.items
-            found.append((waiter, entry))
-        return found, items
-
-    def _run_batch(
-        self,
-        engine: Sender,
-        locks: HeldLocks,
-        commit: Commit,
-        own: QueueEntry,
-        waiters: list[tuple[Waiter, QueueEntry]],
-        data: Data,
-    ) -> tuple[Changes, Data]:
-        """Run the functions in order. Returns what they write, and the values of the server that they use."""
-        queue, lease, changes = locks.first.lock_state.queue, locks.first.lease, Changes()
-        seen: Data = {}
-        run = own.run = _Run(self, commit)
-        run._execute(data, changes)
-        run._add_to(changes, seen)
+    def _serve_waiters(
+        self, engine: Sender, locks: HeldLocks, commit: Commit, batch: Batch
+    ) -> Generator[Step, Any, None]:
+        """Read the data of the updates at the front of the queue, and add their runs to the batch."""
+        queue, lease = locks.first.lock_state.queue, locks.first.lease
+        waiters, items = self._waiting_behind(engine, queue)
+        try:
+            stored = yield from locks.read(engine, items)
+        except (LockError, ValueError):  # the fault of one of them, or of their number
+            for _, entry in waiters:
+                entry.update.is_alone = True
+            waiters = []
         until_ns = (now_ns() + lease.valid_until_ns) // 2  # slow functions must not use up the lease
         for waiter, entry in waiters:
-            if now_ns() >= until_ns:
+            if now_ns() >= until_ns or (data := batch.view(entry.call, stored)) is None:
                 break
             self._served.append(waiter)
             if not queue.take_out(waiter):
                 self._served.pop()
-                continue
-            assert entry.update is not None
-            run = _Run(entry.update, commit)
-            if not waiter.gone:  # else the entry may have a newer run, if this thread has stalled
-                entry.run = run
-            if waiter.gone:  # one that leaves from now on finds the run, and asks for its outcome
-                continue
-            waiter.note_holder(engine)
-            run._execute(data, changes)
-            if run._needs_server or changes.size + run._changes.size > MAX_BYTES:
+            elif not self._serve(waiter, entry, Run(entry.update, commit), data, batch):
+                entry.update.is_alone = True
                 queue.return_to_front(waiter)
                 self._served.pop()
                 break
-            run._add_to(changes, seen)
-        return changes, seen
+        queue.last_batch = len(self._served)
+
+    def _serve(self, waiter: Waiter, entry: QueueEntry, run: Run, data: Data, batch: Batch) -> bool:
+        """Run the function of a waiter that was taken out of the queue. False if it is not in the batch."""
+        if not waiter.gone:  # else the entry may have a newer run, if this thread has stalled
+            entry.run = run
+        if waiter.gone:  # one that leaves from now on finds the run, and asks for its outcome
+            return False
+        run._execute(data)
+        if run._error is not None and self.is_of_thread:
+            run._raise_foreign_error(data)
+        # A caller that has left may have seen that its function has not begun, and rely on that.
+        return not waiter.gone and batch.add(run, data)
+
+    def _waiting_behind(
+        self, engine: Sender, queue: Queue
+    ) -> tuple[list[tuple[Waiter, QueueEntry]], dict[Item, None]]:
+        """The updates at the front of the queue that may join the batch, and all that they read. They are in
+        the same event loop, or in threads, and their locks have the same options.
+        """
+        options = self.call.locks[0]._profile.options
+        items: dict[Item, None] = {}
+        found: list[tuple[Waiter, QueueEntry]] = []
+        readers = 2 * queue.last_batch + 2  # with keys of their own: little is read in vain if it ends early
+        for waiter in queue.front(0 if options.fence else MAX_BATCH - 1):  # each holder has its own fence
+            entry = waiter.reader
+            if not isinstance(entry, QueueEntry) or entry.update is None or entry.update.is_alone:
+                break
+            theirs = entry.call.locks[0]._profile.options
+            if waiter.engine is not engine or (theirs is not options and theirs != options):
+                break
+            if not entry.call.items.keys() <= items.keys():
+                if not readers or len(items) + entry.count > 2 * MAX_KEYS:
+                    break
+                items |= entry.call.items
+                readers -= 1
+            found.append((waiter, entry))
+        return found, items
+
+    def _break_up(self) -> None:
+        """Nothing of the batch was written: each of its functions runs again, alone."""
+        self.is_alone = True
+        for waiter in self._served:
+            assert isinstance(waiter.reader, QueueEntry)
+            waiter.reader.update.is_alone = True
+        self._dismiss()
 
     def _dismiss(self) -> None:
         """End the waiting of the batch, or give it its places back if nothing was written. May be called

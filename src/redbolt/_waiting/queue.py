@@ -69,6 +69,7 @@ class Queue:
         arrival: when a waiter that has given up arrived there; the next one takes that place.
         hot_until_ns: see `is_hot`; 0 if it is not.
         handoffs: how often the lock was handed off since it was last acquired from the servers.
+        last_batch: how many waiting updates the last holder has committed with its own.
         releases: how often the lock was released to the servers.
         released_ns: when it was last released to the servers.
         usual_wait_ns: how long it usually takes to acquire the lock again when other processes have it in
@@ -101,6 +102,7 @@ class Queue:
         "hot_until_ns",
         "is_busy",
         "known_first",
+        "last_batch",
         "last_spec",
         "last_votes",
         "lease",
@@ -139,7 +141,7 @@ class Queue:
         self.ticket: Any = None
         self.arrival = b""
         self.hot_until_ns = 0
-        self.handoffs = self.releases = self.tries = self.grants = 0
+        self.handoffs = self.last_batch = self.releases = self.tries = self.grants = 0
         self.released_ns = self.handed_off_ns = self.renewing_ns = self.raced_ns = self.type_ns = -(1 << 62)
         self.known_first: Waiter | None = None
         self.stall_checker: Waiter | None = None

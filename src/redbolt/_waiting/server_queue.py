@@ -8,8 +8,8 @@ exclusion. ``queue.lua`` keeps it, on one node.
    holders that know no queue. The others sleep at their mailboxes.
 3. A holder stays the first until it releases. The same request serves the next one: it reserves a plain key
    for that ticket, with a short lease, and only wakes the waiter of any other lock.
-4. The waiter exchanges the reservation for a token with a full lease. Only a transaction on a hot lock begins
-   at once, with the data of the message: the server checks its commit, and the agent lengthens its lease.
+4. The waiter exchanges the reservation for a token with a full lease. A transaction reads its data in that
+   request. Nobody enters on a reservation, and a message carries no data.
 5. A sleeper checks its place after a while, and from then on after each change of the key. If the first is
    still the same and the lock is free, it takes the lock and calls the roll: the queue is emptied, and those
    who are alive join again with their old times of arrival. So any number of frozen waiters cost one delay.
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Generator
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
@@ -39,25 +39,21 @@ from redbolt._engine import (
 )
 from redbolt._engine.drivers import Attempt, OpenTracker, Sender, Step, Wait
 from redbolt._redis.commands import ACQUIRE, HAND_OFF, QUEUE_CALL, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT
-from redbolt._redis.keys import has_stray_braces
-from redbolt._redis.quorum import GRANTED, drift_ns, validity_end_ns
+from redbolt._redis.keys import has_stray_braces, related_key
+from redbolt._redis.packing import pack_command
+from redbolt._redis.quorum import GRANTED
 from redbolt._redis.server_errors import meaning_of, passes
 from redbolt._waiting.mailbox import Mailbox, idle_mailbox
 from redbolt._waiting.queue import Queue, SharedQueue, Waiting
-from redbolt._waiting.queue_format import format_of, keys_of_queue, values_of
 from redbolt._waiting.waiter import Reader, Waiter
 from redbolt.lease import Lease
 from redbolt.retry import jitter
 
-__all__ = ["Granted", "Outcome", "Ticket", "keys_of_queue", "why_no_queue"]
+__all__ = ["Granted", "Ticket", "keys_of_queue", "why_no_queue"]
 
 Granted: TypeAlias = Callable[[Votes | Lease], None]
 
 _RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
-_RESERVED_DRIFT_NS: Final = drift_ns(_RESERVED_MS, 0.01)
-_FRESH_NS: Final = 100_000_000  # a transaction begins on a reservation that is at most this old
-_NEAR_NS: Final = 10_000_000  # and only with such a round trip: the agent may have to connect to renew
-_LONG_LEASE_MS: Final = 10_000  # and only if the engine tells its lease from the reservation
 _CHECK_NS: Final = 250_000_000
 _STAGGER_NS: Final = 4_000_000  # for each place, so that the next in line checks first
 _STAGGERED: Final = 32
@@ -71,10 +67,17 @@ _FREE_EVERY_NS: Final = 50_000_000
 _FREE_EVERY_TURNS: Final = 8  # if they take longer
 _LONGEST_FREE_NS: Final = 20_000_000
 _REFUSED_NS: Final = 600_000_000_000  # a server without a queue is not asked again for so long
-_MOST_READ: Final = 2_000  # bytes of the commands whose replies come with a reservation
 
 _IN_QUEUE: Final = Waiting("queue", "other processes are ahead in the queue on the server")
 _refusals: weakref.WeakKeyDictionary[Engine, tuple[str, int]] = weakref.WeakKeyDictionary()
+
+
+def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
+    """The keys of the tickets and of the sleepers."""
+    tickets = related_key("redbolt_queue", key)
+    if b"{" in key:  # the locks "a" and "{a}" must not serve each other's waiters
+        tickets += b":tickets"
+    return tickets, tickets + b":sleepers"
 
 
 def why_no_queue(queue: Queue, key: bytes) -> str:
@@ -85,25 +88,6 @@ def why_no_queue(queue: Queue, key: bytes) -> str:
         return "the braces in the name are not a hash tag"
     reason, until_ns = _refusals.get(queue.engine, ("", 0))
     return reason if reason and now_ns() < until_ns else ""
-
-
-class Outcome(NamedTuple):
-    """The result of a wait that has ended without an attempt, in the form of the votes of one."""
-
-    token: bytes
-    started_ns: int
-    valid_until_ns: int
-    values: list[bytes | None]
-    maybe_written: int = 1
-    verdict: int = GRANTED
-    yes: int = 0
-
-    @property
-    def ended_ns(self) -> int:
-        return self.started_ns
-
-    def replies(self) -> list[list[bytes | None]]:
-        return [self.values]
 
 
 class Ticket:
@@ -131,20 +115,15 @@ class Ticket:
         self._arrival, queue.arrival = queue.arrival, b""
         self._was_hot = queue.is_hot()
         self._node = self._reserved_ms = 0
-        nodes, reads = engine.nodes, None
+        nodes = engine.nodes
         if len(nodes) > 1:
             away = engine.unavailable()
             self._node = next((index for index in queue.order if not away >> index & 1), 0)
         elif spec.command is ACQUIRE and waiter.accepts_handoff and nodes[0].restart_grace is None:
             self._reserved_ms = min(_RESERVED_MS, spec.lease_ms)
-            reader = waiter.reader
-            is_long = spec.is_renewed and spec.lease_ms >= _LONG_LEASE_MS
-            if reader is not None and is_long and len(reader.commands) <= _MOST_READ:
-                reads = reader.commands
-        self._format = format_of(spec.key, reads, nodes[0].username)
-        self._keys = self._format.keys
+        self._keys = keys_of_queue(spec.key)
         # The release is prepared now: while the lock is held, all other processes wait for such work.
-        self._leaving = Reader(self._format.leave(self._value), 1) if len(nodes) == 1 else None
+        self._leaving = self._leave(0) if len(nodes) == 1 else None
         self._lot = jitter(1.0) if self._reserved_ms and self._was_hot else 1.0  # a low one pauses; rule 6
 
     # ---- waiting ----
@@ -173,9 +152,7 @@ class Ticket:
                 _, subject, rest = value.split(b" ", 2)
                 self._is_behind = False
                 if subject == b"reserved":
-                    return self._begin(waiter, rest, granted) or (
-                        yield from self._take(engine, queue, waiter, granted)
-                    )
+                    return (yield from self._take(engine, queue, waiter, granted))
                 if subject == b"first":
                     return (
                         yield from self._follow(engine, queue, waiter, int(rest) * 1000, until_ns, granted)
@@ -206,7 +183,7 @@ class Ticket:
         self._is_behind = False
         sleeper, spec, votes = b"", self._spec, engine.votes()
         if mailbox is not None:
-            sleeper = b"%b %d %d %b" % (mailbox.channel, self._joins, self._reserved_ms, self._format.digest)
+            sleeper = b"%b %d %d " % (mailbox.channel, self._joins, self._reserved_ms)
         extra = (*self._keys, self._arrival, sleeper)
         self._is_listed = True
         settings = Settings(_LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN)
@@ -306,22 +283,6 @@ class Ticket:
 
     # ---- getting the lock ----
 
-    def _begin(self, waiter: Waiter, message: bytes, granted: Granted) -> bool:
-        """Begin a transaction on its reservation, if rule 4 permits that."""
-        number, has_data, data = message.partition(b"=")
-        # The reservation has followed the join that it names, so its lease counts from that request.
-        if not (has_data and self._was_hot and int(number) == self._joins and waiter.reader is not None):
-            return False
-        if self._has_tried:  # the undo of an exchange may still delete the ticket
-            return False
-        if now_ns() > self._joined_ns + _FRESH_NS or self._round_trip_ns > _NEAR_NS:
-            return False
-        until_ns = validity_end_ns(self._joined_ns, _RESERVED_MS, _RESERVED_DRIFT_NS)
-        votes: Any = Outcome(self._value, self._joined_ns, until_ns, values_of(data))
-        waiter.reader.receive(self._value, votes)
-        granted(votes)
-        return True
-
     def _follow(
         self, engine: Sender, queue: Queue, waiter: Waiter, pause_ns: int, until_ns: int,
         granted: Granted,
@@ -412,7 +373,12 @@ class Ticket:
         free_ns = min(int(every_ns * _FREE_SHARE), _LONGEST_FREE_NS)
         # The lock is also free while the message and the next attempt travel.
         pause_ns = max(free_ns - self._round_trip_ns, free_ns // 2)
-        return Reader(self._format.leave(self._value, b"%d" % (pause_ns // 1000)), 1)
+        return self._leave(pause_ns // 1000)
+
+    def _leave(self, pause_us: int) -> Reader:
+        script: Any = QUEUE_LEAVE.variants[0][:3]
+        words = (*script, self._spec.key, *self._keys, b"leave", self._value, b"%d" % pause_us)
+        return Reader(pack_command(words), 1)
 
     def leave(self, engine: Sender, queue: Queue, votes: Votes | None = None) -> None:
         """Give up the place after the release, unless ``votes`` confirm that `leaving` did."""

@@ -1,12 +1,12 @@
 -- The queue of the processes that wait for a lock; see redbolt._waiting.server_queue. It is one script, so that the
 -- server knows it when a release sends it along by its hash.
 -- KEYS[1] the lock's key   KEYS[2] the tickets, by arrival   KEYS[3] for each ticket that sleeps, how to wake it:
--- "mailbox number milliseconds digest", with 0 milliseconds if the key is not to be reserved for it
+-- "mailbox number-of-the-join milliseconds ", with 0 milliseconds if the key is not to be reserved for it. The script of
+-- earlier releases needs the number and the last space, and their waiters add a word behind that
 -- ARGV[1] what to do   ARGV[2] the ticket
 --   join: ARGV[3] its arrival, or nothing for now   ARGV[4] how to wake it, or nothing   ARGV[5] for how many
 --     milliseconds the queue outlives the key   reply: the status "reserved", or "place arrival PTTL first-ticket"
---   leave: ARGV[3] microseconds for which the next one leaves the lock free   ARGV[4] the digest of the reads that
---     follow: for each further key in KEYS a command, and its field or nothing   reply: 1 if others wait, else 0
+--   leave: ARGV[3] microseconds for which the next one leaves the lock free   reply: 1 if others wait, else 0
 --   quit: as leave, and a reservation for the ticket is deleted
 --   call: empty the queue, make the ticket its first unless it has left, and tell the others to join again   reply: 1
 local call, pcall = redis.call, redis.pcall
@@ -57,28 +57,6 @@ if action == 'call' then
   return 1
 end
 
--- "=", and each value as "length:bytes", or ":" if it is absent. Nothing if one cannot be read, or if they are long.
-local function data()
-  local values, size = {'='}, 0
-  for i = 4, #KEYS do
-    local command, value = ARGV[2 * i - 3], nil
-    if command == 'TYPE' then
-      value = call('type', KEYS[i]).ok
-    elseif command == 'GET' then
-      value = pcall('get', KEYS[i])
-    else
-      value = pcall(command, KEYS[i], ARGV[2 * i - 2])
-    end
-    if type(value) == 'table' then
-      return ''
-    end
-    value = value and tostring(value)
-    size = size + (value and #value or 0)
-    values[#values + 1] = value and #value .. ':' .. value or ':'
-  end
-  return size <= 16000 and table.concat(values) or ''
-end
-
 local front = call('zrange', tickets, '0', '1')
 local was_first = front[1] == ticket
 local first = front[was_first and 2 or 1]
@@ -96,15 +74,9 @@ while true do
     return first and 1 or 0
   end
   call('hdel', sleepers, first)
-  local mailbox, number, lease, digest = string.match(sleeper, '^(redbolt_mailbox:%x+) (%d+) (%d+) (%x*)')
+  local mailbox, lease = string.match(sleeper, '^(redbolt_mailbox:%x+) %d+ (%d+)')
   local reserved = pause == '0' and lease ~= '0' and call('set', lock, first, 'NX', 'PX', lease)
-  local message = ' first ' .. pause
-  local values = reserved and digest ~= '' and digest == ARGV[4] and data() or ''
-  if reserved then
-    message = ' reserved ' .. number .. values
-  end
--- PUBLISH reaches subscribers on other nodes without counting them, and one that gets data relies on the reservation.
-  if pcall('publish', mailbox, first .. message) ~= 0 or values ~= '' then
+  if pcall('publish', mailbox, first .. (reserved and ' reserved ' or ' first ' .. pause)) ~= 0 then
     return 1
   end
 -- Nobody listens: its process is gone.

@@ -13,7 +13,7 @@ end
 -- not delete. Both come before the data, so that all of it is written or none.
 call('set', receipt, signature .. 'DONE', 'PX', 20000)
 local freed = pcall('del', unpack(KEYS, 1, locks))
-if type(freed) == 'table' then
+if fault(freed) then
   call('set', receipt, earlier, 'PX', 20000)
   return freed
 end

@@ -3,7 +3,8 @@
 -- numbers. What succeeds there succeeds on the real key, and no collection has to be copied for a rollback.
 local TYPES = {c = 'string', h = 'hash', l = 'list', s = 'set', z = 'zset', x = 'stream'}
 
--- Returns true if all commands on a key succeed, the outcome of the commit if one fails, and false if it cannot tell.
+-- Returns true if all commands on a key succeed, the outcome of the commit if one fails, and false if it cannot tell:
+-- then also the reason, if the user lacks a permission.
 local function rehearse(key, wanted)
   local numbers, kind = by_key[key], wanted and call('type', key).ok or 'none'
   if kind ~= 'none' and kind ~= wanted then
@@ -12,16 +13,16 @@ local function rehearse(key, wanted)
   end
   for _, number in ipairs(kind == 'none' and {} or numbers) do
     local name, field = string.lower(commands[number][1]), commands[number][3]
-    local value
+    local value, needs
     if kind == 'string' and (string.find(name, '^[id][ne]cr') or name == 'pfadd') then
-      value = pcall('get', key)
+      value, needs = pcall('get', key), 'GET'
       value = type(value) == 'string' and pcall('set', receipt, value) or value
     elseif field and string.find(name, '^hincr') then
-      value = pcall('hget', key, field)
+      value, needs = pcall('hget', key, field), 'HGET and HSET'
       value = type(value) == 'string' and pcall('hset', receipt, field, value) or value
     end
     if fault(value) then
-      return false
+      return false, string.upper(name) .. ' beside other writes needs ' .. needs .. ': ' .. value.err
     end
   end
   for _, number in ipairs(numbers) do

@@ -3,13 +3,13 @@
 -- KEYS and ARGV begin as transaction.lua says   then ARGV: how many keys are written before the last command that may
 -- fail; a letter for the type of each key if the commands can be rehearsed, else nothing; and each command: how many
 -- words it has, and the words. The command = sets a string, perhaps with a time to live, and - deletes a key; their first
--- argument is the number of the key in KEYS.
+-- argument is the number of the key in KEYS. H= is HSET for one field, which keeps its time to live.
 -- reply: as transaction.lua says
--- The receipt also holds the replies of the commands: : an integer, $ a string, + a status, * a list, _ nothing. It has
--- none if they are longer than what a client reads.
+-- The receipt also holds the replies of the commands: : an integer, ~ one that is rounded, $ a string, + a status,
+-- * a list, _ nothing. It has none if they are longer than what a client reads.
 local function encoded(reply)
   if type(reply) == 'number' then
-    return string.format(':%.0f\n', reply)
+    return string.format(math.abs(reply) < 2 ^ 53 and ':%.0f\n' or '~%.0f\n', reply)
   elseif type(reply) == 'string' then
     return '$' .. #reply .. '\n' .. reply
   elseif type(reply) ~= 'table' then
@@ -40,13 +40,23 @@ local function exact(reply, name, key, field)
   return encoded(reply)
 end
 
-local function fault(reply)
-  return type(reply) == 'table' and reply.err
+-- HSET ends the time to live of a field. acl_check_cmd raises an error if the server does not know the command.
+local function assign_field(key, field, value)
+  local is_known, may = try(redis.acl_check_cmd, 'hpexpireat', key, 1, 'FIELDS', 1, field)
+  may = is_known and may and redis.acl_check_cmd('hpexpiretime', key, 'FIELDS', 1, field)
+  local ends = may and pcall('hpexpiretime', key, 'FIELDS', 1, field)[1] or -1
+  local reply = pcall('hset', key, field, value)
+  if ends > 0 and not fault(reply) then
+    pcall('hpexpireat', key, ends, 'FIELDS', 1, field)
+  end
+  return reply
 end
 
 local function execute(command, key)
   if command[1] == '-' then
     return pcall('del', key)
+  elseif command[1] == 'H=' then
+    return assign_field(key, command[3], command[4])
   elseif command[1] ~= '=' then
     return pcall(command[1], key, unpack(command, 3))
   elseif command[4] then
@@ -80,9 +90,10 @@ if problem and (at_risk > 0 or not string.find(problem, 'OOM')) then
 end
 
 -- include transaction_rehearse.lua
-local is_rehearsed = types ~= ''
+local is_rehearsed, obstacle = types ~= '', nil
 for i = 1, #types do
-  local outcome = rehearse(KEYS[locks + 1 + i], TYPES[string.sub(types, i, i)])
+  local outcome
+  outcome, obstacle = rehearse(KEYS[locks + 1 + i], TYPES[string.sub(types, i, i)])
   call('del', receipt)
   if outcome == false then
     is_rehearsed = false
@@ -96,9 +107,13 @@ end
 local saved = {}
 if at_risk > 0 and not is_rehearsed then
   call('set', receipt, earlier, 'PX', 20000)
-  call('restore', receipt, 20000, call('dump', receipt), 'REPLACE')
+  local copy = pcall('dump', receipt)
+  problem = fault(copy) or fault(pcall('restore', receipt, 20000, copy, 'REPLACE'))
+  if problem then
+    return refuse('FAILED 0 ' .. (obstacle or 'these commands need DUMP and RESTORE: ' .. problem))
+  end
   for i = locks + 2, locks + 1 + at_risk do
-    saved[KEYS[i]] = {call('dump', KEYS[i]), call('pttl', KEYS[i])}
+    saved[KEYS[i]] = {call('dump', KEYS[i]), life(KEYS[i]) or 0}
   end
 end
 local replies = {}
@@ -108,7 +123,7 @@ for number, command in ipairs(commands) do
     for key, before in pairs(saved) do
       call('del', key)
       if before[1] then
-        call('restore', key, before[2] < 0 and 0 or math.max(before[2], 1), before[1])
+        call('restore', key, before[2], before[1])
       end
     end
     return refuse('FAILED ' .. number .. ' ' .. reply.err)

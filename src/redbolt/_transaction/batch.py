@@ -1,0 +1,174 @@
+"""The functions of ``update`` that one holder commits together.
+
+A batch is invisible: each caller gets the result, the error and the limits that it would get alone. So it has
+only plain reads and writes, uses each key in one way, and is no larger than one transaction may be. A
+function that does not fit into that runs alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextvars import Context
+from dis import opmap
+from types import CoroutineType
+from typing import Any, Final, Protocol
+
+from redbolt._base import events
+from redbolt._base.clock import now_ns
+from redbolt._base.interrupts import is_interrupt
+from redbolt._engine.drivers import Sender, Step
+from redbolt._transaction.call import Call
+from redbolt._transaction.changes import UNCHANGED, Changes
+from redbolt._transaction.commands import (
+    ASSIGN,
+    ASSIGN_FIELD,
+    DELETE,
+    GET,
+    HGET,
+    MAX_BYTES,
+    PTTL,
+    SISMEMBER,
+    Data,
+)
+from redbolt._transaction.commit import Commit
+from redbolt._transaction.transaction import Transaction
+
+__all__ = ["PLAIN_ONLY", "Batch", "Run"]
+
+PLAIN_ONLY: Final = (
+    "update() takes a plain function, not a coroutine or generator function: it may run again, and in another"
+    " thread. For code that awaits, use 'async with lock.transaction(...)'"
+)
+_USES: Final = {ASSIGN: GET, ASSIGN_FIELD: HGET, b"HDEL": HGET, b"SADD": SISMEMBER, b"SREM": SISMEMBER}
+"""For each plain write, the command that reads what it has written. Deleting a key is a use of its own."""
+_RAISE: Final = bytes([opmap["RAISE_VARARGS"]])
+
+
+class Caller(Protocol):
+    """A call of ``update``; see `redbolt._transaction.update.Update`."""
+
+    function: Callable[[Transaction], Any]
+    call: Call[Any]
+    context: Context
+
+    def perform(self, steps: Callable[[Sender], Generator[Step, Any, Any]]) -> Any: ...
+    def was_written(self, engine: Sender) -> Generator[Step, Any, bool]: ...
+
+
+class Run(Transaction):
+    """One run of a function: what it reads and writes, and its result."""
+
+    def __init__(self, caller: Caller, commit: Commit) -> None:
+        call = caller.call
+        Transaction.__init__(self, call.keys, call.items, call.decode)
+        self._caller = caller
+        self._commit = commit
+        self._began_ns = now_ns() if events.observers else 0
+        self._result: Any = None
+        self._error: BaseException | None = None
+        self._is_in_batch = False
+
+    def _execute(self, data: Data) -> None:
+        """Run the function on these values."""
+        self._data = data
+        try:
+            result = self._result = self._caller.context.run(self._caller.function, self)
+            if type(result) is CoroutineType:
+                result.close()
+                raise TypeError(PLAIN_ONLY)
+            self._changes.check_size()
+        except BaseException as error:
+            if is_interrupt(error):  # it is meant for this thread, whoever owns the function
+                raise
+            self._error, self._changes, self._asked = error, Changes(), []
+        finally:
+            self._data = None
+
+    def _raise_foreign_error(self, data: Data) -> None:
+        """Raise an exception that was thrown into this thread while it ran the function of another one, as
+        time limits are. No ``raise`` statement has caused such an exception, and it does not come again.
+        """
+        place = None if self._error is None else self._error.__traceback__
+        while place is not None and place.tb_next is not None:
+            place = place.tb_next
+        if place is None or place.tb_frame.f_code.co_code[place.tb_lasti :][:1] == _RAISE:
+            return
+        errors = []
+        for _ in range(2):  # the second run may be the one that is hit
+            again = Run(self._caller, self._commit)
+            again._execute(data)
+            errors.append(again._error)
+            if again._error is None or type(again._error) is type(self._error):
+                break
+        if type(errors[-1]) is not type(self._error):
+            raise self._error  # type: ignore[misc]
+        if len(errors) == 2:
+            raise errors[0]  # type: ignore[misc]
+
+    def was_written(self) -> Any:
+        return self._caller.perform(self._caller.was_written)
+
+
+class Batch:
+    """The runs that are committed together. It begins with that of the holder, which has read ``data``.
+
+    Attributes:
+        changes: what they write.
+        is_open: whether further runs may follow.
+    """
+
+    def __init__(self, first: Run, data: Data) -> None:
+        first._expect_unchanged(data)
+        first._is_in_batch = True
+        self.is_open = not first._asked
+        self.changes = first._changes
+        self._first = first
+        self._uses: dict[bytes, bytes] | None = None  # of the keys that are written
+
+    def view(self, call: Call[Any], stored: Data) -> Data | None:
+        """The data of the next caller after the runs so far; None if only the server can tell it."""
+        if self._uses is None:
+            self._uses, self.changes = {}, Changes()
+            self._extend(self._first._changes)
+        data: dict[Any, Any] = {}
+        for item in call.items:
+            use = None if item[0] is PTTL else self._uses.get(item[1])
+            if use is not None and use is not item[0]:
+                return None
+            value = UNCHANGED if use is None else self.changes.effect_on(item)
+            if value is not UNCHANGED:
+                data[item] = value
+            elif item in stored:
+                data[item] = stored[item]
+        return data
+
+    def add(self, run: Run, data: Data) -> bool:
+        """Add a run that has read the ``data`` of `view`. False if it has to be repeated alone."""
+        changes, uses = run._changes, self._uses or {}
+        if run._asked or self.changes.size + changes.size > MAX_BYTES:
+            return False
+        if changes.size:
+            for key, use in _uses_of(changes):
+                if uses.get(key, use) is not use:
+                    return False
+            for item in [item for item in run._seen if self.changes.effect_on(item) is not UNCHANGED]:
+                del run._seen[item]  # it has not come from the server
+            if run._seen:
+                run._expect_unchanged(data)
+            self._extend(changes)
+        run._is_in_batch = True
+        return True
+
+    def _extend(self, changes: Changes) -> None:
+        assert self._uses is not None
+        self.changes.extend(changes)
+        for key, use in _uses_of(changes):
+            if self._uses.setdefault(key, use) is not use:
+                self._uses[key] = DELETE  # after several uses, it can only be deleted
+
+
+def _uses_of(changes: Changes) -> list[tuple[bytes, bytes]]:
+    """The key of each plain write, and how it uses that."""
+    if changes.commands:
+        return [(command[1], _USES.get(command[0], DELETE)) for command in changes.commands]
+    return [(key, DELETE if value is None else GET) for key, value in changes.writes.items()]

@@ -1,0 +1,98 @@
+"""The replies to the commands of a transaction, which ``transaction_run.lua`` leaves in its receipt.
+
+Numbers in Lua are exact only up to 2^53. The script reads a larger counter again, as a string. For a wide
+field of ``BITFIELD``, its lowest bits are read as well, and correct the rounded number.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any, Final, TypeAlias
+
+from redbolt._transaction.commands import ASSIGN, DELETE, Words
+
+__all__ = ["Reply", "as_sent", "results_of"]
+
+Reply: TypeAlias = "bytes | int | list[Reply] | None"
+"""The reply to a command of `Transaction.run`."""
+
+_OPERATIONS: Final = {b"GET": 3, b"SET": 4, b"INCRBY": 4, b"OVERFLOW": 2}  # of BITFIELD, and their words
+_WIDE_FIELD: Final = re.compile(rb"[iuIU](5[4-9]|6[0-4]) (#?)(\d{1,10})")
+_LOW_BITS: Final = 16
+
+
+def as_sent(command: Words) -> tuple[Words, list[tuple[int, int]]]:
+    """A command as the script runs it. Also for each wide field the index of its reply, and of its lowest
+    bits.
+    """
+    if not command[0].upper().startswith(b"BITFIELD"):
+        return command, []
+    words, rest, count = list(command[:2]), command[2:], 0
+    wide: list[tuple[int, int]] = []
+    while rest:
+        name = rest[0].upper()
+        length = _OPERATIONS.get(name, len(rest))
+        operation, rest = rest[:length], rest[length:]
+        if field := _WIDE_FIELD.fullmatch(b" ".join(operation[1:3])):
+            bits, offset = int(field[1]), int(field[3])
+            end = (offset * bits if field[2] else offset) + bits
+            low = b"GET", b"u%d" % _LOW_BITS, b"%d" % (end - _LOW_BITS)
+            is_new_value = name == b"INCRBY"  # SET replies with the old one
+            operation = operation + low if is_new_value else low + operation
+            wide.append((count, count + 1) if is_new_value else (count + 1, count))
+            count += 1
+        words += operation
+        count += name != b"OVERFLOW"
+    return tuple(words), wide
+
+
+def results_of(receipt: bytes, commands: Sequence[Words]) -> list[Reply]:
+    """The replies to all commands that have one.
+
+    Raises:
+        OverflowError: they are too long, or a number is not exact.
+    """
+    if b"\n" not in receipt:
+        raise OverflowError("they have more than 1,000,000 bytes")
+    results: list[Reply] = []
+    at = receipt.index(b"\n") + 1
+    for command in commands:
+        reply, at = _decoded(receipt, at)
+        if isinstance(reply, float):
+            raise OverflowError(f"that of {command[0].decode()} is above 2^53, which a script cannot pass on")
+        if isinstance(reply, list) and (wide := as_sent(command)[1]):
+            reply = _corrected(reply, wide)
+        if command[0] not in (ASSIGN, DELETE):
+            results.append(reply)
+    return results
+
+
+def _corrected(replies: list[Any], wide: list[tuple[int, int]]) -> list[Reply]:
+    """The replies of a BITFIELD as it was given. A wide one is the nearest number with its low bits."""
+    half = 1 << _LOW_BITS - 1
+    for index, low in wide:
+        if isinstance(replies[index], float):
+            rounded = int(replies[index])
+            replies[index] = rounded + (replies[low] - rounded + half) % (2 * half) - half
+    added = {low for _, low in wide}
+    return [reply for index, reply in enumerate(replies) if index not in added]
+
+
+def _decoded(text: bytes, at: int) -> tuple[Any, int]:
+    """One reply, and where the next one begins. A number that is rounded is a float."""
+    kind = text[at : at + 1]
+    if kind == b"_":
+        return None, at + 1
+    end = text.index(b"\n", at)
+    number = int(text[at + 1 : end])
+    at = end + 1
+    if kind in (b":", b"~"):
+        return number if kind == b":" else float(number), at
+    if kind == b"*":
+        replies = []
+        for _ in range(number):
+            reply, at = _decoded(text, at)
+            replies.append(reply)
+        return replies, at
+    return text[at : at + number], at + number

@@ -1,0 +1,158 @@
+"""Whether a commit has happened: only the script's status says so, or a refusal by the server itself."""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from redbolt import ReleaseUnconfirmed, SetupError
+from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt._transaction.commit import has_committed
+from tests.support.clients import eventually
+from tests.support.proxy import FaultProxy
+from tests.support.requests import InBackground
+from tests.support.transactions import NAME, Queued, in_both, outcomes, sell, user
+
+OOM = "-OOM command not allowed when used memory > 'maxmemory'."
+NOPERM = "-NOPERM No permissions to access a key"
+TIMEOUT, SILENCE = "-ERR Connection timed out", "-no answer within 300 ms"
+
+
+@pytest.mark.parametrize(
+    ("answers", "written"),
+    [
+        (["DONE"], True),
+        ([TIMEOUT, SILENCE, "DONE"], True),
+        ([NOPERM, "DONE"], True),
+        ([SILENCE, "LOST"], False),
+        ([TIMEOUT, "CHANGED 3"], False),
+        (["UNRECORDED FAILED 1 OOM"], False),
+        ([SILENCE, "UNRECORDED FAILED 1 OOM"], None),
+        ([SILENCE, "UNRECORDED LOST"], None),
+        ([OOM], None),
+        ([OOM, OOM], False),
+        ([NOPERM, NOPERM], False),
+        (["-@user_script: 69: " + OOM] * 2, False),  # Redis 5 and 6
+        (["-@user_script: 72: The user executing the script can't run this command"] * 2, False),
+        ([SILENCE, OOM], None),
+        ([TIMEOUT, NOPERM, NOPERM], None),
+        ([TIMEOUT] * 2, None),
+        (["-PROXYERR the backend is gone"] * 2, None),
+        (["-LOADING Redis is loading the dataset in memory"] * 2, None),
+    ],
+)
+def test_what_the_answers_prove(answers, written):
+    assert decide(answers) is written
+
+
+def test_a_lost_lock_proves_nothing_after_the_receipt_has_expired():
+    assert decide([SILENCE, "LOST"], 20 * 10**9) is None
+    assert decide([SILENCE, "DONE"], 20 * 10**9) is True
+
+
+def decide(answers, age_ns=0):
+    """An answer is the status of the script, or a fault if it begins with a dash."""
+    copies = [
+        SimpleNamespace(
+            verdict=UNDECIDED if text[0] == "-" else GRANTED,
+            outcomes=lambda text=text: [(0, text.removeprefix("-"))],
+        )
+        for text in answers
+    ]
+    return has_committed(copies, copies[-1], age_ns)
+
+
+@pytest.fixture
+def proxy(data):
+    with FaultProxy(data.server) as made:
+        data.url = made.url
+        yield made
+
+
+def test_an_error_of_a_proxy_writes_a_batch_once(data, proxy):
+    queue = Queued(data)
+    data.ask("SET", "stock", 10)
+    assert outcomes(queue, sell) == [9]  # loads the script
+    for error, left in (("ERR Connection timed out", 9), ("PROXYERR the backend is gone", 6)):
+        proxy.replace_reply(error, containing=b"DONE")
+        assert outcomes(queue, sell, sell, sell) == [left - 1, left - 2, left - 3]
+    assert (proxy.replies_lost, data.ask("GET", "stock")) == (2, b"3")
+    queue.close()
+
+
+@in_both
+async def test_a_commit_that_only_gets_errors_has_no_known_outcome(data, proxy, monkeypatch):
+    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_NS", 0)
+    with pytest.raises(ReleaseUnconfirmed, match=r"is not known.*the backend is gone"):
+        async with data.block(lock=data.lock(node_timeout=0.3)) as tx:
+            tx["key"] = 1
+            for _ in range(50):
+                proxy.replace_reply("ERR the backend is gone", containing=b"DONE")
+    assert data.ask("GET", "key") == b"1"
+
+
+@in_both
+async def test_without_the_right_to_read_the_receipt_a_second_copy_proves_nothing(data, proxy, monkeypatch):
+    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_NS", 0)
+    with user(data, "~*", "&*", "+@all", "-get", f"(~{NAME.replace(' ', '?')} +get)"):
+        with pytest.raises(ReleaseUnconfirmed, match="is not known"):
+            async with data.block(lock=data.lock(node_timeout=0.3)) as tx:
+                tx["key"] = 1
+                proxy.replace_reply("ERR the backend is gone", containing=b"DONE")
+    assert data.ask("GET", "key") == b"1"
+
+
+@pytest.mark.parametrize("lock_type", ["ReentrantLock"])
+def test_an_error_after_the_data_is_written_is_no_refusal(data):
+    """The script may not give the lock to the next holder."""
+    with user(data, "~*", "&*", "+@all"):
+        queue = Queued(data)
+        with queue.first() as tx:
+            tx["key"] = 1
+            waiter = queue.update(lambda tx: None)
+            data.ask("ACL", "SETUSER", "weak", "-hset")
+        with pytest.raises(SetupError):
+            waiter.result()
+        queue.close()
+    assert data.ask("GET", "key") == b"1"
+
+
+@pytest.mark.parametrize("api", ["threads"])
+@pytest.mark.parametrize("has_lease", [False, True])
+def test_the_lease_is_renewed_until_the_commit_is_written(data, proxy, clock, has_lease):
+    """The commit waits in the proxy, while the agent's connection is served."""
+    losses = []
+    lock = data.lock(timeout=None, node_timeout=25, on_lost=losses.append if has_lease else None)
+
+    def commit():
+        with lock.transaction() as tx:
+            tx["key"] = 1
+            proxy.hold("up")
+            is_held_up.set()
+
+    is_held_up = threading.Event()
+    committing = InBackground(commit)
+    assert is_held_up.wait(20)
+    eventually(lambda: not lock.held or not has_lease)
+    before = proxy.connections
+    clock(11)
+    eventually(lambda: proxy.connections > before, what="the agent connects to renew the lease")
+    proxy.heal()
+    committing.result()
+    assert (data.ask("GET", "key"), losses) == (b"1", [])
+
+
+def test_the_lease_is_renewed_after_a_conflict(queue, clock):
+    def restocked(tx):
+        runs.append(sell(tx))
+        if len(runs) == 1:
+            queue.data.ask("INCR", "stock")
+            return
+        queue.data.ask("PEXPIRE", NAME, 9_000)
+        clock(11)
+        eventually(lambda: queue.data.ask("PTTL", NAME) > 9_000, what="it is renewed")
+
+    runs = []
+    queue.data.ask("SET", "stock", 1)
+    queue.update(restocked, "stock", waits=False).result()
+    assert runs == [0, 1]
