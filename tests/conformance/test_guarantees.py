@@ -11,6 +11,7 @@ import pytest
 import redbolt
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.proxy import FaultProxy
 
 TESTS = Path(__file__).parents[1]
 CHECKED_BY = tomllib.loads(Path(__file__).with_name("guarantees.toml").read_text())
@@ -90,19 +91,22 @@ def test_a_multi_lock_waits_for_the_server_of_each_member(engine_kind, valkeys):
 @pytest.mark.slow
 @pytest.mark.timing
 def test_the_release_of_an_inner_hold_behind_a_renewal_ends_in_time(engine_kind, valkey):
-    limit = 0.6 * SLACK
-    lock = redbolt.ReentrantLock(
-        valkey.url, "name", 6 * limit, renew=True, engine=engine_kind, node_timeout=limit
-    )
-    assert lock.acquire()
-    assert lock.acquire()
-    valkey.pause()
-    eventually(lambda: lock.lease.renewal.awaits_quorum)
-    started = time.monotonic()
-    lock.release()
-    assert time.monotonic() - started < 1.5 * limit
-    valkey.resume()
-    lock.release()
+    limit = SLACK
+    with FaultProxy(valkey) as proxy:
+        lock = redbolt.ReentrantLock(
+            proxy.url, "name", 6 * limit, renew=True, engine=engine_kind, node_timeout=limit
+        )
+        assert lock.acquire()
+        assert lock.acquire()
+        renewal = lock.lease.renewal
+        eventually(lambda: renewal.renewed)  # the agent is connected now
+        proxy.delay(down=0.85 * limit)
+        eventually(lambda: renewal.awaits_quorum)
+        started = time.monotonic()
+        lock.release()
+        assert time.monotonic() - started < 1.35 * limit
+        proxy.heal()
+        redbolt.close()
 
 
 def test_a_holder_of_each_type_on_a_server_that_is_out_of_memory(engine_kind, server):
