@@ -39,7 +39,7 @@ def together(valkey, engine_kind, *functions):
 def test_the_limit_of_replies_is_that_of_each_caller(valkey, engine_kind):
     jobs = [b"%02d" % number * 50_000 for number in range(20)]
     raw(valkey, "RPUSH", "jobs", *jobs)
-    runs = together(valkey, engine_kind, *[lambda tx: tx.run("LPOP", "jobs") or tx] * 20)
+    _, *runs = together(valkey, engine_kind, lambda tx: None, *[lambda tx: tx.run("LPOP", "jobs") or tx] * 20)
     assert sorted(tx.results[0] for tx in runs) == jobs
 
 

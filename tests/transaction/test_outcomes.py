@@ -8,6 +8,7 @@ import pytest
 from redbolt import ReleaseUnconfirmed, SetupError
 from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt._transaction.commit import has_committed
+from redbolt.lease import State
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
@@ -122,7 +123,9 @@ def test_an_error_after_the_data_is_written_is_no_refusal(data):
 def test_the_lease_is_renewed_until_the_commit_is_written(data, proxy, clock, has_lease):
     """The commit waits in the proxy, while the agent's connection is served."""
     losses = []
-    lock = data.lock(timeout=None, node_timeout=25, on_lost=losses.append if has_lease else None)
+    lock = data.lock(
+        timeout=None, node_timeout=25, on_lost=(lambda *loss: losses.append(loss)) if has_lease else None
+    )
 
     def commit():
         with lock.transaction() as tx:
@@ -140,6 +143,30 @@ def test_the_lease_is_renewed_until_the_commit_is_written(data, proxy, clock, ha
     proxy.heal()
     committing.result()
     assert (data.ask("GET", "key"), losses) == (b"1", [])
+
+
+@pytest.mark.parametrize("api", ["threads"])
+def test_a_renewal_that_follows_the_commit_reports_no_loss(data, proxy, clock):
+    """The commit has deleted the token, and its reply is still missing."""
+    leases, losses = [], []
+    lock = data.lock(timeout=None, node_timeout=25, on_lost=lambda *loss: losses.append(loss))
+
+    def commit(then):
+        with lock.transaction() as tx:
+            tx["key"] = 1
+            then(tx)
+
+    commit(lambda tx: None)  # loads the script
+    committing = InBackground(
+        lambda: commit(lambda tx: (leases.append(tx.lease), proxy.drop_reply("EVALSHA")))
+    )
+    eventually(lambda: proxy.replies_lost)
+    clock(11)
+    eventually(lambda: leases[0].renewal.lost, what="the agent misses the token")
+    assert not leases[0].lost.is_set()
+    proxy.reset_connections()
+    committing.result()
+    assert (leases[0].state, losses) == (State.RELEASED, [])
 
 
 def test_the_lease_is_renewed_after_a_conflict(queue, clock):
