@@ -290,8 +290,10 @@ cdef int service_idle_sets(
     cdef ConnectionSet* cs
     cdef bint first = True
     cdef bint others
-    cdef int kind
+    cdef int i, kind
     cdef int64_t now = rb_now_ns()
+    for i in range(e.nodes):
+        node_repeat_undos(e.node[i], now, due)
     pthread_mutex_lock(&e.mutex)
     others = (
         e.watches or e.idle_trackers[0] != NULL or e.idle_trackers[1] != NULL or rb_load(&e.lease_count)
@@ -365,7 +367,7 @@ cdef int service_set(
         if n < room and (conn.slots or conn.out.length or conn.state < READY) and conn_interest(conn):
             if (
                 e.node[i].unresponsive or conn.state < READY or (conn.out.length and not conn.held_ns)
-                or may_fall_back(conn)
+                or e.node[i].late_undo != NULL or may_fall_back(conn)
             ):  # fmt: skip
                 fds[n].fd = conn.fd
                 fds[n].events = conn_interest(conn)

@@ -268,8 +268,8 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
             take_vote(e, conn.node, reply_slot, FAULT)
         if reply_slot.loop_request != NULL:
             loop_request_free(reply_slot.loop_request)
-        if reply_slot.undo != NULL and e.nodes > 1 and prepared[reply_slot.undo.command].deletes:
-            reply_slot.undo = node_note_late_undo(node, reply_slot.undo)  # the other nodes may grant the lock
+        if reply_slot.undo != NULL and prepared[reply_slot.undo.command].deletes:
+            reply_slot.undo = node_note_late_undo(node, reply_slot.undo)
         if reply_slot.undo == NULL:
             continue
         if reply_slot.undo.expires_ns <= now or not prepared[reply_slot.undo.command].deletes:

@@ -68,8 +68,11 @@ cdef struct PackedCommand:      # a command in the variant that works on every n
     int refs
     int command
     uint64_t tag
+    uint64_t replaces           # the tag of another token that it deletes, 0: none
     uint64_t key_hash
     int64_t expires_ns
+    int failed                  # it was answered with an error, and is in `NodeState.late_undo` until it is done
+    int64_t repeat_ns           # when a failed one becomes a pending undo again; 0: it is under way
     PackedCommand* next         # in `NodeState.late_undo`
     size_t length
     char bytes[1]
@@ -255,7 +258,8 @@ cdef struct NodeState:
     PackedCommand** pending_undo
     int pending_undos
     int pending_undo_room
-    PackedCommand* late_undo    # a list with a reference to each late undo; one that has no other reference is done
+    PackedCommand* late_undo    # a list with a reference to each late undo; one that has no other reference is done,
+                                # unless it waits to be repeated
 
 cdef struct Event:              # an event of a key tracker
     int what
@@ -363,6 +367,8 @@ cdef struct Request:
     int quorum
     uint64_t maybe_written      # a bit per node that may have the token; the others are not asked
     uint64_t asked              # a bit per node that takes part
+    uint64_t rejected           # a bit per node whose error proves that it was not executed
+    uint64_t doubted            # a bit per node that may have executed it in spite of an error
     uint64_t reached            # when it has ended: a bit per node that may have executed it
     int64_t node_timeout_ns
     int64_t undo_life_ns        # how long its undo is kept

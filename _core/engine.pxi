@@ -518,7 +518,7 @@ cdef int64_t idle_since(Engine_* e) noexcept nogil:
                 return MAX_NS
         cs = cs.next
     for i in range(e.nodes):  # a retired connection refers to its node, until that has its undos
-        if rb_load(&e.node[i].refs) > 1 or e.node[i].pending_undos:
+        if rb_load(&e.node[i].refs) > 1 or node_is_owed_undos(e.node[i]):
             return MAX_NS
     return MAX_NS if rb_load(&e.lease_count) else since_ns
 
@@ -526,11 +526,13 @@ cdef int64_t idle_since(Engine_* e) noexcept nogil:
 cdef void close_idle(Engine_* e) noexcept nogil:
     cdef int i
     cdef bint keeps
+    cdef int64_t due = MAX_NS
     pthread_mutex_lock(&e.mutex)
     e.closings += 1
     e.closed_ns = rb_now_ns()
     e.undos_at_close = 0
     for i in range(e.nodes):
+        node_repeat_undos(e.node[i], MAX_NS, &due)
         e.undos_at_close |= (<uint64_t>(e.node[i].pending_undos != 0)) << i
     close_stack(e, &e.idle)
     for i in range(2):
@@ -551,12 +553,10 @@ cdef void close_stack(Engine_* e, ConnectionSet** stack) noexcept nogil:
 
 
 cdef bint is_pending(Engine_* e, uint64_t tag) noexcept nogil:
-    """Look for the token on all connections, among the pending undos, and on retired connections."""
+    """Look for the token on all connections, and among the late undos."""
     cdef ConnectionSet* cs
-    cdef RetiredConnection* one
     cdef bint found = False
-    cdef int i, k
-    pthread_mutex_lock(&agent_mutex)
+    cdef int i
     pthread_mutex_lock(&e.mutex)
     look_for_answers(e, e.idle, tag)
     for i in range(2):
@@ -567,18 +567,7 @@ cdef bint is_pending(Engine_* e, uint64_t tag) noexcept nogil:
         cs = cs.next
     pthread_mutex_unlock(&e.mutex)
     for i in range(e.nodes):
-        pthread_mutex_lock(&e.node[i].mutex)
-        node_expire_undos(e.node[i], rb_now_ns())
-        for k in range(e.node[i].pending_undos):
-            found = found or e.node[i].pending_undo[k].tag == tag
-        pthread_mutex_unlock(&e.node[i].mutex)
-    take_retired()
-    one = agent_retired
-    while one != NULL and not found:
-        for k in range(one.pending_undos):
-            found = found or one.pending_undo[k].tag == tag
-        one = one.next
-    pthread_mutex_unlock(&agent_mutex)
+        found = found or node_has_late_undo(e.node[i], NULL, tag, False)
     return found
 
 

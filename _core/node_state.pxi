@@ -15,6 +15,7 @@ cdef enum:
 
 cdef int64_t MS = 1_000_000
 cdef int64_t APART_NS = 100_000_000     # shortest time between connects to an unreachable node
+cdef int64_t REPEAT_NS = 100_000_000    # shortest pause of a failed delete
 cdef int64_t FIRST_BACK_OFF_NS = 50_000_000
 cdef int64_t LAST_BACK_OFF_NS = 400_000_000
 cdef int64_t HUNG_UP_NS = 1_000_000_000     # no key tracker connects for so long after a hang-up; doubles with each
@@ -302,6 +303,8 @@ cdef void node_add_undo(NodeState* node, PackedCommand* packed) noexcept nogil:
     """Keep a delete for the next connection. Takes over the reference. The node's mutex is held."""
     cdef PackedCommand** grown
     cdef int room
+    if packed == NULL:
+        return
     if node.pending_undos == MOST_PENDING_UNDOS:
         packed_free(node.pending_undo[0])
         node.pending_undos -= 1
@@ -337,35 +340,96 @@ cdef void node_drop_late_undos(NodeState* node) noexcept nogil:
     """Drop the late undos that were answered or have expired. The node's mutex is held."""
     cdef PackedCommand** link = &node.late_undo
     cdef PackedCommand* packed
-    node_expire_undos(node, rb_now_ns())
+    cdef int64_t now = rb_now_ns()
+    node_expire_undos(node, now)
     while link[0] != NULL:
         packed = link[0]
-        if rb_load(&packed.refs) == 1:
+        if rb_load(&packed.refs) == 1 and (not packed.repeat_ns or packed.expires_ns <= now):
             link[0] = packed.next
             packed_free(packed)
         else:
             link = &packed.next
 
 
-cdef bint node_has_late_undo(NodeState* node, const Bytes* key, uint64_t tag) noexcept nogil:
-    """Whether a late or a pending undo may still delete this token from this key."""
+cdef bint node_has_late_undo(NodeState* node, const Bytes* key, uint64_t tag, bint only_failed) noexcept nogil:
+    """Whether a late undo may still delete this token from this key; from any key if that is NULL."""
     cdef PackedCommand* packed
     cdef uint64_t key_hash
     cdef bint found = False
-    cdef int i
-    if node.late_undo == NULL and not node.pending_undos:
+    if node.late_undo == NULL:
         return False
-    key_hash = rb_hash(key.bytes, key.length)
+    key_hash = 0 if key == NULL else rb_hash(key.bytes, key.length)
     pthread_mutex_lock(&node.mutex)
     node_drop_late_undos(node)
     packed = node.late_undo
     while packed != NULL and not found:
-        found = packed.tag == tag and packed.key_hash == key_hash
+        if (packed.failed or not only_failed) and (key == NULL or packed.key_hash == key_hash):
+            found = packed.tag == tag or packed.replaces == tag
         packed = packed.next
-    for i in range(node.pending_undos):
-        found = found or (node.pending_undo[i].tag == tag and node.pending_undo[i].key_hash == key_hash)
     pthread_mutex_unlock(&node.mutex)
     return found
+
+
+cdef bint node_is_owed_undos(NodeState* node) noexcept nogil:
+    """Whether some late undo is not done yet."""
+    cdef bint found
+    pthread_mutex_lock(&node.mutex)
+    node_drop_late_undos(node)
+    found = node.late_undo != NULL
+    pthread_mutex_unlock(&node.mutex)
+    return found
+
+
+cdef void node_repeat_later(NodeState* node, PackedCommand* undo) noexcept nogil:
+    """Have the agent repeat a delete that has failed. The more there are, the longer each one waits."""
+    cdef PackedCommand* packed
+    cdef int64_t repeat_ns
+    cdef int others = 0
+    pthread_mutex_lock(&node.mutex)
+    node_drop_late_undos(node)
+    packed = node.late_undo
+    while packed != NULL:
+        if packed.failed and packed != undo:
+            others += 1
+        packed = packed.next
+    repeat_ns = ((rb_now_ns() + others * 2 * MS) // REPEAT_NS + 2) * REPEAT_NS  # rounded, to send many at once
+    if others < MOST_PENDING_UNDOS:
+        packed = node_note_late_undo(node, packed_keep(undo))
+    if packed != NULL:
+        packed.failed = 1
+        packed.repeat_ns = repeat_ns
+        packed_free(packed)
+    pthread_mutex_unlock(&node.mutex)
+    agent_due(repeat_ns)
+
+
+cdef void node_cancel_repeat(NodeState* node, int command, const Bytes* key, uint64_t tag) noexcept nogil:
+    """Do not repeat a failed delete, because a request sends it again."""
+    cdef uint64_t key_hash = rb_hash(key.bytes, key.length)
+    cdef PackedCommand* packed
+    pthread_mutex_lock(&node.mutex)
+    packed = node.late_undo
+    while packed != NULL:
+        if packed.command == command and packed.tag == tag and packed.key_hash == key_hash and not packed.replaces:
+            packed.repeat_ns = 0
+        packed = packed.next
+    pthread_mutex_unlock(&node.mutex)
+
+
+cdef void node_repeat_undos(NodeState* node, int64_t by_ns, int64_t* due) noexcept nogil:
+    """Make pending undos of the failed deletes that are due by then."""
+    cdef PackedCommand* packed
+    pthread_mutex_lock(&node.mutex)
+    node_drop_late_undos(node)
+    packed = node.late_undo
+    while packed != NULL:
+        if packed.repeat_ns > by_ns:
+            due[0] = min(due[0], packed.repeat_ns)
+        elif packed.repeat_ns:
+            packed.repeat_ns = 0
+            node_add_undo(node, packed_keep(packed))
+        packed = packed.next
+    pthread_mutex_unlock(&node.mutex)
 
 
 cdef void node_expire_undos(NodeState* node, int64_t now) noexcept nogil:

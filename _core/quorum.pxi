@@ -113,6 +113,22 @@ cdef int meaning_in(const char* text, size_t length) noexcept nogil:
     return UNKNOWN
 
 
+cdef bint is_rejection(const char* text, size_t length) noexcept nogil:
+    cdef const ErrorRow* row
+    cdef int i
+    for i in range(row_count):
+        row = &rows[i]
+        if row.begins and length >= row.length and is_same(text, row.bytes, row.length):
+            return row.meaning == PASSING or row.meaning == OTHER_SERVER
+    return False
+
+
+cdef inline bint is_worth_repeating(int meaning, const char* text, size_t length) noexcept nogil:
+    if starts_with(text, length, b"MOVED ") or starts_with(text, length, b"ASK "):
+        return False
+    return meaning == UNKNOWN or is_passing(meaning)
+
+
 cdef inline bint wants_next(int meaning, bint answered) noexcept nogil:
     return meaning == VARIANT or meaning == VARIANT_NOW or (meaning == UNKNOWN and not answered)
 
@@ -175,6 +191,16 @@ def wants_next_variant(int meaning, bint answered):
 def passes(int meaning):
     """The same as `redbolt._redis.server_errors.passes`, for the test that compares both."""
     return bool(is_passing(meaning))
+
+
+def rejects(bytes error not None):
+    """The same as `redbolt._redis.server_errors.rejects`, for the test that compares both."""
+    return bool(is_rejection(error, len(error)))
+
+
+def wants_repeat(bytes error not None):
+    """The same as `redbolt._redis.server_errors.wants_repeat`, for the test that compares both."""
+    return bool(is_worth_repeating(meaning_in(error, len(error)), error, len(error)))
 
 
 def lacks_hello(bytes error not None):

@@ -43,7 +43,7 @@ cdef bint put_renewal(RenewedLease* k, Connection* conn, int variant) noexcept n
     cdef Bytes key
     key.bytes = k.bytes
     key.length = k.key_length
-    if k.engine.nodes > 1 and node_has_late_undo(k.engine.node[conn.node], &key, k.tag):
+    if node_has_late_undo(k.engine.node[conn.node], &key, k.tag, k.engine.nodes == 1):
         return False
     reply_slot.request = k.request
     reply_slot.lease = k

@@ -7,6 +7,7 @@ cdef enum:
 
 cdef const char* UNASKED = b"a reply that nobody asked for"
 cdef const char* HIDDEN = b"it does not tell its uptime"
+cdef const char* LATE_UNDO = b"the undo of an unanswered write may still delete the token"
 cdef bytes _too_young = quorum_rules.TOO_YOUNG.encode()
 cdef const char* TOO_YOUNG = _too_young
 cdef bytes _shortfall = quorum_rules.SHORTFALL.encode()
@@ -222,9 +223,34 @@ cdef inline void drop_long_text(rb_reply* reply) noexcept nogil:
         reply.room = 0
 
 
+cdef inline Request* request_of(ConnectionSet* cs, const PendingReply* reply_slot) noexcept nogil:
+    """The request whose vote a reply is, if that still counts; else NULL."""
+    if reply_slot.loop_request != NULL:
+        return &reply_slot.loop_request.request if reply_slot.loop_request.running else NULL
+    return cs.running if cs != NULL and cs.running != NULL and reply_slot.request == cs.running.number else NULL
+
+
+cdef void void_votes(Engine_* e, ConnectionSet* cs, Connection* conn, const PackedCommand* undo) noexcept nogil:
+    """A delete is sent once more, so it follows the writes of its token that were sent behind it. Count those as
+    faults. The mutex is held.
+    """
+    cdef PendingReply* later
+    cdef Request* r
+    cdef uint32_t i
+    for i in range(conn.slots):
+        later = slot_at(conn, i)
+        if not later.tag or (later.tag != undo.tag and later.tag != undo.replaces) or not promises(later.command):
+            continue
+        r = request_of(cs, later)
+        if later.lease != NULL and rb_hash(later.lease.bytes, later.lease.key_length) == undo.key_hash:
+            take_vote(e, conn.node, later, FAULT)
+        elif r != NULL and r.vote[conn.node] == OPEN and rb_hash(r.arg[0].bytes, r.arg[0].length) == undo.key_hash:
+            set_fault(r, conn.node, LATE_UNDO)
+
+
 cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
     """Process the reply in ``conn.reply``; ``cs`` is NULL in the agent."""
-    cdef Request* r = NULL  # the request whose vote it is, if that still counts
+    cdef Request* r
     cdef rb_reply* reply = &conn.reply
     cdef NodeState* node = e.node[conn.node]
     cdef char text[CAUSE]
@@ -264,11 +290,7 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
     if reply_slot.command == SUBSCRIPTION:
         on_refused_subscription(e, cs, conn, text)
         return
-    if reply_slot.loop_request != NULL:
-        if reply_slot.loop_request.running:
-            r = &reply_slot.loop_request.request
-    elif cs != NULL and cs.running != NULL and reply_slot.request == cs.running.number:
-        r = cs.running
+    r = request_of(cs, &reply_slot)
     if reply_slot.command == COMPANION:
         on_companion(r, conn, &reply_slot, text)
         drop_long_text(reply)
@@ -304,6 +326,10 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
         meaning = error_meaning(reply)
         if meaning == OTHER_SERVER and on_other_server(e, conn, &reply_slot, r, text):
             return
+        if r != NULL and is_rejection(text, strlen(text)):
+            r.rejected |= bit_of(conn.node)
+        elif r != NULL and (meaning == UNKNOWN or meaning == PASSING):
+            r.doubted |= bit_of(conn.node)
         vote = decode_error(meaning, prepared[reply_slot.command].decoder, node.answered[reply_slot.command] >> reply_slot.variant & 1)
     else:
         vote = decode(reply, prepared[reply_slot.command].decoder, token, &deletes_one)
@@ -324,6 +350,7 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
                 # The request has ended. A delete can always be sent again, another write only if no later write of
                 # its token was sent.
                 if prepared[reply_slot.undo.command].deletes or not conn_writes(conn, reply_slot.tag):
+                    void_votes(e, cs, conn, reply_slot.undo)
                     conn_put_undo(conn, reply_slot.undo, reply_slot.due_ns)
                 packed_free(reply_slot.undo)
             if reply_slot.loop_request != NULL:
@@ -341,6 +368,10 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
     if vote == YES and reply_slot.sent_ns < conn.grants_ns and is_beginning(reply_slot.command) and reply_slot.lease == NULL:
         vote = FAULT
         copy_cause(text, TOO_YOUNG, strlen(TOO_YOUNG))
+    if vote == FAULT and reply_slot.undo != NULL and prepared[reply_slot.command].deletes:
+        if is_worth_repeating(meaning, text, strlen(text)):
+            void_votes(e, cs, conn, reply_slot.undo)
+            node_repeat_later(node, reply_slot.undo)
     packed_free(reply_slot.undo)
     if reply_slot.lease != NULL:
         take_vote(e, conn.node, &reply_slot, vote)

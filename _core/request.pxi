@@ -71,14 +71,14 @@ cdef bint request_pack(Request* r, int variant) noexcept nogil:
     return True
 
 
-cdef inline bint extends(const Request* r) noexcept nogil:
-    """Whether a yes vote promises that a token which the node has already will stay."""
-    cdef const PreparedCommand* command = &prepared[r.command]
-    return not (command.tries or command.deletes) and command.writes and r.waits
+cdef inline bint promises(int command) noexcept nogil:
+    """Whether a yes vote promises that the token stays on the node."""
+    return prepared[command].writes and not prepared[command].deletes
 
 
 cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil:
     """Send the command to one node. The connection's mutex is held."""
+    cdef NodeState* node = r.engine.node[conn.node]
     cdef ConnectionSet* cs = r.conn_set
     cdef PendingReply reply_slot
     memset(&reply_slot, 0, sizeof(reply_slot))
@@ -91,9 +91,12 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
     reply_slot.command = <int8_t>r.command
     reply_slot.variant = <uint8_t>variant
     reply_slot.undo = r.undo
-    if r.engine.nodes > 1 and extends(r) and node_has_late_undo(r.engine.node[conn.node], &r.arg[0], r.tag):
-        set_fault(r, conn.node, b"the undo of an unanswered write may still delete the token")
-        return
+    if node.late_undo != NULL and prepared[r.command].deletes:
+        node_cancel_repeat(node, prepared[r.command].undo, &r.arg[0], r.tag)
+    elif node.late_undo != NULL and r.waits and promises(r.command):
+        if node_has_late_undo(node, &r.arg[0], r.tag, r.engine.nodes == 1 or prepared[r.command].tries):
+            set_fault(r, conn.node, LATE_UNDO)
+            return
     cdef bint done = request_pack(r, variant)
     if r.asking:
         conn_ask(conn, reply_slot.due_ns)
@@ -247,9 +250,11 @@ cdef void run_request(Request* r) noexcept nogil:
 
 cdef void make_undo(Request* r) noexcept nogil:
     """Pack the command that is sent if the effect of a write stays unknown."""
-    cdef int undo = prepared[r.command].undo
+    cdef int undo = prepared[r.command].undo, after = prepared[r.command].after
     if prepared[r.command].writes and r.undo == NULL:
         r.undo = pack_undo(undo if undo >= 0 else r.command, r.arg, r.tag, rb_now_ns() + r.undo_life_ns)
+        if after and r.undo != NULL:
+            r.undo.replaces = rb_hash(r.arg[after].bytes, r.arg[after].length)
 
 
 # ---- the shortcut for one node ----
@@ -567,7 +572,7 @@ cdef void finish_request(Request* r) noexcept nogil:
     for i in range(e.nodes):
         if r.key_id and r.asked >> i & 1 and not r.sent >> i & 1 and CLOSED < cs.conn[i].state < READY:
             cs.conn[i].wanted = 1  # the request did not wait for it, but the key can be tracked when it is ready
-        if r.sent >> i & 1 and r.vote[i] != NO:
+        if r.sent >> i & 1 and (r.vote[i] != NO or r.doubted >> i & 1):
             r.reached |= bit_of(i)
     if prepared[r.command].tries and r.waits:  # a queued write belongs to a lock that is held: it stays
         if r.verdict == GRANTED and r.ended_ns >= r.started_ns + r.valid_ns:
@@ -602,7 +607,10 @@ cdef void undo_on(Request* r, int i) noexcept nogil:
             conn_ask(conn, r.ended_ns + r.node_timeout_ns)
         if r.undo != NULL and not conn_put_undo(conn, r.undo, r.ended_ns + r.node_timeout_ns):
             add_undo(r.engine.node[i], r.undo)
-    elif r.held_back >> i & 1:  # the reply has arrived, and only those to its companions are missing
+        elif r.undo != NULL and (r.rejected & ~r.doubted) >> i & 1:  # nothing was written, so it is not repeated
+            slot_at(conn, conn.slots - 1).undo = NULL
+            packed_free(r.undo)
+    elif (r.held_back | r.doubted) >> i & 1 or r.vote[i] == YES:  # it was answered, so no pending reply has the undo
         add_undo(r.engine.node[i], r.undo)
     conn.most_backlog = most
     pthread_mutex_unlock(&conn.mutex)
@@ -639,5 +647,5 @@ cdef void add_undo(NodeState* node, PackedCommand* packed) noexcept nogil:
     if packed == NULL:
         return
     pthread_mutex_lock(&node.mutex)
-    node_add_undo(node, packed_keep(packed))
+    node_add_undo(node, node_note_late_undo(node, packed_keep(packed)))
     pthread_mutex_unlock(&node.mutex)

@@ -105,6 +105,8 @@ def test_the_core_reads_errors_as_python_does() -> None:
         seen.add(meaning)
         assert core.meaning_of(text) == meaning, text
         assert core.lacks_hello(text) == server_errors.lacks_hello(text), text
+        assert core.rejects(text) == server_errors.rejects(text), text
+        assert core.wants_repeat(text) == server_errors.wants_repeat(text), text
     assert seen == set(Meaning)
 
 

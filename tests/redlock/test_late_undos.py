@@ -10,19 +10,19 @@ from contextlib import ExitStack
 import pytest
 
 import redbolt
-from redbolt._engine import Engine
-from redbolt._redis.commands import EXISTS, EXTEND
-from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt._engine import Engine, Settings
+from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF
+from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED
 from redbolt.local import LocalNodes
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.event_loops import Asker, run
 from tests.support.leases import keep, settled, tokens
 from tests.support.proxy import FaultProxy
 from tests.support.renewing import count, lease_of, once_more
-from tests.support.requests import KEY, TOKEN, ask, attempt, by_name
-from tests.support.resp import OK, PONG
+from tests.support.requests import KEY, TOKEN, ask, attempt, by_name, said
+from tests.support.resp import OK, PONG, error
 from tests.support.scripted import ScriptedNode
-from tests.support.steps import Step, expect, expect_end, hang_up, send, tell, wait
+from tests.support.steps import Argv, Step, expect, expect_end, hang_up, send, tell, wait
 
 LIMIT = 0.5  # seconds (x SLACK) for a reply
 GIVEN_UP = 9  # seconds after which a silent connection is retired: more than four times the limit
@@ -160,6 +160,76 @@ def test_a_write_that_is_answered_on_a_retired_connection_is_undone(engine_of, v
         late.set()
         settled(engine)
         assert len(node.received("EVAL")) > early
+        engine.close()
+
+
+class SlowNode:
+    """A node without ``SET IFEQ``. With ``late`` set, it holds its replies back until it has an extension.
+    Then it answers the first command with that error, and confirms the others.
+    """
+
+    def __init__(self) -> None:
+        self.late = ""
+        self._held: list[Argv] = []
+
+    def __call__(self, argv: Argv) -> bytes | None:
+        if argv[0] == b"SET" and b"IFEQ" in argv:
+            return error("ERR syntax error")
+        if not self.late:
+            return b":1\r\n"
+        self._held.append(argv)
+        if argv[-1] != b"45000":
+            return None
+        late, self.late = self.late, ""
+        return error(late) + b":1\r\n" * (len(self._held) - 1)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("on_loop", [False, True], ids=["thread", "loop"])
+@pytest.mark.parametrize("late", ["NOSCRIPT to a hand-off", "BUSY to an undo"])
+def test_a_write_has_no_vote_if_a_late_reply_sends_a_delete_behind_it(
+    engine_of, valkeys, late, on_loop
+) -> None:
+    """The node confirms the extension, and then gets the delete. The lease would have no quorum."""
+    slow, servers, limit_ns = SlowNode(), list(valkeys)[:2], int(PATIENT * 1e9)
+
+    async def main() -> None:
+        sender = Asker(engine).line if on_loop else engine
+
+        async def done(call, *arguments):
+            votes = engine.votes()
+            result = call(votes, KEY, *arguments)
+            if on_loop:
+                await result
+            return votes
+
+        async def hand_off(old: bytes, new: bytes, quorum: int) -> int:
+            return (
+                await done(sender.attempt, new, Settings(60_000, quorum, 0, limit_ns, HAND_OFF), (old,))
+            ).verdict
+
+        def extend(votes, key):
+            return sender.round(votes, EXTEND, key, (TOKEN, b"45000"), 3, limit_ns)
+
+        assert await hand_off(b"first", TOKEN, 3) == GRANTED
+        assert (await done(extend)).verdict == GRANTED
+        if late.startswith("NOSCRIPT"):
+            assert await hand_off(TOKEN, b"second", 3) == GRANTED
+            slow.late = late
+            assert await hand_off(b"second", TOKEN, 2) == GRANTED
+        else:
+            slow.late = late
+            sender.undo(KEY, TOKEN, 0b100)
+            eventually(lambda: node.received("EVAL"))
+        votes = await done(extend)
+        assert (votes.verdict, said(votes)[2]) == (UNDECIDED, FAULT)
+        eventually(lambda: node.received()[-1].name == "EVAL", what="the delete has followed")
+
+    with ScriptedNode(answer=slow) as node:
+        engine = engine_of(*(server.url for server in servers), node.url)
+        for server in servers:
+            raw(server, "SET", KEY, "first")
+        run(main)
         engine.close()
 
 

@@ -297,7 +297,7 @@ def test_an_undo_on_a_server_that_has_lost_the_slot() -> None:
     """It is repeated once, on the next connection, which may come late or slowly. Else connections would be
     replaced again and again, until the lease ends.
     """
-    node, second = NodeState(0, Node("127.0.0.1"), lambda: None), 1_000_000_000
+    node, second = NodeState(0, Node("127.0.0.1"), lambda: None, lambda _: None), 1_000_000_000
     begun = 1000 * second
     assert node.may_have_moved(begun, begun + second, begun + second)
     opened = begun + 3 * second

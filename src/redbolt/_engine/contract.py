@@ -25,12 +25,16 @@ Rounds and connections
 Undo
 
 5.  If an attempt is not granted, or is interrupted, its undo is sent on the same connection to every node
-    that did not say no. The undo is the delete that the command names.
+    that did not say no, or said it only after an error that leaves open whether an earlier variant was
+    executed. The undo is the delete that the command names.
     `test_a_try_that_is_not_granted_is_undone_where_it_may_have_been_done`,
-    `test_an_interrupted_try_is_undone`
+    `test_an_interrupted_try_is_undone`, `test_an_attempt_that_a_proxy_answers_with_an_error_is_undone`
 6.  Every unanswered write is remembered with its undo. If the connection ends, the undo is the first command
     on the next connection to the node, until the lease would have ended (for a release: for a minute).
-    `test_an_unanswered_write_is_undone_first_on_the_next_connection`
+    A delete that is answered with an error is repeated for as long, with pauses of 0.1 seconds or more, if
+    it may succeed later (`server_errors.wants_repeat`). The undo of an attempt that the server has rejected
+    (`server_errors.rejects`) is not. `test_an_unanswered_write_is_undone_first_on_the_next_connection`,
+    `test_a_failed_delete_is_repeated_until_it_is_executed`
 7.  A node that does not reply, or does not accept a connection, within ``node_timeout_ns`` is unresponsive.
     It gets only deletes until it has replied to anything, or has answered the handshake of a new connection.
     `test_an_unresponsive_node_receives_only_deletes`,
@@ -40,10 +44,13 @@ Undo
 9.  A connection that is given up while replies may be unread is retired: its sending side is shut down, and
     it is read to its end, or reset after a limited time. Its unanswered writes are undone, even if they are
     answered meanwhile. The other nodes may have granted the lock, so until such a late undo is done, its node
-    has no vote on extending or renewing that token on that key.
+    has no vote on extending or renewing that token on that key. Until a failed delete is done, its node has
+    no vote on any write of that token on that key. If a reply makes the engine send a delete, the writes of
+    its token that are unanswered on that connection are faults: the delete follows them.
     `test_a_replaced_connection_is_read_to_its_end`, `test_a_retired_connection_that_never_ends_is_reset`,
     `test_a_write_that_is_answered_on_a_retired_connection_is_undone`,
-    `test_a_node_cannot_extend_a_token_until_its_undo_is_done`
+    `test_a_node_cannot_extend_a_token_until_its_undo_is_done`,
+    `test_a_write_has_no_vote_if_a_late_reply_sends_a_delete_behind_it`
 
 Processes and limits
 
@@ -435,7 +442,7 @@ class Engine(Protocol):
 
     def pending(self, token: bytes) -> bool:
         """Whether some write of this token, on any connection, was not answered yet and may still be
-        executed.
+        executed, or a delete of it has still to be sent or repeated.
         """
 
     def fast_path(

@@ -36,6 +36,7 @@ from redbolt._pure.opening import (
     reason,
 )
 from redbolt._pure.request import (
+    LATE_UNDO,
     Companion,
     Companions,
     Ignored,
@@ -61,7 +62,14 @@ from redbolt._pure.resp import (
 )
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, TOO_YOUNG, YES
-from redbolt._redis.server_errors import Meaning, meaning_of, passes, wants_next_variant
+from redbolt._redis.server_errors import (
+    Meaning,
+    meaning_of,
+    passes,
+    rejects,
+    wants_next_variant,
+    wants_repeat,
+)
 
 if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
@@ -392,6 +400,8 @@ class Connection(Opening):
                 if proof and not proof & self.proven and answer[0] != FAULT:
                     self.proven |= proof
                     node.proven |= proof
+                if node.failed_undos and prepared.deletes and answer[0] == YES:
+                    node.cancel_repeat(request.pending_undo())
                 if request is current or request.kept:
                     if request.begun_ns < self.grants_ns and prepared.begins and answer[0] == YES:
                         answer = _TOO_YOUNG
@@ -469,6 +479,11 @@ class Connection(Opening):
             meaning = meaning_of(value)
             if meaning == Meaning.OTHER_SERVER and self._is_wrong(request, value, current):
                 return None
+            if request is current or request.kept:
+                if rejects(value):
+                    request.rejected |= 1 << self.node.index
+                elif meaning in (Meaning.UNKNOWN, Meaning.PASSING):
+                    request.doubted |= 1 << self.node.index
             answered = bool(prepared.proofs[variant] & self.node.proven)
             if variant < prepared.last and wants_next_variant(meaning, answered):
                 self._fall_back(request, variant, meaning, current)
@@ -476,6 +491,8 @@ class Connection(Opening):
             if isinstance(request, Subscription) and passes(meaning):
                 self.end(text_of(value), BROKEN)
                 return None
+            if prepared.deletes:
+                self._after_failed_delete(request, value, current)
         answer = decode(prepared.decoder, reply, request.token)
         if answer is None or (isinstance(request, Subscription) and kind != ERROR):
             self.end("a reply that does not belong to the command", BROKEN)
@@ -483,6 +500,25 @@ class Connection(Opening):
         if isinstance(request, (TtlQuery, Subscription)):
             self._notify(request, reply)
         return answer
+
+    def _after_failed_delete(self, request: Request, error: bytes, current: Request | None) -> None:
+        """Have the agent repeat a delete that was answered with an error, if it may succeed later."""
+        undo, now = request.pending_undo(), now_ns()
+        if not wants_repeat(error):
+            self.node.cancel_repeat(undo)
+        elif request.expires_ns > now:
+            self._void_votes(undo, current)
+            self.node.repeat_later(undo, request.expires_ns, now)
+
+    def _void_votes(self, undo: PendingUndo, current: Request | None) -> None:
+        """A delete is sent once more, so it follows the writes of its token that were sent behind it. Count
+        those as faults.
+        """
+        key, *tokens = undo[1]
+        for later, _, _ in list(self.unanswered)[1:]:
+            promises = later.command.tries or later.command.extends
+            if promises and later.key == key and later.token in tokens and (later is current or later.kept):
+                later.count_vote(self.node.index, LATE_UNDO)
 
     def _fall_back(self, request: Request, variant: int, meaning: Meaning, current: Request | None) -> None:
         """The node does not know or permit this variant: send the next one if the command is still needed."""
@@ -495,8 +531,11 @@ class Connection(Opening):
                 # The TTL query is repeated too: the write ends the tracking that the earlier one began.
                 request.repeat(self, variant + 1)
             elif prepared.after:  # another token may have replaced it by now
+                self._void_votes(request.pending_undo(), current)
                 self.put_safely(request.delete(now_ns()))
             elif prepared.deletes or not self._is_outdated(request):
+                if prepared.deletes:
+                    self._void_votes(request.pending_undo(), current)
                 self.put(request, prepared.last, prepared.packers[-1](request.arguments))
 
     def _notify(self, request: TtlQuery | Subscription, reply: Reply) -> None:

@@ -400,6 +400,7 @@ class Engine:
                     or conn.has_unproven
                     or node.unresponsive
                     or node.pending_undos
+                    or node.failed_undos
                     or answers[at] is not None
                     or is_checked
                 ):
@@ -482,20 +483,22 @@ class Engine:
         """
         if conn.backlog > conn.full_backlog and isinstance(request, LoopRequest):
             return
-        node = conn.node
+        node, prepared = conn.node, request.command
         with conn_set.lock:
             now = now_ns()
             conn.busy = True
             conn.send_pending_undos(now)
-            if conn.has_unproven and request.command.tries:
+            if conn.has_unproven and prepared.tries:
                 conn.resend_unproven()
-            variant = node.variants[request.command.index]
-            data = request.command.packers[variant](request.arguments)
+            variant = node.variants[prepared.index]
+            data = prepared.packers[variant](request.arguments)
             if conn.backlog > conn.most_backlog and not isinstance(request, LoopRequest):
                 request.count_vote(node.index, (FAULT, 0, "too many unanswered commands"))
-            elif request.command.extends and self._pool.has_late_undo(conn, request.key, request.token):
+            elif (prepared.tries or prepared.extends) and self._pool.has_late_undo(conn, request):
                 request.count_vote(node.index, LATE_UNDO)
             else:
+                if prepared.deletes:
+                    node.cancel_repeat(request.pending_undo())
                 request.written[node.index] = conn
                 conn.fresh_until_ns = now + IDLE_NS
                 conn.put(request, variant, data, request.ttl_query)
@@ -706,14 +709,15 @@ class Engine:
 
     def undo_request(self, conn_set: ConnectionSet, request: Request) -> None:
         """Queue the delete that undoes an attempt, on each node that may have executed it."""
-        delete: Request | None = None
         for index, conn in enumerate(request.written):
             answer = request.answers[index]
             vote = OPEN if answer is None else answer[0]
-            if conn is None or vote == NO:
+            is_doubted = request.doubted >> index & 1
+            if conn is None or (vote == NO and not is_doubted):
                 continue
-            if delete is None:
-                delete = request.delete(now_ns())
+            delete = request.delete(now_ns())
+            if request.rejected >> index & 1 and not is_doubted:
+                delete.expires_ns = now_ns()  # nothing was written, so it is not repeated
             if conn.state == READY:
                 with conn_set.lock:
                     conn.busy = True
@@ -722,7 +726,7 @@ class Engine:
                 if conn.state > READY:  # the loop's thread has lost the connection meanwhile
                     self._pool.maintenance.to_undo.append((conn, request))
                     self._pool.wake()
-            elif vote == YES or request.is_held_back(index):
+            elif vote == YES or is_doubted or request.is_held_back(index):
                 # Otherwise its pending reply left an undo, or it was not executed.
                 conn.node.add_undo(request.pending_undo(), request.expires_ns)
                 self._pool.wake()

@@ -135,6 +135,7 @@ class Maintenance:
                 if conn_set.owner is None:
                     self._service_set(conn_set, now)
             for node in pool.nodes:
+                self._run_by(node.repeat_undos(now))
                 if node.unresponsive or node.pending_undos:
                     self._service_node(node, now)
             self._close_surplus(now)
@@ -363,7 +364,7 @@ class Maintenance:
         self._run_by(due)
         self._run_by(conn.due_again_ns())
         urgent = node.unresponsive or conn.state != READY or conn.out or conn.may_fall_back()
-        if (urgent or self._pool.closed_ns) and conn.polled[0] != -1:
+        if (urgent or node.failed_undos or self._pool.closed_ns) and conn.polled[0] != -1:
             self.descriptors[conn.polled[0]] = conn.polled[1]
 
     def _service_node(self, node: NodeState, now: int) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import HUNG_UP
 from redbolt._pure.request import PendingUndo
 from redbolt._pure.resolve import Resolver
@@ -21,6 +21,7 @@ __all__ = ["NodeState"]
 
 _MOST_UNDOS = 1024
 _APART_NS = 100_000_000  # least time between two connects to an unreachable node
+_REPEAT_NS = 100_000_000  # shortest pause of a failed delete
 _REPLACED_NS = 10_000_000_000  # a connection to the wrong server is replaced within this time
 _FIRST_BACK_OFF_NS = 50_000_000
 _LAST_BACK_OFF_NS = 400_000_000
@@ -40,6 +41,7 @@ class NodeState:
         "_apart",
         "_lacks_ns",
         "_next_ns",
+        "_run_by",
         "_track_again_ns",
         "_turned_ns",
         "back_off_ns",
@@ -47,6 +49,7 @@ class NodeState:
         "config",
         "connect_ns",
         "dialing",
+        "failed_undos",
         "first_address",
         "grants_ns",
         "hang_ups",
@@ -66,8 +69,11 @@ class NodeState:
         "variants",
     )  # fmt: skip
 
-    def __init__(self, index: int, node: Node, on_resolved: Callable[[], None]) -> None:
+    def __init__(
+        self, index: int, node: Node, on_resolved: Callable[[], None], run_by: Callable[[int], None]
+    ) -> None:
         self.index = index
+        self._run_by = run_by  # has the agent call `repeat_undos` no later than a time
         self.config = node
         self.connect_ns = int((node.connect_timeout or 0) * 1e9)  # connect timeout; 0: the request's own
         self.resolver = Resolver(node, on_resolved, self._moved)
@@ -95,6 +101,10 @@ class NodeState:
         self.forget()
         self.pending_undos: dict[PendingUndo, int] = {}
         """Deletes to send on the next connection, each with the time until which it is needed."""
+        self.failed_undos: dict[PendingUndo, tuple[int, int]] = {}
+        """Deletes that were answered with an error and are not done yet, each with the time until which it is
+        needed, and the time when it becomes a pending undo again (NEVER: it is under way).
+        """
         self.resolver.after_fork()
         if self.dialing is not None:
             self.dialing.after_fork()
@@ -265,6 +275,43 @@ class NodeState:
         pending_undos[pending_undo] = max(expires_ns, pending_undos.get(pending_undo, 0))
         while len(pending_undos) > _MOST_UNDOS:
             pending_undos.pop(next(iter(pending_undos)), None)
+
+    def repeat_later(self, undo: PendingUndo, expires_ns: int, now: int) -> None:
+        """Have the agent repeat a delete that has failed. The more there are, the longer each one waits. The
+        time is rounded, so that many are sent at once.
+        """
+        failed = self.failed_undos
+        repeat_ns = ((now + len(failed) * 2_000_000) // _REPEAT_NS + 2) * _REPEAT_NS
+        if undo in failed or len(failed) < _MOST_UNDOS:
+            failed[undo] = max(expires_ns, failed.get(undo, (0, 0))[0]), repeat_ns
+            self._run_by(repeat_ns)
+
+    def cancel_repeat(self, undo: PendingUndo) -> None:
+        """Do not repeat a failed delete, because it is done, cannot succeed, or is sent by a request."""
+        self.failed_undos.pop(undo, None)
+
+    def repeat_undos(self, by_ns: int) -> int:
+        """Make pending undos of the failed deletes that are due before ``by_ns``. Return when the next is."""
+        now, next_ns = now_ns(), NEVER
+        for undo, (expires_ns, repeat_ns) in self.failed_undos.copy().items():
+            if expires_ns <= now:
+                self.failed_undos.pop(undo, None)
+            elif repeat_ns < by_ns:
+                self.failed_undos[undo] = expires_ns, NEVER
+                self.add_undo(undo, expires_ns)
+            else:
+                next_ns = min(next_ns, repeat_ns)
+        return next_ns
+
+    def has_failed_undo(self, key: bytes | None, token: bytes | None) -> bool:
+        """Whether a failed delete may still remove this token from this key; from any key if that is None."""
+        if not self.failed_undos:
+            return False
+        now = now_ns()
+        return any(
+            token in arguments[1:] and key in (None, arguments[0]) and expires_ns > now
+            for (_, arguments), (expires_ns, _) in self.failed_undos.copy().items()
+        )
 
     def expire_undos(self, now: int) -> None:
         """Remove the pending undos whose keys have expired."""

@@ -12,10 +12,11 @@ import threading
 import time
 import weakref
 from collections import deque
+from functools import partial
 
 from redbolt import _engine
 from redbolt._base import clock, process
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
@@ -53,7 +54,8 @@ class Pool:
 
     def __init__(self, nodes: tuple[Node, ...]) -> None:
         self.maintenance = Maintenance(self)
-        self.nodes = [NodeState(index, node, self._on_news) for index, node in enumerate(nodes)]
+        run_by = partial(AGENT.due, self.maintenance)
+        self.nodes = [NodeState(index, node, self._on_news, run_by) for index, node in enumerate(nodes)]
         self.renewals = RenewalScheduler(self)
         self._begin()
         _pools.add(self)
@@ -310,23 +312,34 @@ class Pool:
         """Say whether a write of this token may still be executed."""
         with self.lock:
             indexes = range(len(self.nodes))
-            found = (
-                any(conn_set.holds(index, token) for conn_set in self.conn_sets for index in indexes)
+            found = (  # the undos are checked twice: a reader may move one to a connection, or back
+                self._owes(token)
+                or any(conn_set.holds(index, token) for conn_set in self.conn_sets for index in indexes)
                 or any(conn.holds(token) for conn in self.retired)
-                or any(
-                    arguments[1] == token for node in self.nodes for _, arguments in list(node.pending_undos)
-                )
+                or self._owes(token)
                 or self.maintenance.has(token)
             )
         if found:
             self.wake()  # the reply may have arrived without being read
         return found
 
-    def has_late_undo(self, conn: Connection, key: bytes, token: bytes | None) -> bool:
-        """Say whether an undo may still delete the token on the node of ``conn``, after a command that is
-        sent there now. With one node, no write of a granted lock is unanswered.
+    def _owes(self, token: bytes) -> bool:
+        """Say whether a pending undo or a failed delete may still remove this token."""
+        return any(
+            any(token in arguments[1:] for _, arguments in list(node.pending_undos))
+            or node.has_failed_undo(None, token)
+            for node in self.nodes
+        )
+
+    def has_late_undo(self, conn: Connection, request: Request) -> bool:
+        """Say whether an undo may still delete the token on the node of ``conn``, after a write that is sent
+        there now. Only failed deletes matter for an attempt, which follows the others, and with one node,
+        where no write of a granted lock is unanswered.
         """
-        if len(self.nodes) == 1:
+        key, token = request.key, request.token
+        if conn.node.has_failed_undo(key, token):
+            return True
+        if len(self.nodes) == 1 or request.command.tries:
             return False
         # No lock is taken, so an undo may move meanwhile: it stays in `carried` of the connection that it
         # leaves, and is queued on the next one before it leaves the pending undos.
@@ -356,7 +369,7 @@ class Pool:
             self.renewals.keeps()
             or self.maintenance.owes()
             or any(conn.unanswered or conn.carried for conn in self.connections.copy())
-            or any(node.pending_undos for node in self.nodes)
+            or any(node.pending_undos or node.failed_undos for node in self.nodes)
         ):
             return None
         return max([self.used_ns, *[conn_set.used_ns for conn_set in conn_sets]])
@@ -376,6 +389,8 @@ class Pool:
         """Retire the connections of all idle connection sets, and end all renewals."""
         with self.lock:
             self.maintenance.send_undos(now_ns())  # while there are connections to send it on
+            for node in self.nodes:
+                node.repeat_undos(NEVER)
             self.closed_ns = now_ns()
             self._dismiss_idle()
         for node in self.nodes:

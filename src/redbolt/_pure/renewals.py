@@ -433,7 +433,7 @@ class RenewalScheduler:
         data = request.command.packers[variant](request.arguments)
         if self._is_written_elsewhere(node.index, request.token):
             request.count_vote(node.index, _QUEUED)
-        elif self._pool.has_late_undo(conn, request.key, request.token):
+        elif self._pool.has_late_undo(conn, request):
             request.count_vote(node.index, LATE_UNDO)
         elif conn.backlog + len(data) > MOST_BACKLOG and conn.unanswered:
             request.count_vote(node.index, (FAULT, 0, "too many unanswered commands"))

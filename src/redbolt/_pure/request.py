@@ -59,6 +59,7 @@ class Request:
         "command",
         "companions",
         "deleted",
+        "doubted",
         "due_ns",
         "expires_ns",
         "follows",
@@ -70,6 +71,7 @@ class Request:
         "node_timeout_ns",
         "open",
         "queued_elsewhere",
+        "rejected",
         "token",
         "ttl_query",
         "waiting",
@@ -100,6 +102,8 @@ class Request:
         self.generation = process.generation
         self.expires_ns = expires_ns  # its undo is not needed after this time
         self.yes = self.no = self.deleted = 0
+        self.rejected = 0  # a bit for each node whose error proves that it was not executed
+        self.doubted = 0  # a bit for each node that may have executed it in spite of an error
         self.open = self.asked = nodes
         self.ttl_query: TtlQuery | None = None  # is sent behind the command
         self.companions: Companions | None = None  # are sent behind the command
@@ -141,7 +145,7 @@ class Request:
 
     def maybe_written(self) -> int:
         """Return a bit for each node that may have executed it: it was sent, and the answer was not no."""
-        bits = 0
+        bits = self.doubted
         for index, answer in enumerate(self.answers):
             if self.written[index] is not None and (answer is None or answer[0] != NO):
                 bits |= 1 << index

@@ -21,8 +21,10 @@ __all__ = [
     "lacks_hello",
     "meaning_of",
     "passes",
+    "rejects",
     "text_of",
     "wants_next_variant",
+    "wants_repeat",
 ]
 
 
@@ -81,6 +83,11 @@ TABLE: Final[tuple[tuple[bool, bytes, Meaning], ...]] = (
     (True, b"crossslot", Meaning.SETUP),
     (False, b"acl failure in script", Meaning.SETUP),
     (False, b"can't run this command", Meaning.SETUP),
+    # A proxy has lost its server, which may have executed the command. So no other variant may follow.
+    (False, b"timed out", Meaning.PASSING),
+    (False, b" timeout", Meaning.PASSING),
+    (False, b"connection re", Meaning.PASSING),  # reset, refused
+    (False, b"broken pipe", Meaning.PASSING),
 )
 """Each row has: True if the error must begin with the text, False if the text may be anywhere; the text, in
 lower case; the meaning. The first row that matches is used. Case is ignored.
@@ -123,6 +130,21 @@ def is_refusal(error: bytes) -> bool:
     """
     lacks_memory = error.startswith(b"OOM ") or b" -OOM " in error  # in a script, before Redis 7.0
     return lacks_memory or meaning_of(error) in (Meaning.VARIANT, Meaning.SETUP)
+
+
+def rejects(error: bytes) -> bool:
+    """Return whether the server itself says that it does not execute the command in its present state."""
+    text = error.lower()
+    for begins, words, meaning in TABLE:
+        if begins and text.startswith(words):
+            return meaning in (Meaning.PASSING, Meaning.OTHER_SERVER)
+    return False
+
+
+def wants_repeat(error: bytes) -> bool:
+    """Return whether a delete that was answered with this error may succeed later on the same node."""
+    meaning = meaning_of(error)
+    return (meaning == Meaning.UNKNOWN or passes(meaning)) and not error.startswith((b"MOVED ", b"ASK "))
 
 
 _NOT_OF_HELLO = (b"WRONGPASS", b"DENIED")

@@ -291,7 +291,7 @@ def test_of_two_threads_that_want_to_connect_at_the_same_time_only_one_may(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The interpreter may switch to the other thread at any call."""
-    state = node_state.NodeState(0, Node.from_url("redis://127.0.0.1:1"), lambda: None)
+    state = node_state.NodeState(0, Node.from_url("redis://127.0.0.1:1"), lambda: None, lambda _: None)
     now = 10**15
     state.ended("the connection was reset", now, True)
     pause, allowed = node_state._after_pause, []

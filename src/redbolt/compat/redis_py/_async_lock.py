@@ -101,6 +101,7 @@ class AsyncLock(Common[Redis]):
         engine = loop_engine(self._engine)  # now: a discarded coroutine may end outside its loop
         maybe = token is None
         if not maybe:
+            self._rejected = None
             await run_async(self._conclude(value, engine), engine)
         try:
             while not await self.do_acquire(value):
@@ -176,8 +177,11 @@ class AsyncLock(Common[Redis]):
         if (script := self._other("lua_release")) is not None:
             done = await script(keys=[self.name], args=[expected_token], client=self.redis)
         else:
-            votes = await self._put((RELEASE, (self._encode(expected_token),)))
-            done = votes is None or votes.deleted or await self._do(self._foreign())
+            token = self._encode(expected_token)
+            votes = await self._put((RELEASE, (token,)))
+            done = (
+                votes is None or votes.deleted or token == self._rejected or await self._do(self._foreign())
+            )
         if not done:
             raise self._refusal(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 

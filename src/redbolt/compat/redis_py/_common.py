@@ -33,6 +33,7 @@ from redbolt._redis.commands import (
     Command,
 )
 from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt._redis.server_errors import rejects
 from redbolt.compat.redis_py import _route
 from redbolt.compat.redis_py._errors import BEHIND, error_of
 from redbolt.compat.redis_py._library import REDIS, SCRIPTS, hand_to_own_lock, library_for
@@ -86,6 +87,7 @@ class Common(ABC, Generic[C]):
 
     _client_name: ClassVar[str]
     _for_asyncio: ClassVar[bool]
+    _rejected: bytes | None = None  # the token of a rejected release, which the engine may have repeated
 
     def __init__(
         self,
@@ -257,9 +259,11 @@ class Common(ABC, Generic[C]):
         if scripted := after_hang_up(question, votes):
             yield from self._ask(scripted, engine)
             return None  # the engine's own undo may have deleted the token first
-        behind = command.writes and votes.outcomes()[0][1].startswith(BEHIND)
-        if behind and (yield from self._conclude(args[0], engine)):
+        cause = votes.outcomes()[0][1]
+        if command.writes and cause.startswith(BEHIND) and (yield from self._conclude(args[0], engine)):
             return None
+        if command is RELEASE and rejects(cause.encode()):
+            self._rejected = args[0]
         raise self._error(votes)
 
     def _conclude(self, token: bytes, engine: Sender) -> Steps[bool]:

@@ -99,6 +99,7 @@ class Lock(Common[Redis]):
         attempt = self._shortcuts.attempt
         if token is not None:
             attempt = PURE.attempt  # only `do_acquire` can tell whether this token may be undone
+            self._rejected = None
             run(self._conclude(value, self._engine), self._engine)
         try:
             while not attempt(self, value, _STOCK):
@@ -175,7 +176,7 @@ class Lock(Common[Redis]):
 
     def _finish_release(self, token: bytes, sent: Votes | None = None) -> None:
         votes = self._put((RELEASE, (token,)), sent)
-        if not (votes is None or votes.deleted or self._do(self._foreign())):
+        if not (votes is None or votes.deleted or token == self._rejected or self._do(self._foreign())):
             raise self._refusal(LockNotOwnedError, _NOT_OWNED)
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> Literal[True]:
