@@ -24,7 +24,7 @@ from redbolt._engine.drivers import Sender, Step, run
 from redbolt._operations.by_key import ByKey
 from redbolt._profile.keywords import EngineName
 from redbolt._profile.options import DRIFT_FACTOR, REDLOCK_LIMIT, check_node_timeout, node_limit
-from redbolt.node import Node, NodeLike, as_node, as_nodes, check_key, with_grace, with_own_names
+from redbolt.node import Node, NodeLike, _as_own, as_node, as_nodes, check_key, with_grace, with_own_names
 from redbolt.retry import Retry
 
 __all__ = ["Keys", "Locker", "token_of"]
@@ -88,7 +88,8 @@ class Keys:
     @property
     def nodes(self) -> tuple[Node, ...]:
         """The nodes that store the locks."""
-        return self._engine.nodes
+        given = self._given[0]
+        return _as_own(self._engine.nodes, (given,) if isinstance(given, Node) else given)
 
     def _name(self, key: str | bytes) -> bytes:
         name = key_bytes(self._prefix, key)

@@ -9,12 +9,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias, Union
 
+from redbolt._base.log import warn_once
 from redbolt._clients.client_types import GlideConfiguration, RedisClient, gives_settings, is_cluster, refusal
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
 from redbolt._clients.host_lists import identity_of
 from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, is_stock
-from redbolt._clients.providers import needs_loop
 from redbolt._clients.settings import settings_of_client, settings_of_url
 from redbolt._clients.urls import several_servers
 
@@ -251,8 +251,6 @@ def _node_of_client(client: Any) -> Node:
     node = Node.from_client(client)
     if pool is None or not is_stock(client):  # a custom class may change key names differently each time
         return node
-    if needs_loop(node):  # the next lock may be created in that loop
-        return node
     # The settings refer to the pool, so a table of ours would keep it alive.
     pool._redbolt = type(client), pool.connection_class, dict(pool.connection_kwargs), node
     return node
@@ -268,9 +266,7 @@ def _node_of_cluster(client: Any) -> Node:
     settings = seeds, source.connection_class, dict(source.connection_kwargs)
     known: tuple[object, Node] | None = getattr(client, "_redbolt", None)
     if known is None or known[0] != settings or known[1].key_form.is_changed:  # a prefix may change
-        known = settings, Node.from_client(client)
-        if not needs_loop(known[1]):
-            client._redbolt = known
+        known = client._redbolt = settings, Node.from_client(client)
     return known[1]
 
 
@@ -305,7 +301,8 @@ def with_own_names(nodes: Iterable[Node]) -> tuple[Node, ...]:
 
 
 def check_key(nodes: Iterable[Node], name: str | bytes, key: bytes) -> None:
-    """Check that the clients that the nodes were created from would use the same key for a lock.
+    """Check that the clients that the nodes were created from would use the same key for a lock. For the
+    client of a cluster, another key is only logged.
 
     Args:
         nodes: the nodes that `as_node` returned. Equal nodes of an engine may have another ``key_form``.
@@ -316,8 +313,28 @@ def check_key(nodes: Iterable[Node], name: str | bytes, key: bytes) -> None:
         ValueError: a client would use another key, for example because it adds a prefix.
     """
     for node in nodes:
-        if node.key_form is not PLAIN:
-            node.key_form.check(name, key)
+        try:
+            if node.key_form is not PLAIN:
+                node.key_form.check(name, key)
+        except ValueError:
+            if node.discovery is None or not node.discovery.is_cluster:
+                raise
+            warn_once(
+                "this cluster client changes key names, so its own locks and redbolt's do not exclude one"
+                " another: if you use both, give a prefix= and a name that add up to the client's key"
+            )
+
+
+def _as_own(shared: Iterable[Node], given: Iterable[Node]) -> tuple[Node, ...]:
+    """An engine's nodes with the fields that comparisons ignore taken from the nodes of one lock. The engine
+    has those of the first lock on its servers.
+    """
+    return tuple(
+        node
+        if node is own
+        else replace(node, socket_timeout=own.socket_timeout, library=own.library, key_form=own.key_form)
+        for node, own in zip(shared, given, strict=True)
+    )
 
 
 def with_grace(nodes: tuple[Node, ...], restart_grace: float) -> tuple[Node, ...]:

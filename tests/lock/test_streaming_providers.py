@@ -11,6 +11,7 @@ import redis.sentinel
 
 import redbolt
 import redbolt.asyncio
+from redbolt._base.log import warn_once
 from redbolt.compat.redis_py import AsyncLock
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.support.clients import raw
@@ -67,26 +68,21 @@ async def use(lock, provider):
     ],
     ids=["Lock", "FairLock", "compat", "RedLock"],
 )
-def test_the_renewal_for_an_asyncio_client_starts_in_its_loop(client, provider, make):
+@pytest.mark.parametrize("is_early", [True, False], ids=["created before the loop", "created in it"])
+@pytest.mark.every_case
+def test_the_renewal_for_an_asyncio_client_starts_in_its_loop(client, provider, make, is_early):
     async def main():
-        await use(make(client, "name"), provider)
+        await use(early if is_early else make(client, "name"), provider)
 
-    make(client, "created before the loop")
+    early = make(client, "early")
     asyncio.run(main())
 
 
-def test_a_lock_that_knows_no_loop_is_refused_until_the_client_has_connected(client, provider):
-    async def main():
-        await client.ping()
-        await use(redbolt.asyncio.Lock(node, "name"), provider)
-        await client.aclose()
-
-    node = redbolt.Node.from_client(client)
-    with pytest.raises(redbolt.SetupError, match=r"await client\.ping\(\) first"):
-        redbolt.Lock(node, "name").acquire(blocking_timeout=5)
-    assert provider.renews_in is None
-    redbolt.close()
-    asyncio.run(main())
+def test_a_blocking_lock_that_connects_first_warns_of_the_renewal(client, provider, valkey, caplog):
+    warn_once.cache_clear()
+    with redbolt.Lock(redbolt.Node.from_client(client), "name", blocking_timeout=5):
+        assert raw(valkey, "EXISTS", "name") == 1
+    assert ["await client.ping() first" in message for message in caplog.messages] == [True]
 
 
 def test_later_connections_do_not_need_the_loop(client, provider, valkey):
@@ -100,20 +96,13 @@ def test_later_connections_do_not_need_the_loop(client, provider, valkey):
 
 @pytest.mark.slow
 def test_a_cluster_client_for_asyncio(provider):
-    async def main():
-        client = redis.asyncio.RedisCluster(cluster[0].host, cluster[0].port, credential_provider=provider)
-        await use(redbolt.asyncio.Lock(client, "name"), provider)
-
     with LocalCluster() as cluster:
-        asyncio.run(main())
+        client = redis.asyncio.RedisCluster(cluster[0].host, cluster[0].port, credential_provider=provider)
+        asyncio.run(use(redbolt.asyncio.Lock(client, "name"), provider))
 
 
 @pytest.mark.slow
 def test_the_provider_of_sentinels_keeps_its_callback(provider):
-    async def main():
-        manager = redis.asyncio.sentinel.Sentinel(places, sentinel_kwargs={"credential_provider": other})
-        await use(redbolt.asyncio.Lock(manager.master_for("main"), "name"), other)
-
     with LocalSentinels(replicas=1) as group:
         places, other = [(node.host, node.port) for node in group.sentinels], Provider()
         manager = redis.sentinel.Sentinel(places, sentinel_kwargs={"credential_provider": provider})
@@ -121,4 +110,5 @@ def test_the_provider_of_sentinels_keeps_its_callback(provider):
         callback = provider.callback
         with redbolt.Lock(client, "name"):
             assert provider.callback is callback
-        asyncio.run(main())
+        manager = redis.asyncio.sentinel.Sentinel(places, sentinel_kwargs={"credential_provider": other})
+        asyncio.run(use(redbolt.asyncio.Lock(manager.master_for("main"), "name"), other))

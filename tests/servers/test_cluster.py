@@ -19,6 +19,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt import Lock, Node, NodesUnavailable, SetupError
 from redbolt._base.clock import sleep_until
+from redbolt._base.log import warn_once
 from redbolt._engine.cluster import Cluster
 from redbolt._engine.drivers import Sleep
 from redbolt._engine.slot_engine import SlotEngine
@@ -529,7 +530,7 @@ def test_a_removed_server_and_a_missing_password(engine_kind, is_stopped) -> Non
 
 
 @pytest.mark.parametrize("base", [redis.RedisCluster, valkey.ValkeyCluster, redis.asyncio.RedisCluster])
-def test_a_cluster_client_that_changes_keys(cluster, base):
+def test_a_cluster_client_that_changes_keys(cluster, base, caplog):
     class Prefixing(base):
         tenant = "shop:"
 
@@ -538,13 +539,18 @@ def test_a_cluster_client_that_changes_keys(cluster, base):
                 words = ("SET", self.tenant + words[1], *words[2:])
             return super().execute_command(*words, **options)
 
+    async def is_on_its_key(name):
+        async with redbolt.asyncio.Lock(client, name):
+            return Lock(f"cluster://{cluster[0].host}:{cluster[0].port}", name.encode()).locked()
+
+    warn_once.cache_clear()
     client = Prefixing(cluster[0].host, cluster[0].port, encoding="latin-1")
-    with pytest.raises(ValueError, match="give the lock prefix='shop:'"):
-        redbolt.asyncio.Lock(client, "name")
-    with pytest.raises(ValueError, match="encodes names in latin-1"):
-        redbolt.asyncio.Lock(client, "größe", prefix="shop:")
+    lock = redbolt.asyncio.Lock(client, "{a}", prefix="shop:")
+    assert not caplog.messages
+    assert [asyncio.run(is_on_its_key(name)) for name in ("name", "größe")] == [True, True]
+    assert ["do not exclude one another" in message for message in caplog.messages] == [True]
     with pytest.raises(ValueError, match=r"'shop:\{a\}:stock'"):
-        redbolt.asyncio.Lock(client, "{a}", prefix="shop:").transaction("{a}:stock")
+        lock.transaction("{a}:stock")
     client.tenant = "bank:"
-    with pytest.raises(ValueError, match="give the lock prefix='bank:'"):
-        redbolt.asyncio.Lock(client, "name", prefix="shop:")
+    with pytest.raises(ValueError, match=r"'bank:\{a\}:stock'"):
+        redbolt.asyncio.Lock(client, "{a}").transaction("{a}:stock")

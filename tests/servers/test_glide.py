@@ -2,6 +2,8 @@
 
 import asyncio
 import inspect
+import socketserver
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +14,8 @@ from glide import GlideClientConfiguration, NodeAddress, NodeDiscoveryMode
 import redbolt
 import redbolt.asyncio
 from redbolt import Lock, Node, SetupError
+from redbolt._base.log import warn_once
 from redbolt._clients.glide import FirstPrimary
-from redbolt._clients.key_names import warn_of_compression
 from tests.support import tls
 from tests.support.clients import raw
 from tests.support.tls import Certificate, TlsFront
@@ -131,21 +133,24 @@ def test_a_unix_socket_among_hosts_is_not_taken_for_localhost():
     assert Node.from_client(given) == Node("a", 7)
 
 
-@pytest.mark.parametrize(
-    ("addresses", "settings", "message"),
-    [
-        ([], {}, "no addresses: give"),
-        ([NodeAddress("a")], {"read_only": True}, "read_only=True: give"),
-        ([NodeAddress(unix_socket_path="/run/v.sock")], {"use_tls": True}, "has no TLS .*: give"),
-    ],
-)
-def test_settings_that_a_lock_cannot_follow(addresses, settings, message):
-    with pytest.raises(ValueError, match=message):
-        Lock(GlideClientConfiguration(addresses, **settings), "name")
+def test_a_configuration_without_addresses():
+    with pytest.raises(ValueError, match="no addresses: give"):
+        Lock(GlideClientConfiguration([]), "name")
+
+
+@pytest.mark.parametrize("kind", [GlideClientConfiguration, glide.GlideClusterClientConfiguration])
+def test_a_unix_socket_is_used_alone_and_without_tls(kind):
+    given = kind([NodeAddress(unix_socket_path="/run/v.sock"), NodeAddress("a")], use_tls=True)
+    assert Node.from_client(given) == Node(path="/run/v.sock")
+
+
+def test_a_read_only_configuration_takes_locks(acquire, valkey):
+    assert acquire(configuration(valkey, read_only=True))
+    assert raw(valkey, "EXISTS", "name") == 1
 
 
 def test_a_transaction_warns_that_it_does_not_decompress(valkey, caplog):
-    warn_of_compression.cache_clear()
+    warn_once.cache_clear()
     for enabled in (False, True):
         given = configuration(valkey, compression=glide.CompressionConfiguration(enabled=enabled))
         with Lock(given, "name").transaction("stock") as tx:
@@ -230,6 +235,34 @@ def test_the_first_static_address_is_the_primary(acquire, valkeys):
     assert raw(valkeys[0], "EXISTS", "name") == 1
 
 
+def test_a_static_address_that_is_a_replica_is_passed_over(acquire, chain):
+    assert acquire(configuration(chain[1], chain[0], node_discovery_mode=NodeDiscoveryMode.STATIC))
+    assert raw(chain[0], "EXISTS", "name") == 1
+
+
+def test_a_server_that_does_not_tell_its_role_is_the_last_choice(valkeys):
+    first, second = valkeys[0], valkeys[1]
+    login_without([], second)
+    given = configuration(first, second, credentials=login_without(["-role", "-info"], first))
+    assert Node.from_client(given).discovery.find() == (second.host, second.port)
+
+
+def test_a_proxy_that_hangs_up_on_the_question_is_used():
+    class HangsUp(socketserver.BaseRequestHandler):
+        def handle(self):
+            while (request := self.request.recv(4096)) and b"ROLE" not in request:
+                self.request.sendall(b"+OK\r\n" * request.count(b"*"))
+
+    with socketserver.TCPServer(("127.0.0.1", 0), HangsUp) as proxy:
+        serving = threading.Thread(target=proxy.handle_request, daemon=True)
+        serving.start()
+        given = GlideClientConfiguration(
+            [NodeAddress(*proxy.server_address)], node_discovery_mode=NodeDiscoveryMode.DISCOVER_ALL
+        )
+        assert Node.from_client(given).discovery.find() == proxy.server_address
+        serving.join()
+
+
 # ---- TLS ----
 
 
@@ -249,11 +282,11 @@ def test_pinned_authorities_replace_those_of_the_system(acquire, valkey, tmp_pat
         with pytest.raises(SetupError, match=r"(?i)certificate.verify.failed"):
             acquire(with_tls(front, root_pem_cacerts=Path(other.path).read_bytes()))
         bundle = "# Főtanúsítvány\n".encode() + Path(own.path).read_bytes()
-        for settings in ({}, {"root_pem_cacerts": bundle}):
+        for settings in ({}, {"root_pem_cacerts": b""}, {"root_pem_cacerts": bundle}):
             assert acquire(with_tls(front, **settings))
             raw(valkey, "DEL", "name")
         with pytest.raises(ValueError, match="root_pem_cacerts has no certificate"):
-            acquire(with_tls(front, root_pem_cacerts=b""))
+            acquire(with_tls(front, root_pem_cacerts=b"ca.pem"))
 
 
 @pytest.mark.optional

@@ -5,7 +5,8 @@ import redis
 
 import redbolt
 import redbolt.asyncio
-from redbolt._transaction.call import _warn_of_bytes
+from redbolt._base.log import warn_once
+from redbolt._clients.key_names import KeyForm, check_data_key
 from tests.support.transactions import in_both
 
 
@@ -85,6 +86,49 @@ async def test_keys_that_are_only_written_are_checked(data):
     assert data.ask("HGET", "shop:article", "stock") == b"1"
 
 
+@pytest.mark.parametrize("kind", [redbolt.Field, redbolt.Member])
+@in_both
+async def test_fields_and_members_are_checked_against_the_encoding(data, kind):
+    odd = lock_of(data, Tenant, encoding="latin-1")
+    with pytest.raises(ValueError, match=r"in latin-1, .* b's\\xfc\\xdf'"):
+        odd.transaction(kind("shop:all", "süß"))
+    for lock, name in ((odd, b"s\xfc\xdf"), (odd, "plain"), (odd, "€"), (lock_of(data, Tenant), "süß")):
+        async with data.block(lock=lock) as tx:
+            tx[kind("shop:all", name)] = kind is redbolt.Member or 1
+    stored = data.ask("HKEYS" if kind is redbolt.Field else "SMEMBERS", "shop:all")
+    assert set(stored) == {b"s\xfc\xdf", b"plain", "€".encode(), "süß".encode()}
+
+
+@in_both
+async def test_the_keys_of_commands_are_checked_against_the_encoding(data):
+    async with data.block(lock=lock_of(data, encoding="latin-1")) as tx:
+        for command in (("SET", "größe", 1), ("SET größe 1",), ("MSET", "a", 1, "größe", 2)):
+            with pytest.raises(ValueError, match=r"in latin-1, .* b'gr\\xf6\\xdfe'"):
+                tx.run(*command)
+        tx.run("SET", b"gr\xf6\xdfe", 1)
+        tx.run("SET", "größe".encode(), "größe")
+    assert data.ask("MGET", b"gr\xf6\xdfe", "größe", "a") == [b"1", "größe".encode(), None]
+
+
+def test_a_key_has_to_end_as_its_client_ends_it():
+    forms = [KeyForm(before=b"shop:", after=b":v2")]  # only a cluster client with a suffix gets a lock
+    check_data_key(forms, "shop:stock:v2")
+    with pytest.raises(ValueError, match=r"'shop:' before and ':v2' after .* server: 'shop:stock:v2'"):
+        check_data_key(forms, "shop:stock")
+
+
+@pytest.mark.parametrize("grace", [None, 60])
+@pytest.mark.parametrize("kind", [redbolt.Lock, redbolt.Locker])
+def test_the_nodes_of_a_lock_are_those_of_its_own_client(kind, grace):
+    name = ["name"] if kind is redbolt.Lock else []
+    odd = kind(Tenant("a", socket_timeout=3), *name, prefix="shop:", restart_grace=grace)
+    plain = kind("redis://a", *name, restart_grace=grace)
+    assert [(node.socket_timeout, node.restart_grace) for node in plain.nodes] == [(None, grace)]
+    redbolt.Lock(plain.nodes[0], "other")
+    with pytest.raises(ValueError, match="give the lock prefix='shop:'"):
+        redbolt.Lock(odd.nodes[0], "other")
+
+
 @pytest.mark.parametrize("kinds", [(Tenant, OtherTenant), (OtherTenant, Tenant)])
 @in_both
 async def test_a_multi_lock_takes_the_keys_of_each_of_its_clients(data, kinds):
@@ -98,7 +142,7 @@ async def test_a_multi_lock_takes_the_keys_of_each_of_its_clients(data, kinds):
 
 @in_both
 async def test_only_a_client_that_decodes_is_warned_of_bytes(data, caplog):
-    _warn_of_bytes.cache_clear()
+    warn_once.cache_clear()
     decoding, plain = lock_of(data, name="b", decode_responses=True), lock_of(data, name="a")
     await increment(data, plain, "stock")
     assert not caplog.messages

@@ -8,7 +8,7 @@ import redis
 
 import redbolt
 from redbolt import Field, Member, TransactionConflict, TransactionError
-from redbolt._transaction.call import _warn_of_bytes
+from redbolt._base.log import warn_once
 from tests.support.transactions import NAME, in_both
 from tests.support.waiting import calls
 
@@ -137,7 +137,7 @@ async def test_the_usual_commands_are_all_or_nothing_without_copies(data):
 
 
 def test_text(engine_kind, valkey, caplog):
-    _warn_of_bytes.cache_clear()
+    warn_once.cache_clear()
     with redis.Redis.from_url(valkey.url, decode_responses=True) as client:
         client.set("state", "payé")
         lock = redbolt.Lock(client, NAME, engine=engine_kind)

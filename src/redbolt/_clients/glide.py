@@ -10,9 +10,10 @@ from functools import partial
 from typing import Any
 
 from redis.connection import Connection, SSLConnection, UnixDomainSocketConnection
-from redis.exceptions import RedisError, ResponseError
+from redis.exceptions import ConnectionError, RedisError, ResponseError
 from redis.utils import str_if_bytes
 
+from redbolt._base.log import warn_once
 from redbolt._clients.cluster import ClusterSeeds, open_connection
 from redbolt._clients.discovery import Login
 from redbolt._clients.host_lists import Address, identity_of, listed
@@ -47,25 +48,31 @@ class FirstPrimary:
         return self.label, 0
 
     def find(self) -> Address:
-        """Ask each server for its role."""
-        problem = "none of them is a primary"
+        """Ask each server for its role. The last choice is the first one, if it does not tell: it may be a
+        proxy, and as a replica it would refuse the lock.
+        """
+        problem, last_choice = "none of them is a primary", None
         addresses = list(self.addresses)
         for address in addresses:
             try:
-                primary = self._ask(address)
+                role, followed = _role(self.node, address)
             except (RedisError, OSError) as error:
                 if not is_setup_fault(problem):  # else another server that is down would hide it
                     problem = self.node.scrubbed(text_of(error))
                 continue
-            if primary == address:
+            if role == "master":
                 return address
-            if primary is not None and primary not in addresses:
-                addresses.append(primary)
-        raise LookupError(f"no primary was found: {problem}")
+            if not role and address == addresses[0]:
+                last_choice = address
+            if followed is not None and (lead := self._lead(followed)) is not None and lead not in addresses:
+                addresses.append(lead)
+        if last_choice is None:
+            raise LookupError(f"no primary was found: {problem}")
+        return last_choice
 
-    def _ask(self, address: Address) -> Address | None:
-        """The address itself if it is that of a primary; else another one to ask, or None."""
-        return address if _primary_of(self.node, address) is None else None
+    def _lead(self, followed: Address) -> Address | None:
+        """Which address to ask as well, when a replica follows this one."""
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,38 +90,33 @@ class NamedPrimary(FirstPrimary):
         """With one address, that of a URL with this address."""
         return identity_of(*self.addresses[0]) if len(self.addresses) == 1 else (self.label, 0)
 
-    def _ask(self, address: Address) -> Address | None:
-        try:
-            primary = _primary_of(self.node, address)
-        except ResponseError:
-            if len(self.addresses) > 1:
-                raise
-            return address  # it does not tell its role; as a replica, it would refuse the lock
-        if primary is None:
-            return address
-        primary = primary if self.remap is None else self.remap(primary)
-        return None if primary == address else primary
+    def _lead(self, followed: Address) -> Address:
+        return followed if self.remap is None else self.remap(followed)
 
 
-def _primary_of(node: Login, address: Address) -> Address | None:
-    """The server that a replica follows; None for a primary."""
+def _role(node: Login, address: Address) -> tuple[str, Address | None]:
+    """The role of a server (empty if it does not tell), and for a replica the server that it follows."""
     connection = open_connection(node, address)
     try:
         connection.connect()
         try:
-            connection.send_command("ROLE")
-            role, host, port = [*connection.read_response(), ""][:3]
-        except ResponseError:  # a user of valkey-glide needs only the right to INFO
-            connection.send_command("INFO", "REPLICATION")
-            info = dict(re.findall(r"(\w+):(\S*)", str_if_bytes(connection.read_response())))
-            role, host, port = (info.get(name, "") for name in ("role", "master_host", "master_port"))
+            role, host, port = map(str_if_bytes, _ask_role(connection))
+        except (ResponseError, ConnectionError):  # some proxies hang up on a command that they do not know
+            return "", None
     finally:
         connection.disconnect()
-    if str_if_bytes(role) == "master":
-        return None
-    if str_if_bytes(role) != "slave":
-        raise ResponseError(f"{listed([address])} is neither a primary nor a replica")
-    return str_if_bytes(host), int(port)
+    return role, (host, int(port)) if role == "slave" else None
+
+
+def _ask_role(connection: Any) -> list[Any]:
+    """The role of a server, and the host and port that a replica follows."""
+    try:
+        connection.send_command("ROLE")
+        return [*connection.read_response(), ""][:3]
+    except ResponseError:  # a user of valkey-glide needs only the right to INFO
+        connection.send_command("INFO", "REPLICATION")
+        info = dict(re.findall(r"(\w+):(\S*)", str_if_bytes(connection.read_response())))
+        return [info.get(name, "") for name in ("role", "master_host", "master_port")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,29 +155,22 @@ def source_of_glide(given: Any) -> Source:
     """
     if not given.addresses:
         raise ValueError("this configuration has no addresses: give it the NodeAddress of a server")
-    if getattr(given, "read_only", False):
-        raise ValueError("a lock writes, and this configuration has read_only=True: give one without that")
-    kind, settings = _tls(given) if given.use_tls else (Connection, {})
-    settings |= _settings(given)
-    is_cluster = "Cluster" in type(given).__name__
+    settings = _settings(given)
     paths = [getattr(place, "unix_socket_path", None) for place in given.addresses]
-    if any(paths) and (given.use_tls or is_cluster):
-        raise ValueError("a unix socket has no TLS and leads to no cluster: give a host and a port")
     if paths[0] is not None:
         return Source(UnixDomainSocketConnection, {**settings, "path": paths[0]})
+    kind, tls = _tls(given) if given.use_tls else (Connection, {})
+    settings |= tls
     resolve = getattr(given, "address_resolver", None)
     remap = None if resolve is None else _Remap(resolve)
     places = [(one.host, one.port) for one, path in zip(given.addresses, paths, strict=True) if path is None]
     addresses = tuple(places if remap is None else map(remap, places))
     settings["host"], settings["port"] = addresses[0]
-    if is_cluster:
+    if "Cluster" in type(given).__name__:
         return Source(kind, settings, seeds=ClusterSeeds(tuple(sorted(addresses)), remap))
-    mode = getattr(getattr(given, "node_discovery_mode", None), "name", "STANDARD")
-    if mode == "DISCOVER_ALL":
+    if getattr(getattr(given, "node_discovery_mode", None), "name", None) == "DISCOVER_ALL":
         return Source(kind, settings, partial(NamedPrimary, addresses, remap=remap))
-    if mode == "STATIC" or len(addresses) == 1:
-        return Source(kind, settings)
-    return Source(kind, settings, partial(FirstPrimary, addresses))
+    return Source(kind, settings, partial(FirstPrimary, addresses) if len(addresses) > 1 else None)
 
 
 def _settings(given: Any) -> dict[str, Any]:
@@ -208,7 +203,9 @@ def _tls(configuration: Any) -> tuple[type, dict[str, Any]]:
         return SSLConnection, {**options, "ssl_cert_reqs": "none"}
     options = with_name_check(options)
     pinned = getattr(given, "root_pem_cacerts", None)
-    if pinned is None:
+    if pinned == b"":
+        warn_once("root_pem_cacerts is empty, so a lock trusts the authorities of the system")
+    if not pinned:
         return SSLConnection, options
     if b"-----BEGIN" not in pinned:
         raise ValueError("root_pem_cacerts has no certificate: give one as PEM, or None to trust the system")

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import codecs
 import copy
-import logging
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from inspect import iscoroutine
 from typing import Any, NamedTuple
 
@@ -26,7 +25,6 @@ __all__ = [
     "is_stock",
     "key_form",
     "key_form_in_cluster",
-    "warn_of_compression",
 ]
 
 _LIBRARIES = frozenset({"redis", "valkey"})
@@ -71,6 +69,10 @@ class KeyForm(NamedTuple):
         except UnicodeEncodeError:
             return name.encode()
 
+    def completed(self, key: bytes) -> bytes:
+        """A key with the client's prefix and suffix, which it may have already."""
+        return self.before + key.removeprefix(self.before).removesuffix(self.after) + self.after
+
     def check(self, name: str | bytes, key: bytes) -> None:
         """Check that a redbolt lock and the client's own lock of the same name exclude each other.
 
@@ -103,37 +105,31 @@ class KeyForm(NamedTuple):
 PLAIN = KeyForm()
 
 
-def check_data_key(forms: Sequence[KeyForm], key: str | bytes) -> None:
+def check_data_key(forms: Sequence[KeyForm], key: str | bytes, is_field: bool = False) -> None:
     """Check that one of the clients of a transaction's locks can mean this key, which is sent as it is.
 
+    ``is_field``: it is the name of a field or a member, to which no client adds anything.
+
     Raises:
-        ValueError: each of them would use another key. The message says which one to give instead.
+        ValueError: each of them would use another name. The message says which one to give instead.
     """
     if PLAIN in forms:
         return
     sent = PLAIN.encoded(key)
-    if any(sent.startswith(form.before) and form.encoded(key) == sent for form in forms):
+    meant = [form.encoded(key) if is_field else form.completed(form.encoded(key)) for form in forms]
+    if sent in meant:
         return
-    form = forms[0]
-    theirs = form.encoded(key)
-    if theirs.startswith(form.before):
+    form, whole = forms[0], meant[0]
+    if whole == form.encoded(key):
         raise ValueError(
-            f"this client encodes names in {form.encoding}, and a transaction in UTF-8: give the key"
-            f" {quoted(key)} as bytes in that encoding: {theirs!r}"
+            f"this client encodes names in {form.encoding}, and a transaction in UTF-8: give"
+            f" {quoted(key)} as bytes in that encoding: {whole!r}"
         )
-    whole = form.before + theirs
+    places = ((form.before, "before"), (form.after, "after"))
+    added = " and ".join(f"{quoted(part)} {place}" for part, place in places if part)
     raise ValueError(
-        f"this client puts {quoted(form.before)} before each key, and a transaction does not: give the key"
-        f" {quoted(key)} as it is on the server: {quoted(whole) if theirs == sent else repr(whole)}"
-    )
-
-
-@cache  # once in a process
-def warn_of_compression() -> None:
-    """Log that a transaction does not read values as a client that compresses them does."""
-    logging.getLogger("redbolt").warning(
-        "this configuration of valkey-glide compresses values, but a transaction reads them as they are"
-        " stored: keep its strings below min_compression_size, or write them without compression"
+        f"this client puts {added} each key, and a transaction does not: give the key"
+        f" {quoted(key)} as it is on the server: {quoted(whole) if sent in whole else repr(whole)}"
     )
 
 

@@ -9,20 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from redis.exceptions import AuthenticationError
 
+from redbolt._base.log import warn_once
 from redbolt._clients.discovery import Login
 
-__all__ = ["needs_loop", "with_borrowed_provider"]
+__all__ = ["note_loop", "with_borrowed_provider"]
 
 _LIMIT: Final = 10.0  # seconds for the event loop to get the first credentials
-_NO_LOOP: Final = (
-    "the credential provider of an asyncio client has to start in its event loop: await client.ping() first,"
-    " or create the lock in a coroutine"
-)
 
 
 class _Borrowed:
@@ -31,35 +28,30 @@ class _Borrowed:
     def __init__(self, provider: Any, for_asyncio: bool) -> None:
         self._provider = provider
         self._is_for_loop = for_asyncio
-        self._loop: weakref.ref[asyncio.AbstractEventLoop] | None = None
+        self.loop: weakref.ref[asyncio.AbstractEventLoop] | None = None
 
     def __reduce__(self) -> tuple[object, ...]:
         return _borrow, (self._provider, self._is_for_loop)
 
-    @property
-    def needs_loop(self) -> bool:
-        """Whether the next request would start the renewal for an asyncio client."""
-        return self._is_for_loop and not self._provider.is_streaming()
-
-    def note_loop(self) -> None:
-        """Take the running event loop, if there is one, for that of the client."""
-        if (loop := asyncio._get_running_loop()) is not None:
-            self._loop = weakref.ref(loop)
-
     def get_credentials(self) -> Any:
         """Blocks. Only the first request goes to the loop: renewals must connect while that is busy."""
-        if not self.needs_loop:
+        if not self._is_for_loop or self._provider.is_streaming():
             return self._provider.get_credentials()
-        loop = None if self._loop is None else self._loop()
-        if loop is None or not loop.is_running():
-            raise AuthenticationError(_NO_LOOP)
+        loop = None if self.loop is None else self.loop()
+        if loop is None or loop.is_closed():
+            warn_once(
+                "a blocking lock has started the credential provider of an asyncio client in a thread, where"
+                " it cannot renew the tokens of that client: await client.ping() first, or give the lock a"
+                " blocking client"
+            )
+            return self._provider.get_credentials()
         request = asyncio.run_coroutine_threadsafe(self._provider.get_credentials_async(), loop)
         try:
             credentials = request.result(_LIMIT)
         except TimeoutError:
             if request.done():  # the provider's own error
                 raise
-            raise AuthenticationError(_NO_LOOP) from None
+            raise AuthenticationError(f"the credential provider has not answered in {_LIMIT:g} s") from None
         self._is_for_loop = False
         return credentials
 
@@ -69,9 +61,7 @@ _borrowed: Final = weakref.WeakValueDictionary[tuple[int, bool], _Borrowed]()
 
 
 def _borrow(provider: Any, for_asyncio: bool) -> _Borrowed:
-    borrowed = _borrowed.setdefault((id(provider), for_asyncio), _Borrowed(provider, for_asyncio))
-    borrowed.note_loop()
-    return borrowed
+    return _borrowed.setdefault((id(provider), for_asyncio), _Borrowed(provider, for_asyncio))
 
 
 def with_borrowed_provider(settings: Mapping[str, Any], for_asyncio: bool) -> Mapping[str, Any]:
@@ -83,7 +73,9 @@ def with_borrowed_provider(settings: Mapping[str, Any], for_asyncio: bool) -> Ma
     return {**settings, "credential_provider": _borrow(provider, for_asyncio)}
 
 
-def needs_loop(node: Login) -> bool:
-    """Whether a provider of this node, or of its sentinels, has yet to start in an event loop."""
-    settings = (*getattr(node.dialer, "arguments", ()), *getattr(node.discovery, "options", ()))
-    return any(isinstance(value, _Borrowed) and value.needs_loop for _, value in settings)
+def note_loop(nodes: Iterable[Login]) -> None:
+    """Take the running event loop for that of the clients of these nodes, and of their sentinels."""
+    for node in nodes:
+        for _, value in (*getattr(node.dialer, "arguments", ()), *getattr(node.discovery, "options", ())):
+            if isinstance(value, _Borrowed):
+                value.loop = weakref.ref(asyncio.get_running_loop())

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import on_wake_sleepers
+from redbolt._clients.providers import note_loop
 from redbolt._engine import (
     Engine,
     is_of_slot,
@@ -48,12 +49,14 @@ def loop_engine(engine: Engine) -> LoopEngine:
     """The engine for the tasks of the running loop."""
     loop = current()
     found: Any = loop.engines.get(engine)
-    if found is None and is_of_slot(engine):
-        from redbolt._engine.slot_loop_engine import SlotLoopEngine  # here: few programs need it
+    if found is None:
+        note_loop(engine.nodes)
+        if is_of_slot(engine):
+            from redbolt._engine.slot_loop_engine import SlotLoopEngine  # here: few programs need it
 
-        found = loop.engines[engine] = SlotLoopEngine(loop, engine, loop_engine)
-    elif found is None:
-        found = loop.engines[engine] = LoopEngine(loop, engine)
+            found = loop.engines[engine] = SlotLoopEngine(loop, engine, loop_engine)
+        else:
+            found = loop.engines[engine] = LoopEngine(loop, engine)
     return found  # type: ignore[no-any-return]
 
 

@@ -37,7 +37,7 @@ from redbolt._redis.keys import check_braces
 from redbolt._waiting.queue import Queue, Waiting
 from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease, Loss, Terms
-from redbolt.node import Node, NodeLike, as_node, check_key
+from redbolt.node import Node, NodeLike, _as_own, as_node, check_key
 from redbolt.retry import Retry
 
 __all__ = ["OPTIONS", "LockBase"]
@@ -228,7 +228,7 @@ class LockBase(ABC):
     @property
     def nodes(self) -> tuple[Node, ...]:
         """The servers of the lock."""
-        return self._engine.nodes
+        return _as_own(self._engine.nodes, self._profile.nodes)
 
     @property
     def lease(self) -> Lease | None:
@@ -304,7 +304,11 @@ class LockBase(ABC):
         away = self._engine.unavailable()
         if not away:
             return {}
-        return {node.address: "it does not answer" for bit, node in enumerate(self.nodes) if away >> bit & 1}
+        return {
+            node.address: "it does not answer"
+            for bit, node in enumerate(self._engine.nodes)
+            if away >> bit & 1
+        }
 
     # ---- helpers of the methods that send commands ----
 

@@ -106,7 +106,7 @@ class MultiBase(MultiLockBase[L]):
     @staticmethod
     def _lock_id(lock: LockBase) -> tuple[str, int, bytes, int]:
         lock._check_named()
-        servers = sorted(str((node.identity, node.db)) for node in lock.nodes)
+        servers = sorted(str((node.identity, node.db)) for node in lock._engine.nodes)
         slot = lock._engine.slot if is_of_slot(lock._engine) else 0
         return "".join(servers), slot, lock._lock_state.key, lock._lock_state.layout.acquire.index
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
-from functools import cache
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from redbolt._base.arguments import check_bool
-from redbolt._clients.key_names import warn_of_compression
+from redbolt._base.log import warn_once
 from redbolt._engine.drivers import LockSpec
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions
@@ -19,6 +17,15 @@ from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Reader
 
 __all__ = ["Call", "QueueEntry"]
+
+_READS_BYTES: Final = (
+    "the client has decode_responses=True, but a transaction reads bytes: pass decode=True to"
+    " transaction() or update() for text, or decode=False to keep bytes"
+)
+_READS_COMPRESSED: Final = (
+    "this configuration of valkey-glide compresses values, but a transaction reads them as they are"
+    " stored: keep its strings below min_compression_size, or write them without compression"
+)
 
 
 L = TypeVar("L", bound=RedisLock, covariant=True)
@@ -88,9 +95,9 @@ class Call(Generic[L]):
         self.decode = decode is not None and check_bool(decode, "decode")
         for form in forms:
             if decode is None and form.decodes:
-                _warn_of_bytes()
+                warn_once(_READS_BYTES)
             if form.compresses and keys:
-                warn_of_compression()
+                warn_once(_READS_COMPRESSED)
 
     def _find_queue(self, lock: RedisLock) -> None:
         """Note where the last waiter waits, if that is a transaction on an equal lock."""
@@ -120,11 +127,3 @@ class QueueEntry(Reader):
         Reader.__init__(self, call.commands, len(call.items))
         self.call = call
         self.update = update
-
-
-@cache  # once in a process
-def _warn_of_bytes() -> None:
-    logging.getLogger("redbolt").warning(
-        "the client has decode_responses=True, but a transaction reads bytes: pass decode=True to"
-        " transaction() or update() for text, or decode=False to keep bytes"
-    )

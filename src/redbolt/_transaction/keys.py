@@ -75,7 +75,10 @@ class DataKeys:
             return self._checked.get(key) or self._check(key)
         if isinstance(key, (Field, Member)):
             if isinstance(key.key, _STRINGS):
-                return HGET if isinstance(key, Field) else SISMEMBER, self.item(key.key)[1], encoded(key.name)
+                name = encoded(key.name)
+                if not name.isascii() and isinstance(key.name, str):
+                    check_data_key(self._forms, key.name, is_field=True)
+                return HGET if isinstance(key, Field) else SISMEMBER, self.item(key.key)[1], name
             key = key.key
         raise TypeError(f"a key must be str or bytes, not {type(key).__name__}")
 

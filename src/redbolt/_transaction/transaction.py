@@ -162,7 +162,7 @@ class Transaction(ABC, Generic[Text_co]):
         words = (*encoded(command).split(), *[encoded(argument) for argument in arguments])
         check_command(words)
         for key in keys_of(words):
-            self._keys.item(key)
+            self._keys.item(key if key.isascii() else _as_given(key, words, command, arguments))
         self._changes.run(words)
         self._asked.append(self._changes.replies - 1)
 
@@ -202,6 +202,15 @@ class Transaction(ABC, Generic[Text_co]):
         """Keep the replies to `run`."""
         results = [replies[index] for index in self._asked]
         self.results = _as_text(results) if self._decode else results
+
+
+def _as_given(
+    key: bytes, words: Sequence[bytes], command: object, arguments: Sequence[object]
+) -> str | bytes:
+    """A key among the words of a command, as text if it was given as text."""
+    sources = [command] * (len(words) - len(arguments)) + [*arguments]
+    source = next(source for word, source in zip(words, sources, strict=True) if word is key)
+    return key.decode() if isinstance(source, str) else key
 
 
 def _as_text(reply: Any) -> Any:

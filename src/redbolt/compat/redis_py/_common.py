@@ -13,7 +13,6 @@ from collections.abc import Callable, Generator
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, ClassVar, Generic, Literal, TypeAlias, TypeVar
-from weakref import WeakKeyDictionary
 
 from redis.exceptions import LockError
 
@@ -63,9 +62,6 @@ def _text(command: Command) -> str:
 
 _RELEASE, _EXTEND, _REACQUIRE = _text(RELEASE), _text(ADD_TIME), _text(SET_TIME)
 _OURS = {"lua_release": _RELEASE, "lua_extend": _EXTEND, "lua_reacquire": _REACQUIRE}
-
-_twins: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
-"""For the script of a class, the same one of the other library."""
 
 
 @lru_cache(maxsize=64)
@@ -169,10 +165,7 @@ class Common(ABC, Generic[C]):
                 setattr(cls, name, self.redis.register_script(text))
             elif (module := type(script).__module__) in SCRIPTS and module != self._library.scripts:
                 # A script loads itself only after the NoScriptError of its own library.
-                twin = _twins.get(script) or _twins.setdefault(
-                    script, self.redis.register_script(script.script)
-                )
-                setattr(self, name, twin)
+                setattr(self, name, self.redis.register_script(script.script))
 
     # ---- names and tokens ----
 
