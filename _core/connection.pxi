@@ -6,7 +6,8 @@ cdef enum:
     MOST_BACKLOG = 262_144      # bytes of unanswered commands
     MOST_LINE_BACKLOG = 4_194_304       # the same for a connection that all tasks of an event loop share
     FULL_BACKLOG = 2_097_152    # beyond this, the requests of a loop wait; the rest is for commands that cannot wait
-    REPLY_WEIGHT = 8192         # what the replies to the companions of a loop request add to it: they may be long
+    REQUEST_WEIGHT = 1024       # what each loop request adds to it, since the node needs time for short ones, too
+    REPLY_WEIGHT = 8192         # what the replies to its companions add: they may be long
     MOST_FED = 1_048_576        # bytes of one reply; redbolt._engine.MAX_REPLY
     MOST_VALUE = 1_015_808      # redbolt._engine.MAX_VALUE
     MOST_CHUNKS_READ = 8        # before other connections are read
@@ -173,7 +174,7 @@ cdef bint conn_add(Connection* conn, size_t length, PendingReply* reply_slot) no
     """
     if conn.backlog > conn.most_backlog and reply_slot.loop_request == NULL:
         return False
-    reply_slot.size = <uint32_t>length
+    reply_slot.size = <uint32_t>length + (0 if reply_slot.loop_request == NULL else REQUEST_WEIGHT)
     if not text_reserve(&conn.out, length if conn.tls == NULL else 2 * length + TLS_ROOM) or not conn_push(conn, reply_slot):
         return False
     packed_keep(reply_slot.undo)

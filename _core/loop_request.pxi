@@ -3,6 +3,7 @@
 
 cdef enum:
     MOST_FREE_REQUESTS = 64
+    MOST_CATCH_UPS = 16     # reads before time limits are checked: 2 MB, so that a whole reply is among them
 
 cdef int64_t HELD_UP_NS = 10_000_000    # if an iteration of the loop takes longer, the nodes get more time
 cdef LoopRequest* free_requests = NULL
@@ -261,11 +262,12 @@ cdef void note_late(ConnectionSet* cs, Connection* conn) noexcept nogil:
 cdef void loop_advance(Engine_* e, ConnectionSet* cs, int i, short events) noexcept nogil:
     """Process events of one connection; its output is sent at once."""
     cdef Connection* conn = &cs.conn[i]
-    cdef bint was_full, shaky = conn.state < READY
+    cdef bint shaky = conn.state < READY
+    cdef size_t backlog
     if shaky:
         pthread_mutex_lock(&e.mutex)
     pthread_mutex_lock(&conn.mutex)
-    was_full = conn.backlog > FULL_BACKLOG
+    backlog = conn.backlog
     conn.gathers = 1
     if shaky and events:
         extend_connecting(cs, conn)
@@ -275,7 +277,7 @@ cdef void loop_advance(Engine_* e, ConnectionSet* cs, int i, short events) noexc
         if conn.state == READY:
             send_waiting(cs, conn)
         cs.late |= late_tags(conn)
-    elif was_full and conn.backlog <= FULL_BACKLOG:
+    elif backlog > FULL_BACKLOG and conn.backlog != backlog:
         use_room(cs, conn)
     if conn.gathers > 1:
         conn_flush(conn)
@@ -340,18 +342,23 @@ cdef void send_waiting(ConnectionSet* cs, Connection* conn) noexcept nogil:
 
 
 cdef void use_room(ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Send the requests that have waited for room, as far as it lasts. The node has replied, so the time limits of
-    all of them begin again. The connection's mutex is held.
+    """Send the requests that have waited for room, as far as it lasts. The node is working off a full
+    connection, so the time limits of all that it has not answered begin again. The connection's mutex is held.
     """
-    cdef int64_t now = rb_now_ns()
+    cdef int64_t due_ns = 0, now = rb_now_ns()
     cdef LoopRequest* c = cs.requests
+    cdef uint32_t k, slots = conn.slots
     while c != NULL and c.due_ns:  # the last one may not have begun yet
-        if c.request.asked >> conn.node & 1 and is_sendable(&c.request, conn):
+        if c.request.asked >> conn.node & 1 and c.request.vote[conn.node] == OPEN:
             c.due_ns = max(c.due_ns, now + c.request.node_timeout_ns)
-            if prepared[c.request.command].tries and conn.has_unproven and conn.backlog <= FULL_BACKLOG:
-                resend_unproven(conn)
-            send_if_ready(&c.request, conn)
+            due_ns = min(due_ns or MAX_NS, c.due_ns)
+            if is_sendable(&c.request, conn) and conn.backlog <= FULL_BACKLOG:
+                if prepared[c.request.command].tries and conn.has_unproven:
+                    resend_unproven(conn)
+                send_if_ready(&c.request, conn)
         c = c.next
+    for k in range(min(slots, conn.slots)):
+        slot_at(conn, k).due_ns = max(slot_at(conn, k).due_ns, due_ns)
 
 
 cdef void send_earlier(Request* r, Connection* conn) noexcept nogil:
@@ -412,7 +419,7 @@ cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
     cdef Connection* conn
     cdef LoopRequest* c
     cdef LoopRequest* after
-    cdef int i
+    cdef int i, _
     loop_flush(e, cs)
     for i in range(e.nodes):
         conn = &cs.conn[i]
@@ -420,6 +427,10 @@ cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
             loop_advance(e, cs, i, stirring(conn))
         elif conn.state == READY and conn.slots:  # the loop may have been blocked
             loop_advance(e, cs, i, POLLIN)
+            for _ in range(MOST_CATCH_UPS):
+                if conn.state != READY or conn.skips or not stirring(conn) & POLLIN:
+                    break
+                loop_advance(e, cs, i, POLLIN)
     count_all_votes(cs)
     c = cs.requests
     while c != NULL:

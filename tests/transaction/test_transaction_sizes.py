@@ -8,9 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import redbolt
+from redbolt._engine.event_loop import loop_engine
 from redbolt._idempotent.runs import record_key
+from redbolt._redis.commands import EXISTS
+from redbolt._redis.packing import pack_command
+from redbolt._redis.quorum import GRANTED
+from tests.support.clients import eventually
 from tests.support.event_loops import run
 from tests.support.transactions import Data, in_both
+from tests.support.waiting import calls
 
 TOO_LARGE = "reads at most 200,000 bytes"
 HUGE = b"x" * 2_000_000
@@ -85,6 +91,33 @@ def test_tasks_on_other_locks_do_not_notice_a_huge_value(engine_kind: str, lock_
     results = run(main)
     assert [type(result) for result in results[:2]] == [ValueError, ValueError]
     assert results[2:] == [None] * 10
+
+
+@pytest.mark.parametrize("commits", [False, True], ids=["reads", "commits"])
+def test_a_burst_survives_a_blocked_loop(engine_kind: str, valkey, clock, commits: bool) -> None:
+    """The server cannot go on while the loop neither reads nor writes."""
+    data, value = Data("tasks", engine_kind, valkey), "x" * 190_000
+    data.limit = 20
+    data.ask("SET", "data", value)
+    reads = (
+        pack_command((b"GET", b"data")) if not commits else pack_command((b"SET", b"data", value.encode()))
+    )
+
+    async def main() -> set[int]:
+        engine = loop_engine(data.lock()._engine)
+        await engine.round(engine.votes(), EXISTS, b"data", (), 1, 20 * 10**9)
+        all_votes = [engine.votes(reads, 1) for _ in range(300)]
+        futures = [engine.round(votes, EXISTS, b"data", (), 1, 20 * 10**9) for votes in all_votes]
+        await asyncio.sleep(0)
+        eventually(lambda: calls(valkey, "exists") > before + 3)
+        data.ask("PING")  # by now the server has written its first replies
+        clock(30)
+        await asyncio.gather(*futures)
+        await redbolt.asyncio.close()
+        return {votes.verdict for votes in all_votes}
+
+    before = calls(valkey, "exists")
+    assert run(main) == {GRANTED}
 
 
 def test_a_burst_of_large_commits(data: Data) -> None:

@@ -78,10 +78,10 @@ Event loops
     per node, when `LoopConnections.flush` is called. An undo is sent at once, since the loop may have no next
     turn; so is a single command, if the last turn had only one, too. Only the loop's thread reads the
     connections. The loop stops listening to a descriptor before that is closed. While a connection has 2 MB
-    of unanswered commands, further rounds wait in their order; their time limits begin again whenever replies
-    make room. A round with further commands counts 8 KB more, for their replies. Rules 1 to 11 hold as for
-    threads. `test_what_is_asked_in_one_turn_is_one_packet_for_each_node`, `test_a_burst_waits_for_room`,
-    `test_cancelling_an_attempt_sends_its_undo_without_waiting_for_the_loop`
+    of unanswered commands, further rounds wait in their order; all time limits begin again whenever replies
+    arrive. Each round counts 1 KB more, and 8 KB for the replies to further commands. Rules 1 to 11 hold
+    as for threads. `test_what_is_asked_in_one_turn_is_one_packet_for_each_node`,
+    `test_a_burst_waits_for_room`, `test_cancelling_an_attempt_sends_its_undo_without_waiting_for_the_loop`
 
 Errors and idle connections
 

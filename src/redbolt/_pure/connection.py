@@ -98,7 +98,7 @@ _LEAST_SILENCE_NS = 1_000_000_000
 _DIAL_NS = 25_000_000_000  # the limit for a dial, which has its own timeouts
 _ASKING = b"*1\r\n$6\r\nASKING\r\n"
 _READ = 16_384
-_SKIP = 524_288  # bytes of one read within a value that is skipped
+_LONG_READ = 262_144  # on a full connection, and within a value that is skipped
 NO_SIGNAL: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
 
 CLOSED_BY_PROGRAM: Final = "the program has closed its descriptor"
@@ -128,6 +128,7 @@ class Connection(Opening):
         "out",
         "proven",
         "reader",
+        "room_ns",
         "run",
         "trusted",
         "unanswered",
@@ -150,6 +151,7 @@ class Connection(Opening):
         self.carried: dict[PendingUndo, int] = {}  # further deletes that become pending undos when it ends
         self.out = bytearray()
         self.backlog = 0  # bytes of unanswered commands
+        self.room_ns = 0  # when a reply last arrived while it was full
         self.proven = 0  # variants that were answered here, see `PreparedCommand.proofs`
         self.has_unproven = False  # an unanswered write may have a variant that the node does not know
         self.reader = Reader()
@@ -374,8 +376,9 @@ class Connection(Opening):
         self.busy = False
 
     def _receive(self, current: Request | None) -> None:
+        size = _LONG_READ if self.reader.skips or self.backlog > self.full_backlog else _READ
         try:
-            data = self.sock.recv(_SKIP if self.reader.skips > _SKIP else _READ)  # type: ignore[union-attr]
+            data = self.sock.recv(size)  # type: ignore[union-attr]
         except (BlockingIOError, InterruptedError):
             return
         except OSError as error:

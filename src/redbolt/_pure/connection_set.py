@@ -101,15 +101,6 @@ class ConnectionSet:
             connections.turn_ns = now_ns()
             self.flush_is_due = True
 
-    def restart_waiting(self, index: int) -> None:
-        """A node's replies have made room: the time limits of the requests that wait for it begin again."""
-        now = now_ns()
-        for request in self.requests():
-            if index in request.waiting:
-                request.due_ns = max(request.due_ns, now + request.node_timeout_ns)
-                if request.ttl_query is not None:
-                    request.ttl_query.due_ns = request.due_ns
-
     def _forget(self, fd: int) -> None:
         self.by_fd.pop(fd, None)
         try:

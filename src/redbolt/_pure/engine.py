@@ -453,7 +453,8 @@ class Engine:
     def follow_up(self, conn_set: ConnectionSet, conn: Connection, request: Request) -> None:
         """Act on the state of a connection, for all requests of its connection set."""
         index = conn.node.index
-        requests = (request,) if conn_set.loop_connections is None else conn_set.requests()
+        is_shared = conn_set.loop_connections is not None
+        requests = conn_set.requests() if is_shared else (request,)
         if conn.state > READY:
             self._pool.clean_up_after(conn)
             again = (
@@ -473,6 +474,8 @@ class Engine:
                 return
         elif conn.state == READY:
             for request in requests:
+                if is_shared and conn.backlog > conn.full_backlog:
+                    break
                 if index in request.waiting:
                     self._send(conn_set, conn, request)
         conn_set.register(conn)
@@ -549,8 +552,8 @@ class Engine:
         if events & ~select.POLLOUT and conn.open():
             backlog = conn.backlog
             conn.receive(request)
-            if backlog > conn.full_backlog >= conn.backlog:
-                conn_set.restart_waiting(conn.node.index)
+            if backlog > conn.full_backlog and conn.backlog != backlog:
+                conn.room_ns = now_ns()
         self.follow_up(conn_set, conn, request)
 
     def track_on(

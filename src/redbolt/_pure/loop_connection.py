@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 __all__ = ["LoopConnection"]
 
 _MOST_OF_ALL = 4_194_304  # bytes of unanswered commands; all tasks of a loop share the connection
-_REPLY_WEIGHT = 8192  # what the replies to the companions of a request add to that: they may be long
+_REQUEST_WEIGHT = 1024  # what each request adds to that, since the node needs time for short ones, too
+_REPLY_WEIGHT = 8192  # what the replies to its companions add: they may be long
 
 
 class LoopConnection(Connection):
@@ -37,7 +38,7 @@ class LoopConnection(Connection):
 
     def put(self, request: Request, variant: int, data: bytes, ttl_query: TtlQuery | None = None) -> None:
         """Queue a command and its pending reply, maybe followed by a TTL query."""
-        size = len(data)
+        size = len(data) + _REQUEST_WEIGHT if request.kept else len(data)
         if request.asking:
             self.ask_first(request)
         if request.command.writes and request.command.proofs[variant] & ~self.proven:

@@ -49,6 +49,7 @@ _POLLIN: Final = select.POLLIN
 _POLLOUT: Final = select.POLLOUT
 _HELD_UP_NS = 10_000_000  # if a loop iteration takes longer, the delay is not the nodes' fault
 _AFTER_NS = 50_000_000  # the additional time that connections get then
+_MOST_CATCH_UPS = 128  # reads before time limits are checked, so that a whole reply is among them
 
 
 class LoopConnections:
@@ -399,7 +400,8 @@ class LoopConnections:
             now = now_ns()
             if self._flush_by_ns <= now:
                 self._send(conn_set)
-            self.catch_up()  # the loop may have been busy: replies that arrived in time count
+            self.catch_up(_MOST_CATCH_UPS)  # the loop may have been busy: replies that arrived in time count
+            self._restart_limits(conn_set)
             for request in self.requests():
                 if request.due_ns <= now:
                     self._engine.time_out(conn_set, request)
@@ -424,15 +426,20 @@ class LoopConnections:
         """Return the running requests."""
         return list(self._requests)
 
-    def catch_up(self) -> None:
-        """Read what has arrived."""
+    def catch_up(self, reads: int = 1) -> None:
+        """Read what has arrived, with at most so many reads from each node."""
         conn_set = self._conn_set
         if conn_set is None:
             return
-        for fd, events in conn_set.poll.poll(0):
-            conn = conn_set.by_fd.get(fd)
-            if conn is not None:
-                self._engine.on_events(conn_set, conn, self._placeholder, events)
+        for _ in range(reads):
+            is_more = False
+            for fd, events in conn_set.poll.poll(0):
+                conn = conn_set.by_fd.get(fd)
+                if conn is not None:
+                    self._engine.on_events(conn_set, conn, self._placeholder, events)
+                    is_more |= conn.state == READY and bool(conn.unanswered) and not conn.reader.skips
+            if not is_more:
+                break
         self._finish_decided(conn_set)
 
     def listen(self, index: int, fd: int, events: int) -> bool:
@@ -519,6 +526,17 @@ class LoopConnections:
             for request, (votes, _) in self._requests.items():
                 if votes.started_ns >= self.turn_ns:
                     request.due_ns += late_ns
+
+    def _restart_limits(self, conn_set: ConnectionSet) -> None:
+        """Where a node works off a full connection, count the time limits from its last progress."""
+        for index, conn in enumerate(conn_set.conns):
+            if conn is not None and conn.room_ns:
+                requests: list[Request] = [each for each in self._requests if each.answers[index] is None]
+                for request in requests + [request for request, _, _ in conn.unanswered.copy()]:
+                    request.due_ns = max(request.due_ns, conn.room_ns + request.node_timeout_ns)
+                    if request.ttl_query is not None:
+                        request.ttl_query.due_ns = request.due_ns
+                conn.room_ns = 0
 
     def _wait_for_connections(self, conn_set: ConnectionSet) -> None:
         """If the loop runs late, extend the deadlines of connections that are being opened."""
