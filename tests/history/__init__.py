@@ -13,5 +13,6 @@ Four more processes add to a number in transactions, on a server of their own: i
 stopped and killed, and so are they. At the end, what their callers were told is compared with the data. This
 server keeps its data when it is killed: no client can prevent the loss of data by a server that forgets.
 
-Afterwards, for a third of the time, locks with default settings meet a server that does: see `removals`.
+Afterwards, for a third of the time, locks with default settings meet a server that does: see `removals`. Then
+processes with default settings share a hot lock through pauses, slow restarts and errors: see `hot_lock`.
 """

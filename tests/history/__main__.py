@@ -4,7 +4,7 @@ python -m tests.history --seconds 60
 python -m tests.history --mutants                # deliberate mistakes, each of which must be detected
 python -m tests.history --mutants drift quorum
 python -m tests.history --on cluster sentinel    # while slots move, and replicas become primaries
-python -m tests.history --on queue               # processes that wait in the queue on the server
+python -m tests.history --on queue               # only the hot lock with default settings
 """
 
 from __future__ import annotations
@@ -156,7 +156,9 @@ def main() -> int:
         held = [play_enough(partial(play_on, group, wanted.seconds)) for group in wanted.on]
         return int(not all(held))
     if wanted.mutants is None:
-        return int(not play_enough(partial(play, wanted.seconds)))
+        histories = partial(play, wanted.seconds), partial(play_on, QUEUE, wanted.seconds / 2)
+        held = [play_enough(history) for history in histories]
+        return int(not all(held))
     missed = []
     for name in wanted.mutants or every:
         print(f"{name}:")

@@ -14,36 +14,47 @@ import time
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 import redis
 
-from redbolt.local import LocalNodes
-from tests.history.clerk import LAST, LATE, LIST, NUMBER, OFFER, STOCK, SUPPLIED, entry_key
+from redbolt.local import LocalNode, LocalNodes
+from tests.history.clerk import END, LAST, LATE, LIST, NUMBER, OFFER, STOCK, SUPPLIED, TOLD, entry_key
 from tests.history.found import Found
 from tests.history.ledger import Entry, Told, disagreements
 from tests.history.trouble import Trouble
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 
-__all__ = ["Books"]
+__all__ = ["ENGINES", "Books", "Way"]
 
-WAYS = [(engine_kind, api) for engine_kind in ("native", "pure") for api in ("threads", "tasks")]
+ENGINES = ("native", "pure")
 LEAST = {
     "written": 500,
     "refused": 20,
     "raised": 20,
     "read": 5,
+    "cancelled": 5,
+    "cancelled-late": 1,
     "unconfirmed or killed": 1,
     "worker killed": 1,
 }
+
+
+class Way(NamedTuple):
+    """The engine of a process, and the numbers of its callers."""
+
+    engine_kind: str
+    threads: int
+    tasks: int
 
 
 class Books:
     """The transactions of one history, from the beginning of the ``with`` block on."""
 
     title, module = "transactions", "clerk"
-    trouble, least = Trouble, LEAST
+    ways = tuple(Way(engine_kind, *callers) for engine_kind in ENGINES for callers in ((4, 0), (0, 4)))
+    least = LEAST
 
     def __init__(self, seconds: float, mistake: str | None) -> None:
         self._seconds, self._mistake = seconds, mistake
@@ -61,24 +72,30 @@ class Books:
         self._stack.close()
 
     def _begin(self, stack: ExitStack) -> None:
-        self._node = stack.enter_context(LocalNodes(1, aof=True))[0]
+        self._node = self._start_node(stack)
         raw(self._node, "RPUSH", LIST, "one")
         proxies = [stack.enter_context(FaultProxy(self._node)) for _ in range(2)]
         self._url = proxies[0].url
-        folder = stack.enter_context(tempfile.TemporaryDirectory())
-        self._log, self._end = Path(folder, "told"), Path(folder, "end")
+        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self._log = self._folder / TOLD
         self._log.touch()
         stack.callback(self._kill)
-        for at in range(len(WAYS)):
+        for at in range(len(self.ways)):
             self._clerks.append(self._start(at))
         eventually(self._have_begun, 60, "every process writes")
         self._until = time.monotonic() + self._seconds
-        self._trouble = self.trouble([self._node], [(proxies[0], proxies[1])], self._clerks, self._start)
+        self._trouble = self._start_trouble(proxies[0], proxies[1])
         stack.callback(self._trouble.end)
 
+    def _start_node(self, stack: ExitStack) -> LocalNode:
+        return stack.enter_context(LocalNodes(1, aof=True))[0]
+
+    def _start_trouble(self, near: FaultProxy, far: FaultProxy) -> Trouble:
+        return Trouble([self._node], [(near, far)], self._clerks, self._start)
+
     def _have_begun(self) -> bool:
-        told = self._log.read_text()
-        return all(f"{at}.{at + 1}." in told for at in range(len(WAYS)))
+        begun = {line.partition(".")[0] for line in self._log.read_text().splitlines()}
+        return len(begun) == len(self.ways)
 
     def _kill(self) -> None:
         for clerk in self._clerks:
@@ -86,13 +103,13 @@ class Books:
 
     def _start(self, at: int) -> subprocess.Popen[str]:
         """Start a process, or the one that takes the place of a killed one."""
-        engine_kind, api = WAYS[at]
         self._lives += 1
         settings = {
-            "name": f"{at}.{self._lives}", "end": str(self._end), "log": str(self._log), "api": api,
-            "url": self._url, "engine_kind": engine_kind if self._mistake is None else "pure",
-            "renew": at % 2 == 1, "mistake": self._mistake,
+            **self.ways[at]._asdict(), "name": f"{at}.{self._lives}", "folder": str(self._folder),
+            "url": self._url, "node": self._node.url, "renew": at % 2 == 1, "mistake": self._mistake,
         }  # fmt: skip
+        if self._mistake is not None:
+            settings["engine_kind"] = "pure"
         argv = [sys.executable, "-m", f"tests.history.{self.module}", json.dumps(settings)]
         return subprocess.Popen(argv, stderr=subprocess.PIPE, text=True)
 
@@ -100,7 +117,7 @@ class Books:
         """Wait for the last transactions, and compare what their callers were told with what is there."""
         time.sleep(max(0.0, self._until - time.monotonic()))
         self._trouble.end()
-        self._end.touch()
+        (self._folder / END).touch()
         for clerk in self._clerks:
             _, errors = clerk.communicate(timeout=60 * SLACK)
             if clerk.returncode or errors:
@@ -130,4 +147,9 @@ class Books:
                 wrong.append(f"the last name is {last!r}, and not that of the last entry")
         seen = Counter(one.what for one in told.values())
         seen["unconfirmed or killed"] = seen.pop("unconfirmed", 0) + seen.pop("begun", 0)
+        for one in told.values():
+            at, _, api, *_ = one.name.split(".")
+            way = self.ways[int(at)]
+            if one.what == "written" and way.threads and way.tasks:
+                seen[f"written by {api}s of a mixed process"] += 1
         return Found(self.title, wrong, seen + self._trouble.seen, self.least)

@@ -1,4 +1,4 @@
-"""One process that sells from a stock in transactions, from several threads or tasks.
+"""One process that sells from a stock in transactions, from threads, tasks or both.
 
 Each sale takes one from the stock, adds one to a number, and writes its own name and that of the one before
 into an entry for the new number. What its caller is told goes to a file at once, so that it is known even if
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import logging
 import os
@@ -17,7 +18,9 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import redis
@@ -31,6 +34,7 @@ from tests.history.mistakes import MISTAKES
 from tests.simulation.mutants import mutated
 
 __all__ = [
+    "END",
     "LAST",
     "LATE",
     "LIST",
@@ -39,7 +43,9 @@ __all__ = [
     "OFFER",
     "STOCK",
     "SUPPLIED",
+    "TOLD",
     "Clerk",
+    "Sale",
     "entry_key",
     "main",
 ]
@@ -47,10 +53,10 @@ __all__ = [
 NUMBER, LAST, LIST = "number", "last", "list"
 STOCK, SUPPLIED, OFFER = "stock", "supplied", "offer"
 LOCK, LATE = "ledger", "late"
+TOLD, END = "told", "end"  # files: the log; there are no more sales once the second one exists
 KEYS = NUMBER, LAST, STOCK, OFFER
 LEASE = 0.5
 PAUSE = 0.002  # seconds between the transactions of a caller, on average
-FORMS = {"update": 12, "block": 6, "plain block": 1}
 WAYS = {"assign": 20, "run": 6, "write to a list": 1, "fail to run": 1, "raise": 3}
 """What a sale does, and how often. The last three are refused."""
 
@@ -70,24 +76,29 @@ class Sale:
     Attributes:
         seconds: how long its block takes: sometimes longer than the lease.
         patience: after how many seconds a task cancels it; None: never.
+        is_cancelled_late: whether a task cancels it as soon as its code has run.
+        on_run: called when its code runs.
         tx, number: the transaction of its last run, and the number that this has written.
-        is_open: whether its caller has not been told the outcome.
+        outcome: what its caller has been told; see `tests.history.ledger.Told`.
     """
 
     tx: Any = None
     number = 0
-    is_open = False
+    outcome = "begun"
 
-    def __init__(self, rng: random.Random, name: str) -> None:
+    def __init__(self, rng: random.Random, name: str, forms: dict[str, int]) -> None:
         self.name = name
-        (self.form,) = rng.choices(list(FORMS), list(FORMS.values()))
+        (self.form,) = rng.choices(list(forms), list(forms.values()))
         (self.api,) = rng.choices(list(WAYS), list(WAYS.values()))
         chance = rng.random()
         self.seconds = rng.uniform(0.5, 1.5) * LEASE if chance < 0.02 else 0.001 if chance < 0.2 else 0
         self.patience = rng.uniform(0, 0.01) if rng.random() < 0.2 else None
+        self.is_cancelled_late = rng.random() < 0.1
+        self.on_run: Callable[[], object] = lambda: None
 
     def __call__(self, tx: Any) -> int:
         self.tx, name = tx, self.name
+        self.on_run()
         number, last, stock = int(tx[NUMBER] or 0) + 1, (tx[LAST] or b"").decode(), int(tx[STOCK] or 0)
         if self.api == "run":
             tx.run("INCR", NUMBER)
@@ -111,27 +122,38 @@ class Sale:
 class Clerk:
     """One process; ``settings`` come from `tests.history.books`."""
 
-    callers = 4
-    has_default_lease = False
+    forms = (("update", 12), ("block", 6), ("plain block", 1))
+    """The forms of its sales, and how often each is used."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
+        self.settings = settings
         self.name: str = settings["name"]
-        self.end: str = settings["end"]  # a file: there are no more transactions once it exists
-        self.log = os.open(settings["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        make = redbolt.asyncio.Lock if settings["api"] == "tasks" else redbolt.Lock
-        options = {"timeout": LEASE, "renew": settings["renew"], "node_timeout": 0.1}
-        options = {} if self.has_default_lease else options
-        self.lock: Any = make(settings["url"], LOCK, engine=settings["engine_kind"], **options)
-        self.client = redis.Redis.from_url(settings["url"], socket_timeout=0.1, retry=Retry(NoBackoff(), 0))
+        self.folder = Path(settings["folder"])
+        self.log = os.open(self.folder / TOLD, os.O_WRONLY | os.O_APPEND)
+        self.client = redis.Redis.from_url(settings["node"], socket_timeout=0.1, retry=Retry(NoBackoff(), 0))
+
+    def goes_on(self) -> bool:
+        return not (self.folder / END).exists()
+
+    def locks(self, kind: Callable[..., Any]) -> Iterator[Any]:
+        """The lock for each sale of a caller."""
+        url, engine_kind, renew = (self.settings[name] for name in ("url", "engine_kind", "renew"))
+        return itertools.repeat(kind(url, LOCK, LEASE, engine=engine_kind, renew=renew, node_timeout=0.1))
+
+    def sales(self, caller: str) -> Iterator[Sale]:
+        rng, turn = random.Random(f"{self.name} {caller}"), 0
+        while self.goes_on():
+            turn += 1
+            yield Sale(rng, f"{self.name}.{caller}.{turn}", dict(self.forms))
+
+    # ---- the log ----
 
     def tell(self, name: str, what: str, number: int = 0, last: str = "") -> None:
         os.write(self.log, f"{name} {what} {number} {last}\n".encode())
 
-    def sales(self, caller: int) -> Iterator[Sale]:
-        rng, turn = random.Random(f"{self.name} {caller}"), 0
-        while not os.path.exists(self.end):
-            turn += 1
-            yield Sale(rng, f"{self.name}.{caller}.{turn}")
+    def conclude(self, sale: Sale, outcome: str, number: int = 0, last: str = "") -> None:
+        sale.outcome = outcome
+        self.tell(sale.name, outcome, number, last)
 
     @contextlib.contextmanager
     def telling(self, sale: Sale) -> Iterator[None]:
@@ -140,14 +162,22 @@ class Clerk:
         try:
             yield
         except _Raised as error:
-            self.tell(sale.name, "raised", *error.args)
-        except (ReleaseUnconfirmed, TimeoutError):
-            sale.is_open = sale.tx is not None
-            self.tell(sale.name, "unconfirmed" if sale.is_open else "refused")
+            self.conclude(sale, "raised", *error.args)
+        except (ReleaseUnconfirmed, asyncio.CancelledError) as error:
+            if isinstance(error, asyncio.CancelledError):
+                self.tell(f"{sale.name}.cancel", "cancelled" if sale.tx is None else "cancelled-late")
+            self.conclude(sale, "refused" if sale.tx is None else "unconfirmed")
         except LockError:
-            self.tell(sale.name, "refused")
+            self.conclude(sale, "refused")
         else:
-            self.tell(sale.name, "written" if sale.number else "read", sale.number)
+            self.conclude(sale, "written" if sale.number else "read", sale.number)
+
+    def tell_answer(self, sale: Sale, was_written: bool) -> None:
+        """Tell the answer of ``was_written``. It settles an open outcome, and must agree with any other."""
+        if sale.outcome == "unconfirmed":
+            self.conclude(sale, "written" if was_written else "refused", sale.number)
+        elif was_written != (sale.outcome == "written"):
+            self.tell(f"{sale.name}.answer", "contradicted")
 
     # ---- the application's own client ----
 
@@ -164,53 +194,62 @@ class Clerk:
 
     def supply(self) -> None:
         """Add to the stock and make offers, without the lock."""
-        while not os.path.exists(self.end):
+        while self.goes_on():
             with contextlib.suppress(redis.RedisError), self.client.pipeline() as atomic:
                 atomic.incrby(STOCK, 10).incrby(SUPPLIED, 10).set(OFFER, "new", px=10, nx=True).execute()
             time.sleep(random.uniform(0, 0.2))
 
     # ---- callers ----
 
-    def work(self, caller: int) -> None:
-        lock = self.lock
-        for sale in self.sales(caller):
+    def work(self, caller: str) -> None:
+        for sale, lock in zip(self.sales(caller), self.locks(redbolt.Lock), strict=False):
             with self.telling(sale):
                 if sale.form == "update":
-                    sale.number = lock.update(sale, KEYS)
+                    sale.number = lock.update(partial(self.update, sale), KEYS)
                 else:
                     with (
                         lock.transaction(KEYS) if sale.form == "block" else lock as held,
-                        self.block(sale, held),
+                        self.block(sale, lock, held),
                     ):
                         time.sleep(sale.seconds)
-            if sale.is_open:
+            if sale.tx is not None:
                 with contextlib.suppress(ReleaseUnconfirmed):
-                    self.tell(sale.name, "written" if sale.tx.was_written() else "refused", sale.number)
+                    self.tell_answer(sale, sale.tx.was_written())
             time.sleep(random.uniform(0, 2 * PAUSE))
 
-    async def work_in_task(self, caller: int) -> None:
-        for sale in self.sales(caller):
+    async def work_in_task(self, caller: str) -> None:
+        loop = asyncio.get_running_loop()
+        for sale, lock in zip(self.sales(caller), self.locks(redbolt.asyncio.Lock), strict=False):
             with self.telling(sale):
-                await asyncio.wait_for(self.sell_in_task(sale), sale.patience)
-            if sale.is_open:
+                selling = asyncio.create_task(self.sell_in_task(sale, lock))
+                if sale.patience is not None:
+                    loop.call_later(sale.patience, selling.cancel)
+                if sale.is_cancelled_late:
+                    sale.on_run = partial(loop.call_soon_threadsafe, selling.cancel)
+                await selling
+            if sale.tx is not None:
                 with contextlib.suppress(ReleaseUnconfirmed):
-                    self.tell(sale.name, "written" if await sale.tx.was_written() else "refused", sale.number)
+                    self.tell_answer(sale, await sale.tx.was_written())
             await asyncio.sleep(random.uniform(0, 2 * PAUSE))
 
-    async def sell_in_task(self, sale: Sale) -> None:
+    async def sell_in_task(self, sale: Sale, lock: Any) -> None:
         if sale.form == "update":
-            sale.number = await self.lock.update(sale, KEYS)
+            sale.number = await lock.update(partial(self.update, sale), KEYS)
             return
-        async with self.lock.transaction(KEYS) if sale.form == "block" else self.lock as held:
-            with self.block(sale, held):
+        async with lock.transaction(KEYS) if sale.form == "block" else lock as held:
+            with self.block(sale, lock, held):
                 if sale.seconds:
                     await asyncio.sleep(sale.seconds)
 
+    def update(self, sale: Sale, tx: Any) -> int:
+        """The function of an ``update``."""
+        return sale(tx)
+
     @contextlib.contextmanager
-    def block(self, sale: Sale, held: Any) -> Iterator[None]:
+    def block(self, sale: Sale, lock: Any, held: Any) -> Iterator[None]:
         """What a block does around its pause. A plain block only reads: nothing would stop a late write."""
         is_plain = sale.form == "plain block"
-        lease, last = (self.lock.lease, self.get(LAST)) if is_plain else (held.lease, held[LAST])
+        lease, last = (lock.lease, self.get(LAST)) if is_plain else (held.lease, held[LAST])
         yield
         self.check_alone(sale, lease, last)
         if not is_plain and not lease.held and self.get(LOCK) not in (lease.token, None):
@@ -219,19 +258,20 @@ class Clerk:
             sale(held)
 
     async def run_tasks(self) -> None:
-        await asyncio.gather(*[self.work_in_task(caller) for caller in range(self.callers)])
+        await asyncio.gather(*[self.work_in_task(f"task.{at}") for at in range(self.settings["tasks"])])
         await redbolt.asyncio.close()
 
+    def jobs(self) -> list[Callable[[], object]]:
+        """What runs beside the tasks, each in a thread."""
+        return [self.supply, *[partial(self.work, f"thread.{at}") for at in range(self.settings["threads"])]]
+
     def run(self) -> None:
-        threading.Thread(target=self.supply).start()
-        if isinstance(self.lock, redbolt.asyncio.Lock):
-            asyncio.run(self.run_tasks())
-        else:
-            threads = [threading.Thread(target=self.work, args=(caller,)) for caller in range(self.callers)]
-            for thread in threads:
-                thread.start()
-            for thread in threads:
-                thread.join()
+        threads = [threading.Thread(target=job) for job in self.jobs()]
+        for thread in threads:
+            thread.start()
+        asyncio.run(self.run_tasks())
+        for thread in threads:
+            thread.join()
         redbolt.close()
 
 

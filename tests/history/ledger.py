@@ -15,7 +15,8 @@ class Told(NamedTuple):
         name: of the transaction; it is used once.
         what: "written" or "refused"; "unconfirmed" if the caller was told that the outcome is not known;
             "begun" if the caller was killed before it was told anything; "raised" if its code has raised an
-            exception; "read" for a plain block; "overtaken" if somebody else wrote while it held the lock.
+            exception; "read" for a plain block; "overtaken" if somebody else wrote while it held the lock;
+            "contradicted" if ``was_written`` disagrees with the outcome. Other words only count events.
         number: the number that it has written, if it was; or the one that it had read when it raised.
         last: the name that it had read when it raised.
     """
@@ -56,4 +57,6 @@ def disagreements(told: Iterable[Told], number: int, entries: Mapping[int, Entry
             wrong.append(f"{name} has raised after {last!r} wrote {wrote}, which was never committed")
         elif what == "overtaken":
             wrong.append(f"another sale was written while {name} held the lock")
+        elif what == "contradicted":
+            wrong.append(f"was_written() contradicts what {name} was told")
     return wrong + [f"nobody has begun {name}" for name in places if name not in outcomes]

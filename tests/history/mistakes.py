@@ -6,11 +6,14 @@ import threading
 import uuid
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from typing import Any
 from unittest import mock
 
 from redbolt._operations import fence
-from redbolt._pure import engine, loop_connections
+from redbolt._pure import connection, engine, loop_connections
 from redbolt._redis.commands import ACQUIRE, HAND_OFF, MULTI_ACQUIRE, Command
+from redbolt._redis.quorum import GRANTED
+from redbolt._transaction import commit
 from tests.simulation.mutants import LATE_UNDO_MUTANTS, MUTANTS, QUEUE_MUTANTS, sent_as
 
 __all__ = ["MISTAKES", "QUEUE_MISTAKES", "REMOVAL_MISTAKES"]
@@ -58,13 +61,39 @@ def _fence_without_clock() -> Iterator[AbstractContextManager[object]]:
     yield mock.patch.object(fence, "_ADVANCE", b"return 1")
 
 
+def _short_lease() -> Iterator[AbstractContextManager[object]]:
+    """A waiter enters with a lease that is as short as its reservation."""
+    yield from _changed(HAND_OFF, b"ARGV[3])", b"600)")
+
+
+def _error_as_proof() -> Iterator[AbstractContextManager[object]]:
+    """Any ``ERR`` in reply to a commit counts as proof that nothing was written."""
+    has_committed = commit.has_committed
+
+    def guess(copies: Any, latest: Any, *others: Any) -> bool | None:
+        is_error = latest.verdict != GRANTED and latest.outcomes()[0][1].startswith("ERR")
+        return False if is_error else has_committed(copies, latest, *others)
+
+    yield mock.patch.object(commit, "has_committed", guess)
+
+
+def _forgotten_undo() -> Iterator[AbstractContextManager[object]]:
+    """A delete that is answered with an error, such as ``LOADING``, is not repeated."""
+    yield mock.patch.object(connection, "wants_repeat", return_value=False)
+
+
+_OUTAGE_MISTAKES = {
+    "short-lease": _short_lease,
+    "error-as-proof": _error_as_proof,
+    "forgotten-undo": _forgotten_undo,
+}
 REMOVAL_MISTAKES = {
     "unconfirmed-hand-off": _unconfirmed_hand_off,
     "unchecked-member": _unchecked_member,
     "fence-without-clock": _fence_without_clock,
 }
 """Those that `tests.history.removals` detects."""
-QUEUE_MISTAKES = ("blind-quit",)
+QUEUE_MISTAKES = ("blind-quit", *_OUTAGE_MISTAKES)
 """Those that `tests.history.hot_lock` detects. The queue's others need the exact times of the simulation."""
 
 _ONLY_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS} - {*QUEUE_MISTAKES}
@@ -72,5 +101,6 @@ _ONLY_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS} - {*QUEUE_MISTAKES}
 MISTAKES = {
     **{name: one for name, one in MUTANTS.items() if name not in _ONLY_SIMULATED},
     **REMOVAL_MISTAKES,
+    **_OUTAGE_MISTAKES,
     "own-key": _own_key,
 }

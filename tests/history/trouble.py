@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import signal
 import threading
@@ -51,6 +50,7 @@ class Trouble(threading.Thread):
         for _, far in proxies:
             far.delay(down=FAR)
         self.seen: Counter[str] = Counter()
+        self._errors: list[Exception] = []
         self.faults = self._faults()
         self.start()
 
@@ -83,20 +83,29 @@ class Trouble(threading.Thread):
                     threading.Thread(target=self._do, args=(what, at, self._rng.uniform(0, LONGEST)))
                 )
                 threads[-1].start()
-            self._over.wait(self._rng.uniform(0, 0.25 if self._replace is None else 1.0))
+            self._over.wait(self._rng.uniform(0, self._longest_gap()))
         for thread in threads:
             thread.join()
+
+    def _longest_gap(self) -> float:
+        """The most seconds until the next fault, if a node is free for it."""
+        return 0.25 if self._replace is None else 1.0
 
     def _do(self, what: str, at: int, seconds: float) -> None:
         try:
             self.faults[what](at, seconds)
+        except Exception as error:
+            self._errors.append(error)
         finally:
             self._busy.discard(at)
 
     def end(self) -> None:
-        """Stop causing faults. All faults are healed when this returns."""
+        """Stop causing faults. All faults are healed when this returns; it raises if one has failed."""
         self._over.set()
         self.join()
+        errors, self._errors = self._errors, []
+        if errors:
+            raise ExceptionGroup("some faults could not be caused", errors)
 
     def _stop_node(self, at: int, seconds: float) -> None:
         self._nodes[at].pause()
@@ -148,19 +157,17 @@ class Trouble(threading.Thread):
     def _stop_worker(self, at: int, seconds: float) -> None:
         """Stop a worker process, sometimes for longer than a lease."""
         worker = self._rng.choice(self._workers)
-        if worker.poll() is None:
-            os.kill(worker.pid, signal.SIGSTOP)
-            time.sleep(3 * seconds)
-            os.kill(worker.pid, signal.SIGCONT)
-
-    def _may_kill(self, worker: Popen[str]) -> bool:
-        return True
+        worker.send_signal(signal.SIGSTOP)
+        time.sleep(3 * seconds)
+        worker.send_signal(signal.SIGCONT)
 
     def _kill_worker(self, at: int, seconds: float) -> None:
+        self._kill_and_replace(self._rng.randrange(len(self._workers)), seconds)
+
+    def _kill_and_replace(self, place: int, seconds: float) -> None:
         assert self._replace is not None
-        place = self._rng.randrange(len(self._workers))
         worker = self._workers[place]
-        if worker.poll() is None and self._may_kill(worker):
+        if worker.poll() is None:
             worker.kill()
             worker.communicate()
             time.sleep(seconds)

@@ -68,6 +68,7 @@ def test_transactions_that_agree_with_the_server() -> None:
         ({"a": "written", "b": "begun"}, {1: ("a", ""), 2: ("b", "")}, "b has written 2 after '', and 'a'"),
         ({"a": "raised"}, {}, "a has raised after '' wrote 1, which was never committed"),
         ({"a": "overtaken"}, {}, "another sale was written while a held the lock"),
+        ({"a": "contradicted"}, {}, "was_written() contradicts what a was told"),
         ({}, {1: ("a", "")}, "nobody has begun a"),
     ],
 )
