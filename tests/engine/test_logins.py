@@ -131,6 +131,8 @@ def test_an_engine_that_owes_an_undo_stays(make: Make, engine_kind: str, server:
         for number in range(FEW):
             engine_for((redbolt.Node.from_url(login(proxy.url, f"new{number}")),), engine_kind)
         in_time(clock, lambda: logins() <= FEW + 1)
+        clock(2)  # a freed engine would have given up by now
+        assert logins() == FEW + 1
         proxy.accept()
         eventually(lambda: not raw(server, "EXISTS", "name"))
 
