@@ -166,6 +166,13 @@ def test_the_function_of_another_caller_does_not_cost_the_holder_its_lease(queue
     assert sorted(outcomes(queue, holder, slow)) == [0, 1]
 
 
+def test_nor_does_one_that_turns_out_to_need_a_commit_of_its_own(queue, clock):
+    queue.data.ask("SET", "stock", 2)
+    slow = overrun(queue, clock)
+    logs = with_(lambda tx: tx.run("INCR", "sales") or slow(tx), lock={"timeout": 30})
+    assert sorted(outcomes(queue, with_(sell, lock={"timeout": 30}), logs)) == [0, 1]
+
+
 def test_a_function_has_the_lease_of_its_own_lock(queue, clock):
     queue.data.ask("SET", "stock", 2)
     holder, slow = with_(sell, lock={"timeout": 300}), with_(overrun(queue, clock), lock={"timeout": 30})
@@ -202,10 +209,10 @@ def test_it_stays_there_if_the_function_fails_as_well(queue):
         runs.append(tx)
         if len(runs) == 2:
             throw(TimeLimit)
-        return int("no number")
+        return next(iter(()))
 
     runs = []
-    assert outcomes(queue, lambda tx: None, fails) == [TimeLimit, ValueError]
+    assert outcomes(queue, lambda tx: None, fails) == [TimeLimit, StopIteration]
 
 
 def test_the_exception_of_a_function_reaches_its_caller(queue):
@@ -215,6 +222,11 @@ def test_the_exception_of_a_function_reaches_its_caller(queue):
 
     errors = [TimeLimit]
     assert outcomes(queue, lambda tx: 1, only_once, lambda tx: int(None)) == [1, TimeLimit, TypeError]
+
+
+def test_so_does_an_error_that_would_not_come_again(queue):
+    divisors = iter([0, 1, 1])  # as from a clock, or from random numbers
+    assert outcomes(queue, lambda tx: 1, lambda tx: 2 // next(divisors)) == [1, ZeroDivisionError]
 
 
 @pytest.mark.parametrize("api", ["threads"])

@@ -1,6 +1,7 @@
 """Whether a commit has happened: only the script's status says so, or a refusal by the server itself."""
 
 import threading
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +13,7 @@ from redbolt.lease import State
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.transactions import NAME, Queued, in_both, outcomes, sell, user
+from tests.support.transactions import NAME, Queued, SoldOut, in_both, outcomes, sell, user
 
 OOM = "-OOM command not allowed when used memory > 'maxmemory'."
 NOPERM = "-NOPERM No permissions to access a key"
@@ -33,6 +34,7 @@ TIMEOUT, SILENCE = "-ERR Connection timed out", "-no answer within 300 ms"
         ([OOM], None),
         ([OOM, OOM], False),
         ([NOPERM, NOPERM], False),
+        ([OOM] * 3, False),  # several callers of a batch have sent it at once
         (["-@user_script: 69: " + OOM] * 2, False),  # Redis 5 and 6
         (["-@user_script: 72: The user executing the script can't run this command"] * 2, False),
         ([SILENCE, OOM], None),
@@ -82,6 +84,34 @@ def test_an_error_of_a_proxy_writes_a_batch_once(data, proxy):
 
 
 @in_both
+async def test_an_error_of_a_proxy_does_not_lose_the_replies(data, proxy):
+    data.ask("RPUSH", "jobs", "first job", "second job")
+    async with data.block() as tx:
+        tx.run("LPOP", "jobs")
+        proxy.replace_reply("ERR Connection timed out", containing=b"first job")
+    assert (tx.results, proxy.replies_lost, data.ask("LLEN", "jobs")) == ([b"first job"], 1, 1)
+
+
+@pytest.mark.parametrize("holder_writes", [False, True])
+def test_an_unknown_outcome_concerns_those_who_have_written(data, proxy, monkeypatch, holder_writes):
+    def holder(tx):
+        for _ in range(100):
+            proxy.replace_reply("ERR the backend is gone", containing=b"DONE")
+        if holder_writes:
+            tx["stock"] = tx["stock"]
+
+    def buyer(tx):
+        return sell(tx)
+
+    holder.lock = buyer.lock = {"node_timeout": 0.5}
+    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_NS", 0)
+    data.ask("SET", "stock", 1)
+    with closing(Queued(data)) as queue:
+        found = outcomes(queue, holder, buyer, buyer)
+    assert found == [ReleaseUnconfirmed if holder_writes else None, ReleaseUnconfirmed, SoldOut]
+
+
+@in_both
 async def test_a_commit_that_only_gets_errors_has_no_known_outcome(data, proxy, monkeypatch):
     monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_NS", 0)
     with pytest.raises(ReleaseUnconfirmed, match=r"is not known.*the backend is gone"):
@@ -93,14 +123,14 @@ async def test_a_commit_that_only_gets_errors_has_no_known_outcome(data, proxy, 
 
 
 @in_both
-async def test_without_the_right_to_read_the_receipt_a_second_copy_proves_nothing(data, proxy, monkeypatch):
-    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_NS", 0)
+async def test_the_outcome_is_known_without_the_right_to_get_the_receipt(data, proxy):
+    async with data.block(lock=data.lock(url=data.server.url)) as tx:  # loads the script
+        tx["key"] = 0
     with user(data, "~*", "&*", "+@all", "-get", f"(~{NAME.replace(' ', '?')} +get)"):
-        with pytest.raises(ReleaseUnconfirmed, match="is not known"):
-            async with data.block(lock=data.lock(node_timeout=0.3)) as tx:
-                tx["key"] = 1
-                proxy.replace_reply("ERR the backend is gone", containing=b"DONE")
-    assert data.ask("GET", "key") == b"1"
+        async with data.block() as tx:
+            tx["key"] = 1
+            proxy.replace_reply("ERR the backend is gone", containing=b"DONE")
+    assert (data.ask("GET", "key"), proxy.replies_lost) == (b"1", 1)
 
 
 @pytest.mark.parametrize("lock_type", ["ReentrantLock"])

@@ -12,6 +12,7 @@ from redbolt import Field, LockError, ReleaseUnconfirmed, SetupError, Transactio
 from redbolt.local import LocalNode
 from tests.support.clients import eventually, raw
 from tests.support.transactions import NAME, Data, in_both, user
+from tests.support.waiting import calls
 
 MOST = 200_000
 
@@ -310,20 +311,26 @@ def test_a_key_that_practically_never_expires_is_restored(engine_kind: str, node
 
 
 @in_both
-async def test_no_command_follows_one_that_cannot_be_undone(data: Data) -> None:
-    data.ask("SET", "key", 1)
+async def test_what_cannot_be_undone_waits_for_the_commands_behind_it(data: Data) -> None:
+    data.ask("MSET", "key", 1, "name", "no number")
+    data.ask("CONFIG", "RESETSTAT")
     for command in (("SPUBLISH", "channel", 1), ("copy", "key", "copy", "db", 1)):
-        for later in (lambda tx: tx.run("INCR", "key"), lambda tx: tx.__delitem__(Field("hash", "f"))):
-            with pytest.raises(ValueError, match="cannot be undone if a later command fails"):
+        for later in (lambda tx: tx.run("INCR", "name"), lambda tx: tx.__delitem__(Field("name", "f"))):
+            with pytest.raises(TransactionError, match="'name'"):
                 async with data.block() as tx:
+                    tx.run("INCR", "key")
                     tx.run(*command)
                     later(tx)
     assert "db1" not in data.ask("INFO", "keyspace")
+    assert calls(data.server, "SPUBLISH") == 0
     async with data.block() as tx:
-        tx.run("COPY", "key", "db")
         tx.run("COPY", "key", "copy", "DB", 1)
-        tx["key"] = 2
-    assert tx.results == [1, 1]
+        tx.run("SPUBLISH", "channel", 1)
+        tx.run("SPUBLISH", "channel", 2)
+        tx.run("INCR", "key")
+        tx.run("RPUSH", "log", "copied")
+    assert tx.results == [1, 0, 0, 2, 1]
+    assert calls(data.server, "SPUBLISH") == 2
 
 
 @in_both

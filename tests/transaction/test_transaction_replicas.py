@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from redbolt import ReleaseUnconfirmed
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
-from tests.support.transactions import Data, in_both
+from tests.support.transactions import Data, Queued, SoldOut, in_both, outcomes
 
 
 @pytest.fixture(scope="module")
@@ -90,6 +91,20 @@ async def test_a_replica_that_does_not_confirm(data: Data, replica: LocalNode) -
         assert data.is_free()
         replica.resume()
         eventually(lambda: data.ask("WAIT", 1, 100) == 1, 10)
+
+
+def test_a_function_that_has_raised_is_not_said_to_be_written(data: Data, replica: LocalNode) -> None:
+    def sold_out(tx: Any) -> None:
+        replica.pause()
+        raise SoldOut
+
+    def restock(tx: Any) -> None:
+        tx["stock"] = 1
+
+    sold_out.lock = restock.lock = {"replicas": 1}
+    with closing(Queued(data)) as queue:
+        assert outcomes(queue, sold_out, restock) == [SoldOut, ReleaseUnconfirmed]
+    assert data.ask("GET", "stock") == b"1"
 
 
 @in_both

@@ -42,6 +42,7 @@ PLAIN_ONLY: Final = (
 _USES: Final = {ASSIGN: GET, ASSIGN_FIELD: HGET, b"HDEL": HGET, b"SADD": SISMEMBER, b"SREM": SISMEMBER}
 """For each plain write, the command that reads what it has written. Deleting a key is a use of its own."""
 _RAISE: Final = bytes([opmap["RAISE_VARARGS"]])
+_OF_OPERATIONS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
 class Caller(Protocol):
@@ -88,6 +89,8 @@ class Run(Transaction):
         """Raise an exception that was thrown into this thread while it ran the function of another one, as
         time limits are. No ``raise`` statement has caused such an exception, and it does not come again.
         """
+        if isinstance(self._error, _OF_OPERATIONS) and self._error.args:  # only a bare class can be thrown
+            return
         place = None if self._error is None else self._error.__traceback__
         while place is not None and place.tb_next is not None:
             place = place.tb_next

@@ -20,11 +20,9 @@ from redbolt._transaction.commands import (
     Words,
     assignments,
     changed_keys,
-    is_irreversible,
     keys_of,
     makes_permanent,
 )
-from redbolt.errors import quoted
 
 __all__ = ["UNCHANGED", "UNKNOWN", "Changes", "Effect", "combined"]
 
@@ -57,14 +55,13 @@ class Changes:
             expired instead.
     """
 
-    __slots__ = ("_effects", "_irreversible", "commands", "expected", "replies", "size", "writes")
+    __slots__ = ("_effects", "commands", "expected", "replies", "size", "writes")
 
     def __init__(self) -> None:
         self.writes: dict[bytes, bytes | None] = {}
         self.commands: list[Words] = []
         self.replies = self.size = 0
         self.expected: dict[tuple[Item, bytes | None, bool], None] = {}
-        self._irreversible = b""  # the name of such a command
         self._effects: dict[bytes, dict[Item, Effect]] = {}  # of the commands, by key
 
     def __bool__(self) -> bool:
@@ -80,22 +77,14 @@ class Changes:
         self.writes[key] = value
 
     def run(self, command: Words) -> None:
-        """Add a command. Raises ValueError if it may fail after one that cannot be undone."""
-        has_reply = command[0] not in (ASSIGN, DELETE)
-        if has_reply and self._irreversible:
-            raise ValueError(
-                f"{quoted(self._irreversible)} cannot be undone if a later command fails: make it the last"
-                " command of the transaction"
-            )
-        if is_irreversible(command):
-            self._irreversible = command[0]
+        """Add a command."""
         if not self.commands:
             self.commands = assignments(self.writes)
             for earlier in self.commands:
                 self._note(earlier)
         self.commands.append(command)
         self._note(command)
-        self.replies += has_reply
+        self.replies += command[0] not in (ASSIGN, DELETE)
         self.size += sum(map(len, command))
 
     def extend(self, later: Changes) -> None:

@@ -11,8 +11,7 @@ from redbolt.errors import quoted
 
 __all__ = [
     "ASSIGN", "ASSIGN_FIELD", "DELETE", "GET", "HGET", "MAX_BYTES", "MAX_KEYS", "PTTL", "SISMEMBER", "Data",
-    "Item", "Words", "assignments", "changed_keys", "check_command", "is_irreversible", "keys_of",
-    "makes_permanent", "types_of",
+    "Item", "Words", "assignments", "changed_keys", "check_command", "keys_of", "makes_permanent", "types_of",
 ]  # fmt: skip
 
 MAX_KEYS: Final = 1_000
@@ -63,12 +62,6 @@ def check_command(words: Sequence[bytes]) -> None:
         raise ValueError(f"{quoted(name)} needs a key: tx.run({quoted(name)}, key, ...)")
     if len(words) > MAX_KEYS:
         raise ValueError(f"a command of a transaction has at most {MAX_KEYS} words, not {len(words)}")
-
-
-def is_irreversible(command: Words) -> bool:
-    """Whether a command has an effect outside the keys of its database, which no rollback can undo."""
-    name = command[0].upper()
-    return name == b"SPUBLISH" or (name == b"COPY" and b"DB" in map(bytes.upper, command[3:]))
 
 
 def assignments(writes: Mapping[bytes, bytes | None]) -> list[tuple[bytes, ...]]:

@@ -12,10 +12,9 @@ from copy import copy
 from typing import Any, Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
+from redbolt._engine import TOO_LONG, Votes
 from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
-from redbolt._engine.redirected import redirection
 from redbolt._redis.packing import MAX_PACKED, pack_command
 from redbolt._redis.quorum import GRANTED, SHORTFALL
 from redbolt._redis.server_errors import is_refusal, is_setup_fault
@@ -43,8 +42,8 @@ _UNRECORDED: Final = "UNRECORDED "
 def has_committed(copies: Sequence[Votes], latest: Votes, age_ns: int) -> bool | None:
     """Whether a commit has been written: True, False if it is proven that no copy ever will be, else None.
 
-    The status of the script decides, since its receipt covers all copies. An error decides only if it is the
-    server's own refusal of the first copy, and of the second as well: the first may have been about the
+    The status of the script decides, since its receipt covers all copies. An error decides only if the server
+    itself has refused each copy, and there are at least two: the first refusal may have been about the
     replicas, or about the next holder's key, and the script of the second would have found the receipt.
 
     Args:
@@ -53,7 +52,7 @@ def has_committed(copies: Sequence[Votes], latest: Votes, age_ns: int) -> bool |
         age_ns: the time since the first one was sent.
     """
     if latest.verdict != GRANTED:
-        return False if len(copies) == 2 and all(is_refusal(_text(one).encode()) for one in copies) else None
+        return False if len(copies) > 1 and all(is_refusal(_text(one).encode()) for one in copies) else None
     status = _text(latest)
     if status.startswith(_UNRECORDED) and len(copies) > 1:
         return None
@@ -64,6 +63,14 @@ def has_committed(copies: Sequence[Votes], latest: Votes, age_ns: int) -> bool |
 
 def _text(votes: Votes) -> str:
     return votes.outcomes()[0][1]
+
+
+def _lacks_receipt(votes: Votes) -> bool:
+    """Whether the receipt, which has the replies, may be read next time: a proxy has answered in place of the
+    server, or the slot has moved.
+    """
+    reply = votes.replies()[0][0]
+    return isinstance(reply, str) and reply != TOO_LONG and not is_refusal(reply.encode())
 
 
 class Commit:
@@ -124,8 +131,9 @@ class Commit:
             written = has_committed(self.copies, votes, age_ns)
             if self.written is not None:  # another caller was faster
                 break
-            if written and self._script.commands and redirection(votes) and now_ns() < until_ns:
-                continue  # the receipt has the replies, and may be on another server by now
+            if written and self._script.commands and _lacks_receipt(votes) and now_ns() < until_ns:
+                yield Sleep(now_ns() + _PAUSE_NS)
+                continue
             if written is not None:
                 self._conclude(written, votes, shortfall)
                 return votes

@@ -10,6 +10,8 @@ These rules hold:
    error of the server reaches a caller only when its function has run alone.
 4. If the holder is interrupted, each waiter finds out the outcome itself, and waits again if nothing was
    written.
+5. A commit that is not confirmed is the error only of those who have written. The other waiters may have read
+   what it writes, and run again.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from redbolt._transaction.transaction import Transaction
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import wait_for_turn
 from redbolt._waiting.waiter import Waiter
-from redbolt.errors import LockError, SetupError, TransactionConflict, TransactionError
+from redbolt.errors import LockError, LockLost, ReleaseUnconfirmed, TransactionConflict
 from redbolt.lease import Lease
 
 __all__ = ["MAX_BATCH", "MAX_RUNS", "Update"]
@@ -138,7 +140,9 @@ class Update(ABC):
     def is_done(self) -> bool:
         """Whether a holder has written the function, and the caller has nothing to release."""
         run = None if self._entry is None else self._entry.run
-        return run is not None and run._commit.written is True and run._is_in_batch and self.locks is None
+        if run is None or not run._is_in_batch or self.locks is not None:
+            return False
+        return run._commit.written is True and run._commit.error is None
 
     def steps(
         self, engine: Sender, open_tracker: OpenTracker, problem: LockError | None
@@ -206,7 +210,9 @@ class Update(ABC):
         commit = run._commit
         if commit.written is None and commit.error is None:
             yield from commit.resolve(engine)
-        return run._is_in_batch and commit.written is not False
+        return (
+            run._is_in_batch and commit.written is not False and (commit.error is None or bool(run._changes))
+        )
 
     def result(self) -> Any:
         """Return what the function has returned, or raise what it has raised."""
@@ -215,8 +221,9 @@ class Update(ABC):
         assert run is not None
         if events.observers and self._commit is None:
             self._report_served(run)
-        run._commit.check()
         self._has_written = run._changes.size > 0
+        if self._has_written:
+            run._commit.check()
         self._entry = self._waiter = None  # so that no cycle of references stays
         if run._asked:
             run._take_results(run._commit.replies())
@@ -252,12 +259,12 @@ class Update(ABC):
             run = entry.run = Run(self, commit)
             run._execute(data)
             batch, reader = Batch(run, data), None
-            if batch.is_open and not self.is_alone:
-                yield from self._serve_waiters(engine, locks, commit, batch)
-            if self._served and not locks.first.lease.held:
-                self._break_up()
-                locks.abort(engine)
-                return False
+            if batch.is_open and not self.is_alone and locks.first.lease.held:
+                had_waiters = yield from self._serve_waiters(engine, locks, commit, batch)
+                if had_waiters and not locks.first.lease.held:
+                    self._break_up()
+                    locks.abort(engine)
+                    return False
             try:
                 locks.check_holder()
                 if batch.changes:
@@ -265,7 +272,13 @@ class Update(ABC):
                 else:  # all results come from values that the server has given under the lock
                     commit.written = True
                 break
-            except (TransactionError, SetupError, ValueError) as error:
+            except ReleaseUnconfirmed:
+                if run._changes:
+                    raise
+                break
+            except LockLost:
+                raise
+            except ValueError as error:  # the base of LockError: the batch was refused, and the lock is held
                 if not self._served and (runs == MAX_RUNS or not isinstance(error, TransactionConflict)):
                     raise
             self._break_up()
@@ -275,8 +288,10 @@ class Update(ABC):
 
     def _serve_waiters(
         self, engine: Sender, locks: HeldLocks, commit: Commit, batch: Batch
-    ) -> Generator[Step, Any, None]:
-        """Read the data of the updates at the front of the queue, and add their runs to the batch."""
+    ) -> Generator[Step, Any, bool]:
+        """Read the data of the updates at the front of the queue, and add their runs to the batch. False if
+        there were none to run.
+        """
         queue, lease = locks.first.lock_state.queue, locks.first.lease
         waiters, items = self._waiting_behind(engine, queue)
         try:
@@ -298,6 +313,7 @@ class Update(ABC):
                 self._served.pop()
                 break
         queue.last_batch = len(self._served)
+        return bool(waiters)
 
     def _serve(self, waiter: Waiter, entry: QueueEntry, run: Run, data: Data, batch: Batch) -> bool:
         """Run the function of a waiter that was taken out of the queue. False if it is not in the batch."""

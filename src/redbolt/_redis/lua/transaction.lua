@@ -17,6 +17,10 @@ local function fault(reply)
 end
 local receipt, signature = KEYS[locks + 1], ARGV[4] .. ' ' .. ARGV[1] .. ' '
 local earlier = pcall('get', receipt)
+-- The user of a reentrant lock may lack GET. Since Redis 7.0, this reads the receipt as well.
+if fault(earlier) then
+  earlier = pcall('set', receipt, '', 'NX', 'GET', 'PX', 20000)
+end
 local doubt = fault(earlier) and 'UNRECORDED ' or ''
 if type(earlier) ~= 'string' then
   earlier = ''

@@ -65,6 +65,12 @@ local function execute(command, key)
   return pcall('set', key, command[3], kept(key))
 end
 
+-- No rollback undoes a message, or a copy in another database.
+local function is_irreversible(command)
+  local name = string.lower(command[1])
+  return name == 'spublish' or name == 'copy' and #command > 4
+end
+
 local at_risk, types, commands, by_key = tonumber(ARGV[at]), ARGV[at + 1], {}, {}
 at = at + 2
 while at <= #ARGV do
@@ -104,31 +110,50 @@ for i = 1, #types do
 end
 
 -- Without a rehearsal, a command may fail after others have written. Their keys are then restored from copies.
-local saved = {}
+local saved, needs_trial = {}, false
 if at_risk > 0 and not is_rehearsed then
+  local is_too_late = false
+  for _, command in ipairs(commands) do
+    needs_trial = needs_trial or is_too_late and command[1] ~= '=' and command[1] ~= '-'
+    is_too_late = is_too_late or is_irreversible(command)
+  end
   call('set', receipt, earlier, 'PX', 20000)
   local copy = pcall('dump', receipt)
   problem = fault(copy) or fault(pcall('restore', receipt, 20000, copy, 'REPLACE'))
   if problem then
     return refuse('FAILED 0 ' .. (obstacle or 'these commands need DUMP and RESTORE: ' .. problem))
   end
-  for i = locks + 2, locks + 1 + at_risk do
+  for i = locks + 2, needs_trial and #KEYS or locks + 1 + at_risk do
     saved[KEYS[i]] = {call('dump', KEYS[i]), life(KEYS[i]) or 0}
   end
 end
-local replies = {}
-for number, command in ipairs(commands) do
-  local reply = execute(command, command[2])
-  if fault(reply) then
-    for key, before in pairs(saved) do
-      call('del', key)
-      if before[1] then
-        call('restore', key, before[2], before[1])
-      end
+local function roll_back()
+  for key, before in pairs(saved) do
+    call('del', key)
+    if before[1] then
+      call('restore', key, before[2], before[1])
     end
-    return refuse('FAILED ' .. number .. ' ' .. reply.err)
   end
-  replies[number] = exact(reply, unpack(command, 1, 3))
+end
+
+-- Returns the outcome of the commit if a command fails. A trial leaves out the irreversible ones, and is rolled back.
+local replies = {}
+local function run(is_trial)
+  for number, command in ipairs(commands) do
+    local reply = not (is_trial and is_irreversible(command)) and execute(command, command[2])
+    if fault(reply) then
+      roll_back()
+      return 'FAILED ' .. number .. ' ' .. reply.err
+    end
+    replies[number] = exact(reply, unpack(command, 1, 3))
+  end
+  if is_trial then
+    roll_back()
+  end
+end
+local failure = needs_trial and run(true) or run(false)
+if failure then
+  return refuse(failure)
 end
 local text = table.concat(replies)
 call('del', unpack(KEYS, 1, locks))
