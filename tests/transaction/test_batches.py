@@ -43,6 +43,12 @@ def test_the_limit_of_replies_is_that_of_each_caller(valkey, engine_kind):
     assert sorted(tx.results[0] for tx in runs) == jobs
 
 
+def test_the_limit_of_reads_includes_what_the_batch_has_written(queue):
+    queue.data.ask("SET", "stored", "x" * 150_000)
+    reads_both = with_(lambda tx: None, keys=["stored", "new"])
+    assert outcomes(queue, lambda tx: tx.set("new", "x" * 150_000), reads_both) == [None, ValueError]
+
+
 @pytest.mark.parametrize("size", [2_000, 50_000, 150_000])
 @pytest.mark.parametrize("commands", [0, 2], ids=["plain", "every other has a command"])
 def test_little_is_read_in_vain(valkey, engine_kind, size, commands):

@@ -29,6 +29,7 @@ from redbolt._transaction.commands import (
     PTTL,
     SISMEMBER,
     Data,
+    Item,
 )
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.transaction import Transaction
@@ -117,55 +118,66 @@ class Batch:
 
     Attributes:
         changes: what they write.
-        is_open: whether further runs may follow.
+        is_plain: whether further runs may follow.
     """
 
     def __init__(self, first: Run, data: Data) -> None:
         first._expect_unchanged(data)
         first._is_in_batch = True
-        self.is_open = not first._asked
+        self.is_plain = not first._asked
         self.changes = first._changes
-        self._first = first
-        self._uses: dict[bytes, bytes] | None = None  # of the keys that are written
+        self._uses: dict[bytes, bytes] = {}  # of the keys that are written
+        self._own: list[Item] = []  # the values of the last view that have not come from the server
+
+    def open(self) -> None:
+        """Prepare for further runs."""
+        first, self.changes = self.changes, Changes()
+        self._extend(first, _uses_of(first))
 
     def view(self, call: Call[Any], stored: Data) -> Data | None:
-        """The data of the next caller after the runs so far; None if only the server can tell it."""
-        if self._uses is None:
-            self._uses, self.changes = {}, Changes()
-            self._extend(self._first._changes)
-        data: dict[Any, Any] = {}
+        """The data of the next caller after the runs so far; None if only the server can tell it, or if it
+        may be more than a transaction reads.
+        """
+        data: Data = {}
+        size, self._own = 0, []
         for item in call.items:
-            use = None if item[0] is PTTL else self._uses.get(item[1])
+            if item[0] is PTTL:
+                if item in stored:
+                    data[item] = stored[item]
+                continue
+            use = self._uses.get(item[1])
             if use is not None and use is not item[0]:
                 return None
-            value = UNCHANGED if use is None else self.changes.effect_on(item)
-            if value is not UNCHANGED:
-                data[item] = value
-            elif item in stored:
-                data[item] = stored[item]
-        return data
+            value: Any = UNCHANGED if use is None else self.changes.effect_on(item)
+            if value is UNCHANGED:
+                value = stored[item]
+            else:
+                self._own.append(item)
+            data[item] = value
+            size += len(item[-1]) + len(value or b"")
+        return data if size <= MAX_BYTES else None
 
     def add(self, run: Run, data: Data) -> bool:
-        """Add a run that has read the ``data`` of `view`. False if it has to be repeated alone."""
-        changes, uses = run._changes, self._uses or {}
+        """Add a run that has read the ``data`` of the last `view`. False if it has to be repeated alone."""
+        changes = run._changes
         if run._asked or self.changes.size + changes.size > MAX_BYTES:
             return False
         if changes.size:
-            for key, use in _uses_of(changes):
-                if uses.get(key, use) is not use:
+            uses = _uses_of(changes)
+            for key, use in uses:
+                if self._uses.get(key, use) is not use:
                     return False
-            for item in [item for item in run._seen if self.changes.effect_on(item) is not UNCHANGED]:
-                del run._seen[item]  # it has not come from the server
+            for item in self._own:
+                run._seen.pop(item, None)
             if run._seen:
                 run._expect_unchanged(data)
-            self._extend(changes)
+            self._extend(changes, uses)
         run._is_in_batch = True
         return True
 
-    def _extend(self, changes: Changes) -> None:
-        assert self._uses is not None
+    def _extend(self, changes: Changes, uses: list[tuple[bytes, bytes]]) -> None:
         self.changes.extend(changes)
-        for key, use in _uses_of(changes):
+        for key, use in uses:
             if self._uses.setdefault(key, use) is not use:
                 self._uses[key] = DELETE  # after several uses, it can only be deleted
 

@@ -259,7 +259,7 @@ class Update(ABC):
             run = entry.run = Run(self, commit)
             run._execute(data)
             batch, reader = Batch(run, data), None
-            if batch.is_open and not self.is_alone and locks.first.lease.held:
+            if batch.is_plain and not self.is_alone and locks.first.lease.held:
                 had_waiters = yield from self._serve_waiters(engine, locks, commit, batch)
                 if had_waiters and not locks.first.lease.held:
                     self._break_up()
@@ -300,6 +300,8 @@ class Update(ABC):
             for _, entry in waiters:
                 entry.update.is_alone = True
             waiters = []
+        if waiters:
+            batch.open()
         until_ns = (now_ns() + lease.valid_until_ns) // 2  # slow functions must not use up the lease
         for waiter, entry in waiters:
             if now_ns() >= until_ns or (data := batch.view(entry.call, stored)) is None:
@@ -336,6 +338,7 @@ class Update(ABC):
         options = self.call.locks[0]._profile.options
         items: dict[Item, None] = {}
         found: list[tuple[Waiter, QueueEntry]] = []
+        latest = None
         readers = 2 * queue.last_batch + 2  # with keys of their own: little is read in vain if it ends early
         for waiter in queue.front(0 if options.fence else MAX_BATCH - 1):  # each holder has its own fence
             entry = waiter.reader
@@ -344,11 +347,12 @@ class Update(ABC):
             theirs = entry.call.locks[0]._profile.options
             if waiter.engine is not engine or (theirs is not options and theirs != options):
                 break
-            if not entry.call.items.keys() <= items.keys():
+            if entry.call.items is not latest and not entry.call.items.keys() <= items.keys():
                 if not readers or len(items) + entry.count > 2 * MAX_KEYS:
                     break
                 items |= entry.call.items
                 readers -= 1
+            latest = entry.call.items  # the calls on a hot lock share them
             found.append((waiter, entry))
         return found, items
 

@@ -100,7 +100,7 @@ class Ticket:
     """
 
     def __init__(self, engine: Sender, queue: Queue, waiter: Waiter) -> None:
-        self.is_first = self.tries_now = self.is_held = self._is_listed = self._has_tried = False
+        self.is_first = self.tries_now = self.is_held = self._is_listed = False
         self._mailbox: Mailbox | None = None
         self._is_behind = False  # whether it has others ahead, so that getting the lock overtakes them
         self._was_alone = False  # whether it found neither a queue nor a holder
@@ -314,8 +314,6 @@ class Ticket:
         self, engine: Sender, queue: Queue, waiter: Waiter, arguments: Any, granted: Granted
     ) -> Generator[Step, Any, bool]:
         spec, reader = self._spec, waiter.reader
-        # Only once: data that is too long for a reply would fail every attempt.
-        reader, self._has_tried = None if self._has_tried else reader, True
         votes = spec.votes(engine) if reader is None else spec.votes(engine, reader.commands, reader.count)
         queue.tries += 1
         try:
