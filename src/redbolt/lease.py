@@ -104,11 +104,13 @@ class Lease:
         "__weakref__",
         "_abandoned",
         "_awaited",
+        "_engine",
         "_handed",
         "_is_handed_off",
         "_length_ms",
         "_lock",
         "_lost",
+        "_request",
         "_started_ns",
         "_valid_until_ns",
         "acquired_ns",
@@ -165,6 +167,8 @@ class Lease:
         self.renewal: Renewal | None = None  # the agent renews or monitors the lease
         self.renewal_terms: Terms | None = None
         self._lock = lock  # the lock object that the lease belongs to
+        self._engine: weakref.ref[Any] | None = None  # of a reentrant lock: the one that has acquired it
+        self._request: object = None  # see `redbolt._holders.requests`
         self._lost = 0  # the reason of a known loss
         self._handed: list[object] | None = None  # place of a handover; popped by the next owner
         self._is_handed_off = False

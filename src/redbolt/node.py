@@ -15,6 +15,7 @@ from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
 from redbolt._clients.host_lists import identity_of
 from redbolt._clients.key_names import PLAIN, KeyForm, is_for_asyncio, is_stock
+from redbolt._clients.sameness import Servers, note_same, servers_of
 from redbolt._clients.settings import settings_of_client, settings_of_url
 from redbolt._clients.urls import several_servers
 
@@ -264,9 +265,13 @@ def _node_of_cluster(client: Any) -> Node:
         raise TypeError(refusal(client))
     source, seeds = found
     settings = seeds, source.connection_class, dict(source.connection_kwargs)
-    known: tuple[object, Node] | None = getattr(client, "_redbolt", None)
+    known: tuple[object, Node, set[Servers]] | None = getattr(client, "_redbolt", None)
     if known is None or known[0] != settings or known[1].key_form.is_changed:  # a prefix may change
-        known = client._redbolt = settings, Node.from_client(client)
+        node = Node.from_client(client)
+        # redis-py replaces the seeds by the servers that it finds, and the cluster stays the same.
+        earlier = known[2] if known is not None and known[1].db == node.db else set()
+        note_same(servers := servers_of([node]), earlier)
+        known = client._redbolt = settings, node, earlier | {servers}
     return known[1]
 
 

@@ -14,7 +14,7 @@ __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]
 class ReentrantLock(SyncLock):
     """A reentrant mutual exclusion lock on one Redis or Valkey server.
 
-    The thread that holds the lock can acquire it again, also through another object with the same client and
+    The thread that holds the lock can acquire it again, also through another object with the same server and
     name. The lock is free after the same number of releases. The data on the server is that of Redisson's
     RLock: a hash whose key is the lock name, with one field that names the owner and holds the count. So this
     lock and Java services that use Redisson exclude each other.

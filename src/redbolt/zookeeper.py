@@ -113,7 +113,7 @@ class Lock(SessionLock, _WithBlocks):
 
     def _new_holders(self) -> Any:
         return (
-            holders_of_name(*self._shared_name())
+            holders_of_name(self._shared_name())
             if self._is_reentrant
             else holders_of_object(self._thread_local)
         )

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, LockLost, zookeeper
+from redbolt._base.log import warn_once
 from redbolt._cli.commands import cli
 from tests.support.clients import eventually
 
@@ -176,3 +177,17 @@ def test_the_command(url):
     assert int(run("--every", "1h").stdout) > fence
     again = run("--every", "1h")
     assert (again.returncode, again.stdout) == (0, b"")
+
+
+@pytest.mark.parametrize(("tasks", "warnings"), [(1, 0), (3, 1)])
+def test_a_blocking_reentrant_lock_warns_of_several_tasks(url, caplog, tasks, warnings):
+    async def request():
+        with zookeeper.ReentrantLock(url, "name"), zookeeper.ReentrantLock(url, "name", timeout=7):
+            await asyncio.sleep(0)
+
+    async def main():
+        await asyncio.gather(*[request() for _ in range(tasks)])
+
+    warn_once.cache_clear()
+    asyncio.run(main())
+    assert sum("redbolt.asyncio" in text for text in caplog.messages) == warnings

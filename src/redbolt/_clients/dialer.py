@@ -11,6 +11,13 @@ from redbolt._clients.tls_settings import TlsSettings
 
 __all__ = ["Dialer"]
 
+_OPENS = frozenset(("connect", "_connect", "on_connect"))
+_REDIRECTS = ("connection_pool", "redis_connect_func", "valkey_connect_func")
+_LOGIN = frozenset((
+    "username", "password", "credential_provider", "client_name", "protocol", "socket_timeout",
+    "socket_connect_timeout",
+))  # fmt: skip
+
 
 class _Same:
     """Wraps a value that cannot be hashed, and keeps it alive. Equal only to a wrapper of the same object."""
@@ -89,6 +96,21 @@ class Dialer:
             if "read_response" in vars(base):
                 return True
         return True
+
+    @property
+    def route(self) -> object:
+        """None if the address and database say where the connections lead. If code of the user may lead them
+        elsewhere, a value that is equal only for the same class and arguments, apart from the login.
+        """
+        opens_itself = any(
+            base.__module__.partition(".")[0] not in ("redis", "valkey", "redbolt")
+            and _OPENS & vars(base).keys()
+            for base in self.connection_class.__mro__
+        )
+        given = {name: value for name, value in self.arguments if name not in _LOGIN}
+        if not opens_itself and all(given.get(name) is None for name in _REDIRECTS):
+            return None
+        return self.connection_class, frozenset((name, _comparable(value)) for name, value in given.items())
 
     def make(self, address: tuple[str, int] | None = None) -> Any:
         """Return a new connection object, not connected yet, for the address in its arguments or another."""

@@ -23,7 +23,7 @@ __all__ = [
     "Round",
     "Sender",
     "Sleep",
-    "Step",
+    "Step", "Through",
     "Tracker",
     "Wait",
     "WakeEvent",
@@ -209,7 +209,14 @@ class Sleep(NamedTuple):
     until_ns: int
 
 
-Step: TypeAlias = Attempt | Round | Wait | Listen | Sleep
+class Through(NamedTuple):
+    """Run other steps to their end with another sender; the result is theirs."""
+
+    sender: Any
+    steps: Generator[Step, Any, Any]
+
+
+Step: TypeAlias = Attempt | Round | Wait | Listen | Sleep | Through
 
 
 def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
@@ -238,7 +245,7 @@ def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
         raise
 
 
-def _perform(step: Attempt | Wait | Listen | Sleep, engine: Engine) -> object:
+def _perform(step: Attempt | Wait | Listen | Sleep | Through, engine: Engine) -> object:
     if isinstance(step, Wait):
         return step.wake_event.wait(step.until_ns)
     if isinstance(step, Attempt):
@@ -246,6 +253,8 @@ def _perform(step: Attempt | Wait | Listen | Sleep, engine: Engine) -> object:
         return tracker.attempt(step.votes, *step.arguments, step.nodes)
     if isinstance(step, Listen):
         return step.tracker.wait(step.until_ns, step.attempt)
+    if isinstance(step, Through):
+        return run(step.steps, step.sender)
     return sleep_until(step.until_ns)  # type: ignore[func-returns-value]
 
 
@@ -269,6 +278,8 @@ async def run_async(steps: Generator[Step, Any, T], engine: AsyncSender) -> T:
                 elif isinstance(step, Listen):
                     listening: Any = step.tracker.wait(step.until_ns, step.attempt)
                     outcome = await listening
+                elif isinstance(step, Through):
+                    outcome = await run_async(step.steps, step.sender)
                 else:
                     await engine.sleep_until(step.until_ns)
             except BaseException as error:

@@ -6,22 +6,15 @@ import weakref
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from redbolt._base import process
+from redbolt._clients.sameness import Servers, other_spellings, servers_of
 from redbolt._engine import Engine
+from redbolt._engine.drivers import Sender
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.commands import Command
 from redbolt._waiting.names import queues_of
 from redbolt.lease import Lease, RenewalGuard
 
-__all__ = [
-    "HolderState",
-    "Holders",
-    "StatesByName",
-    "lease_of_side",
-    "leases_of",
-    "name_of",
-    "note_lone",
-    "note_side",
-]
+__all__ = ["HolderState", "Holders", "Name", "StatesByName", "leases_of", "name_of", "note_lease"]
 
 
 class HolderState:
@@ -76,6 +69,15 @@ class Holders(Protocol):
     def is_inside(self, lease: Lease) -> bool:
         """Whether the caller runs inside the block that began with this lease of its thread or task."""
 
+    def note_request(self, lease: Lease) -> None:
+        """Record for which task or request a thread has acquired a reentrant lock."""
+
+    def note_reentry(self, lease: Lease) -> None:
+        """Warn if a thread enters a lock again for another task or request."""
+
+    def sender(self, engine: Engine) -> Sender:
+        """What sends the caller's commands through an engine."""
+
     def listener(self, on_lost: OnLost) -> OnLost:
         """A callback for the thread that detects a loss. It calls ``on_lost``."""
 
@@ -86,14 +88,20 @@ class Holders(Protocol):
 # ---- states by lock name ----
 
 S = TypeVar("S", bound=HolderState)
-Name: TypeAlias = tuple[int, bytes]
+Name: TypeAlias = tuple[Servers, bytes]
+"""What makes two lock objects the same lock. It keeps no engine alive."""
 _FEW = 8
-_engine_numbers: weakref.WeakKeyDictionary[Engine, int] = weakref.WeakKeyDictionary()
+_servers: weakref.WeakKeyDictionary[Engine, Servers] = weakref.WeakKeyDictionary()
 
 
 def name_of(engine: Engine, key: bytes) -> Name:
-    """A lock's key in `StatesByName`. It does not keep the engine alive."""
-    return _engine_numbers.setdefault(engine, process.number()), key
+    """The name of a key on the servers of an engine."""
+    return _servers.get(engine) or _servers.setdefault(engine, servers_of(engine.nodes)), key
+
+
+def _rank(state: HolderState | None) -> int:
+    """2 with a valid lease, 1 with a lost one, else 0."""
+    return 0 if state is None or state.lease is None else 1 + state.lease.held
 
 
 class StatesByName(dict[Name, S]):
@@ -105,6 +113,15 @@ class StatesByName(dict[Name, S]):
 
     def __init__(self) -> None:
         self._room = _FEW
+
+    def find(self, name: Name) -> S | None:
+        """The state of a name, or the one that has its lease under other seeds of the same cluster."""
+        state, (servers, key) = self.get(name), name
+        for other in other_spellings(servers):
+            found = self.get((other, key))
+            if found is not None and _rank(found) > _rank(state):
+                state = found
+        return state
 
     def add(self, name: Name, state: S) -> S:
         """Store the state of a name that has none."""
@@ -124,42 +141,18 @@ class StatesByName(dict[Name, S]):
 
 # ---- leases by lock name ----
 
-LockId: TypeAlias = tuple[frozenset[tuple[tuple[str, int], int]], bytes, int]
-_lone: weakref.WeakValueDictionary[LockId, Lease] = weakref.WeakValueDictionary()
+_noted: weakref.WeakValueDictionary[tuple[Servers, bytes, int, int], Lease] = weakref.WeakValueDictionary()
 
 
-def _servers(engine: Engine) -> frozenset[tuple[tuple[str, int], int]]:
-    return frozenset([(node.identity, node.db) for node in engine.nodes])
+def note_lease(engine: Engine, command: Command, lease: Lease) -> None:
+    """Record a lease that the queue of its name may not know: that of a reader, or of a lock without it."""
+    _noted[*name_of(engine, lease.key), command.index, lease.owner] = lease
 
 
-def note_lone(engine: Engine, command: Command, lease: Lease) -> None:
-    """Record the lease of a lock that does not use the queue of its name."""
-    _lone[_servers(engine), lease.key, command.index] = lease
-
-
-_sides: weakref.WeakValueDictionary[tuple[Engine, bytes, int, int], Lease] = weakref.WeakValueDictionary()
-
-
-def note_side(engine: Engine, command: Command, lease: Lease) -> None:
-    """Record the lease of one side of a read-write lock, so that its owner is known on the other side."""
-    _sides[engine, lease.key, command.index, lease.owner] = lease
-
-
-def lease_of_side(engine: Engine, key: bytes, command: Command, owner: int) -> Lease | None:
-    """The valid lease that a caller has on the side of a read-write lock that ``command`` acquires."""
-    lease = _sides.get((engine, key, command.index, owner))
-    return lease if lease is not None and lease.held and lease.owner == owner else None
-
-
-def leases_of(engine: Engine, key: bytes, command: Command) -> list[Lease]:
-    """The leases by which this process holds a lock name on these servers, however the servers' addresses are
-    written.
-    """
-    found = []
-    if _lone and (lease := _lone.get((_servers(engine), key, command.index))) is not None:
-        found.append(lease)
-    for queue in queues_of(key, command):
-        lease = queue.lease
-        if lease is not None and (queue.engine is engine or _servers(queue.engine) == _servers(engine)):
-            found.append(lease)
-    return found
+def leases_of(engine: Engine, key: bytes, command: Command, owner: int) -> list[Lease]:
+    """The leases that a caller has acquired by this command, through any engine for the same servers."""
+    servers, _ = name_of(engine, key)
+    same = {servers, *other_spellings(servers)}
+    found = [_noted.get((each, key, command.index, owner)) for each in same]
+    found += [queue.lease for queue in queues_of(key, command) if name_of(queue.engine, key)[0] in same]
+    return [lease for lease in found if lease is not None and lease.owner == owner]

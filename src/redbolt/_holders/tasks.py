@@ -19,7 +19,7 @@ from redbolt._base.clock import wake_sleepers
 from redbolt._engine import Engine
 from redbolt._engine.event_loop import Loop, LoopEngine, current, loop_engine
 from redbolt._holders.loss_notifier import OnLost, losses_of
-from redbolt._holders.states import HolderState, StatesByName, name_of
+from redbolt._holders.states import HolderState, Name, StatesByName
 from redbolt.errors import quoted
 from redbolt.lease import Lease, Loss
 
@@ -134,20 +134,20 @@ class SharedCells:
 
     __slots__ = ("_name",)
 
-    def __init__(self, engine: Engine, key: bytes) -> None:
-        self._name = name_of(engine, key)
+    def __init__(self, name: Name) -> None:
+        self._name = name
 
     def of(self, task: Task[Any]) -> TaskState:
         """The holder state of a task; created if there is none."""
         cells = _shared.get(task)
         if cells is None:
             cells = _shared[task] = StatesByName()
-        return cells.get(self._name) or cells.add(self._name, TaskState(task))
+        return cells.find(self._name) or cells.add(self._name, TaskState(task))
 
     def find(self, task: Task[Any]) -> TaskState:
         """The holder state of a task, for reading only; `NOBODY` if there is none."""
         cells = _shared.get(task)
-        return NOBODY if cells is None else cells.get(self._name, NOBODY)
+        return NOBODY if cells is None else cells.find(self._name) or NOBODY
 
 
 class _CellsOf(Protocol):
@@ -199,6 +199,14 @@ class TaskHolders:
     def is_inside(self, lease: Lease) -> bool:
         return True
 
+    def note_request(self, lease: Lease) -> None:
+        """Nothing to record: each task is a holder of its own."""
+
+    note_reentry = note_request
+
+    def sender(self, engine: Engine) -> LoopEngine:
+        return loop_engine(engine)
+
     def listener(self, on_lost: OnLost) -> OnLost:
         return partial(_call_in_loop, weakref.ref(current()), on_lost)
 
@@ -215,9 +223,9 @@ def holders_of_object(engine: Engine, thread_local: bool) -> TaskHolders:
     return TaskHolders(engine, Cells() if thread_local else None)
 
 
-def holders_of_name(engine: Engine, key: bytes) -> TaskHolders:
-    """Tasks as holders through any lock object with these nodes and this name: one holder state for each."""
-    return TaskHolders(engine, SharedCells(engine, key))
+def holders_of_name(engine: Engine, name: Name) -> TaskHolders:
+    """Tasks as holders through any lock object of this name: one holder state for each."""
+    return TaskHolders(engine, SharedCells(name))
 
 
 # ---- notification of a loss ----

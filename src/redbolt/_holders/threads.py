@@ -13,7 +13,8 @@ from redbolt._base.process import ThreadLocal
 from redbolt._engine import Engine
 from redbolt._holders.blocks import is_inside
 from redbolt._holders.loss_notifier import OnLost
-from redbolt._holders.states import HolderState, StatesByName, name_of
+from redbolt._holders.requests import current_request, warn_if_shared
+from redbolt._holders.states import HolderState, Name, StatesByName
 from redbolt.lease import Lease
 
 __all__ = ["CallingThread", "ThreadHolders", "holders_of_name", "holders_of_object"]
@@ -58,6 +59,15 @@ class ThreadHolders:
     def is_inside(self, lease: Lease) -> bool:
         # Tasks of a running event loop share the thread, and waiting would block them all.
         return lease.count > lease.blocks or is_inside(lease) or _get_running_loop() is not None
+
+    def note_request(self, lease: Lease) -> None:
+        lease._request = current_request()
+
+    def note_reentry(self, lease: Lease) -> None:
+        warn_if_shared(lease)
+
+    def sender(self, engine: Engine) -> Engine:
+        return engine
 
     def listener(self, on_lost: OnLost) -> OnLost:
         return on_lost
@@ -120,18 +130,18 @@ _of_thread = ThreadLocal(StatesByName[HolderState])
 class _StatesOfName:
     __slots__ = ("_name",)
 
-    def __init__(self, engine: Engine, key: bytes) -> None:
-        self._name = name_of(engine, key)
+    def __init__(self, name: Name) -> None:
+        self._name = name
 
     def get(self) -> HolderState:
         states = _of_thread.get()
         states.prune()  # `of` adds states, and cannot do that
-        return states.get(self._name) or states.add(self._name, HolderState())
+        return states.find(self._name) or states.add(self._name, HolderState())
 
     def of(self, caller: CallingThread) -> HolderState:
         return caller.states.setdefault(self._name, HolderState(caller.owner))
 
 
-def holders_of_name(engine: Engine, key: bytes) -> ThreadHolders:
-    """Threads as holders through any lock object with these nodes and this name: one state for each."""
-    return ThreadHolders(_StatesOfName(engine, key))
+def holders_of_name(name: Name) -> ThreadHolders:
+    """Threads as holders through any lock object of this name: one state for each."""
+    return ThreadHolders(_StatesOfName(name))

@@ -25,7 +25,7 @@ from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import BlockGuard, Loss
 from redbolt._holders.labels import Holder
 from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
-from redbolt._holders.states import Holders, HolderState
+from redbolt._holders.states import Holders, HolderState, name_of
 from redbolt._holders.tasks import Lost, TaskState, holders_of_name, holders_of_object
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.base import LockBase
@@ -61,7 +61,7 @@ class AsyncLock(LockBase):
 
     def _make_holders(self, engine: Engine, options: LockOptions, layout: Layout) -> Holders:
         if layout.is_reentrant:
-            return holders_of_name(engine, b"%b:%b" % (layout.side, self._key))
+            return holders_of_name(engine, name_of(engine, b"%b:%b" % (layout.side, self._key)))
         return holders_of_object(engine, options.thread_local)
 
     def _caller(self) -> Caller | None:

@@ -20,7 +20,7 @@ from redbolt._holders.calls import make_calls
 from redbolt._holders.fast_blocks import FastBlock
 from redbolt._holders.labels import Holder, label_of
 from redbolt._holders.reports import AcquireReport, ReleaseReport, report_fast_release
-from redbolt._holders.states import Holders, HolderState
+from redbolt._holders.states import Holders, HolderState, name_of
 from redbolt._holders.threads import holders_of_name, holders_of_object
 from redbolt._lock.attributes import Lazy, UnsupportedMethod
 from redbolt._lock.base import LockBase
@@ -54,7 +54,7 @@ class SyncLock(LockBase):
 
     def _make_holders(self, engine: Engine, options: LockOptions, layout: Layout) -> Holders:
         if layout.is_reentrant:
-            return holders_of_name(engine, b"%b:%b" % (layout.side, self._key))
+            return holders_of_name(name_of(engine, b"%b:%b" % (layout.side, self._key)))
         return holders_of_object(options.thread_local)
 
     @Lazy

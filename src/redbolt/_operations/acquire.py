@@ -12,7 +12,7 @@ from redbolt._engine import Votes, is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Sender, Step
 from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
 from redbolt._holders.labels import label_of
-from redbolt._holders.states import lease_of_side, leases_of
+from redbolt._holders.states import leases_of
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
 from redbolt._operations.once import OnceState
@@ -226,8 +226,8 @@ def _refuse_wait_for_itself(lock_state: LockState, owner: int) -> None:
     """
     if lock_state.layout.is_shared:
         return
-    for lease in leases_of(lock_state.engine, lock_state.key, lock_state.layout.acquire):
-        if lease.owner != owner or lock_state.holders.number() != owner:  # a task may wait for another
+    for lease in leases_of(lock_state.engine, lock_state.key, lock_state.layout.acquire, owner):
+        if lock_state.holders.number() != owner:  # a task may wait for another
             continue
         lock = lease.lock
         if lease.left() <= _SOON and not lease.renewed:
@@ -251,10 +251,12 @@ def _beside_other_side(
     """
     layout, spec = lock_state.layout, lock_state.spec
     assert layout.other_side is not None
-    other = lease_of_side(lock_state.engine, lock_state.key, layout.other_side, owner)
+    leases = leases_of(lock_state.engine, lock_state.key, layout.other_side, owner)
+    other = next((lease for lease in leases if lease.held), None)
     if other is None:
         return spec, first
     if layout.is_shared:
+        lock_state.holders.note_reentry(other)
         return spec._replace(new_token=partial(layout.token_beside, other.value)), None
     if options.blocking and options.timeout != 0:
         raise lock_state.errors.LockError(

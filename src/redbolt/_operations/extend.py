@@ -62,6 +62,8 @@ def _without_renewals(
     lock_state: LockState, engine: Sender, lease: Lease, length: Callable[[int], int]
 ) -> Generator[Step, Any, bool]:
     """Set the TTL of the key while renewal by the agent is paused."""
+    if lock_state.is_foreign(lease):
+        return bool((yield lock_state.through_engine_of(lease, _without_renewals, lease, length)))
     renewal = lease.renewal
     try:
         if renewal is not None:

@@ -115,6 +115,9 @@ def acquire_again(
     lock_state: LockState, engine: Sender, state: HolderState, lease: Lease, options: AcquireOptions
 ) -> Generator[Step, Any, bool]:
     """The holder acquires the lock again. False means that the lock was not held any more."""
+    if lock_state.is_foreign(lease):
+        return bool((yield lock_state.through_engine_of(lease, acquire_again, state, lease, options)))
+    lock_state.holders.note_reentry(lease)
     retry, blocking, timeout, token = options
     if token is not None and token != lease.value:
         raise ValueError("this caller holds the lock already, and not as the owner that token= names")

@@ -109,6 +109,9 @@ def release(
     """
     begun = votes is not None
     lease = given if begun and given is not None else lock_state.required(given, "release")
+    if lock_state.is_foreign(lease):
+        yield lock_state.through_engine_of(lease, release, state, lease, votes, terms)
+        return
     if lease.ended and lease.found_lost:
         if lock_state.queue.ticket and lock_state.queue.lease is lease:
             lock_state.queue.ticket.leave(engine, lock_state.queue)

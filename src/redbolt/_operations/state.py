@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable, Generator
 from contextlib import ExitStack
+from copy import copy
 from typing import Any, NoReturn
 
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, FastPath, Votes
-from redbolt._engine.drivers import Arguments, LockSpec, Sender
+from redbolt._engine.drivers import Arguments, LockSpec, Sender, Step, Through
 from redbolt._holders.blocks import Blocks
 from redbolt._holders.labels import label_of
 from redbolt._holders.loss_notifier import losses_of
-from redbolt._holders.states import (
-    Holders,
-    HolderState,
-    note_lone,
-    note_side,
-)
+from redbolt._holders.states import Holders, HolderState, note_lease
 from redbolt._operations.fence import counting, number_of
 from redbolt._profile.layout import Layout, related_key, settings_for
 from redbolt._profile.options import NEVER, LockOptions
@@ -66,6 +63,7 @@ class Acquisition:
             return
         got.belong(lock_state.lock)
         self.leases.append(got)
+        lock_state.note_request(got)
         lock_state.hold(state, self.owner, got)
 
     def undo(self, engine: Sender) -> None:
@@ -140,6 +138,7 @@ class LockState:
         # A reentrant lock stays held without its lock object, and no fast block may overlook that.
         self.name_entry = self._use if layout.is_reentrant else None
         self.first_hold = [Hold.of(terms)] if layout.is_reentrant else None
+        self._home = weakref.ref(engine) if layout.is_reentrant else None
 
     def _new_queue(self, alone: bool = False) -> Queue:
         """The queue for the waiters of this lock object, that of its name; or one for a waiter ``alone``."""
@@ -166,8 +165,9 @@ class LockState:
         state, owner = acquisition.state, acquisition.owner
         lease = Lease(self.key, self.spec.lease_ms, votes, owner, self.lock)
         acquisition.leases.append(lease)
+        self.note_request(lease)
         if self.is_unmonitored and self.queue.lease is None and not self.blocks.expired_holders:
-            lease.holds, lease.name_entry = self.first_hold, self.name_entry
+            lease.holds, lease.name_entry, lease._engine = self.first_hold, self.name_entry, self._home
             state.lease = self.queue.lease = lease
         else:
             if self.options.fence:
@@ -190,12 +190,19 @@ class LockState:
 
     def record(self, state: HolderState, lease: Lease) -> None:
         """Enter a lease where its holder and other lock objects find it."""
-        lease.name_entry = self.name_entry
+        lease.name_entry, lease._engine = self.name_entry, self._home
         state.lease = self.queue.lease = lease
-        if self.layout.side:
-            note_side(self.engine, self.layout.acquire, lease)
-        if not self.options.local_queue:
-            note_lone(self.engine, self.layout.acquire, lease)
+        self.note_owner(lease)
+
+    def note_owner(self, lease: Lease) -> None:
+        """Let other lock objects find the owner of a lease, if the queue of its name does not tell them."""
+        if self.layout.side or not self.options.local_queue:
+            note_lease(self.engine, self.layout.acquire, lease)
+
+    def note_request(self, lease: Lease) -> None:
+        """Record what the caller is working on, if the lock is reentrant."""
+        if self.layout.is_reentrant:
+            self.holders.note_request(lease)
 
     def note_expired_holder(self, before: Lease, owner: int) -> None:
         """Record a previous holder that has not released the lock, and may not know that it lost the lock.
@@ -325,14 +332,37 @@ class LockState:
             " use lease.hand_over() and lock.adopt(lease)"
         )
 
+    # ---- leases of other engines ----
+
+    def is_foreign(self, lease: Lease) -> bool:
+        """Whether the holder has acquired this reentrant lock through another engine for the same servers."""
+        return lease._engine is not None and lease._engine() is not self.engine
+
+    def through_engine_of(
+        self, lease: Lease, operation: Callable[..., Generator[Step, Any, Any]], *arguments: object
+    ) -> Through:
+        """The step that runs ``operation(lock_state, sender, *arguments)`` with the options of this lock, and
+        the engine and the waiters of a foreign lease. Only one engine keeps the commands for a token in
+        order, and the bits of a lease follow its order of nodes.
+        """
+        twin = copy(self)
+        if lease._engine is not None and (engine := lease._engine()) is not None:
+            twin.engine, twin._home = engine, lease._engine
+            twin.queue = twin._new_queue()
+        else:  # it was idle, so none of its commands is under way
+            lease.touch((1 << len(self.engine.nodes)) - 1)
+            lease._engine = self._home
+        sender = self.holders.sender(twin.engine)
+        return Through(sender, operation(twin, sender, *arguments))
+
     # ---- release ----
 
     def begin_release(self, state: HolderState, lease: Lease) -> bool:
         """Begin a release that only has to delete the token. Return False if `release` is needed: there are
-        waiters, or see `Lease.begin_release`.
+        waiters, the lease is foreign, or see `Lease.begin_release`.
         """
         queue = self.queue
-        if queue.waiters or queue.ticket or not lease.begin_release():
+        if queue.waiters or queue.ticket or self.is_foreign(lease) or not lease.begin_release():
             return False
         if lease.renewal is None and state.lease is queue.lease is lease and not self.blocks.expired_holders:
             state.lease = queue.lease = None  # the usual case of a fixed lease, without a call

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from redbolt._holders.loss_notifier import losses_of
-from redbolt._holders.states import HolderState, note_side
+from redbolt._holders.states import HolderState
 from redbolt._operations.state import LockState
 from redbolt.errors import quoted
 from redbolt.lease import Lease
@@ -68,8 +68,8 @@ def adopt(lock_state: LockState, state: HolderState, owner: int, lease: Lease) -
             not lock_state.queue.is_held_here()
         ):  # else somebody has taken the key away, and it has another holder
             lock_state.queue.lease = lease
-        if lock_state.layout.side:
-            note_side(lock_state.engine, lock_state.layout.acquire, lease)
+        lock_state.note_owner(lease)
+        lock_state.note_request(lease)
         if lease.held and (lock_state.watches or lease.renewal is not None):
             lock_state.watch(state, lease, lock_state.options.terms)
     except BaseException:  # an interrupt: offer the lease again

@@ -114,9 +114,8 @@ class Update(ABC):
         process.check_process()
         if queue is None or not queue.waiters or not blocking or timeout == 0:
             return None
-        for lease in leases_of(queue.engine, spec.key, spec.command):
-            if lease.owner == owner:
-                return None
+        if leases_of(queue.engine, spec.key, spec.command, owner):
+            return None
         started_ns = self._started_ns = now_ns()
         entry = self._entry = QueueEntry(call, self)
         waiter = self._waiter = Waiter(

@@ -28,6 +28,7 @@ class Claim:
         found_lost: its release has found it lost.
     """
 
+    _request: object = None  # see `redbolt._holders.requests`
     release_unknown = False  # the session repeats such a release by itself
 
     def __init__(self, key: bytes, contender: Contender, owner: int) -> None:

@@ -79,9 +79,11 @@ class SessionLock(ZooKeeperBase):
         waiter, claim = Waiter(), None
         try:
             if mine is not None and (self._is_reentrant or self._rule.kind == "read"):
+                self._holders.note_reentry(mine)
                 mine.count += 1
                 claim = mine
             elif self._rule.kind == "read" and (outer := self._held_as(owner, "write", "read")):
+                self._holders.note_reentry(outer)
                 claim = self._keep(outer.contender, owner, state)
             elif self._may_try(mine, owner, deadline_ns):
                 data = new_token(state.label or place_label(name))
@@ -126,6 +128,7 @@ class SessionLock(ZooKeeperBase):
 
     def _keep(self, contender: Contender, owner: int, state: Any) -> Claim:
         state.lease = claim = Claim(self._key, contender, owner)
+        self._holders.note_request(claim)
         if self._thread_local and self._held_as(owner, self._rule.kind) is None:
             _claims[self._hosts, self._folder, owner, self._rule.kind] = claim
         if self._on_lost is not None or self._max_hold is not None:

@@ -15,7 +15,7 @@ __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]
 
 class ReentrantLock(AsyncLock):
     """A mutual exclusion lock on one server. The task that holds it may acquire it again, also with another
-    object of the same client and name. The key has Redisson's layout; see `redbolt.ReentrantLock`.
+    object of the same server and name. The key has Redisson's layout; see `redbolt.ReentrantLock`.
 
     Args:
         client, name, sleep, blocking, blocking_timeout, raise_on_release_error, prefix, retry, node_timeout,

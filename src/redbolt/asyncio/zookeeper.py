@@ -170,7 +170,7 @@ class Lock(SessionLock, _WithBlocks):
     def _new_holders(self) -> Any:
         space, key = self._shared_name()
         return (
-            holders_of_name(space, key)
+            holders_of_name(space, (space, key))
             if self._is_reentrant
             else holders_of_object(space, self._thread_local)
         )

@@ -60,8 +60,8 @@ class Spot:
     def stranger(
         self, name: str | bytes = "name", timeout: float | None = 10, **options: Any
     ) -> ReentrantLock:
-        """A lock of another client on the same server."""
-        url = self.node.url.replace("//", "//default@")  # the same user, but named in the URL
+        """A lock of another holder: the process cannot tell that this address is the same server."""
+        url = self.node.url.replace("//127.0.0.1:", "//127.1:")
         return ReentrantLock(url, name, timeout, engine=self.engine_kind, **options)
 
     def ask(self, *argv: str | bytes | int) -> Any:

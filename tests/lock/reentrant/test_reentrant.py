@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -135,7 +136,7 @@ def test_other_threads_are_excluded(spot: Spot) -> None:
     assert spot.locks() == []
 
 
-def test_another_client_in_the_same_thread_is_excluded(spot: Spot) -> None:
+def test_another_holder_in_the_same_thread_is_excluded(spot: Spot) -> None:
     lock, stranger = spot.lock(), spot.stranger()
     for holder, other in ((lock, stranger), (stranger, lock)):
         with holder:
@@ -153,8 +154,7 @@ def test_the_two_engines_exclude_one_another(valkey: LocalNode) -> None:
     )
     for holder, other in ((native, pure), (pure, native)):
         with holder:
-            assert other.acquire(blocking=False) is False
-            assert other.hold_count == 0
+            assert elsewhere(partial(other.acquire, blocking=False)) is False
 
 
 @pytest.mark.slow

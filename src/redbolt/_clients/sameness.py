@@ -1,0 +1,51 @@
+"""When the nodes of two locks are the same servers, so that the same name is the same lock on both."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from typing import Protocol, TypeAlias
+
+from redbolt._clients.dialer import Dialer
+from redbolt._clients.discovery import Discovery
+
+__all__ = ["Servers", "note_same", "other_spellings", "servers_of"]
+
+Servers: TypeAlias = Hashable
+"""Equal for the same addresses (or cluster, or Sentinel service) and databases, in any order and with any
+login and settings."""
+
+_spellings: dict[Servers, frozenset[Servers]] = {}
+
+
+class _Node(Protocol):
+    @property
+    def identity(self) -> tuple[str, int]: ...
+    @property
+    def db(self) -> int: ...
+    @property
+    def dialer(self) -> Dialer | None: ...
+    @property
+    def discovery(self) -> Discovery | None: ...
+
+
+def servers_of(nodes: Iterable[_Node]) -> Servers:
+    """The servers that these nodes lead to. It does not use the network."""
+    return frozenset(
+        (node.identity, node.db, node.dialer.route if node.dialer and node.discovery is None else None)
+        for node in nodes
+    )
+
+
+def note_same(servers: Servers, earlier: Iterable[Servers]) -> None:
+    """Record that one cluster client has had all these seeds. Seeds that merely overlap prove nothing: an
+    address may have moved to another cluster.
+    """
+    for other in earlier:
+        if other != servers:
+            _spellings[servers] = other_spellings(servers) | {other}
+            _spellings[other] = other_spellings(other) | {servers}
+
+
+def other_spellings(servers: Servers) -> frozenset[Servers]:
+    """The other values that stand for the same cluster."""
+    return _spellings.get(servers, frozenset())

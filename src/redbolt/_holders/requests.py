@@ -1,0 +1,85 @@
+"""Warns when several tasks or requests that share a thread hold one of its reentrant locks together."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import weakref
+from asyncio import _get_running_loop, current_task
+from contextvars import ContextVar
+from inspect import CO_COROUTINE
+from types import FrameType
+from typing import Any, Final, NamedTuple
+
+from redbolt._base import process
+from redbolt._base.log import warn_once
+from redbolt._holders.blocks import is_inside
+
+__all__ = ["Request", "current_request", "warn_if_shared"]
+
+_SHARED: Final = (
+    "a task or request has entered a reentrant lock that another one holds: a blocking lock belongs to its"
+    " thread, and both run in the same thread, so it does not keep them apart. In coroutines, use the class"
+    " of the same name in redbolt.asyncio; in a thread pool or with to_thread, acquire and release the lock"
+    " within one call"
+)
+_mark: ContextVar[tuple[int, int]] = ContextVar("redbolt_request", default=(0, 0))  # thread, own number
+
+
+class Request(NamedTuple):
+    """What a thread is working on.
+
+    Attributes:
+        task: the running task, if any.
+        job: the call that a ``ThreadPoolExecutor`` runs, if any.
+        context: a number that a context shares with the copies that are made of it later.
+    """
+
+    task: weakref.ref[Any] | None
+    job: weakref.ref[Any] | None
+    context: int
+
+
+def current_request() -> Request:
+    """What the calling thread is working on."""
+    loop, owner = _get_running_loop(), process.owner()
+    task = None if loop is None else current_task(loop)
+    if _mark.get()[0] != owner:  # the requests of a pool may all inherit one mark from another thread
+        _mark.set((owner, process.number()))
+    return Request(None if task is None else weakref.ref(task), _job(), _mark.get()[1])
+
+
+def _job() -> weakref.ref[Any] | None:
+    frame: FrameType | None = (
+        None if threading.current_thread() is threading.main_thread() else sys._getframe()
+    )
+    while frame is not None:
+        if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == "concurrent.futures.thread":
+            return weakref.ref(frame.f_locals["self"])
+        frame = frame.f_back
+    return None
+
+
+def _is_suspended(lease: Any) -> bool:
+    """Whether a block of the lease is in a coroutine that awaits something. A task that was created inside
+    that block has inherited its context.
+    """
+    lock = lease.lock
+    for block in () if lock is None else lock._lock_state.blocks._open.copy():
+        frame = block.anchor
+        if block.lease is lease and isinstance(frame, FrameType):
+            return bool(frame.f_code.co_flags & CO_COROUTINE) and frame.f_back is None
+    return False
+
+
+def warn_if_shared(lease: Any) -> None:
+    """Warn, once in a process, if the thread that enters a lock again has acquired its lease (or its claim on
+    ZooKeeper) for another task or request.
+    """
+    first: Request | None = lease._request
+    if first is None:  # a fast block does not record it
+        is_other = lease.blocks and (not is_inside(lease) or _is_suspended(lease))
+    else:
+        is_other = any(old and new and old != new for old, new in zip(first, current_request(), strict=True))
+    if is_other:
+        warn_once(_SHARED)

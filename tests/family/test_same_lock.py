@@ -1,0 +1,235 @@
+"""The same servers and name are the same lock, whatever the other settings of the clients."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+from contextlib import AsyncExitStack
+
+import pytest
+import redis
+from redis.asyncio.cluster import RedisCluster
+
+import redbolt
+import redbolt.asyncio
+from redbolt.local import LocalCluster
+from tests.support.all_nodes import ask_all
+from tests.support.clients import eventually, raw
+from tests.support.requests import InBackground
+
+KINDS = {
+    "reentrant": lambda module, client, **options: module.ReentrantLock(client, "name", **options),
+    "red": lambda module, client, **options: module.ReentrantRedLock([client], "name", **options),
+    "fair": lambda module, client, **options: module.FairLock(client, "name", **options),
+    "fenced": lambda module, client, **options: module.FencedLock(client, "name", **options),
+    "read": lambda module, client, **options: module.ReadWriteLock(client, "name", **options).read,
+    "write": lambda module, client, **options: module.ReadWriteLock(client, "name", **options).write,
+}
+SETTINGS = ["protocol=3", "client_name=shop", "socket_connect_timeout=3"]
+each_kind = pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
+
+
+@pytest.fixture(params=[redbolt, redbolt.asyncio], ids=["threads", "tasks"])
+def module(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(2, 0, node_timeout=30) as servers:
+        yield servers
+
+
+@pytest.fixture
+def powerless(valkey):
+    raw(valkey, "ACL", "SETUSER", "powerless", "on", ">word", "-@all")
+    yield "powerless"
+    raw(valkey, "ACL", "DELUSER", "powerless")
+
+
+async def done(result):
+    return await result if inspect.isawaitable(result) else result
+
+
+async def enter(stack, lock):
+    if type(lock).__module__.startswith("redbolt.asyncio"):
+        return await stack.enter_async_context(lock)
+    return stack.enter_context(lock)
+
+
+@each_kind
+@pytest.mark.parametrize("setting", SETTINGS)
+def test_a_block_nests_through_a_client_with_other_settings(engine_kind, valkey, module, make, setting):
+    async def main():
+        async with AsyncExitStack() as outside:
+            outer = await enter(outside, make(module, valkey.url, engine=engine_kind))
+            async with AsyncExitStack() as inside:
+                inner = make(module, f"{valkey.url}?{setting}", engine=engine_kind, blocking=False)
+                await enter(inside, inner)
+                assert (outer.hold_count, inner.hold_count) == (2, 2)
+            assert outer.hold_count == 1
+            assert await done(outer.owned())
+
+    asyncio.run(main())
+    assert not raw(valkey, "EXISTS", "name")
+
+
+@each_kind
+def test_all_commands_use_the_client_that_has_acquired_the_lock(engine_kind, valkey, module, make, powerless):
+    """On two connections they could overtake one another. The second client can send nothing at all."""
+
+    async def main():
+        outer = make(module, valkey.url, engine=engine_kind, timeout=10)
+        inner = make(
+            module,
+            redbolt.Node(valkey.host, valkey.port, username=powerless, password="word"),
+            engine="pure",
+            timeout=50,
+        )
+        assert await done(outer.acquire())
+        assert await done(inner.acquire(blocking=False))
+        assert raw(valkey, "PTTL", "name") > 10_000
+        await done(outer.release())
+        await done(inner.extend(100))
+        assert raw(valkey, "PTTL", "name") > 100_000
+        await done(inner.release())
+        assert not outer.held
+
+    asyncio.run(main())
+    assert not raw(valkey, "EXISTS", "name")
+
+
+def test_an_inner_hold_starts_the_renewal(engine_kind, valkey):
+    outer = redbolt.ReentrantLock(valkey.url, "name", timeout=2, engine=engine_kind)
+    inner = redbolt.ReentrantLock(f"{valkey.url}?protocol=3", "name", timeout=2, renew=True, engine="pure")
+    with outer, inner:
+        first = raw(valkey, "PEXPIRETIME", "name")
+        eventually(lambda: raw(valkey, "PEXPIRETIME", "name") > first + 100, 10)
+
+
+def test_the_last_release_serves_those_who_wait_through_the_first_client(engine_kind, valkey):
+    outer = redbolt.ReentrantLock(valkey.url, "name", timeout=60, engine=engine_kind)
+    inner = redbolt.ReentrantLock(f"{valkey.url}?protocol=3", "name", timeout=60, engine=engine_kind)
+    assert outer.acquire()
+    assert inner.acquire(blocking=False)
+    waiter = InBackground(lambda: outer.acquire(blocking_timeout=10))
+    outer.release()
+    inner.release()
+    assert waiter.result() is True
+
+
+def test_the_nodes_of_a_quorum_may_be_in_another_order(engine_kind, valkeys):
+    urls = [node.url for node in valkeys]
+    outer, inner = (
+        redbolt.ReentrantRedLock(order, "name", timeout=60, engine=engine_kind, node_timeout=2)
+        for order in (urls, urls[::-1])
+    )
+    for node in list(valkeys)[:2]:
+        raw(node, "HSET", "name", "other", 1)
+    assert outer.acquire()
+    assert inner.acquire(blocking=False)
+    outer.release()
+    inner.release()
+    assert ask_all(valkeys, "EXISTS", "name") == [1, 1, 0, 0, 0]
+
+
+def test_a_writer_reads_and_a_reader_cannot_write_through_another_client(engine_kind, valkey, module):
+    async def main():
+        first = module.ReadWriteLock(valkey.url, "name", engine=engine_kind)
+        second = module.ReadWriteLock(f"{valkey.url}?protocol=3", "name", engine="pure")
+        assert await done(first.write.acquire())
+        assert await done(second.read.acquire(blocking=False))
+        await done(first.write.release())
+        with pytest.raises(redbolt.LockError, match="wait for itself"):
+            await done(first.write.acquire(blocking_timeout=1))
+        await done(second.read.release())
+
+    asyncio.run(main())
+    assert not raw(valkey, "EXISTS", "name")
+
+
+@pytest.mark.parametrize("local_queue", [True, False])
+def test_a_plain_lock_does_not_wait_for_itself(engine_kind, valkey, local_queue):
+    with redbolt.Lock(valkey.url, "name", timeout=5, engine=engine_kind, local_queue=local_queue):
+        with pytest.raises(redbolt.LockError, match="wait for itself"):
+            redbolt.Lock(f"{valkey.url}?protocol=3", "name", engine="pure").acquire()
+
+
+def test_another_database_has_another_lock(engine_kind, valkey):
+    locks = [
+        redbolt.ReentrantLock(redbolt.Node(valkey.host, valkey.port, db=db), "name", engine=engine_kind)
+        for db in (0, 1)
+    ]
+    with locks[0], locks[1]:
+        assert [lock.hold_count for lock in locks] == [1, 1]
+
+
+def test_a_connection_class_may_lead_to_another_server(valkeys):
+    class Tunnel(redis.Connection):
+        def __init__(self, target, **settings):
+            super().__init__(**settings)
+            self.target = target
+
+        def _connect(self):
+            self.port = self.target
+            return super()._connect()
+
+    def through(node):
+        pool = redis.ConnectionPool(Tunnel, host=valkeys[0].host, port=valkeys[0].port, target=node.port)
+        return redbolt.ReentrantLock(redis.Redis(connection_pool=pool), "name")
+
+    with through(valkeys[1]), through(valkeys[2]):
+        assert [raw(valkeys[at], "EXISTS", "name") for at in (1, 2)] == [1, 1]
+
+
+def test_a_hold_outlives_the_connections_of_its_client(engine_kind, cluster):
+    url = f"cluster://{cluster[0].host}:{cluster[0].port}"
+    assert redbolt.ReentrantLock(f"{url}?client_name=gone", "kept", timeout=30, engine=engine_kind).acquire()
+    gc.collect()
+    lock = redbolt.ReentrantLock(url, "kept", timeout=30, engine=engine_kind)
+    assert lock.acquire(blocking=False)
+    lock.release()
+    lock.release()
+    assert not lock.locked()
+
+
+@pytest.mark.parametrize("older_first", [True, False])
+def test_a_cluster_client_whose_seeds_are_rewritten(engine_kind, cluster, older_first):
+    async def main():
+        client = RedisCluster(host=cluster[0].host, port=cluster[0].port)
+
+        def locks():
+            kinds = redbolt.asyncio.ReentrantLock, redbolt.asyncio.Lock
+            return [kind(client, kind.__name__, timeout=5, engine=engine_kind) for kind in kinds]
+
+        before = locks()
+        await client.get("balance")
+        after = locks()
+        await client.aclose()
+        (outer, plain), (inner, other) = (before, after) if older_first else (after, before)
+        async with outer, plain:
+            assert await inner.acquire(blocking=False)
+            assert outer.hold_count == 2
+            await inner.release()
+            with pytest.raises(redbolt.LockError, match="wait for itself"):
+                await other.acquire()
+        assert not await inner.locked()
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_another_cluster_has_another_lock(engine_kind, cluster):
+    async def main(second):
+        async with AsyncExitStack() as stack:
+            for servers in (cluster, second):
+                client = RedisCluster(host=servers[0].host, port=servers[0].port)
+                stack.push_async_callback(client.aclose)
+                lock = redbolt.asyncio.ReentrantLock(client, "name", engine=engine_kind)
+                await stack.enter_async_context(lock)
+                assert await client.exists("name")
+                assert redbolt.asyncio.ReentrantLock(client, "name", engine=engine_kind).hold_count == 1
+
+    with LocalCluster(2, 0, node_timeout=30) as second:
+        asyncio.run(main(second))
