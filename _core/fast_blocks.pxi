@@ -28,6 +28,34 @@ cdef inline object name_of_thread(thread):
     return thread._name if class_attribute(type(thread), "name") == <void*>thread_name else thread.name
 
 
+cdef inline bint is_current(block) except -1:
+    """Whether `enter_context` keeps a block. The lease of an ordinary one is left to the next ordinary one."""
+    if type(block) is not FastBlock:
+        return block.anchor is not None
+    lease = (<FastBlock>block).lease
+    return (<FastBlock>block).anchor is not None and (lease is None or not lease.ended or lease.found_lost)
+
+
+cdef int enter_context(context, FastBlock block) except -1:
+    """As `redbolt._holders.blocks.enter_context`."""
+    cdef tuple blocks = get_value(context)
+    if blocks:
+        blocks = tuple([outer for outer in blocks if is_current(outer)])
+    PyContextVar_Set(context, blocks + (block,))
+    return 0
+
+
+cdef int leave_context(context, FastBlock block) except -1:
+    """As `redbolt._holders.blocks.leave_context`."""
+    cdef tuple blocks = get_value(context)
+    cdef Py_ssize_t at
+    for at in reversed(range(len(blocks))):
+        if blocks[at] is block:
+            PyContextVar_Set(context, blocks[:at] + blocks[at + 1 :])
+            break
+    return 0
+
+
 @final
 cdef class FastBlocks:
     """Begins the fast blocks of one profile; see `redbolt._holders.fast_blocks.FastBlocks`."""
@@ -88,7 +116,10 @@ cdef class FastBlocks:
         if self.generation != rb_generation:
             self.wake_event = self.shared.wake_event_of(block.engine)
             self.generation = rb_generation
-        frame = get_frame(1)
+        try:
+            frame = get_frame(1)
+        except ValueError:  # only compiled code is above the lock's method
+            frame = get_frame(0)
         place = place_of(self.shared, frame)
         block.anchor = self.shared.anchor_of_block() if place.is_between else frame
         if task is None:
@@ -131,7 +162,7 @@ cdef class FastBlock:
     cdef readonly Votes votes, release_votes
     cdef readonly object renewal, terms, layout, process_generation
     cdef readonly bint in_transaction, has_ended
-    cdef public object anchor, caller, outer, owner, state, lease, lock_state, receipt_key
+    cdef public object anchor, caller, owner, state, lease, lock_state, receipt_key
 
     def __dealloc__(self):
         if self.is_open and self.blocks.holders is not None:  # its lock object is gone
@@ -170,11 +201,7 @@ cdef class FastBlock:
         if not self.is_of_task and b.is_reentrant:
             self.kept_lock = lock  # the hold outlives this object: the caller may go on through another one
         if not self.is_of_task:
-            outer = get_value(b.context)
-            while outer is not None and outer.anchor is None:
-                outer = outer.outer
-            self.outer = outer
-            PyContextVar_Set(b.context, self)
+            enter_context(b.context, self)
         return True
 
     cdef object start_renewal(self):
@@ -215,7 +242,7 @@ cdef class FastBlock:
         return not self.has_ended
 
     def left(self, task):
-        """Seconds of validity, if the caller is directly inside this block. 0.0: the lease has to be asked."""
+        """Seconds of validity, if the caller is inside this block. 0.0: the lease has to be asked."""
         cdef FastBlocks b = self.blocks
         cdef int64_t until_ns
         if self.generation != rb_generation or not b.is_same_process():
@@ -224,7 +251,7 @@ cdef class FastBlock:
             task = PyWeakref_NewRef(task, None)  # an object has only one weak reference without a callback
         if self.caller is not (task if self.is_of_task else getattr(b.of_thread, "caller", None)):
             return 0.0
-        if not self.is_open or not (self.is_of_task or get_value(b.context) is self):
+        if not self.is_open or not (self.is_of_task or self in get_value(b.context)):
             return 0.0
         until_ns = self.votes.valid_until_ns if self.renewal is None else self.renewal.valid_until_ns
         return max(0, until_ns - rb_now_ns()) / 1e9
@@ -246,8 +273,8 @@ cdef class FastBlock:
             self.anchor = self.kept_lock = None
         else:
             self.stop()
-        if not self.is_of_task and get_value(b.context) is self:
-            PyContextVar_Set(b.context, self.outer)
+        if not self.is_of_task:
+            leave_context(b.context, self)
         return True
 
     cdef bint is_answered(self, Engine engine) except -1:

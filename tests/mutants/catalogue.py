@@ -135,7 +135,7 @@ MUTANTS = (
         "a thread is inside of every block that it has begun",
         Change(
             "src/redbolt/_holders/blocks.py",
-            "        block = block.outer\n    return False\n",
+            "    return any(block.lease is lease for block in reversed(enclosing.get()))\n",
             "    return True\n",
         ),
         tests=(f"{BLOCKS}::test_a_pool_thread_does_not_hold_the_lock_of_another_request",),

@@ -4,6 +4,9 @@ A block owns the lease that it began with. Its end releases that lease and no ot
 task the block ends. A block can move to another thread or task when it is in a generator, such as a
 dependency of a web framework, or on an exit stack. So a block is identified by its anchor: the frame or the
 exit stack that contains it. It keeps its anchor alive until it ends, and anchors are compared with ``is``.
+
+Compiled code, such as Cython's, has no frames. Its anchor is the nearest Python frame, which all tasks of a
+loop may share, and which may be another one at the end of the block. There the owner identifies the block.
 """
 
 from __future__ import annotations
@@ -13,7 +16,9 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack
 from contextvars import ContextVar
 from functools import partial
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from types import FrameType
+from typing import Any
 
 from redbolt._holders.calls import Calls
 from redbolt._holders.states import HolderState
@@ -25,8 +30,8 @@ __all__ = [
     "Block",
     "Blocks",
     "anchor_of_block",
+    "enclosing",
     "enter_context",
-    "innermost",
     "is_inside",
     "leave_context",
     "release_block",
@@ -42,10 +47,9 @@ class Block:
         state: the holder state that had the lease when the block began.
         lease: the lease that it owns.
         terms: the terms on which the lease was acquired.
-        outer: the enclosing block in the same context.
     """
 
-    __slots__ = ("anchor", "lease", "outer", "owner", "state", "terms")
+    __slots__ = ("anchor", "lease", "owner", "state", "terms")
 
     def __init__(self, anchor: object, owner: int, state: HolderState, lease: Lease, terms: Terms) -> None:
         self.anchor = anchor
@@ -53,7 +57,6 @@ class Block:
         self.state = state
         self.lease = lease
         self.terms = terms
-        self.outer: Block | None = None
 
 
 # Functions between a ``with`` statement and the lock: those of derived classes, wrappers and exit stacks.
@@ -67,7 +70,10 @@ def anchor_of_block(depth: int = 2) -> object:
     """The anchor of the block that the caller, a method such as ``__enter__``, begins or ends. ``depth``
     counts the frames up to that method's caller.
     """
-    frame = sys._getframe(depth)
+    try:
+        frame = sys._getframe(depth)
+    except ValueError:  # only compiled code is above the method
+        return object()
     while frame.f_code.co_name in BETWEEN and frame.f_back is not None:
         if (stack := _exit_stack_of(frame)) is not None:
             return stack
@@ -97,7 +103,16 @@ def _frame_around(anchor: object) -> object:
     return frame or anchor
 
 
-innermost: ContextVar[Block | None] = ContextVar("redbolt_block", default=None)
+def _can_move(anchor: object) -> bool:
+    """Whether another thread or task can continue what an anchor stands for. The frame of a plain function
+    cannot move: if it has blocks of several owners, it only runs their compiled code.
+    """
+    resumable = CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR
+    return not isinstance(anchor, FrameType) or bool(anchor.f_code.co_flags & resumable)
+
+
+enclosing: ContextVar[tuple[Any, ...]] = ContextVar("redbolt_blocks", default=())
+"""The blocks, fast or not, that a context runs in. They end in any order, so none refers to another."""
 
 
 class Blocks:
@@ -126,30 +141,22 @@ class Blocks:
     def end(self, anchor: object, owner: int, state: HolderState) -> Block | None:
         """Find the block that ends and remove it. None if there is none.
 
-        A block that was entered by a direct call, without a ``with`` statement, cannot be found by an anchor.
-        It is the last block of the caller, or the last of all blocks if the caller holds nothing itself.
+        A block that was entered by a direct call or by compiled code may not be found by an anchor. It is the
+        last block of the caller, or else the last of all blocks if the caller holds nothing itself.
         """
-        found = self.end_of(anchor) or self.end_of(_frame_around(anchor))
-        if found is not None:
-            return found
-        blocks = self._open.copy()
-        found = next((block for block in reversed(blocks) if block.owner == owner), None)
+        blocks = self._open[::-1]  # a copy: other threads begin and end blocks meanwhile
+        found = _find(blocks, anchor, owner) or _find(blocks, _frame_around(anchor), owner)
+        found = found or next((block for block in blocks if block.owner == owner), None)
         if found is None and blocks and state.lease is None:
-            found = blocks[-1]
+            found = blocks[0]
         if found is not None:
             self.forget(found)
         return found
 
-    def find(self, anchor: object) -> Block | None:
-        """The last block with this anchor."""
-        for block in self._open[::-1]:  # a copy: other threads begin and end blocks meanwhile
-            if block.anchor is anchor:
-                return block
-        return None
-
     def end_of(self, anchor: object) -> Block | None:
-        """Find the block with this anchor and remove it."""
-        found = self.find(anchor)
+        """As `end`, for a task that is being destroyed. None if its block cannot be told from the others."""
+        blocks = self._open[::-1]
+        found = _find(blocks, anchor, 0) if _can_move(anchor) else blocks[0] if len(blocks) == 1 else None
         if found is not None:
             self.forget(found)
         return found
@@ -163,31 +170,44 @@ class Blocks:
         block.anchor = None  # a context may still refer to the block
 
 
+def _find(blocks: list[Block], anchor: object, owner: int) -> Block | None:
+    """The block that a caller ends at this anchor, of ``blocks`` from the last to the first."""
+    foreign = None
+    for block in blocks:
+        if block.anchor is anchor:
+            if block.owner == owner or not isinstance(anchor, FrameType):  # a stack ends its last block
+                return block
+            foreign = foreign or block
+    if foreign is not None and not _can_move(anchor):
+        return next((block for block in blocks if block.owner == owner), foreign)
+    return foreign
+
+
 def enter_context(block: Block) -> None:
-    """Code that runs in this context from now on runs inside the block."""
-    outer = innermost.get()
-    while outer is not None and (outer.anchor is None or (outer.lease is not None and outer.lease.ended)):
-        outer = outer.outer  # it has ended in another context
-    block.outer = outer
-    innermost.set(block)
+    """Code that runs in this context from now on runs inside the block. Blocks that have ended in another
+    context are dropped, and so are those whose lease was released: they may never end.
+    """
+    blocks = []
+    for outer in enclosing.get():
+        lease = outer.lease
+        if outer.anchor is not None and (lease is None or not lease.ended or lease.found_lost):
+            blocks.append(outer)
+    enclosing.set((*blocks, block))
 
 
 def leave_context(block: Block) -> None:
-    """Undo `enter_context`, if this is still the context in which the block began."""
-    if innermost.get() is block:
-        innermost.set(block.outer)
+    """Undo `enter_context`, if the block began in this context."""
+    blocks = enclosing.get()
+    if block in blocks:
+        at = blocks.index(block)
+        enclosing.set(blocks[:at] + blocks[at + 1 :])
 
 
 def is_inside(lease: Lease) -> bool:
     """Whether the caller runs inside a block with that lease. Thread pools run many requests in one thread,
     each in its own context: a generator of another request may have an open block there.
     """
-    block = innermost.get()
-    while block is not None:
-        if block.lease is lease:
-            return True
-        block = block.outer
-    return False
+    return any(block.lease is lease for block in reversed(enclosing.get()))
 
 
 def release_block(

@@ -83,7 +83,7 @@ class FastBlock(Protocol):
         """Make `end` fail from now on. False if the block has ended."""
 
     def left(self, task: object) -> float:
-        """Seconds of validity, if the caller is directly inside the block. 0.0: the lease has to be asked."""
+        """Seconds of validity, if the caller is inside the block. 0.0: the lease has to be asked."""
 
     def end(self, lock: object) -> bool:
         """End the block. False, and nothing is changed, if it has to be promoted. The renewal ends, too,
@@ -138,7 +138,7 @@ SHARED: Final = SimpleNamespace(
     names=names,
     of_thread=threading.local(),
     calling_thread=_calling_thread,
-    context=blocks.innermost,
+    context=blocks.enclosing,
     between=blocks.BETWEEN,
     anchor_of_block=blocks.anchor_of_block,
     skipped=labels.is_library,

@@ -16,7 +16,7 @@ from redbolt._base.tokens import new_token
 from redbolt._engine import Renewal, Votes
 from redbolt._engine.drivers import Sender
 from redbolt._holders import fast_blocks
-from redbolt._holders.blocks import anchor_of_block, enter_context, innermost
+from redbolt._holders.blocks import anchor_of_block, enclosing, enter_context
 from redbolt._holders.fast_blocks import holders
 from redbolt._holders.labels import place_label
 from redbolt._holders.loss_notifier import losses_of
@@ -69,7 +69,6 @@ class PythonBlock:
     renewal: Renewal | None = None
     lease: Lease | None = None
     layout: Any = None
-    outer: Any = None
     caller: Any
     receipt_key = owner = state = lock_state = _kept_lock = None
     has_ended = _is_open = False
@@ -83,7 +82,7 @@ class PythonBlock:
         self._is_of_task = task is not None
         self.caller = _callers.get() if task is None else weakref.ref(task)
         if self._kind.labels_tokens:
-            self.label = place_label(self.caller.thread.name if task is None else task.get_name(), 4)
+            self.label = place_label(self.caller.thread.name if task is None else task.get_name(), 3)
         else:
             self.layout = lock._make_layout(self.key, self._engine.nodes)
 
@@ -137,7 +136,7 @@ class PythonBlock:
             task = weakref.ref(task)  # an object has only one weak reference without a callback
         if self.caller is not (task if self._is_of_task else _callers.get()):
             return 0.0
-        if not self._is_of_task and innermost.get() is not self:  # type: ignore[comparison-overlap]
+        if not self._is_of_task and self not in enclosing.get():
             return 0.0
         return max(0, (self.renewal or self.votes).valid_until_ns - now_ns()) / 1e9
 
@@ -163,8 +162,10 @@ class PythonBlock:
             self.anchor = self._kept_lock = None
         else:
             self._stop()
-        if innermost.get() is self:  # type: ignore[comparison-overlap]
-            innermost.set(self.outer)
+        blocks = enclosing.get()
+        if self in blocks:  # `leave_context`, without its call
+            at = blocks.index(self)
+            enclosing.set(blocks[:at] + blocks[at + 1 :])
         return True
 
     def release(self, sender: Any, votes: Votes | None = None) -> Any:
