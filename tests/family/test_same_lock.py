@@ -233,3 +233,15 @@ def test_another_cluster_has_another_lock(engine_kind, cluster):
 
     with LocalCluster(2, 0, node_timeout=30) as second:
         asyncio.run(main(second))
+
+
+def test_a_later_acquisition_uses_its_own_login(engine_kind, valkey, module, powerless):
+    async def main():
+        first = module.ReentrantLock(valkey.url, "name", engine=engine_kind)
+        assert await done(first.acquire())
+        await done(first.release())
+        node = redbolt.Node(valkey.host, valkey.port, username=powerless, password="word")
+        with pytest.raises(redbolt.SetupError):
+            await done(module.ReentrantLock(node, "name", engine=engine_kind).acquire())
+
+    asyncio.run(main())

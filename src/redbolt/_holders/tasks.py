@@ -63,9 +63,8 @@ class TaskState(HolderState):
 
     def __init__(self, task: Task[Any] | None = None) -> None:
         self.task: Callable[[], Task[Any] | None] = _no_task if task is None else weakref.ref(task)
-        self.caller: tuple[int, weakref.ref[LoopEngine]] | None = (
-            None  # the task's number and the engine of its loop
-        )
+        # The task's number, the engine that it has last used here, and that of its loop for this engine.
+        self.caller: tuple[int, weakref.ref[Engine], weakref.ref[LoopEngine]] | None = None
         HolderState.__init__(self, 0)
         self._ends = False
 
@@ -191,9 +190,10 @@ class TaskHolders:
             return self._all, number_of(task), loop_engine(self._engine)
         task_state = self._cells.of(task)
         caller = task_state.caller
-        if caller is None or (engine := caller[1]()) is None:  # the loop drops idle ones
+        # Locks with other logins share the state, and the loop drops idle engines.
+        if caller is None or caller[1]() is not self._engine or (engine := caller[2]()) is None:
             engine = loop_engine(self._engine)
-            caller = task_state.caller = number_of(task), weakref.ref(engine)
+            caller = task_state.caller = number_of(task), weakref.ref(self._engine), weakref.ref(engine)
         return task_state, caller[0], engine
 
     def is_inside(self, lease: Lease) -> bool:
