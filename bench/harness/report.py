@@ -56,6 +56,7 @@ COLUMNS = (
     ("best ms", "best_ms", "{:.1f}"),
     ("x baseline", "baseline", RANGE),
     ("x as fast as redis-py", "speed_redis_py", "{median:.2f}"),
+    ("x plain block", "of_plain", "{median:.2f}"),
     ("x as fast as redlock-py", "speed_redlock_py", "{median:.2f}"),
     ("x as fast as kept", "speed_kept", RANGE),
     ("bytes", "bytes", "{:,.0f}"),

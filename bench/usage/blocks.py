@@ -17,7 +17,7 @@ import redbolt
 import redbolt.asyncio
 from bench.baselines.baseline import Baseline
 from bench.cycles.scenarios import Result, Setup, at_most
-from bench.harness.runner import Row, Slice
+from bench.harness.runner import Row, Slice, ratios, summary
 from bench.peers import Threads
 from bench.usage.callers import NUMBERS, Call, Caller, TaskCallers, ThreadCallers
 from bench.usage.table import Form, Table
@@ -30,6 +30,22 @@ LEASE = 30
 THREADS = (8, 64, 256)
 ARTICLES = 1000
 REDIS_PY = "redis-py: with client.lock(name)"
+PLAIN, AWAITED = "with Lock(client, name)", "async with Lock(client, name)"
+MOST_OF_PLAIN = {
+    "acquire() and release()": 1.15,
+    "acquire(blocking=False) and release()": 1.15,
+    "acquire(blocking_timeout=3) and release()": 1.15,
+    "with Lock(client, name, max_hold=600)": 1.25,
+    "with Lock(client, name, on_lost=print)": 1.25,
+    "with, and a look at lost": 1.25,
+    "with, beside a kept object of that name": 1.25,
+    "with Lock(client, name, fence=True)": 2,
+    "with MultiLock(a, b, c)": 3,
+    "sale in a transaction": 2.3,
+    "sale by update": 2.6,
+    "async acquire() and release()": 1.15,
+}
+"""The targets of the other lines, as multiples of the time of a plain ``with`` or ``async with``."""
 NOTE = f"""\
 Rows that show code make a new lock with a new name each time, with default options and garbage collection on.
 redis-py's lock and its replacements get timeout={LEASE}. Sales go round {ARTICLES:,} articles. Each row is
@@ -44,6 +60,17 @@ def block(prefix: str, make: Make) -> Call:
     def call(number: int) -> None:
         with make(f"{prefix}:{number}"):
             pass
+
+    return call
+
+
+def calls(prefix: str, make: Make, **how: Any) -> Call:
+    """Return a call that makes a lock with a new name, acquires it, and releases it if that has succeeded."""
+
+    def call(number: int) -> None:
+        lock = make(f"{prefix}:{number}")
+        if lock.acquire(**how):
+            lock.release()
 
     return call
 
@@ -76,7 +103,7 @@ class Blocks(Table):
         by_client = partial(redbolt.Lock, client)
         yield Form(Baseline.name, lambda name: Baseline([url], self.setup.key()))
         yield Form(REDIS_PY, entering(lambda name: client.lock(name, timeout=LEASE)))
-        yield ours("with Lock(client, name)", entering(by_client), 4)
+        yield ours(PLAIN, entering(by_client), 4)
         yield ours("with Lock(url, name)", entering(partial(redbolt.Lock, url)), 4)
         yield ours("with servers.lock(name), by connect()", entering(redbolt.connect(url).lock), 4)
         decorated = redbolt.locked(client, self.prefix + ":{number}")(lambda number: None)
@@ -91,7 +118,9 @@ class Blocks(Table):
         yield Form("with Lock(client, name), pure engine", pure, REDIS_PY, 1.5, "pure")
         kept = cycle(by_client(self.setup.key(), timeout=LEASE))
         yield ours("kept Lock, fixed lease, acquire and release", partial(Caller, call=kept))
+        yield from self._other_lines(client)
         yield from self._other_types(client)
+        yield from self._refused(client)
         yield from self._sales(client)
         yield from self._awaited()
         yield from self._repeated(client)
@@ -115,6 +144,45 @@ class Blocks(Table):
         row = self._entering(make)(name)
         row.around = metrics
         return row
+
+    def _other_lines(self, client: Any) -> Iterator[Form]:
+        prefix, lock = self.prefix, partial(redbolt.Lock, client)
+        ways: dict[str, dict[str, Any]] = {
+            "": {},
+            "blocking=False": {"blocking": False},
+            "blocking_timeout=3": {"blocking_timeout": 3},
+        }
+        for text, how in ways.items():
+            yield ours(f"acquire({text}) and release()", partial(Caller, call=calls(prefix, lock, **how)))
+        options: dict[str, dict[str, Any]] = {
+            "max_hold=600": {"max_hold": 600},
+            "on_lost=print": {"on_lost": print},
+            "fence=True": {"fence": True},
+        }
+        for text, option in options.items():
+            yield ours(f"with Lock(client, name, {text})", self._entering(partial(lock, **option)))
+
+        def looking(number: int) -> None:
+            with redbolt.Lock(client, f"{prefix}:{number}") as held:
+                held.lost.is_set()
+
+        def beside_kept(name: str) -> Row:
+            kept = lock(self.setup.key())
+            cycle(kept)(0)
+            return self._entering(lambda _: lock(kept.name))(name)
+
+        yield ours("with, and a look at lost", partial(Caller, call=looking))
+        yield ours("with, beside a kept object of that name", beside_kept)
+
+    def _refused(self, client: Any) -> Iterator[Form]:
+        taken, peer = f"{self.prefix}:taken", "redis-py: a refused attempt"
+
+        def refused(make: Make, name: str) -> Row:
+            client.set(taken, "another holder", ex=3600)
+            return Caller(name, calls(self.prefix, lambda _: make(taken), blocking=False))
+
+        yield Form(peer, partial(refused, partial(client.lock, timeout=LEASE)))
+        yield ours("a refused attempt", partial(refused, partial(redbolt.Lock, client)), 2, peer)
 
     def _other_types(self, client: Any) -> Iterator[Form]:
         lock = partial(redbolt.Lock, client)
@@ -166,10 +234,18 @@ class Blocks(Table):
 
             return lambda name: TaskCallers(name, call, 1, self.loop)
 
+        async def by_calls(number: int) -> None:
+            made = lock(client, f"{prefix}:{number}")
+            await made.acquire()
+            await made.release()
+
         peer = "redis-py: async with client.lock(name)"
         yield Form(peer, entering(partial(client.lock, timeout=LEASE)))
-        yield ours("async with Lock(client, name)", entering(partial(lock, client)), 3.5, peer)
+        yield ours(AWAITED, entering(partial(lock, client)), 3.5, peer)
         yield ours("async with Lock(url, name)", entering(partial(lock, self.url)), 3.5, peer)
+        yield ours(
+            "async acquire() and release()", lambda name: TaskCallers(name, by_calls, 1, self.loop), peer=peer
+        )
 
     def _repeated(self, client: Any) -> Iterator[Form]:
         key, result = f"{self.prefix}:result", {"charge": "ch_17", "cents": 4200}
@@ -200,6 +276,14 @@ class Blocks(Table):
         yield Form(peer, partial(awaiting, async_client.get, key))
         repeated = partial(awaiting, decorator(async_client)(pay_async), 4)
         yield ours("async @idempotent, repeated call", repeated, 1, peer)
+
+    def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
+        row = super().judge(name, slices)
+        plain = slices.get(AWAITED if name.startswith("async") else PLAIN)
+        if name in MOST_OF_PLAIN and plain:
+            row["of_plain"] = summary(ratios(slices[name], plain))
+            row["targets"].append(at_most(MOST_OF_PLAIN[name], "a plain block", row["of_plain"]["median"]))
+        return row
 
     def run(self, step: Callable[[], None]) -> Result:
         try:

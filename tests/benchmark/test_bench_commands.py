@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from bench.__main__ import main
+from bench.usage.blocks import MOST_OF_PLAIN
 from tests.benchmark.helpers import ROOT, bench, figures, printed
 from tests.support import redisson, zookeeper
 from tests.support.ports import free_port
@@ -50,6 +51,13 @@ def test_usage_of_one_row_with_its_targets():
     [rows] = printed(bench(f"usage {SHORT} --targets {ONE_ROW}")).values()
     assert [*rows] == ["C baseline", "redis-py: with client.lock(name)", "with Lock(client, name)"]
     assert "x as fast: " in rows["with Lock(client, name)"]["targets and notes"]
+
+
+def test_usage_compares_other_lines_with_a_plain_block():
+    tables = figures(f"usage {SHORT} --rows ^a.new.lock.each.time:")
+    [rows] = tables.values()
+    assert {name for name, row in rows.items() if "of_plain" in row} == set(MOST_OF_PLAIN)
+    assert rows["a refused attempt"]["peer"] == "redis-py: a refused attempt"
 
 
 def test_a_plot_gets_every_cycle(tmp_path):
