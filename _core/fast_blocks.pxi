@@ -39,7 +39,8 @@ cdef inline bint is_current(block) except -1:
 cdef int enter_context(context, FastBlock block) except -1:
     """As `redbolt._holders.blocks.enter_context`."""
     cdef tuple blocks = get_value(context)
-    if blocks:
+    cdef Py_ssize_t count = len(blocks)
+    if count and (count < 16 or not count & (count - 1)):
         blocks = tuple([outer for outer in blocks if is_current(outer)])
     PyContextVar_Set(context, blocks + (block,))
     return 0

@@ -183,6 +183,18 @@ def test_a_connection_class_may_lead_to_another_server(valkeys):
         assert [raw(valkeys[at], "EXISTS", "name") for at in (1, 2)] == [1, 1]
 
 
+def test_a_plain_lock_does_not_wait_for_itself_through_a_connection_class(valkey):
+    class Traced(redis.Connection):
+        def _connect(self):
+            return super()._connect()
+
+    client = redis.Redis(connection_pool=redis.ConnectionPool(Traced, host=valkey.host, port=valkey.port))
+
+    with redbolt.Lock(valkey.url, "name", timeout=20):
+        with pytest.raises(redbolt.LockError, match="it would wait for itself"):
+            redbolt.Lock(client, "name").acquire()
+
+
 def test_a_hold_outlives_the_connections_of_its_client(engine_kind, cluster):
     url = f"cluster://{cluster[0].host}:{cluster[0].port}"
     assert redbolt.ReentrantLock(f"{url}?client_name=gone", "kept", timeout=30, engine=engine_kind).acquire()

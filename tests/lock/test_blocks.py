@@ -17,6 +17,7 @@ import redbolt.asyncio
 from redbolt import LockError, LockLost, LockNotOwned, ReleaseUnconfirmed
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.python_calls import python_calls
 from tests.support.tasks import in_tasks
 
 NAME = "name"
@@ -522,3 +523,13 @@ async def test_another_task_may_wait_for_what_a_late_holder_calls(
 async def lock_for(lock: redbolt.asyncio.Lock) -> bool:
     """Acquire the lock for the running task."""
     return await lock.acquire()
+
+
+def test_the_cost_of_a_block_does_not_grow_with_those_around_it(engine_kind: str, valkey: LocalNode) -> None:
+    def calls_for(count: int) -> int:
+        with python_calls() as calls, ExitStack() as stack:
+            for number in range(count):
+                stack.enter_context(redbolt.Lock(valkey.url, f"n{number}", max_hold=600, engine=engine_kind))
+        return len(calls)
+
+    assert calls_for(600) < 1.3 * 20 * calls_for(30)

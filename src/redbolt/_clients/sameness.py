@@ -8,9 +8,9 @@ from typing import Protocol, TypeAlias
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
 
-__all__ = ["Servers", "note_same", "other_spellings", "servers_of"]
+__all__ = ["Servers", "addresses_of", "note_same", "other_spellings", "servers_of"]
 
-Servers: TypeAlias = Hashable
+Servers: TypeAlias = frozenset[tuple[Hashable, ...]]
 """Equal for the same addresses (or cluster, or Sentinel service) and databases, in any order and with any
 login and settings."""
 
@@ -34,6 +34,11 @@ def servers_of(nodes: Iterable[_Node]) -> Servers:
         (node.identity, node.db, node.dialer.route if node.dialer and node.discovery is None else None)
         for node in nodes
     )
+
+
+def addresses_of(servers: Servers) -> Servers:
+    """The same without the code of the user that may lead connections elsewhere."""
+    return frozenset([server[:2] for server in servers])
 
 
 def note_same(servers: Servers, earlier: Iterable[Servers]) -> None:

@@ -113,6 +113,7 @@ def _can_move(anchor: object) -> bool:
 
 enclosing: ContextVar[tuple[Any, ...]] = ContextVar("redbolt_blocks", default=())
 """The blocks, fast or not, that a context runs in. They end in any order, so none refers to another."""
+_FEW = 16
 
 
 class Blocks:
@@ -185,20 +186,26 @@ def _find(blocks: list[Block], anchor: object, owner: int) -> Block | None:
 
 def enter_context(block: Block) -> None:
     """Code that runs in this context from now on runs inside the block. Blocks that have ended in another
-    context are dropped, and so are those whose lease was released: they may never end.
+    context are dropped, and so are those whose lease was released: they may never end. Among many blocks,
+    they are looked for only when the number has doubled.
     """
-    blocks = []
-    for outer in enclosing.get():
-        lease = outer.lease
-        if outer.anchor is not None and (lease is None or not lease.ended or lease.found_lost):
-            blocks.append(outer)
+    blocks = enclosing.get()
+    if blocks and (len(blocks) < _FEW or not len(blocks) & (len(blocks) - 1)):
+        blocks = tuple(filter(_is_current, blocks))
     enclosing.set((*blocks, block))
+
+
+def _is_current(block: Block) -> bool:
+    lease = block.lease
+    return block.anchor is not None and (lease is None or not lease.ended or bool(lease.found_lost))
 
 
 def leave_context(block: Block) -> None:
     """Undo `enter_context`, if the block began in this context."""
     blocks = enclosing.get()
-    if block in blocks:
+    if blocks and blocks[-1] is block:
+        enclosing.set(blocks[:-1])
+    elif block in blocks:
         at = blocks.index(block)
         enclosing.set(blocks[:at] + blocks[at + 1 :])
 

@@ -6,7 +6,7 @@ import weakref
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from redbolt._base import process
-from redbolt._clients.sameness import Servers, other_spellings, servers_of
+from redbolt._clients.sameness import Servers, addresses_of, other_spellings, servers_of
 from redbolt._engine import Engine
 from redbolt._engine.drivers import Sender
 from redbolt._holders.loss_notifier import OnLost
@@ -144,15 +144,21 @@ class StatesByName(dict[Name, S]):
 _noted: weakref.WeakValueDictionary[tuple[Servers, bytes, int, int], Lease] = weakref.WeakValueDictionary()
 
 
+def _addresses_of(engine: Engine) -> Servers:
+    return addresses_of(name_of(engine, b"")[0])
+
+
 def note_lease(engine: Engine, command: Command, lease: Lease) -> None:
     """Record a lease that the queue of its name may not know: that of a reader, or of a lock without it."""
-    _noted[*name_of(engine, lease.key), command.index, lease.owner] = lease
+    _noted[_addresses_of(engine), lease.key, command.index, lease.owner] = lease
 
 
 def leases_of(engine: Engine, key: bytes, command: Command, owner: int) -> list[Lease]:
-    """The leases that a caller has acquired by this command, through any engine for the same servers."""
+    """The leases that a caller has acquired by this command, through any engine for the same addresses.
+    Unlike a name, that includes clients whose own code opens the connections: these leases let nobody in.
+    """
     servers, _ = name_of(engine, key)
-    same = {servers, *other_spellings(servers)}
+    same = set(map(addresses_of, (servers, *other_spellings(servers))))
     found = [_noted.get((each, key, command.index, owner)) for each in same]
-    found += [queue.lease for queue in queues_of(key, command) if name_of(queue.engine, key)[0] in same]
+    found += [queue.lease for queue in queues_of(key, command) if _addresses_of(queue.engine) in same]
     return [lease for lease in found if lease is not None and lease.owner == owner]

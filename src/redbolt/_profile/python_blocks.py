@@ -16,7 +16,7 @@ from redbolt._base.tokens import new_token
 from redbolt._engine import Renewal, Votes
 from redbolt._engine.drivers import Sender
 from redbolt._holders import fast_blocks
-from redbolt._holders.blocks import anchor_of_block, enclosing, enter_context
+from redbolt._holders.blocks import anchor_of_block, enclosing, enter_context, leave_context
 from redbolt._holders.fast_blocks import holders
 from redbolt._holders.labels import place_label
 from redbolt._holders.loss_notifier import losses_of
@@ -163,9 +163,10 @@ class PythonBlock:
         else:
             self._stop()
         blocks = enclosing.get()
-        if self in blocks:  # `leave_context`, without its call
-            at = blocks.index(self)
-            enclosing.set(blocks[:at] + blocks[at + 1 :])
+        if blocks and blocks[-1] is self:  # the usual case of `leave_context`, without its call
+            enclosing.set(blocks[:-1])
+        elif not self._is_of_task:
+            leave_context(self)  # type: ignore[arg-type]
         return True
 
     def release(self, sender: Any, votes: Votes | None = None) -> Any:
