@@ -15,6 +15,7 @@ from redbolt._engine import MAX_KEY, Engine
 from redbolt._redis.commands import DELETE_RECEIPT, EXISTS, RELEASE
 from redbolt._redis.quorum import FAULT, NO, YES
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
 from tests.support.resp import NIL, OK, command, error, push
 from tests.support.scripted import Peer, ScriptedNode
@@ -323,3 +324,14 @@ def test_an_engine_that_is_closed_sends_or_forgets_it(engine_of) -> None:
         node.check()  # the first connection has ended
         assert said(attempt(engine)) == [YES]
         assert [one.connection for one in node.received("DEL")] in ([], [0])
+
+
+def test_a_pause_before_it_is_sent_does_not_count_against_the_node(engine_of, clock) -> None:
+    """The node has not answered it yet when the next command follows."""
+    with ScriptedNode(answer=by_name(SET=OK)) as node, FaultProxy(node) as proxy:
+        engine = engine_of(proxy.url)
+        attempt(engine)
+        proxy.delay(down=0.05)
+        post(engine)
+        clock(1.1)
+        assert said(attempt(engine, limit=5)) == [YES]

@@ -183,7 +183,10 @@ class Connection(Opening):
             self.open_up(now, events)
         elif events & select.POLLOUT:
             with self.lock:
+                unsent = len(self.out)
                 self.flush()
+                if self.state == READY and not self.out:
+                    self._restart_limits(unsent, now)
         self.busy = False
 
     def greet(self) -> None:
@@ -300,6 +303,16 @@ class Connection(Opening):
         companion = Companion(request, companions, self.node.index)
         self.unanswered.extend([(companion, 0, 0)] * (companions.count - 1) + [(companion, 0, size)])
         return companions.data
+
+    def _restart_limits(self, sent: int, now: int) -> None:
+        """Restart the time limits of the held commands among the last ``sent`` bytes, which have only just
+        been sent: this process may have been paused since they were queued.
+        """
+        for request, _, size in reversed(self.unanswered.copy()):
+            if (sent := sent - size) < 0:
+                break
+            if not request.begun_ns:  # no caller waits for it
+                request.due_ns = max(request.due_ns, now + request.node_timeout_ns)
 
     def hold(self, request: Request, variant: int, data: bytes) -> None:
         """Queue a command that is sent with the next one, or by the agent."""
