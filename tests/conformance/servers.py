@@ -165,6 +165,7 @@ class Deployment:
             read and replace the data. "moved blocks": a block may end in another thread or task.
             "decorator": `redbolt.locked` takes the URL. "flat memory": nothing is kept for a free name.
         features: gives the `LockType.features` that a type has on these servers.
+        never_woken: the types whose waiters in other processes learn of no release; see docs/servers.md.
     """
 
     fixture: str
@@ -172,6 +173,7 @@ class Deployment:
     offers: set[str]
     markers: tuple[str, ...] = ()
     features: Callable = lambda lock_type: lock_type.features
+    never_woken: tuple[str, ...] = ()
 
 
 REDIS = {"locks", "redis", "keys", "moved blocks", "decorator", "flat memory"}
@@ -184,5 +186,5 @@ DEPLOYMENTS = [
     ),
     Deployment("twemproxy_shards", Endpoint.of_proxy, ELSEWHERE | {"keys"}, markers=("slow",)),
     Deployment("sentinel_failover", Endpoint.of_sentinels, ELSEWHERE | {"keys"}, markers=("slow",)),
-    Deployment("kvrocks", Endpoint, ELSEWHERE, markers=("slow",)),
+    Deployment("kvrocks", Endpoint, ELSEWHERE, ("slow",), never_woken=("ReentrantLock", "FencedLock")),
 ]

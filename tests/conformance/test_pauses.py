@@ -29,10 +29,17 @@ PAUSE = 1.0  # seconds
 WORK = 0.003  # seconds inside a block
 WAITS = 4  # after so many waits, the processes have found one another in the queue on the server
 LIMIT = 30
+
+
+def types_on(deployment):
+    """The types that these servers have, and whose waiters they wake."""
+    return [one for one in TYPES if one.needs in deployment.offers and one.name not in deployment.never_woken]
+
+
 CASES = [
     pytest.param(
         engine,
-        (deployment, [lock_type for lock_type in TYPES if lock_type.needs in deployment.offers], callers),
+        (deployment, types_on(deployment), callers),
         id=f"{deployment.fixture}-{callers}-{engine}",
         marks=[getattr(pytest.mark, marker) for marker in deployment.markers],
     )
@@ -165,7 +172,11 @@ def check_pauses(lock_types, servers, callers, waits):
                 contest.resume_in_time()
             return condition()
 
-        eventually(is_met, LIMIT)
+        try:
+            eventually(is_met, LIMIT)
+        except AssertionError as error:
+            error.add_note(f"exit codes: { {one.type.name: one.exit_codes() for one in contests} }")
+            raise
 
     with ExitStack() as stack:
         for lock_type in lock_types:

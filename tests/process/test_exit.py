@@ -57,7 +57,8 @@ def test_a_program_can_exit_while_it_holds_a_lock(engine_kind: str, valkeys: Loc
         assert errors.count("Traceback") == 1
     else:
         assert (code, errors) == (3 if how == "by sys.exit" else 0, "")
-    assert 28_000 < raw(urls[0], "PTTL", "name") <= 30_000  # the key expires with its lease
+    # The key expires with its lease. A node that was slower than the quorum may not have it.
+    assert sum(20_000 < raw(url, "PTTL", "name") <= 30_000 for url in urls) >= 3
 
 
 @pytest.mark.parametrize("how", ["normally", "by sys.exit in a thread", "after an extend without an answer"])

@@ -7,6 +7,7 @@ import gc
 import random
 import threading
 import time
+import uuid
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -169,13 +170,14 @@ def test_close_retires_connections(
 def test_close_while_other_loops_run(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
     over = threading.Event()
     problems: list[BaseException] = []
+    name = uuid.uuid4().hex  # a process remembers the last outage of a name for some seconds
 
     async def work(number: int) -> int:
         count = 0
         while not over.is_set():
             try:
                 async with lock_at(
-                    urls, engine_kind, f"name {number % 2}", sleep=0.01, raise_on_release_error=True
+                    urls, engine_kind, f"{name} {number % 2}", sleep=0.01, raise_on_release_error=True
                 ):
                     await asyncio.sleep(0)
                 count += 1

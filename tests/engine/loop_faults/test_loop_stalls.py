@@ -269,7 +269,7 @@ async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_com
                 asked.append(asker.attempt(token[:3], token, limit=LONG))
                 await turns(1)
             hasty = await asker.attempt(b"hasty", limit=SHORT)
-            assert (causes(hasty), hasty.maybe_written) == (["no answer within 250 ms"], 0)
+            assert (causes(hasty), hasty.maybe_written) == ([f"no answer within {250 * SLACK:.0f} ms"], 0)
             assert not any(one.future.done() for one in asked)
             for one in asked[:3] + asked[-3:]:
                 asker.cancel(one)
