@@ -107,7 +107,7 @@ def test_a_job_inside_a_lock_does_not_get_its_fence(node: LocalNode) -> None:
 @pytest.mark.slow
 def test_signals_and_their_exit_codes(node: LocalNode) -> None:
     with started(
-        "job", "--", "sh", "-c", "trap 'kill $!; echo caught; exit 3' TERM; echo begun; sleep 60 & wait"
+        "job", "--", "sh", "-c", "sleep 60 & trap 'kill $!; echo caught; exit 3' TERM; echo begun; wait"
     ) as run:
         run.terminate()
         assert run.wait(LIMIT) == 3

@@ -179,6 +179,11 @@ class Deployment:
 REDIS = {"locks", "redis", "keys", "moved blocks", "decorator", "flat memory"}
 # "sampled": engines and callers take turns, unless REDBOLT_EVERY_VARIANT is set.
 ELSEWHERE = {"locks", "redis", "sampled"}
+# Without CLIENT TRACKING, these types wait on a pub/sub channel.
+BY_CHANNEL = (
+    "ReentrantLock", "FencedLock", "FairLock", "read", "write", "mixed MultiLock", "Semaphore",
+    "PlainSemaphore",
+)  # fmt: skip
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
     Deployment(
@@ -186,5 +191,5 @@ DEPLOYMENTS = [
     ),
     Deployment("twemproxy_shards", Endpoint.of_proxy, ELSEWHERE | {"keys"}, markers=("slow",)),
     Deployment("sentinel_failover", Endpoint.of_sentinels, ELSEWHERE | {"keys"}, markers=("slow",)),
-    Deployment("kvrocks", Endpoint, ELSEWHERE, ("slow",), never_woken=("ReentrantLock", "FencedLock")),
+    Deployment("kvrocks", Endpoint, ELSEWHERE, ("slow",), never_woken=BY_CHANNEL),
 ]
