@@ -195,6 +195,7 @@ WITHOUT_LABEL = {
 def test_unlock_releases_tokens_without_a_label(call, valkey: LocalNode, way) -> None:
     with Redis.from_url(valkey.url) as client:
         assert WITHOUT_LABEL[way](client)
+        client.connection_pool.disconnect()  # redis-py 5.0 leaves that to its user
     assert call("unlock", "job", "--yes").exit_code == 0
     assert raw(valkey, "EXISTS", "job") == 0
 
@@ -205,7 +206,7 @@ def test_unlock_on_a_quorum_leaves_the_data_of_one_server(call, valkeys: LocalNo
         raw(node, "SET", "job", UUID, "EX", 600)
     done = call("unlock", "job", "--yes", *[part for node in valkeys for part in ("--node", node.url)])
     assert done.exit_code == 0
-    assert f"{valkeys[0].port} may be data" in done.stderr
+    assert f"{valkeys[0].port} may be data" in done.output
     assert [raw(node, "EXISTS", "job") for node in valkeys] == [1, 0, 0, 0, 0]
 
 
