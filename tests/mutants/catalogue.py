@@ -160,11 +160,11 @@ MUTANTS = (
         tests=("tests/transaction/test_outcomes.py::test_an_error_of_a_proxy_writes_a_batch_once",),
     ),
     _both(
-        "a reservation counts as a lease",
+        "a reservation is exchanged for a short lease",
         Change(
             "src/redbolt/_waiting/server_queue.py",
             "exchange = Settings(spec.lease_ms,",
-            "exchange = Settings(self._reserved_ms,",
+            "exchange = Settings(spec.lease_ms // 3,",
         ),
         tests=("tests/server_queue/test_turns.py::test_a_transaction_begins_with_a_full_lease",),
     ),

@@ -151,8 +151,11 @@ def test_a_transaction_sees_what_the_one_before_has_written(rivals, sellers, val
 def test_a_transaction_begins_with_a_full_lease(rivals, sellers):
     first, second = sellers
     first.got.result()[STOCK] = 1
-    first.commit()
-    second.got.result(LIMIT)
+    with Monitor(rivals.server) as monitor:
+        first.commit()
+        second.got.result(LIMIT)
+        writes = [words for words in monitor.seen() if words[0] in ("SET", ".SET") and words[1] == "name"]
+    assert writes[-1][-1] == "30000"  # a renewal could hide a shorter one from PTTL
     assert rivals.ask("PTTL", "name") > 15_000
     assert second.do(second.lock.left) > 15
     second.commit()
