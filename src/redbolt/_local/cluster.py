@@ -103,9 +103,16 @@ class LocalCluster(LocalNodes):
 
     def end_move(self, slot: int, source: LocalNode, target: LocalNode) -> None:
         """End the move of a slot, after `move_keys`."""
-        for node in (target, source, *self):
-            if ask(node, "INFO", "replication")["role"] == "master":
-                ask(node, "CLUSTER", "SETSLOT", slot, "NODE", self.id_of(target))
+        primaries = [node for node in self if ask(node, "INFO", "replication")["role"] == "master"]
+        # The target claims the slot with the highest epoch that it knows. If the source had a higher one, its
+        # last message on the bus would take the slot back.
+        wait_until(
+            lambda: int(info(target)["cluster_current_epoch"]) >= int(info(source)["cluster_my_epoch"]),
+            "the target knows the epoch of the source",
+            self._start_timeout,
+        )
+        for node in (target, source, *primaries):
+            ask(node, "CLUSTER", "SETSLOT", slot, "NODE", self.id_of(target))
 
     def move(self, slot: int, source: LocalNode, target: LocalNode) -> None:
         """Move a slot with its keys from one primary to another."""
