@@ -12,6 +12,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNodes
 from tests.support.actors import Actors
+from tests.support.python_calls import python_calls
 
 COUNTER = "redisson_lock_token:{name}"
 
@@ -72,13 +73,48 @@ def test_connect_makes_all_types(engine_kind: str, valkeys: LocalNodes, module: 
             assert lock.engine_choice.name == engine_kind
         assert type(r.read_write_lock("a")) is module.ReadWriteLock
         assert type(r.count_down_latch("a")) is module.CountDownLatch
-        assert len(r.multi_lock("a", "b", timeout=5).locks) == 2
+        assert type(r.plain_semaphore("a")) is module.PlainSemaphore
+        assert type(r.red_lock("a")) is module.RedLock
+        assert type(r.reentrant_red_lock("a")) is module.ReentrantRedLock
+        both = r.multi_lock("a", "b", timeout=5)
+        assert type(both) is module.MultiLock
+        assert [(type(lock), lock.timeout) for lock in both.locks] == [(module.Lock, 5)] * 2
         assert len(r.red_lock("a").nodes) == 1
         assert valkeys[0].url.rpartition("/")[2] in repr(r)
     several = module.connect([node.url for node in valkeys])
     assert len(several.red_lock("a").nodes) == 5
     with pytest.raises(ValueError, match="use red_lock"):
         several.lock("a")
+    with pytest.raises(ValueError, match="use red_lock"):
+        several.multi_lock("a", "b")
+
+
+@pytest.mark.parametrize("module", [redbolt, redbolt.asyncio])
+@pytest.mark.parametrize("common", [{}, {"prefix": "shop:"}])
+def test_connect_adds_few_calls_to_the_constructors(valkeys: LocalNodes, module: Any, common: Any) -> None:
+    url, names = valkeys[0].url, "abcde"
+    servers, lock, multi_lock = module.connect(url, **common), module.Lock, module.MultiLock
+
+    def calls(make: Any) -> int:
+        make()
+        with python_calls() as made:
+            make()
+        return len(made)
+
+    assert calls(lambda: servers.lock("a")) - calls(lambda: lock(url, "a", **common)) <= 2
+    by_hand = calls(lambda: multi_lock(*[lock(url, name, **common) for name in names]))
+    assert calls(lambda: servers.multi_lock(*names)) - by_hand <= 3
+
+
+def test_a_multi_lock_waits_as_told_or_else_as_connect_says(valkeys: LocalNodes) -> None:
+    def waiting(common: Any, **own: Any) -> tuple[bool, float | None]:
+        both = redbolt.connect(valkeys[0].url, **common).multi_lock("a", "b", **own)
+        return both.blocking, both.blocking_timeout
+
+    common = {"blocking": False, "blocking_timeout": 7}
+    assert waiting({}) == (True, None)
+    assert waiting(common) == (False, 7)
+    assert waiting(common, blocking=True, blocking_timeout=0) == (True, 0)
 
 
 def test_a_timeout_for_all_locks(engine_kind: str, valkeys: LocalNodes) -> None:

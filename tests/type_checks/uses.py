@@ -78,8 +78,9 @@ def factories() -> None:
     servers = redbolt.connect(URL, prefix="shop:", timeout=SPAN)
     assert_type(servers.lock("a", SPAN, fence=True), redbolt.Lock)
     assert_type(aio.connect(URL).semaphore("a", 3, expire_idle=True), aio.Semaphore)
-    servers.multi_lock("a", "b", blocking_timeout=SPAN)
-    servers.red_lock("a", quorum=2)
+    assert_type(aio.connect(URL).lock("a"), aio.Lock)
+    assert_type(servers.multi_lock("a", "b", blocking_timeout=SPAN), redbolt.MultiLock)
+    assert_type(servers.red_lock("a", quorum=2), redbolt.RedLock)
     redbolt.leader(URL, "a", timeout=SPAN, renew=True, fence=True)
     redbolt.connect(URL, prefx="shop:")  # type: ignore[call-arg]
     servers.lock("a", ttl=2)  # type: ignore[call-arg]
