@@ -18,7 +18,7 @@ from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt.compat.redis_py._common import Common, Plan, Question, Steps
+from redbolt.compat.redis_py._common import Common, Plan, Question, Steps, random_token
 
 __all__ = ["AsyncLock"]
 
@@ -90,7 +90,7 @@ class AsyncLock(Common[Redis]):
         """
         if sleep is None:
             sleep = self.sleep
-        value = self._shortcuts.token() if token is None else self._encode(token)
+        value = random_token() if token is None else self._encode(token)
         if blocking is None:
             blocking = self.blocking
         if blocking_timeout is None:

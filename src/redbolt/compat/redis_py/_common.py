@@ -14,10 +14,12 @@ from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, ClassVar, Generic, Literal, TypeAlias, TypeVar
 
+from redis import ConnectionPool, Redis
 from redis.exceptions import LockError
 
 from redbolt._base.clock import now_ns
 from redbolt._base.redirects import redirect, redirects
+from redbolt._base.tokens import fresh_token
 from redbolt._engine import Settings, Votes
 from redbolt._engine.drivers import Attempt, Round, Sender, Sleep, Step
 from redbolt._operations.release import after_hang_up
@@ -33,11 +35,11 @@ from redbolt._redis.commands import (
 )
 from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt._redis.server_errors import rejects
-from redbolt.compat.redis_py import _route
 from redbolt.compat.redis_py._errors import BEHIND, error_of
 from redbolt.compat.redis_py._library import REDIS, SCRIPTS, hand_to_own_lock, library_for
+from redbolt.compat.redis_py._route import route_for
 
-__all__ = ["Common", "Plan", "Question", "Steps"]
+__all__ = ["Common", "Plan", "Question", "Steps", "random_token"]
 
 C = TypeVar("C")
 T = TypeVar("T")
@@ -50,7 +52,14 @@ Plan: TypeAlias = Generator[Question, Any, T]
 _PAUSE_NS = 1_000_000
 _MOMENT_NS = 50_000_000  # time for a new connection, if the client retries without pauses
 _NO_KEY = (object(), b"")
+_VARIANT = bytes.maketrans(b"0123456789abcdef", b"89ab" * 4)  # a random digit to a digit of a UUID's variant
 _WRONGTYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
+_STOCK_ENCODERS = [
+    method
+    for method in (Redis.get_encoder, ConnectionPool.get_encoder)
+    if getattr(method, "__globals__", {}).get("__package__") == "redis"  # not patched before this import
+]
+"""redis-py's own methods. What their encoder does to a string is known without creating one."""
 
 
 def _text(command: Command) -> str:
@@ -68,6 +77,12 @@ _OURS = {"lua_release": _RELEASE, "lua_extend": _EXTEND, "lua_reacquire": _REACQ
 def _settings(limit_ns: int, command: Command) -> Settings:
     """The settings of an attempt on one node, whose validity is not checked."""
     return Settings(0, 1, 0, limit_ns, command)
+
+
+def random_token() -> bytes:
+    """A UUID of version 4 in hexadecimal, as ``uuid4().hex`` gives it, but faster."""
+    digits = fresh_token()
+    return b"%b4%b%c%b" % (digits[:12], digits[13:16], _VARIANT[digits[16]], digits[17:])
 
 
 class Common(ABC, Generic[C]):
@@ -98,9 +113,7 @@ class Common(ABC, Generic[C]):
         *,
         engine: str | None = None,
     ) -> None:
-        route = _route.known(redis, self._for_asyncio, engine)
-        if route is None:
-            route = _route.route_for(redis, self._for_asyncio, engine)
+        route = route_for(redis, self._for_asyncio, engine)
         if route is None:
             library = library_for(redis, self._for_asyncio)
             if library is None:
@@ -120,7 +133,7 @@ class Common(ABC, Generic[C]):
             )
             redirect(self)
             return
-        library, self._engine, self.engine_choice, self._limit_ns, self._shortcuts, _ = route
+        library, self._engine, self.engine_choice, self._limit_ns, _ = route
         self._library = library
         self._fault: Any = library.fault
         self.redis: Any = redis
@@ -173,6 +186,11 @@ class Common(ABC, Generic[C]):
         if type(value) is bytes:
             return value
         source = self.redis.connection_pool if self._for_asyncio else self.redis
+        if type(value) is str and getattr(source.get_encoder, "__func__", None) in _STOCK_ENCODERS:
+            pool = source.connection_pool
+            if getattr(pool.get_encoder, "__func__", None) in _STOCK_ENCODERS:
+                option = pool.connection_kwargs.get
+                return value.encode(option("encoding", "utf-8"), option("encoding_errors", "strict"))
         encoded = source.get_encoder().encode(value)
         return encoded if type(encoded) is bytes else bytes(encoded)
 

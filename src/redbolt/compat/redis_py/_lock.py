@@ -17,14 +17,12 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import run
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt.compat.redis_py._common import Common, Plan, Question, Steps
-from redbolt.compat.redis_py._shortcuts import PURE, Stock
+from redbolt.compat.redis_py._common import Common, Plan, Question, Steps, random_token
 
 __all__ = ["Lock"]
 
 T = TypeVar("T")
 
-_NOT_OWNED = "Cannot release a lock that's no longer owned"
 _log = logging.getLogger("redis.lock")
 
 
@@ -90,19 +88,17 @@ class Lock(Common[Redis]):
         """
         if sleep is None:
             sleep = self.sleep
-        value = self._shortcuts.token() if token is None else self._encode(token)
+        value = random_token() if token is None else self._encode(token)
         if blocking is None:
             blocking = self.blocking
         if blocking_timeout is None:
             blocking_timeout = self.blocking_timeout
         stop_at = None if blocking_timeout is None else mod_time.monotonic() + blocking_timeout
-        attempt = self._shortcuts.attempt
         if token is not None:
-            attempt = PURE.attempt  # only `do_acquire` can tell whether this token may be undone
             self._rejected = None
             run(self._conclude(value, self._engine), self._engine)
         try:
-            while not attempt(self, value, _STOCK):
+            while not self.do_acquire(value):
                 if not blocking:
                     return False
                 if stop_at is not None and mod_time.monotonic() + sleep > stop_at:
@@ -136,11 +132,8 @@ class Lock(Common[Redis]):
             if votes.verdict == GRANTED:
                 engine.undo(arguments[0], token)
             raise
-        return self._finish_attempt(token, votes)
-
-    def _finish_attempt(self, token: bytes, votes: Votes) -> bool:
         if votes.verdict == UNDECIDED:
-            return self._insist(self._error(votes), partial(self._try, token, self._engine))
+            return self._insist(self._error(votes), partial(self._try, token, engine))
         return votes.verdict == GRANTED
 
     def release(self) -> None:
@@ -157,7 +150,7 @@ class Lock(Common[Redis]):
         if library.is_older:
             self.local.token = None
         try:
-            self._shortcuts.release(self, token, _STOCK)
+            self.do_release(token)
         except library.exceptions.LockNotOwnedError:
             self._forget(token)
             raise
@@ -169,15 +162,14 @@ class Lock(Common[Redis]):
         Raises:
             LockNotOwnedError: the key does not hold it.
         """
-        if (script := self._other("lua_release")) is None:
-            self._finish_release(self._encode(expected_token))
-        elif not script(keys=[self.name], args=[expected_token], client=self.redis):
-            raise self._refusal(LockNotOwnedError, _NOT_OWNED)
-
-    def _finish_release(self, token: bytes, sent: Votes | None = None) -> None:
-        votes = self._put((RELEASE, (token,)), sent)
-        if not (votes is None or votes.deleted or token == self._rejected or self._do(self._foreign())):
-            raise self._refusal(LockNotOwnedError, _NOT_OWNED)
+        if (script := self._other("lua_release")) is not None:
+            done = script(keys=[self.name], args=[expected_token], client=self.redis)
+        else:
+            token = self._encode(expected_token)
+            votes = self._put((RELEASE, (token,)))
+            done = votes is None or votes.deleted or token == self._rejected or self._do(self._foreign())
+        if not done:
+            raise self._refusal(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> Literal[True]:
         """Extend the TTL of the key.
@@ -261,12 +253,11 @@ class Lock(Common[Redis]):
             result: T = end.value
             return result
 
-    def _put(self, question: Question, votes: Votes | None = None) -> Votes | None:
-        """Send a question, unless its ``votes`` are given. Returns what `_ask` does."""
+    def _put(self, question: Question) -> Votes | None:
+        """Send a question. Returns what `_ask` does."""
         engine = self._engine
-        if votes is None:
-            votes = engine.votes()
-            engine.round(votes, question[0], self._key(), question[1], 1, self._limit_ns)
+        votes = engine.votes()
+        engine.round(votes, question[0], self._key(), question[1], 1, self._limit_ns)
         if votes.verdict != UNDECIDED:
             return votes
         try:
@@ -296,6 +287,3 @@ class Lock(Common[Redis]):
         # A copy, because a back-off may have state that other threads must not share.
         result: T = copy.deepcopy(retry).call_with_retry(once_more, lambda error: None)
         return result
-
-
-_STOCK = Stock(Lock)

@@ -4,36 +4,27 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Hashable
-from functools import partial
-from importlib import import_module
+from collections.abc import Hashable, Mapping
 from typing import Any, Final, TypeAlias
 
 from redbolt._clients.client_types import gives_settings, is_pipeline
 from redbolt._engine import Engine, EngineChoice, chosen, on_close, on_idle
 from redbolt.compat.redis_py._library import Library, library_for
-from redbolt.compat.redis_py._shortcuts import PURE, Shortcuts
 from redbolt.node import Node, _node_of_client
 
-__all__ = ["known", "route_for"]
+__all__ = ["route_for"]
 
-Route: TypeAlias = tuple[Library, Engine, EngineChoice, int, Shortcuts, Node]
-"""The client's library, its engine and why, the limit for each reply in ns, the shortcuts, and its server."""
+Route: TypeAlias = tuple[Library, Engine, EngineChoice, int, Node]
+"""The client's library, its engine and why, the limit for each reply in ns, and its server."""
 
 _LIMIT: Final = 60.0  # seconds to wait for a reply if the client has no socket timeout
 _LONGEST_LIMIT: Final = 86_400.0
 _MOST: Final = 256  # entries of each cache
+# The dict behind it, since `os.environb.get` raises and catches two exceptions for a missing variable.
+_ENVIRONMENT: Final[Mapping[bytes, bytes]] = getattr(os.environb, "_data", os.environb)
 
 _libraries: dict[tuple[type, bool], Library] = {}  # for the classes of clients that have settings
 _routes: dict[Hashable, Route] = {}
-
-
-def _not_known(*arguments: object) -> None:
-    return None
-
-
-known: Callable[[Any, bool, str | None], Route | None] = _not_known
-"""The cached result of `route_for`, or None. It finds routes once the native engine is in use."""
 
 
 def route_for(client: Any, for_asyncio: bool, kind: str | None) -> Route | None:
@@ -54,21 +45,14 @@ def route_for(client: Any, for_asyncio: bool, kind: str | None) -> Route | None:
         return None
     # Equal nodes may differ in their timeouts. A route keeps its node alive, and so the id.
     # `threading.local` is replaced when threads become greenlets.
-    key = id(node), kind, os.environ.get("REDBOLT_ENGINE"), threading.local
+    key = id(node), kind, _ENVIRONMENT.get(b"REDBOLT_ENGINE"), threading.local
     route = _routes.get(key)
     if route is None and _suits_an_engine(node):
         limit_ns = int(min(node.socket_timeout or _LIMIT, _LONGEST_LIMIT) * 1e9)
         engine, choice = chosen((node,), kind)
-        route = library, engine, choice, limit_ns, _load_native() if choice.name == "native" else PURE, node
+        route = library, engine, choice, limit_ns, node
         _remember(_routes, key, route)
     return route
-
-
-def _load_native() -> Shortcuts:
-    global known
-    core = import_module("redbolt._core")
-    known = partial(core.compat_route, _libraries, _routes)
-    return Shortcuts(core.compat_token, core.compat_attempt, core.compat_release)
 
 
 def _suits_an_engine(node: Node) -> bool:
