@@ -8,7 +8,7 @@ import os
 import shutil
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 import pytest
@@ -20,6 +20,7 @@ from redbolt._engine import Engine, choose, drivers, engine_for
 from redbolt._holders import loss_notifier as losses
 from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
+from tests.support.actors import Actors
 from tests.support.clients import Client, eventually, fd_count, thread_count
 from tests.support.event_loops import LOOPS
 from tests.support.resp import OK
@@ -134,6 +135,15 @@ def valkeys(_five_valkeys: LocalNodes) -> LocalNodes:
 def valkey(valkeys: LocalNodes) -> LocalNode:
     """The first of the `valkeys`."""
     return valkeys[0]
+
+
+@pytest.fixture
+def actors(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Actors]:
+    """Threads, and also tasks for a test with `tests.support.actors.each_way`."""
+    way = getattr(request, "param", "threads")
+    made = Actors("tasks", engine_kind, loop_kind=way) if way == "uvloop" else Actors(way, engine_kind)
+    with closing(made):
+        yield made
 
 
 @pytest.fixture(params=LOCK_TYPES)

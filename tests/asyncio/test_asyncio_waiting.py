@@ -1,28 +1,20 @@
-"""Tasks that wait for a lock: in the queue, woken by the servers or by one another; and many of them at once.
-
-Waiting works the same way for threads and tasks, and is tested with the threads.
-"""
+"""Tasks that wait for locks: those of one event loop share its connections, also when servers fail."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
-from functools import partial
 
 import pytest
 
 import redbolt
-from redbolt import Retry, SetupError
-from redbolt.asyncio import Lock, RedLock, ReentrantLock
+from redbolt.asyncio import Lock, RedLock
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, raw, thread_count
 from tests.support.event_loops import soon, turns
-from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
 from tests.support.tasks import (
-    LIMIT,
     AnyLock,
     AnyThreadLock,
     Hand,
@@ -33,30 +25,12 @@ from tests.support.tasks import (
     otherwise,
     refused,
 )
-from tests.support.waiters import Holder, Stay, Waiters, count_writes, nothing_left
-from tests.support.waiting import LIMITS, NAME, Limited, calls
+from tests.support.waiters import nothing_left
+from tests.support.waiting import NAME, calls
 
 SOON = 1.0 * SLACK
 """Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
 MANY = 2000
-
-
-class Monitors:
-    """Monitors of all servers of a place."""
-
-    def __init__(self, deployment: Tasks) -> None:
-        self._stack = ExitStack()
-        self._all = [self._stack.enter_context(Monitor(server)) for server in deployment.servers]
-
-    def __enter__(self) -> Monitors:
-        return self
-
-    def __exit__(self, *problem: object) -> None:
-        self._stack.close()
-
-    def told(self) -> list[list[str]]:
-        """The writes on each server, except attempts: the first waiter may check if the lock is free."""
-        return [[what for what in count_writes(one.seen()) if what != "acquire"] for one in self._all]
 
 
 async def take_and_release(lock: AnyLock, **arguments: float) -> float:
@@ -70,172 +44,6 @@ async def take_and_release(lock: AnyLock, **arguments: float) -> float:
 def waiter(lock: AnyLock) -> asyncio.Task[float]:
     """Start a task that waits for the lock, and releases it at once."""
     return asyncio.create_task(take_and_release(lock))
-
-
-# ---- the queue ----
-
-
-@in_tasks
-async def test_first_come_first_served(deployment: Tasks, loop_kind: str) -> None:
-    served: list[int] = []
-
-    async def work(number: int, lock: AnyLock) -> None:
-        async with lock:
-            served.append(number)
-            await asyncio.sleep(0)
-
-    shared = deployment.lock()
-    holder = Hand(deployment.lock())
-    await holder.inside()
-    working = []
-    for number in range(10):
-        lock = shared if number % 2 else deployment.lock()
-        working.append(asyncio.create_task(work(number, lock)))
-        await soon(lambda number=number: len(shared._queue.waiters) == number + 1)  # type: ignore[misc]
-    await holder.let_go()
-    await asyncio.gather(*working)
-    assert served == list(range(10))
-    nothing_left(deployment.servers)
-
-
-@pytest.mark.parametrize("renewed", [False, True], ids=["fixed", "renewed"])
-@pytest.mark.parametrize("way", ["task to task", "task to thread", "thread to task"])
-@in_tasks
-async def test_it_is_handed_on(deployment: Tasks, way: str, renewed: bool) -> None:
-    """One compare-and-set on each server exchanges the token."""
-    timeout = None if renewed else 10
-    mine, theirs = deployment.lock(timeout=timeout), deployment.thread_lock(timeout=timeout)
-    holds = Holder(theirs) if way == "thread to task" else Hand(mine)
-    old = holds.lease if isinstance(holds, Holder) else await holds.inside()
-    stay = Stay()
-    if way == "task to thread":
-        thread = Waiters(deployment.thread_lock).join(0, theirs, inside=stay)
-        await soon(lambda: mine._queue.waiters[0].tracker is not None)
-    else:
-        waits = Hand(deployment.lock(timeout=timeout))
-        await waits.first()
-    token = old.token
-    await soon(lambda: all(calls(server, "PTTL") for server in deployment.in_order()[:1]))
-    with Monitors(deployment) as monitors:
-        let_go = holds.let_go()
-        if way == "task to thread":
-            assert await let_go  # type: ignore[misc]
-            new = await asyncio.to_thread(stay.inside)
-        else:
-            new = await waits.inside()
-        await soon(lambda: old.ended)
-        if way == "task to task":
-            assert await let_go  # type: ignore[misc]
-        expected = ["hand off"]
-        await soon(lambda: raw(deployment.servers[0], "EXISTS", NAME))
-        told = monitors.told()
-        for _ in range(100):  # servers that were not needed for the quorum may be late
-            if told == [expected] * len(told):
-                break
-            await asyncio.sleep(0.01 * SLACK)
-            told = [one + more for one, more in zip(told, monitors.told(), strict=True)]
-        assert told == [expected] * len(deployment.servers)
-    assert new.held
-    assert new.token != token
-    assert not old.held
-    if way == "task to thread":
-        stay.leave()
-        assert await asyncio.to_thread(thread.result)
-    else:
-        await waits.let_go()
-    if isinstance(holds, Holder):
-        await asyncio.to_thread(holds.releasing.result)
-    nothing_left(deployment.servers)
-
-
-@pytest.mark.parametrize("most", [0, 1, 3])
-@in_tasks
-async def test_so_many_in_a_row_and_then_a_real_release(deployment: Tasks, most: int) -> None:
-    with Monitor(deployment.in_order()[0]) as monitor:
-        holder = Hand(deployment.lock(max_handoffs=most))
-        await holder.inside()
-        waiting = []
-        for number in range(7):
-            waiting.append(Hand(deployment.lock(max_handoffs=most)))
-            waiting[-1].let_go()
-            await waiting[-1].in_line(number + 1)
-        await holder.let_go()
-        assert await asyncio.gather(*[one.task for one in waiting]) == [True] * 7
-        told = count_writes(monitor.seen())
-    runs, run = [], 0
-    for what in told:
-        if what == "hand off":
-            run += 1
-        elif what == "release":
-            runs.append(run)
-            run = 0
-    assert max(runs) == most
-    assert sum(runs) <= 7 - 7 // (most + 1)
-    nothing_left(deployment.servers)
-
-
-@in_tasks
-async def test_no_lock_is_handed_off_without_the_local_queue(deployment: Tasks) -> None:
-    holder = Hand(deployment.lock(local_queue=False))
-    await holder.inside()
-    with Monitors(deployment) as monitors:
-        waiting = [waiter(deployment.lock(local_queue=False)) for _ in range(3)]
-        await soon(lambda: deployment.looks() >= 3)
-        await holder.let_go()
-        await asyncio.gather(*waiting)
-        assert not any("hand off" in told for told in monitors.told())
-    nothing_left(deployment.servers)
-
-
-# ---- time limits ----
-
-
-@pytest.mark.timing
-@in_tasks
-async def test_the_waiting_time_is_over(deployment: Tasks, loop_kind: str) -> None:
-    """For the first waiter, and for one behind it."""
-    deployment.take()
-    started = time.monotonic()
-
-    async def wait(seconds: float) -> float:
-        assert await deployment.lock().acquire(blocking_timeout=seconds) is False
-        return time.monotonic() - started
-
-    first = asyncio.create_task(wait(0.3))
-    queue = deployment.lock()._queue
-    await soon(lambda: len(queue.waiters) == 1)
-    second = asyncio.create_task(wait(0.25))
-    for took, least in ((await second, 0.25), (await first, 0.3)):
-        assert least - 0.002 <= took < least + SOON
-    late = []
-    for _ in range(4):
-        started = time.monotonic()
-        late.append(await wait(0.05) - 0.05)
-    assert min(late) < 0.05 * SLACK  # the machine does not stall every time
-    assert not queue.waiters
-
-
-@in_tasks
-async def test_the_waiting_time_is_over_by_the_clock(
-    deployment: Tasks, clock: Callable[[float], None]
-) -> None:
-    """Also for a waiter that polls, and for one that waits behind another in the queue."""
-    deployment.take()
-    new = partial(deployment.lock, timeout=10_000, node_timeout=2000)  # a request may be under way at a jump
-    locks = [new(), new(), new("other", waiting="polling"), new("third")]
-    deployment.take(name="other")
-    deployment.take(name="third")
-    waiting = [asyncio.create_task(lock.acquire(blocking_timeout=1000)) for lock in locks]
-    await soon(lambda: len(locks[0]._queue.waiters) == 2 and locks[3]._queue.waiters)
-    await deployment.hears(1)
-    assert not any(task.done() for task in waiting)
-    clock(500)
-    await asyncio.sleep(0.05)
-    assert not any(task.done() for task in waiting)
-    started = time.monotonic()
-    clock(500.1)
-    assert await asyncio.gather(*waiting) == [False] * 4
-    assert time.monotonic() - started < SOON
 
 
 @pytest.mark.timing
@@ -262,48 +70,7 @@ async def test_the_clock_is_moved_over_the_end_of_the_lease(
     assert await waiting - freed < SOON
 
 
-@in_tasks
-async def test_so_many_tries(deployment: Tasks) -> None:
-    deployment.take()
-    first = deployment.in_order()[0]
-    for count in (1, 3):
-        before = calls(first, "SET", "HSETNX", "EVALSHA", "EVAL")
-        lock = deployment.lock(retry=Retry(count, 0.005))
-        assert await lock.acquire() is False
-        tries = calls(first, "SET", "EVALSHA", "EVAL") - before
-        assert count <= tries <= count + (deployment.lock_type != "Lock"), (
-            "a script may be unknown at first, a vote split"
-        )
-
-
-# ---- how a waiter is notified ----
-
-
-@in_tasks
-async def test_a_release_by_another_client_wakes_the_waiting_task(deployment: Tasks, loop_kind: str) -> None:
-    lock = deployment.lock()
-    assert lock.waiting == "tracking"
-    for number in range(5):
-        deployment.take(token=f"token {number}")
-        looks = deployment.looks()
-        waiting = waiter(lock)
-        await deployment.hears(looks)
-        freed = deployment.free(publish=False)
-        assert await waiting - freed < SOON
-    assert lock.waiting.reason == "the best that there is"
-
-
-@in_tasks
-async def test_a_release_is_published(reentrant: Tasks, loop_kind: str) -> None:
-    reentrant.take()
-    lock = reentrant.lock(waiting="channel")
-    waiting = waiter(lock)
-    other = waiter(reentrant.lock("other", waiting="channel"))
-    await reentrant.hears()
-    await other
-    freed = reentrant.free()
-    assert await waiting - freed < SOON
-    assert (lock.waiting, lock.waiting.reason) == ("channel", "it was asked for")
+# ---- notifications ----
 
 
 @in_tasks
@@ -316,46 +83,6 @@ async def test_both_ways_at_once(reentrant: Tasks) -> None:
     for name in ("b", "a"):
         freed = reentrant.free(name)
         assert await waiting.pop() - freed < SOON
-
-
-@in_tasks
-async def test_polling(deployment: Tasks) -> None:
-    deployment.take()
-    lock = deployment.lock(waiting="polling", sleep=0.01)
-    waiting = waiter(lock)
-    first = deployment.in_order()[0]
-    await soon(lambda: calls(first, "SET", "EVALSHA", "EVAL") > 5)
-    assert calls(first, "PTTL", "SUBSCRIBE") == 0
-    freed = deployment.free()
-    assert await waiting - freed < SOON
-    assert lock.waiting == "polling"
-
-
-@pytest.mark.parametrize("limit", LIMITS)
-@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
-@in_tasks
-async def test_servers_that_lack_a_way(engine_kind: str, lock_type: str, limit: str) -> None:
-    background, has_channels = LIMITS[limit]
-    by_channel = has_channels and lock_type == "ReentrantLock"
-    make = Lock if lock_type == "Lock" else ReentrantLock
-    with Limited(background) as server:
-        url = server.node.url
-        lock = make(url, NAME, 10, sleep=60 if by_channel else 0.01, node_timeout=LIMIT, engine=engine_kind)
-        waiting = waiter(lock)
-        way = "channel" if by_channel else "polling"
-        await soon(lambda: lock.waiting == way)
-        assert "does not know or permit waiting by" in lock.waiting.reason
-        if by_channel:
-            await soon(lambda: server.subscribers and server.node.received("PTTL"))
-        freed = time.monotonic()
-        server.taken = False
-        server.publish(f"redisson_lock__channel:{{{NAME}}}")
-        assert await waiting - freed < SOON
-        server.taken = True
-        forced = make(url, NAME, 10, node_timeout=LIMIT, engine=engine_kind, waiting="tracking")
-        with pytest.raises(SetupError, match="does not know or permit waiting by tracking"):
-            await forced.acquire()
-        assert await forced.acquire(blocking=False) is False
 
 
 # ---- servers that fail ----

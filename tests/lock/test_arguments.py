@@ -12,10 +12,14 @@ import redis
 import redbolt
 from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
 from redbolt.local import LocalNode, LocalNodes
+from tests.support.actors import Actors, each_way
 from tests.support.clients import PATIENT, eventually, raw
+from tests.support.monitor import Monitor
+from tests.support.renewing import all_answered
 from tests.support.resp import OK, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake
+from tests.support.waiting import LOCK_TYPES, Deployment
 
 NO_SECONDS: list[tuple[Any, type[Exception]]] = [
     (0, ValueError),
@@ -299,6 +303,42 @@ def test_an_extend_that_is_none(untouched: Lock) -> None:
 def test_an_extend_that_leaves_no_validity_is_rejected(untouched: Lock) -> None:
     for value in (0.001, 0.002):
         assert "no validity" in refused(ValueError, untouched.extend, value, replace_ttl=True)
+
+
+WRONG_CALLS: list[tuple[Callable[[Any], object], type[Exception]]] = [
+    (lambda lock: lock.acquire(sleep=-1), ValueError),
+    (lambda lock: lock.acquire(sleep="1"), TypeError),
+    (lambda lock: lock.acquire(blocking=1), TypeError),
+    (lambda lock: lock.acquire(blocking_timeout=-1), ValueError),
+    (lambda lock: lock.acquire(token=""), ValueError),
+    (lambda lock: lock.acquire(token=b""), ValueError),
+    (lambda lock: lock.acquire(token=5), TypeError),
+    (lambda lock: lock.acquire(token="t" * 65_537), ValueError),
+    (lambda lock: lock.extend(0), ValueError),
+    (lambda lock: lock.extend("1"), TypeError),
+    (lambda lock: lock.extend(1, 1), TypeError),
+    (lambda lock: lock.extend(0.001, replace_ttl=True), ValueError),
+]
+
+
+@each_way
+@pytest.mark.parametrize("lock_type", LOCK_TYPES)
+def test_a_wrong_call_sends_nothing_and_leaves_a_held_lock_as_it_is(
+    engine_kind: str, valkeys: LocalNodes, actors: Actors, lock_type: str
+) -> None:
+    with Deployment(lock_type, engine_kind, list(valkeys), classes=actors.classes) as deployment:
+        free = deployment.lock("free")
+        with deployment.lock(timeout=60) as held:
+            all_answered(held)
+            until_ns = held.lease.valid_until_ns
+            with Monitor(deployment.servers[0]) as monitor:
+                for call, error in WRONG_CALLS:
+                    for lock in (held, free):
+                        with pytest.raises(error):
+                            call(lock)
+                assert monitor.seen() == []
+            assert (held.held, held.lease.count, held.lease.valid_until_ns) == (True, 1, until_ns)
+            assert free.lease is None
 
 
 # ---- names, byte for byte ----

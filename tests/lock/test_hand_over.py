@@ -1,10 +1,11 @@
-"""A lease is handed over from one thread to another: ``lease.hand_over()`` and ``lock.adopt(lease)``."""
+"""A lease goes from one thread or task to another: ``lease.hand_over()`` and ``lock.adopt(lease)``."""
 
 from __future__ import annotations
 
 import gc
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,6 +14,8 @@ import redbolt
 from redbolt import LockError, LockLost, LockNotOwned
 from redbolt.lease import Lease
 from redbolt.local import LocalNodes
+from tests.support.actors import Actors, each_way, each_way_and_loop
+from tests.support.all_nodes import ask_all
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.renewing import (
     LIMIT,
@@ -27,14 +30,16 @@ from tests.support.renewing import (
     witnesses,
 )
 from tests.support.requests import InBackground
-from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left
+from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left, tokens_on
 from tests.support.waiting import LOCK_TYPES, NAME, Deployment
 
 
 @pytest.fixture(params=LOCK_TYPES)
-def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
+def deployment(
+    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors
+) -> Iterator[Deployment]:
     """Each lock class in turn, with its servers."""
-    with Deployment(request.param, engine_kind, list(valkeys)) as made:
+    with Deployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
         yield made
 
 
@@ -50,26 +55,27 @@ def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
         yield made
 
 
-def handed(lock: AnyLock) -> Lease:
+def handed(actors: Actors, lock: AnyLock) -> Lease:
     """Acquire the lock, hand over its lease, and return the lease."""
     lock.acquire()
     lease = lease_of(lock)
-    assert lease.hand_over() is lease
+    assert actors.do(lease.hand_over) is lease
     assert lock.lease is None
     assert not lock.held
     assert lease.held
     with pytest.raises(LockNotOwned):
         lock.release()
     with pytest.raises(LockNotOwned):
-        lease.hand_over()
+        actors.do(lease.hand_over)
     return lease
 
 
+@each_way_and_loop
 @pytest.mark.parametrize("other", [True, False])
-def test_a_lease_goes_to_another_thread(deployment: Deployment, clock, other: bool) -> None:
+def test_a_lease_goes_to_another_thread(deployment: Deployment, actors, clock, other: bool) -> None:
     """The lease is renewed all the time, also after the first thread has ended."""
     first = renewed(deployment)
-    lease = InBackground(lambda: handed(first)).result()
+    lease = InBackground(lambda: handed(actors, first)).result()
     age(deployment)
     clock(10.1)
     once_more(lease, 1)
@@ -83,16 +89,43 @@ def test_a_lease_goes_to_another_thread(deployment: Deployment, clock, other: bo
     once_more(lease, 2)
     eventually(lambda: is_young(deployment))
     assert InBackground(lambda: renewed(deployment).acquire(blocking=False)).result() is False
+    assert lock.owned()
     lock.release()
     nothing_left(deployment.servers)
     assert not lease.lost.is_set()
 
 
-def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant: Deployment) -> None:
+@pytest.mark.parametrize("actors", ["tasks"], indirect=True)
+@pytest.mark.parametrize("timeout", [None, 30], ids=["renewed", "fixed"])
+def test_a_lease_goes_from_a_task_to_a_thread_and_back(
+    deployment: Deployment, actors, clock, timeout
+) -> None:
+    of_task, of_thread = deployment.lock(timeout=timeout), deployment.lock(timeout=timeout, classes=redbolt)
+    lease = handed(actors, of_task)
+    of_thread.adopt(lease)
+    assert of_thread.held
+    assert of_thread.owned()
+    assert of_thread.reacquire()
+    assert lease.hand_over() is lease
+    assert set(tokens_on(deployment.servers)) == {lease.token}
+    of_task.adopt(lease)
+    if timeout is None:
+        clock(10.1)
+        once_more(lease, 1)
+    of_task.release()
+    nothing_left(deployment.servers)
+    of_thread.acquire()
+    of_task.adopt(lease_of(of_thread).hand_over())
+    assert of_task.held
+    of_task.release()
+    nothing_left(deployment.servers)
+
+
+def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant: Deployment, actors) -> None:
     def work() -> Lease:
         first = renewed(reentrant)
         first.acquire()
-        return handed(first)
+        return handed(actors, first)
 
     lease = InBackground(work).result()
     lock = renewed(reentrant)
@@ -105,9 +138,9 @@ def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant: Deployment) -> N
 
 
 @pytest.mark.slow
-def test_of_two_that_adopt_one_wins(deployment: Deployment) -> None:
+def test_of_two_that_adopt_one_wins(deployment: Deployment, actors) -> None:
     for _ in range(20):
-        lease = handed(renewed(deployment))
+        lease = handed(actors, renewed(deployment))
         both = threading.Barrier(2)
 
         def work(lease: Lease = lease, both: threading.Barrier = both) -> bool:
@@ -129,23 +162,29 @@ def test_of_two_that_adopt_one_wins(deployment: Deployment) -> None:
         nothing_left(deployment.servers)
 
 
-def test_what_cannot_be_adopted(deployment: Deployment, clock) -> None:
+@each_way
+def test_what_cannot_be_adopted(deployment: Deployment, actors, clock) -> None:
     lock = renewed(deployment)
     lock.acquire()
     with pytest.raises(LockError, match="was not handed over"):
         renewed(deployment).adopt(lease_of(lock))
+    with pytest.raises(LockNotOwned, match="cannot hand over"):
+        InBackground(partial(actors.do, lease_of(lock).hand_over)).result()
     lock.release()
-    lease = handed(lock)
+    lease = handed(actors, lock)
     with pytest.raises(ValueError, match="does not belong to lock"):
         renewed(deployment, name="another").adopt(lease)
     other: AnyLock = redbolt.Lock(deployment.urls[0], NAME, engine=deployment.engine_kind)
     if deployment.lock_type == "ReentrantLock":
         with pytest.raises(ValueError, match="does not belong to lock"):
             other.adopt(lease)
-    for server in deployment.servers:
-        raw(server, "DEL", NAME)
+    lock.adopt(lease)
+    with pytest.raises(LockError, match="was not handed over"):
+        InBackground(lambda: renewed(deployment).adopt(lease)).result()
+    actors.do(lease.hand_over)
+    ask_all(deployment.servers, "DEL", NAME)
     clock(10.1)
-    assert lease.lost.wait(5 * SLACK)
+    assert actors.do(lambda: lease.lost.wait(5 * SLACK))
     with pytest.raises(LockLost, match="its token is gone"):
         lock.adopt(lease)
     assert lock.lease is None
@@ -155,13 +194,13 @@ def test_what_cannot_be_adopted(deployment: Deployment, clock) -> None:
         lock.adopt(lease)
 
 
-def test_who_holds_it_already_adopts_nothing(deployment: Deployment, clock) -> None:
+@each_way
+def test_who_holds_it_already_adopts_nothing(deployment: Deployment, actors, clock) -> None:
     first, second = renewed(deployment), renewed(deployment)
-    lease = handed(first)
+    lease = handed(actors, first)
     clock(25)
     eventually(lambda: count(lease) == 1)
-    for server in deployment.servers:
-        raw(server, "DEL", NAME)
+    ask_all(deployment.servers, "DEL", NAME)
     second.acquire()
     with pytest.raises(LockError, match="is held by this caller already"):
         second.adopt(lease)
@@ -169,9 +208,9 @@ def test_who_holds_it_already_adopts_nothing(deployment: Deployment, clock) -> N
 
 
 def test_a_floating_lease_ends_with_the_last_reference(
-    deployment: Deployment, witness: Callable[[], Witness], clock
+    deployment: Deployment, actors, witness: Callable[[], Witness], clock
 ) -> None:
-    lease: Lease | None = handed(renewed(deployment))
+    lease: Lease | None = handed(actors, renewed(deployment))
     age(deployment)
     del lease
     gc.collect()
@@ -181,11 +220,27 @@ def test_a_floating_lease_ends_with_the_last_reference(
     assert max(lives(deployment)) <= 12_000
 
 
+@each_way
+def test_an_adopted_lease_ends_with_its_adopter(deployment: Deployment, actors, witness, clock) -> None:
+    lock = renewed(deployment)
+    lease = handed(actors, lock)
+    InBackground(lambda: lock.adopt(lease)).result()
+    age(deployment)
+    second = witness()
+    for _ in range(2):
+        clock(10.6)
+        second.sees_a_renewal()
+    assert count(lease) == 0
+    assert max(lives(deployment)) <= 12_000
+
+
 @pytest.mark.parametrize("watched", [True, False])
-def test_a_fixed_lease_is_renewed_by_a_lock_that_renews(deployment: Deployment, clock, watched: bool) -> None:
+def test_a_fixed_lease_is_renewed_by_a_lock_that_renews(
+    deployment: Deployment, actors, clock, watched: bool
+) -> None:
     """The remaining validity decides when it is renewed, not the lease length of the new lock."""
     options: dict[str, Any] = {"on_lost": print} if watched else {}
-    lease = handed(deployment.lock(timeout=12, node_timeout=LIMIT, **options))
+    lease = handed(actors, deployment.lock(timeout=12, node_timeout=LIMIT, **options))
     age(deployment, ttl_ms=11_000)
     lock = renewed(deployment)
     lock.adopt(lease)
@@ -199,8 +254,8 @@ def test_a_fixed_lease_is_renewed_by_a_lock_that_renews(deployment: Deployment, 
     nothing_left(deployment.servers)
 
 
-def test_the_max_hold_of_the_adopter_counts(deployment: Deployment, clock) -> None:
-    lease = handed(renewed(deployment))
+def test_the_max_hold_of_the_adopter_counts(deployment: Deployment, actors, clock) -> None:
+    lease = handed(actors, renewed(deployment))
     lock = renewed(deployment, 5, max_hold=10)
     lock.adopt(lease)
     assert 9 < lock.left() <= 10
@@ -212,11 +267,10 @@ def test_the_max_hold_of_the_adopter_counts(deployment: Deployment, clock) -> No
     nothing_left(deployment.servers)
 
 
-def test_a_lease_is_adopted_after_others_have_replaced_it(deployment: Deployment) -> None:
+def test_a_lease_is_adopted_after_others_have_replaced_it(deployment: Deployment, actors) -> None:
     """Its new holder does not hand it off to a waiter while the lock has another holder."""
-    lease = handed(renewed(deployment))
-    for server in deployment.servers:
-        raw(server, "DEL", NAME)
+    lease = handed(actors, renewed(deployment))
+    ask_all(deployment.servers, "DEL", NAME)
     holder, lock, line = (
         Holder(renewed(deployment)),
         renewed(deployment),

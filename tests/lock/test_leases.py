@@ -34,6 +34,7 @@ from redbolt._waiting.schedule import State
 from redbolt.lease import Lease
 from redbolt.local import LocalNodes
 from tests.lock.test_interrupts import Interrupt, some
+from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import E
 from tests.support.monitor import Monitor
@@ -66,9 +67,11 @@ from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Deployment, let_go, s
 
 
 @pytest.fixture(params=LOCK_TYPES)
-def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
+def deployment(
+    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors
+) -> Iterator[Deployment]:
     """Each lock class in turn, with its servers."""
-    with Deployment(request.param, engine_kind, list(valkeys)) as made:
+    with Deployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
         yield made
 
 
@@ -81,6 +84,7 @@ def witness(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
 # ---- which leases are renewed, and how ----
 
 
+@each_way_and_loop
 def test_without_a_timeout_it_is_renewed_after_a_third(deployment: Deployment, clock) -> None:
     with deployment.lock(timeout=None, node_timeout=LIMIT) as lock:  # type: ignore[arg-type]
         assert lease_of(lock).length_ms == 30_000
@@ -91,12 +95,15 @@ def test_without_a_timeout_it_is_renewed_after_a_third(deployment: Deployment, c
             clock(2.1)
             once_more(lock, number)
             eventually(lambda: is_young(deployment))
-            assert 29 < lock.left() < 30
+            assert 29 - SLACK < lock.left() < 30
             assert lock.held
             assert not lock.lost.is_set()
+        assert lock.owned()
+        assert InBackground(lambda: lock.acquire(blocking=False)).result() is False
     nothing_left(deployment.servers)
 
 
+@each_way
 @pytest.mark.parametrize(
     ("timeout", "renew", "is_renewed"),
     [(None, None, True), (None, True, True), (None, False, False)]
@@ -119,7 +126,7 @@ def test_the_rule(
         if is_renewed:
             once_more(lock, 1)
             eventually(lambda: is_young(deployment))
-            assert lock.left() > 29
+            assert lock.left() > 29 - SLACK
         else:
             assert max(lives(deployment)) <= 12_000
             assert lease_of(lock).renewal is None
@@ -260,18 +267,20 @@ def test_what_cannot_work_is_refused_and_nothing_is_sent(
 # ---- held for too long ----
 
 
+@each_way
 def test_it_is_not_held_for_longer_than_max_hold(deployment: Deployment, clock) -> None:
     told: list[tuple[Lease, str, int]] = []
     lock = renewed(
         deployment, 12, max_hold=24, on_lost=lambda lease, reason: told.append((lease, reason, now_ns()))
     )
-    started = now_ns()
     lock.acquire()
+    acquired_ns = now_ns()
+    all_answered(lock)
     lease = lease_of(lock)
     for number in (1, 2):
         clock(5)
         once_more(lock, number)
-    assert lock.left() > 11
+    assert lock.left() > 11 - SLACK
     clock(5)
     once_more(lock, 3)
     assert max(lives(deployment)) <= 24_000 - 15_000 + 200
@@ -279,13 +288,14 @@ def test_it_is_not_held_for_longer_than_max_hold(deployment: Deployment, clock) 
     until = lease.valid_until_ns
     with Monitor(deployment.servers[0]) as monitor:
         clock(8.2 - min(1.0, LIMIT - 1))
-        assert lock.lost.wait(5 * SLACK) or lock.lost.is_set()
+        assert lock.lost.wait(5 * SLACK)
         eventually(lambda: told, what="it is told")
         assert settled(lambda: len(writes(monitor.seen()))) == 0
     assert count(lease) == 3
-    assert until <= started + (24 + E) * 1e9
+    assert until <= acquired_ns + 24e9
     assert [one[:2] for one in told] == [(lease, "it was held for as long as max_hold permits")]
     assert told[0][2] < until
+    assert lock.lost.reason == told[0][1]
     assert not lock.held
     assert lock.left() == 0
     with pytest.raises(LockLost, match="held for as long as max_hold permits"):
@@ -330,6 +340,7 @@ def test_max_hold_begins_anew_for_the_next_holder(deployment: Deployment, clock)
 # ---- handoff to the next waiter ----
 
 
+@each_way
 def test_a_renewal_changes_hands(deployment: Deployment, clock) -> None:
     """A handoff ends the old lease. The new one is renewed; its lock reports a loss."""
     told: list[str] = []
@@ -683,6 +694,7 @@ def only_the_witness_is_renewed(deployment: Deployment, clock: Callable[[float],
 # ---- holders that are gone ----
 
 
+@each_way
 @pytest.mark.parametrize("how", ["dropped", "in a cycle", "another of the name"])
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_a_forgotten_lock_is_not_renewed(
@@ -725,10 +737,11 @@ def test_a_reentrant_lock_stays_held_after_its_object_is_garbage_collected(
     nothing_left(reentrant.servers)
 
 
+@each_way
 @pytest.mark.parametrize("kept", [True, False])
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_a_thread_that_has_ended_holds_nothing(
-    deployment: Deployment, witness: Callable[[], Witness], clock, kept: bool, thread_local: bool
+    deployment: Deployment, actors, witness: Callable[[], Witness], clock, kept: bool, thread_local: bool
 ) -> None:
     """Not even if its lease is still referenced. Without `thread_local`, the lock object has the lease."""
     if deployment.lock_type == "ReentrantLock" and not thread_local:
@@ -749,7 +762,7 @@ def test_a_thread_that_has_ended_holds_nothing(
         if lease is not None:
             assert count(lease) == 0
             assert 0 < lease.left() < 20
-            waiting = InBackground(lambda: lease.lost.wait())
+            waiting = InBackground(lambda: actors.do(lease.lost.wait))
             clock(20)
             assert waiting.result() is True
             assert lease.lost.reason == "it ran out"

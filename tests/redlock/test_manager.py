@@ -27,6 +27,7 @@ from tests.lock.locker.helpers import (
     urls_of,
 )
 from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
+from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.requests import InBackground, by_name
@@ -62,15 +63,15 @@ def servers(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[LocalNo
 
 
 @pytest.fixture
-def manager(engine_kind: str, servers: list[LocalNode]) -> RedLock:
+def manager(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock:
     """A manager on these servers."""
-    return RedLock(urls_of(servers), node_timeout=LIMIT, engine=engine_kind)
+    return actors.classes.RedLock(urls_of(servers), retry_delay=0.001, node_timeout=LIMIT, engine=engine_kind)
 
 
 @pytest.fixture
-def named(engine_kind: str, servers: list[LocalNode]) -> RedLock:
+def named(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock:
     """A lock with a name and a lease of ten seconds, on these servers."""
-    return RedLock(urls_of(servers), "name", 10, node_timeout=LIMIT, engine=engine_kind)
+    return actors.classes.RedLock(urls_of(servers), "name", 10, node_timeout=LIMIT, engine=engine_kind)
 
 
 @pytest.fixture
@@ -84,6 +85,7 @@ def silent() -> Iterator[ScriptedNode]:
 # ---- the mapping ----
 
 
+@each_way_and_loop
 def test_what_lock_returns(manager: RedLock, servers: list[LocalNode]) -> None:
     found = manager.lock("order:1", 30_000)
     assert set(found) == {"validity", "token", "validity_ms", "servers"}
@@ -230,8 +232,13 @@ class _ignored:
         return kind is not None and issubclass(kind, self._kind)
 
 
-def test_prefix_stands_before_each_resource(engine_kind: str, servers: list[LocalNode]) -> None:
-    manager = RedLock(urls_of(servers), prefix="locks:", engine=engine_kind, node_timeout=LIMIT)
+@each_way
+def test_prefix_stands_before_each_resource(
+    engine_kind: str, actors: Actors, servers: list[LocalNode]
+) -> None:
+    manager = actors.classes.RedLock(
+        urls_of(servers), prefix="locks:", engine=engine_kind, node_timeout=LIMIT
+    )
     found = manager.lock("order:1", 30_000)
     assert found["token"]
     all_answer(servers, [b"locks:order:1"], "KEYS", "*")
@@ -290,10 +297,13 @@ def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNo
 # ---- without a name ----
 
 
-def test_without_a_name_there_is_nothing_to_acquire(engine_kind: str, silent: ScriptedNode) -> None:
+@each_way
+def test_without_a_name_there_is_nothing_to_acquire(
+    engine_kind: str, actors: Actors, silent: ScriptedNode
+) -> None:
     for lock in (
-        RedLock([silent.url], engine=engine_kind),
-        RedLock([silent.url], None, prefix="p:", engine=engine_kind),
+        actors.classes.RedLock([silent.url], engine=engine_kind),
+        actors.classes.RedLock([silent.url], None, prefix="p:", engine=engine_kind),
     ):
         entered = False
 
@@ -367,6 +377,7 @@ def test_a_held_lock_can_be_extended_and_released_by_its_token(
         named.release()
 
 
+@each_way
 def test_extend_in_both_styles(named: RedLock, servers: list[LocalNode]) -> None:
     named.acquire()
     found = named.lock("order:1", 10_000)
@@ -448,8 +459,9 @@ def test_arguments_of_extend_that_are_mixed_up(
 # ---- invalid arguments ----
 
 
-def test_a_length_of_time_that_is_none(engine_kind: str, silent: ScriptedNode) -> None:
-    manager = RedLock([silent.url], engine=engine_kind)
+@each_way
+def test_a_length_of_time_that_is_none(engine_kind: str, actors: Actors, silent: ScriptedNode) -> None:
+    manager = actors.classes.RedLock([silent.url], engine=engine_kind)
     for value, error in NO_TTLS:
         assert "ttl_ms" in refused(error, manager.lock, "order:1", value)
         assert "ttl_ms" in refused(error, manager.lock, resource="order:1", ttl_ms=value)

@@ -8,8 +8,9 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
-from typing import Any, Self
+from contextlib import suppress
+from functools import partial
+from typing import Any
 
 import pytest
 
@@ -17,16 +18,26 @@ from redbolt import LockLost, NodesUnavailable
 from redbolt._base.clock import now_ns
 from redbolt._holders import loss_notifier as losses
 from redbolt.lease import Lease
-from redbolt.local import LocalNode, LocalNodes
+from redbolt.local import LocalNodes
+from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.all_nodes import ask_all
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import E
 from tests.support.monitor import Monitor
-from tests.support.proxy import FaultProxy
-from tests.support.renewing import LIMIT, age, count, is_young, lease_of, once_more, renewed
+from tests.support.renewing import (
+    LIMIT,
+    age,
+    all_answered,
+    count,
+    is_young,
+    lease_of,
+    once_more,
+    renewed,
+    witnesses,
+)
 from tests.support.requests import InBackground
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, nothing_left, token_on, writes
-from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Deployment, settled
+from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Cut, Deployment, settled
 
 GONE = "its token is gone from the servers"
 UNANSWERED = "no quorum of nodes answered a renewal in time"
@@ -35,37 +46,12 @@ END = 30 * 0.99 - 0.002
 """When the validity of a lease of 30 seconds ends."""
 
 
-class Cut(Deployment):
-    """A place whose servers can be disconnected."""
-
-    def __init__(self, lock_type: str, engine_kind: str, servers: list[LocalNode]) -> None:
-        self._stack = ExitStack()
-        self.proxies = [
-            self._stack.enter_context(FaultProxy(one)) for one in servers[: LOCK_TYPES[lock_type]]
-        ]
-        super().__init__(lock_type, engine_kind, servers, [proxy.url for proxy in self.proxies])
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        super().__exit__()
-        self._stack.close()
-
-    def cut(self) -> None:
-        for proxy in self.proxies:
-            proxy.refuse()
-            proxy.reset_connections()
-
-    def heal(self) -> None:
-        for proxy in self.proxies:
-            proxy.heal()
-
-
 @pytest.fixture(params=LOCK_TYPES)
-def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+def deployment(
+    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors
+) -> Iterator[Cut]:
     """The servers of a lock, for each API class."""
-    with Cut(request.param, engine_kind, list(valkeys)) as made:
+    with Cut(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
         yield made
 
 
@@ -137,9 +123,10 @@ def lose(deployment: Deployment, way: str, clock: Callable[[float], None], lock:
 # ---- how a loss is reported ----
 
 
+@each_way_and_loop
 @pytest.mark.parametrize("way", WAYS)
 def test_a_loss_is_reported_before_the_validity_ends(
-    deployment: Cut, clock, quiet: Callable[[], bool], way: str
+    deployment: Cut, actors: Actors, clock, quiet: Callable[[], bool], way: str
 ) -> None:
     """Other libraries did not report a loss (Redisson 4698), or the process ended (node-redlock 283)."""
     told, reason = Told(), WAYS[way][1]
@@ -150,23 +137,30 @@ def test_a_loss_is_reported_before_the_validity_ends(
     assert not lost.is_set()
     assert lost.reason == ""
     waiting = InBackground(lambda: (lost.wait(), now_ns()))
+    others = [InBackground(lambda: actors.do(lease.lost.wait)) for _ in range(2)]
+    assert lost.wait(0.02) is False
+    assert all(one.is_alive() for one in (waiting, *others))
     lose(deployment, way, clock, lock)
     assert told.once() == (lease, reason)
     came, at = waiting.result()
-    assert came is True
+    assert [came, *(other.result() for other in others)] == [True] * 3
     assert max(at, *told.at) < until
     assert now_ns() < until
     assert lost.is_set()
     assert lock.lost.reason == lost.reason == lease.lost.reason == reason
-    assert lost.wait(0) is True
+    assert lost.wait() is True
     assert (lock.held, lock.left(), lease.held, lease.valid_until_ns) == (False, 0, False, 0)
     with pytest.raises(LockLost, match=reason):
         lock.release()
     assert lock.lease is None
-    assert lost.is_set()
+    assert lost.wait(0) is True
     assert lost.reason == reason
     assert told.once() == (lease, reason)
     assert quiet()
+    if way == "deleted":
+        with lock:
+            assert lost.is_set(), "it is that of the first lease"
+            assert not lock.lost.is_set()
     if way == "somebody else's":
         assert (
             OWNER in str(token_on(deployment.servers[0]))
@@ -319,14 +313,22 @@ def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(deployment: Cut,
         first.release()
 
 
+@each_way
 def test_what_was_released_is_not_lost(deployment: Cut, clock) -> None:
     told = Told()
     for _ in range(20):
         with renewed(deployment, on_lost=told) as lock:
-            lost = lock.lost
+            lost, lease = lock.lost, lease_of(lock)
         assert not lost.is_set()
     nothing_left(deployment.servers)
-    clock(40)
+    with witnesses(deployment) as witness:
+        later = witness()
+        all_answered(later.lock)
+        clock(10.1)
+        later.sees_a_renewal()
+    assert count(lease) == 0
+    nothing_left(deployment.servers)
+    clock(30)
     assert not lost.is_set()
     assert lost.wait(0) is False
     assert settled(lambda: len(told.calls)) == 0
@@ -335,15 +337,15 @@ def test_what_was_released_is_not_lost(deployment: Cut, clock) -> None:
 # ---- waiting for a loss ----
 
 
+@each_way
 @pytest.mark.timing
 def test_waiting_for_a_loss_has_an_end(deployment: Cut, clock) -> None:
     with renewed(deployment) as lock:
+        waiting = InBackground(partial(lock.lost.wait, 25))  # its time begins during the waits below
         started = time.monotonic()
         assert lock.lost.wait(0) is False
         assert lock.lost.wait(0.1) is False
         assert 0.1 <= time.monotonic() - started < 0.1 + 2 * E
-        lost = lock.lost
-        waiting = InBackground(lambda: lost.wait(25))
         clock(10.1)
         once_more(lock, 1)
         clock(10.1)
@@ -354,6 +356,7 @@ def test_waiting_for_a_loss_has_an_end(deployment: Cut, clock) -> None:
     assert renewed(deployment).lost.wait() is False
 
 
+@each_way
 @pytest.mark.parametrize("how", ["released", "handed on", "handed on by the servers", "released by another"])
 @pytest.mark.parametrize("renew", [True, False])
 def test_a_release_wakes_the_threads_that_wait_for_a_loss(deployment: Cut, how: str, renew: bool) -> None:
@@ -375,6 +378,7 @@ def test_a_release_wakes_the_threads_that_wait_for_a_loss(deployment: Cut, how: 
         lock.release()
     for one in waiting:
         assert one.result(2) is False
+    assert lost.wait() is False
     stay.leave()
     line.end()
     nothing_left(deployment.servers)
@@ -392,11 +396,12 @@ def test_a_loss_is_reported_between_handover_and_adoption(deployment: Cut, clock
     assert told.once() == (lease, GONE)
 
 
-def test_only_the_adopting_lock_is_notified_of_a_loss(deployment: Cut, clock) -> None:
+@each_way
+def test_only_the_adopting_lock_is_notified_of_a_loss(deployment: Cut, actors: Actors, clock) -> None:
     before, told = Told(), Told()
     lock = renewed(deployment, on_lost=before)
     lock.acquire()
-    lease = lease_of(lock).hand_over()
+    lease = actors.do(lease_of(lock).hand_over)
     other = renewed(deployment, on_lost=told)
     other.adopt(lease)
     delete(deployment)
@@ -442,23 +447,27 @@ def test_a_fixed_lease_is_lost_by_the_clock(deployment: Cut, clock, listens: boo
     nothing_left(deployment.servers)
 
 
+@each_way_and_loop
 def test_a_fixed_lease_that_is_extended_is_lost_later(deployment: Cut, clock) -> None:
     told = Told()
     lock = deployment.lock(timeout=30, node_timeout=LIMIT, on_lost=told)
     lock.acquire()
     lease = lease_of(lock)
-    waiting = InBackground(lambda: lease.lost.wait())
+    waiting = InBackground(lock.lost.wait)
     lock.extend(30)
     clock(45)
     assert lock.held
     assert settled(lambda: len(told.calls)) == 0
+    assert waiting.is_alive()
     clock(60 * 0.99 - 45)
     assert told.once() == (lease, RAN_OUT)
     assert waiting.result() is True
+    assert lock.lost.reason == RAN_OUT
     with pytest.raises(LockLost):
         lock.release()
 
 
+@each_way
 @pytest.mark.parametrize("renew", [True, False])
 @pytest.mark.parametrize("verb", ["extend", "reacquire"])
 def test_an_extension_that_finds_the_key_missing_reports_the_loss(
@@ -468,11 +477,11 @@ def test_an_extension_that_finds_the_key_missing_reports_the_loss(
     lock = renewed(deployment, renew=renew, on_lost=told)
     lock.acquire()
     lease = lease_of(lock)
-    waiting = InBackground(lambda: lease.lost.wait())
+    waiting = InBackground(lock.lost.wait)
     delete(deployment)
     with pytest.raises(LockLost, match="is lost"):
         lock.extend(1) if verb == "extend" else lock.reacquire()
-    assert lock.lost.is_set()
+    assert (lock.held, lock.owned(), lock.lost.is_set()) == (False, False, True)
     assert lock.lost.reason == GONE
     assert told.once() == (lease, GONE)
     assert waiting.result() is True

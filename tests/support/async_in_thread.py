@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 import redbolt.asyncio
@@ -19,10 +19,10 @@ _LIMIT = 60.0 * SLACK
 
 
 class LoopThread:
-    """An event loop that runs in its own thread."""
+    """An event loop that runs in its own thread; by default a new one of asyncio."""
 
-    def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self._loop = loop or asyncio.new_event_loop()
         self._complaints: list[dict[str, Any]] = []
         self._loop.set_exception_handler(lambda _, context: self._complaints.append(context))
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -32,12 +32,16 @@ class LoopThread:
         """Run a coroutine in the loop and return its result."""
         return asyncio.run_coroutine_threadsafe(call, self._loop).result(_LIMIT)
 
+    def soon(self, call: Callable[..., object], *arguments: Any) -> None:
+        """Let the loop make a call, and do not wait for that."""
+        self._loop.call_soon_threadsafe(call, *arguments)
+
     def close(self) -> None:
         """Stop the loop; fails if its exception handler was called."""
         if not self._thread.is_alive():
             return
         self.do(redbolt.asyncio.close())
-        self._loop.call_soon_threadsafe(self._loop.stop)
+        self.soon(self._loop.stop)
         self._thread.join()
         self._loop.close()
         assert not self._complaints, self._complaints

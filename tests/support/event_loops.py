@@ -32,8 +32,8 @@ else:
     uvloop.new_event_loop().close()  # opens uvloop's process-wide descriptors before any test
 
 __all__ = [
-    "LOOPS", "Asked", "Asker", "Witness", "gone", "leave_open", "names", "nanos", "on_linux", "on_loop",
-    "packets", "run", "soon", "thread_try", "turns",
+    "LOOPS", "Asked", "Asker", "Witness", "assert_idle", "gone", "leave_open", "names", "nanos", "new_loop",
+    "on_linux", "on_loop", "packets", "run", "soon", "thread_try", "turns",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -85,11 +85,16 @@ async def _to_its_end(main: Callable[[], Coroutine[Any, Any, T]], limit: float) 
     for asker in askers:
         assert not asker.host.heard, f"it is still listened to: {asker.host.heard}"
         assert not asker.host.faults, asker.host.faults
+    await assert_idle()
+    return result
+
+
+async def assert_idle() -> None:
+    """Check that the running loop has no other task, and watches no descriptor."""
     assert asyncio.all_tasks() == {asyncio.current_task()}
     selector = getattr(asyncio.get_running_loop(), "_selector", None)
     if selector is not None:
         assert len(selector.get_map()) == 1, "only the loop's own bell is left"
-    return result
 
 
 def leave_open(main: Callable[[], Coroutine[Any, Any, T]], loop_kind: str = "asyncio") -> T:

@@ -45,12 +45,16 @@ class ThreadOwner:
 
 
 class TaskOwner:
-    """A task that owns locks of `redbolt.asyncio`, in a loop of its own; a context manager that ends both."""
+    """A task that owns locks of `redbolt.asyncio`; a context manager that ends it.
+
+    Args:
+        loop: where it runs. Default: in a loop of its own, which ends with it.
+    """
 
     locks = redbolt.asyncio
 
-    def __init__(self) -> None:
-        self._thread = LoopThread()
+    def __init__(self, loop: LoopThread | None = None) -> None:
+        self._thread, self._owns_loop = loop or LoopThread(), loop is None
         self._calls: asyncio.Queue[tuple[Callable[[], Any], Future[Done]] | None] = asyncio.Queue()
         self._task = self._thread.do(self._begin())
 
@@ -71,16 +75,21 @@ class TaskOwner:
     def start(self, call: Callable[[], Any]) -> Future[Done]:
         """Start a call, which may return an awaitable; it begins after all earlier ones have ended."""
         done: Future[Done] = Future()
-        self._thread.do(self._calls.put((call, done)))
+        self._thread.soon(self._calls.put_nowait, (call, done))
         return done
+
+    def end(self) -> None:
+        """Let the task return after the calls that were started."""
+        self._thread.soon(self._calls.put_nowait, None)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._thread.do(self._calls.put(None))
+        self.end()
         self._thread.do(asyncio.wait_for(self._task, 30 * SLACK))
-        self._thread.close()
+        if self._owns_loop:
+            self._thread.close()
 
 
 Owner: TypeAlias = ThreadOwner | TaskOwner

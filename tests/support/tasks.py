@@ -6,22 +6,20 @@ import asyncio
 import functools
 import re
 from asyncio import Task
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from contextlib import ExitStack
-from typing import Any, Self, TypeAlias, TypeVar
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, TypeAlias, TypeVar
 
 import redbolt.asyncio
 from redbolt import Lock as ThreadLock
 from redbolt import ReentrantLock as ThreadReentrantLock
 from redbolt.asyncio import Lock, RedLock, ReentrantLock
 from redbolt.lease import Lease
-from redbolt.local import LocalNode
 
+from . import waiting
 from .all_nodes import ask_all_async
 from .clients import SLACK, HasAddress, raw
 from .event_loops import run, soon
-from .proxy import Direction, FaultProxy
-from .waiting import LOCK_TYPES, NAME, Deployment
+from .waiting import NAME, Deployment
 
 __all__ = [
     "AnyLock", "AnyThreadLock", "Cut", "Hand", "Tasks", "all_answered", "connections", "delete", "in_tasks",
@@ -57,9 +55,6 @@ def in_tasks(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., No
 class Tasks(Deployment):
     """A `Deployment` that makes locks for tasks, and locks for threads with `thread_lock`."""
 
-    def __enter__(self) -> Self:
-        return self
-
     def lock(self, name: str = NAME, timeout: float | None = 10, **options: Any) -> AnyLock:  # type: ignore[override]
         """A lock for tasks. It polls so rarely that a waiter gets the lock only after a notification."""
         options = {"sleep": 60.0, "engine": self.engine_kind, "node_timeout": LIMIT, **options}
@@ -69,7 +64,7 @@ class Tasks(Deployment):
         return lock_type(self.urls[0], name, timeout, **options)
 
     def thread_lock(self, name: str = NAME, timeout: float | None = 10, **options: Any) -> AnyThreadLock:
-        """The same lock for threads."""
+        """The same lock for threads, or of the ``classes`` that were given."""
         return super().lock(name, timeout, node_timeout=LIMIT, **options)  # type: ignore[arg-type]
 
     async def hears(self, looks: int = 0) -> None:
@@ -77,35 +72,8 @@ class Tasks(Deployment):
         await soon(lambda: self.looks() > looks, what="it listens")
 
 
-class Cut(Tasks):
-    """A place whose servers can become unreachable."""
-
-    def __init__(self, lock_type: str, engine_kind: str, servers: Sequence[LocalNode]) -> None:
-        self._stack = ExitStack()
-        self.proxies = [
-            self._stack.enter_context(FaultProxy(one)) for one in list(servers)[: LOCK_TYPES[lock_type]]
-        ]
-        super().__init__(lock_type, engine_kind, servers, [proxy.url for proxy in self.proxies])
-
-    def __exit__(self, *error: object) -> None:
-        super().__exit__()
-        self._stack.close()
-
-    def cut(self) -> None:
-        """Reset the connections and refuse new ones."""
-        for proxy in self.proxies:
-            proxy.refuse()
-            proxy.reset_connections()
-
-    def hold(self, direction: Direction = "both") -> None:
-        """Hold all data."""
-        for proxy in self.proxies:
-            proxy.hold(direction)
-
-    def heal(self) -> None:
-        """End the faults and deliver the data that was held."""
-        for proxy in self.proxies:
-            proxy.heal()
+class Cut(Tasks, waiting.Cut):
+    """`Tasks` whose servers can become unreachable."""
 
 
 async def refused(lock: AnyLock) -> bool:
@@ -176,11 +144,6 @@ class Hand:
         """Wait until the lock's queue has ``place`` waiters."""
         queue = self.lock._queue
         await soon(lambda: len(queue.waiters) >= place, what=f"{place} stand in line")
-
-    async def first(self) -> None:
-        """Wait until the first waiter in the queue has a key tracker."""
-        queue = self.lock._queue
-        await soon(lambda: queue.waiters and queue.waiters[0].tracker is not None, what="it listens")
 
     def let_go(self) -> Task[bool]:
         """Let the task release the lock, as soon as it holds it."""

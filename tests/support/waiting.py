@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import redbolt
-from redbolt import Lock, RedLock, ReentrantLock, ReleaseUnconfirmed
+from redbolt import Lock, ReentrantLock, ReleaseUnconfirmed
 
 from .clients import PATIENT, SLACK, Client, HasAddress, eventually, raw
+from .proxy import Direction, FaultProxy
 from .requests import InBackground
 from .resp import NIL, OK, command, error, push, reply_length
 from .scripted import Peer, ScriptedNode
@@ -20,6 +21,7 @@ __all__ = [
     "LIMITS",
     "LOCK_TYPES",
     "NAME",
+    "Cut",
     "Deployment",
     "Limited",
     "Outcome",
@@ -133,6 +135,7 @@ class Deployment:
         engine_kind: the kind of engine.
         servers: real servers; the lock uses as many of them as `LOCK_TYPES` says.
         urls: the URLs that the library uses; default: those of the servers.
+        classes: the API classes, such as `Actors.classes`; default: those for threads.
     """
 
     def __init__(
@@ -141,8 +144,9 @@ class Deployment:
         engine_kind: str,
         servers: Sequence[HasAddress],
         urls: Sequence[str] | None = None,
+        classes: Any = redbolt,
     ) -> None:
-        self.lock_type, self.engine_kind = lock_type, engine_kind
+        self.lock_type, self.engine_kind, self.classes = lock_type, engine_kind, classes
         self.servers = list(servers)[: LOCK_TYPES[lock_type]]
         self.urls = [server.url for server in self.servers] if urls is None else list(urls)
         self.stranger = Stranger(self.servers)
@@ -150,7 +154,7 @@ class Deployment:
         self.writes = 0
         """The number of times that the other client has acquired or renewed the lock."""
 
-    def __enter__(self) -> Deployment:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -163,14 +167,16 @@ class Deployment:
 
     # ---- the library's side ----
 
-    def lock(self, name: str = NAME, timeout: float = 10, **options: Any) -> Lock | ReentrantLock:
+    def lock(
+        self, name: str = NAME, timeout: float = 10, classes: Any = None, **options: Any
+    ) -> Lock | ReentrantLock:
         """A lock. It polls so rarely that a waiter gets the lock only after a notification."""
+        classes = classes or self.classes
         options = {"sleep": 60.0, "engine": self.engine_kind, **options}
         if self.lock_type == "RedLock":
             options.setdefault("node_timeout", PATIENT)
-            return RedLock(self.urls, name, timeout, **options)
-        lock_type = Lock if self.lock_type == "Lock" else ReentrantLock
-        return lock_type(self.urls[0], name, timeout, **options)
+            return classes.RedLock(self.urls, name, timeout, **options)
+        return getattr(classes, self.lock_type)(self.urls[0], name, timeout, **options)
 
     def looks(self) -> int:
         """The number of TTL queries on the server that has received most of them."""
@@ -211,6 +217,37 @@ class Deployment:
         else:
             self.stranger.ask(["DEL", name])
         return started
+
+
+class Cut(Deployment):
+    """A `Deployment` whose servers can become unreachable."""
+
+    def __init__(self, lock_type: str, engine_kind: str, servers: Sequence[HasAddress], **more: Any) -> None:
+        self._stack = ExitStack()
+        self.proxies = [
+            self._stack.enter_context(FaultProxy(one)) for one in list(servers)[: LOCK_TYPES[lock_type]]
+        ]
+        super().__init__(lock_type, engine_kind, servers, [proxy.url for proxy in self.proxies], **more)
+
+    def __exit__(self, *error: object) -> None:
+        super().__exit__()
+        self._stack.close()
+
+    def cut(self) -> None:
+        """Reset the connections and refuse new ones."""
+        for proxy in self.proxies:
+            proxy.refuse()
+            proxy.reset_connections()
+
+    def hold(self, direction: Direction = "both") -> None:
+        """Hold all data."""
+        for proxy in self.proxies:
+            proxy.hold(direction)
+
+    def heal(self) -> None:
+        """End the faults and deliver the data that was held."""
+        for proxy in self.proxies:
+            proxy.heal()
 
 
 class Limited:

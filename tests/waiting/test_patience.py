@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -11,9 +10,10 @@ import pytest
 
 from redbolt import NodesUnavailable
 from redbolt.local import LocalNodes
+from tests.support.actors import each_way_and_loop
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import InBackground
-from tests.support.tasks import AnyThreadLock, Cut, in_tasks
+from tests.support.tasks import AnyThreadLock, Cut
 from tests.support.waiting import LOCK_TYPES, take_and_release, ttl_queries
 
 LEASE = 0.6 * SLACK
@@ -23,8 +23,8 @@ LATE = 1.0 + 0.5 * SLACK
 
 
 @pytest.fixture(params=LOCK_TYPES)
-def cut(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
-    with Cut(request.param, engine_kind, list(valkeys)) as made:
+def cut(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors) -> Iterator[Cut]:
+    with Cut(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
         made.take()
         yield made
 
@@ -61,34 +61,17 @@ def quiet(cut: Cut, seconds: float) -> None:
 # ---- the servers come back ----
 
 
+@each_way_and_loop
 @pytest.mark.slow
-@pytest.mark.parametrize("line", [True, False], ids=["in line", "each for itself"])
-def test_a_short_outage_after_a_long_wait(cut: Cut, line: bool) -> None:
+def test_a_short_outage_after_a_long_wait(cut: Cut) -> None:
     """A waiter that has waited for longer than one lease does not give up at the first fault."""
-    waiting = [Waiting(cut.thread_lock(timeout=LEASE, local_queue=line)) for _ in range(3)]
+    waiting = [Waiting(cut.thread_lock(timeout=LEASE, local_queue=line)) for line in (True, False) * 3]
     quiet(cut, 1.5 * LEASE)
     cut.cut()
     time.sleep(LEASE / 2)
     cut.heal()
     cut.free()
     assert all(one.ended()[0] for one in waiting)
-
-
-@pytest.mark.slow
-@in_tasks
-async def test_a_short_outage_after_a_long_wait_of_tasks(cut: Cut, loop_kind: str) -> None:
-    async def work(line: bool) -> bool:
-        async with cut.lock(timeout=LEASE, local_queue=line):
-            return True
-
-    waiting = [asyncio.create_task(work(line)) for line in (True, True, False, False)]
-    await cut.hears()
-    await asyncio.sleep(1.5 * LEASE)
-    cut.cut()
-    await asyncio.sleep(LEASE / 2)
-    cut.heal()
-    cut.free()
-    assert await asyncio.gather(*waiting) == [True] * 4
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import pytest
@@ -18,9 +19,11 @@ import redbolt
 from redbolt import Lock, RedLock, ReentrantLock, SetupError
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import expect, finish, program, tell
+from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
+from tests.support.waiters import Waiters
 from tests.support.waiting import (
     LIMITS,
     LOCK_TYPES,
@@ -46,9 +49,9 @@ def lock_type(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def deployment(lock_type: str, engine_kind: str, nodes: LocalNodes) -> Iterator[Deployment]:
+def deployment(lock_type: str, engine_kind: str, nodes: LocalNodes, actors) -> Iterator[Deployment]:
     """A `Deployment` for that kind of lock, on each kind of server."""
-    with Deployment(lock_type, engine_kind, list(nodes)) as made:
+    with Deployment(lock_type, engine_kind, list(nodes), classes=actors.classes) as made:
         yield made
 
 
@@ -58,27 +61,18 @@ only = pytest.mark.parametrize
 # ---- the methods of waiting ----
 
 
+@each_way_and_loop
 def test_a_waiter_is_notified_of_a_release(deployment: Deployment) -> None:
-    deployment.take()
     lock = deployment.lock()
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "not waited yet")
-    waiting = deployment.waiter(lock)
-    freed = deployment.free(publish=False)
-    outcome = waiting.result()
-    assert outcome.granted
-    assert outcome.at - freed < SOON
-    assert (lock.waiting, lock.waiting.reason) == ("tracking", "the best that there is")
-
-
-def test_a_waiter_is_notified_of_each_release_in_a_series(deployment: Deployment) -> None:
-    lock = deployment.lock()
-    for number in range(20):
+    for number in range(8):
         deployment.take(token=f"token {number}")
         waiting = deployment.waiter(lock)
         freed = deployment.free(publish=False)
         outcome = waiting.result()
         assert outcome.granted
         assert outcome.at - freed < SOON
+    assert (lock.waiting, lock.waiting.reason) == ("tracking", "the best that there is")
 
 
 def test_a_lock_that_changes_hands_is_got_in_the_end(deployment: Deployment) -> None:
@@ -93,6 +87,7 @@ def test_a_lock_that_changes_hands_is_got_in_the_end(deployment: Deployment) -> 
     assert waiting.result().at - freed < SOON
 
 
+@each_way_and_loop
 @only("lock_type", ["ReentrantLock"], indirect=True)
 def test_a_release_is_published(deployment: Deployment) -> None:
     deployment.take()
@@ -117,6 +112,7 @@ def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(deplo
     assert outcome.took < 0.4 + E
 
 
+@each_way
 def test_polling(deployment: Deployment) -> None:
     deployment.take()
     lock = deployment.lock(waiting="polling", sleep=0.03)
@@ -176,10 +172,11 @@ def test_a_plain_lock_has_no_channel(engine_kind: str, valkey: LocalNode) -> Non
 # ---- servers that lack a method ----
 
 
+@each_way
 @only("limit", LIMITS)
-def test_a_plain_lock_polls_where_there_is_no_tracking(engine_kind: str, limit: str) -> None:
+def test_a_plain_lock_polls_where_there_is_no_tracking(engine_kind: str, actors: Actors, limit: str) -> None:
     with Limited(LIMITS[limit][0]) as server:
-        lock = Lock(server.node.url, NAME, 10, sleep=0.02, engine=engine_kind)
+        lock = actors.classes.Lock(server.node.url, NAME, 10, sleep=0.02, engine=engine_kind)
         waiting = InBackground(lambda: take_and_release(lock))
         eventually(lambda: lock.waiting == "polling")
         count = len(server.node.received("SET"))
@@ -194,18 +191,26 @@ def test_a_plain_lock_polls_where_there_is_no_tracking(engine_kind: str, limit: 
         server.taken = True
         assert not lock.acquire(blocking_timeout=0.1)
         assert len(server.node.peers) <= connections + 2
+        forced = actors.classes.Lock(server.node.url, NAME, 10, engine=engine_kind, waiting="tracking")
+        with pytest.raises(SetupError, match="does not know or permit waiting by tracking"):
+            forced.acquire()
+        assert forced.acquire(blocking=False) is False
 
 
+@each_way
 @only("limit", LIMITS)
-def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(engine_kind: str, limit: str) -> None:
+def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(
+    engine_kind: str, actors: Actors, limit: str
+) -> None:
     background, has_channels = LIMITS[limit]
     with Limited(background) as server:
-        lock = ReentrantLock(
+        lock = actors.classes.ReentrantLock(
             server.node.url, NAME, 10, sleep=60 if has_channels else 0.02, engine=engine_kind
         )
         waiting = InBackground(lambda: take_and_release(lock))
         way = "channel" if has_channels else "polling"
         eventually(lambda: lock.waiting == way)
+        assert "does not know or permit waiting by" in lock.waiting.reason
         if has_channels:
             eventually(lambda: server.subscribers and len(server.node.received("PTTL")) > 0)
             assert server.node.received("SUBSCRIBE")[0].argv[1] == b"redisson_lock__channel:{name}"
@@ -218,14 +223,19 @@ def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(engine_kind
         assert lock.waiting == way
 
 
+@each_way
 @only("limit", LIMITS)
 @only("forced", ["tracking", "channel"])
-def test_a_way_that_was_asked_for_and_is_not_there(engine_kind: str, limit: str, forced: str) -> None:
+def test_a_way_that_was_asked_for_and_is_not_there(
+    engine_kind: str, actors: Actors, limit: str, forced: str
+) -> None:
     background, has_channels = LIMITS[limit]
     if forced == "channel" and has_channels:
         pytest.skip("it is there")
     with Limited(background) as server:
-        lock = ReentrantLock(server.node.url, NAME, 10, sleep=60, engine=engine_kind, waiting=forced)
+        lock = actors.classes.ReentrantLock(
+            server.node.url, NAME, 10, sleep=60, engine=engine_kind, waiting=forced
+        )
         for _ in range(2):
             with pytest.raises(SetupError, match=f"does not know or permit waiting by {forced}") as caught:
                 InBackground(lock.acquire).result()
@@ -512,6 +522,7 @@ def test_wake_ups_move_no_deadline(deployment: Deployment, noise: str) -> None:
     assert 0.495 < outcome.took < 0.5 + E
 
 
+@each_way_and_loop
 @pytest.mark.timing
 def test_each_waiter_has_its_own_deadline(deployment: Deployment) -> None:
     deployment.take()
@@ -521,31 +532,47 @@ def test_each_waiter_has_its_own_deadline(deployment: Deployment) -> None:
         InBackground(lambda limit=limit: take_and_release(deployment.lock(), blocking_timeout=limit))  # type: ignore[misc]
         for limit in limits
     ]
+    late = []
     for limit, waiting in zip((0.2, *limits), (first, *others), strict=True):
         outcome = waiting.result()
         assert not outcome.granted
         assert limit - 0.005 < outcome.took < limit + E
+        late.append(outcome.took - limit)
+    assert min(late) < 0.05 * SLACK  # the machine does not stall every time
+    assert not deployment.lock()._queue.waiters
 
 
+@each_way
 def test_a_moved_clock_ends_the_waiting(deployment: Deployment, clock: Callable[[float], None]) -> None:
-    deployment.take(ttl_ms=10_000_000)
-    waiting = deployment.waiter(blocking_timeout=3600)
+    """Also that of a waiter that polls."""
+    new = partial(deployment.lock, timeout=100_000, node_timeout=10_000)  # a jump must not time a request out
+    for name in (NAME, "polled"):
+        deployment.take(ttl_ms=10_000_000, name=name)
+    polling = Waiters(partial(new, "polled", waiting="polling")).join(0, blocking_timeout=3600)
+    waiting = deployment.waiter(new(), blocking_timeout=3600)
     looks = deployment.looks()
     clock(1800)
-    time.sleep(0.05)
+    waiting.join(0.05)
     assert waiting.is_alive()
+    assert polling.is_alive()
     clock(1801)
     assert not waiting.result(1).granted
+    assert polling.result(1) is False
     assert deployment.looks() < looks + 20
 
 
+@each_way
 @pytest.mark.timing
 def test_with_a_number_of_tries_it_ends_after_them(deployment: Deployment) -> None:
     deployment.take()
     lock = deployment.lock(retry=redbolt.Retry(3, 0.05))
+    first, tries = deployment.in_order()[0], ("SET", "EVALSHA", "EVAL")
+    before = calls(first, *tries)
     outcome = InBackground(lambda: take_and_release(lock)).result()
     assert not outcome.granted
     assert 0.095 < outcome.took < 0.1 + E
+    extra = deployment.lock_type != "Lock"  # a script may be unknown at first, a vote split
+    eventually(lambda: 3 <= calls(first, *tries) - before <= 3 + extra)
 
 
 # ---- many waiters ----

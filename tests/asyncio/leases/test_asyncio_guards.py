@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import CancelledError
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -11,12 +12,19 @@ import pytest
 from redbolt import Lease, LockLost, LockNotOwned, LockTimeout
 from redbolt.asyncio import Lock
 from redbolt.local import LocalNodes
-from tests.asyncio.leases.helpers import DUE, END, GONE, RAN_OUT, UNANSWERED, Clock, Witness
+from tests.asyncio.leases.helpers import DUE, END, GONE, RAN_OUT, UNANSWERED, Clock
 from tests.support.clients import raw
 from tests.support.event_loops import soon, turns
 from tests.support.tasks import Cut, Tasks, all_answered, delete, in_tasks, refused
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME
+
+
+@pytest.fixture
+def cut(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+    with Cut("RedLock", engine_kind, list(valkeys)) as made:
+        yield made
+
 
 # ---- guards ----
 
@@ -190,7 +198,7 @@ async def test_a_lease_that_is_lost_in_the_last_moment(deployment: Tasks, clock:
 
 @in_tasks
 async def test_a_lease_that_is_extended_is_not_lost(deployment: Tasks, clock: Clock) -> None:
-    async with deployment.lock(timeout=10).guard(), Witness(deployment):
+    async with deployment.lock(timeout=10).guard(), deployment.lock("other", timeout=None):
         pass
     lock = deployment.lock(timeout=10)
     async with lock.guard():

@@ -1,39 +1,29 @@
-"""The locks for tasks: every method with its errors, and `async with`.
-
-What the servers store is the same for threads and tasks, and is tested with the locks for threads.
-"""
+"""The locks for tasks with their own clients, and with servers that fail."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
-from collections.abc import Callable, Coroutine, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
 
 import pytest
 import redis.asyncio
 
 import redbolt
 from redbolt import (
-    LockError,
-    LockLost,
-    LockNotOwned,
-    LockTimeout,
     NodesUnavailable,
     ReleaseUnconfirmed,
     SetupError,
 )
 from redbolt.asyncio import Lock, Locker, RedLock
 from redbolt.local import LocalNode, LocalNodes
-from tests.asyncio.locks.helpers import Quiet, everywhere
 from tests.support.clients import PATIENT, SLACK, raw
-from tests.support.event_loops import turns
-from tests.support.tasks import LIMIT, AnyLock, Cut, Tasks, all_answered, delete, in_tasks, lease_of, refused
+from tests.support.event_loops import soon, turns
+from tests.support.monitor import Monitor
+from tests.support.requests import InBackground
+from tests.support.tasks import LIMIT, AnyLock, Cut, Tasks, in_tasks
 from tests.support.waiters import nothing_left
-from tests.support.waiting import LOCK_TYPES, NAME, OWNER
-
-NOT_OWNED = "it is not held by this caller"
+from tests.support.waiting import LOCK_TYPES, NAME, calls
 
 
 @pytest.fixture(params=LOCK_TYPES)
@@ -41,54 +31,6 @@ def cut(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -
     """The servers of a lock, for each API class, which can be disconnected."""
     with Cut(request.param, engine_kind, list(valkeys)) as made:
         yield made
-
-
-# ---- every method, without errors ----
-
-
-@in_tasks
-async def test_what_a_holder_can_do(deployment: Tasks, loop_kind: str) -> None:
-    lock = deployment.lock()
-    assert repr(lock).startswith(f"<{deployment.lock_type} b'{NAME}' on ")
-    assert await lock.locked() is False
-    assert await lock.owned() is False
-    assert await lock.acquire() is True
-    assert lock.held
-    assert 9 - SLACK < lock.left() < 10
-    assert await lock.locked() is True
-    assert await lock.owned() is True
-    assert not lock.lost.is_set()
-    assert await lock.extend(20) is True
-    assert 29 - SLACK < lock.left() < 30
-    assert await lock.extend(20, replace_ttl=True) is True
-    assert 19 - SLACK < lock.left() < 20
-    assert await lock.reacquire() is True
-    assert 9 - SLACK < lock.left() < 10
-    assert await lock.release() is None  # type: ignore[func-returns-value]
-    assert not lock.held
-    assert lock.left() == 0.0
-    assert await lock.locked() is False
-    assert await lock.acquire(token=f"{OWNER}mine") is True
-    assert lease_of(lock).token == f"{OWNER}mine".encode()
-    await lock.release()
-    nothing_left(deployment.servers)
-
-
-@in_tasks
-async def test_acquire_returns_false_while_another_client_holds_the_lock(
-    deployment: Tasks, loop_kind: str
-) -> None:
-    deployment.take()
-    lock = deployment.lock()
-    assert await lock.acquire(blocking=False) is False
-    assert await lock.acquire(blocking_timeout=0) is False
-    assert await lock.acquire(blocking_timeout=0.05) is False
-    assert await deployment.lock(blocking=False).acquire() is False
-    assert await lock.locked() is True
-    assert await lock.owned() is False
-    assert lock.lease is None
-    deployment.free()
-    assert await lock.locked() is False
 
 
 @in_tasks
@@ -104,67 +46,6 @@ async def test_a_client_of_redis_py_for_asyncio(engine_kind: str, valkey: LocalN
 
 
 # ---- errors ----
-
-
-@in_tasks
-async def test_release_and_extend_without_the_lock_raise_lock_not_owned(deployment: Tasks) -> None:
-    lock = deployment.lock()
-    deployment.take()
-    with Quiet(deployment):
-        for call in (lock.release, lock.reacquire, lambda: lock.extend(1)):
-            with pytest.raises(LockNotOwned, match=NOT_OWNED) as caught:
-                await call()
-            assert type(caught.value) is LockNotOwned
-
-
-WRONG: list[tuple[Callable[[Any], Coroutine[Any, Any, Any]], type[Exception]]] = [
-    (lambda lock: lock.acquire(sleep=-1), ValueError),
-    (lambda lock: lock.acquire(sleep="1"), TypeError),
-    (lambda lock: lock.acquire(blocking=1), TypeError),
-    (lambda lock: lock.acquire(blocking_timeout=-1), ValueError),
-    (lambda lock: lock.acquire(token=b""), ValueError),
-    (lambda lock: lock.acquire(token=5), TypeError),
-    (lambda lock: lock.extend(0), ValueError),
-    (lambda lock: lock.extend("1"), TypeError),
-    (lambda lock: lock.extend(1, replace_ttl=1), TypeError),
-]
-
-
-@in_tasks
-async def test_arguments_that_cannot_work(deployment: Tasks) -> None:
-    """Nothing is sent, and a lock that is held stays held."""
-    held, free = deployment.lock(), deployment.lock("free")
-    await held.acquire()
-    with Quiet(deployment):
-        for call, error in WRONG:
-            for lock in (held, free):
-                with pytest.raises(error):
-                    await call(lock)
-        assert held.held
-        assert free.lease is None
-    await held.release()
-
-
-@pytest.mark.parametrize("way", ["deleted", "ran out"])
-@pytest.mark.parametrize("call", ["release", "reacquire", "extend"])
-@in_tasks
-async def test_a_lease_that_is_lost(
-    deployment: Tasks, clock: Callable[[float], None], way: str, call: str
-) -> None:
-    lock = deployment.lock()
-    await lock.acquire()
-    await everywhere(deployment)
-    if way == "deleted":
-        await delete(deployment)
-    else:
-        clock(11)
-        if call == "release":
-            await delete(deployment)  # as the server does when the TTL is over
-    with pytest.raises(LockLost):
-        await getattr(lock, call)(*[1][: call == "extend"])
-    assert not lock.held
-    assert await lock.owned() is False
-    await delete(deployment)
 
 
 @pytest.mark.slow
@@ -269,107 +150,31 @@ async def test_servers_that_are_not_set_up_for_it(engine_kind: str, valkeys: Loc
                     await call()
 
 
-# ---- async with ----
+# ---- locks by key ----
 
 
 @in_tasks
-async def test_a_block(deployment: Tasks, loop_kind: str) -> None:
-    lock = deployment.lock()
-    for _ in range(2):
-        async with lock as entered:
-            assert entered is lock
-            assert lock.held
-            assert await lock.owned()
-            assert await refused(lock)
-        assert not lock.held
-        assert not await lock.locked()
-    with pytest.raises(ZeroDivisionError) as caught:
-        async with lock:
-            1 / 0
-    assert not hasattr(caught.value, "__notes__")
-    assert not await lock.locked()
+async def test_a_locker_tries_so_often(engine_kind: str, valkey: LocalNode) -> None:
+    locker = Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind)
+    raw(valkey, "SET", "key", "text")
+    for times in (1, 3):
+        with Monitor(valkey) as monitor:
+            assert await locker.acquire("key", 10, retry_times=times, retry_delay=0.001) is None
+            assert [argv[0] for argv in monitor.seen()].count("SET") == times
+    before = calls(valkey, "SET")
+    acquiring = asyncio.create_task(locker.acquire("key", 10, retry_times=10_000, retry_delay=0.005))
+    await soon(lambda: calls(valkey, "SET") > before)
+    raw(valkey, "DEL", "key")
+    assert await acquiring is not None
 
 
 @in_tasks
-async def test_a_block_that_cannot_begin(deployment: Tasks) -> None:
-    deployment.take()
-    for lock in (deployment.lock(blocking_timeout=0.05), deployment.lock(blocking=False)):
-        with pytest.raises(LockTimeout) as caught:
-            async with lock:
-                raise AssertionError("the lock is taken")
-        assert str(caught.value).startswith(
-            f"lock '{NAME}' was not acquired in the time given: somebody else holds it: "
-        )
-    await delete(deployment)
-    found = "string" if deployment.lock_type == "ReentrantLock" else "list"
-    command = ["SET", NAME, "text"] if found == "string" else ["RPUSH", NAME, "text"]
-    deployment.stranger.ask(command)
-    with pytest.raises(LockTimeout, match=f"its key holds a {found}"):
-        async with deployment.lock(blocking=False):
-            raise AssertionError("the key is none of ours")
-
-
-@in_tasks
-async def test_a_block_that_is_entered_twice(deployment: Tasks) -> None:
-    lock = deployment.lock()
-    async with lock:
-        if deployment.lock_type == "ReentrantLock":
-            async with lock:
-                assert lock.hold_count == 2  # type: ignore[union-attr]
-        else:
-            with pytest.raises(LockError, match="not reentrant"):
-                async with lock:
-                    raise AssertionError("it is not reentrant")
-        assert lock.held
-    nothing_left(deployment.servers)
-
-
-@pytest.mark.parametrize("way", ["deleted", "ran out", "released"])
-@in_tasks
-async def test_a_block_whose_lock_is_lost(
-    plain: Tasks, clock: Callable[[float], None], caplog: pytest.LogCaptureFixture, way: str
-) -> None:
-    text = {
-        "deleted": "was lost before it was released: its token is gone from the servers",
-        "ran out": "was lost before it was released|was lost while its block ran: it ran out",
-        "released": NOT_OWNED,
-    }[way]
-
-    async def strike(lock: AnyLock) -> None:
-        if way == "deleted":
-            await delete(plain)
-        elif way == "ran out":
-            clock(11)
-        else:
-            await lock.release()
-
-    with pytest.raises(LockNotOwned, match=text):
-        async with plain.lock() as lock:
-            await strike(lock)
-    await delete(plain)
-    with pytest.raises(ZeroDivisionError) as caught:
-        async with plain.lock() as lock:
-            await strike(lock)
-            1 / 0
-    (note,) = caught.value.__notes__
-    assert note.startswith("and the lock was not released cleanly: ")
-    await delete(plain)
-    caplog.clear()
-    async with plain.lock(raise_on_release_error=False) as lock:
-        await strike(lock)
-    (record,) = [one for one in caplog.records if one.name == "redbolt"]
-    assert record.levelno == logging.WARNING
-    assert "was not released cleanly" in record.getMessage()
-    await delete(plain)
-
-
-@in_tasks
-async def test_a_block_raises_lock_lost_if_its_lease_expired(
-    deployment: Tasks, clock: Callable[[float], None]
-) -> None:
-    """Also if the key still exists, because the clock of the server was not moved."""
-    with pytest.raises(LockLost, match="was lost while its block ran: it ran out"):
-        async with deployment.lock() as lock:
-            await all_answered(lock)
-            clock(11)
-    nothing_left(deployment.servers)
+async def test_a_token_can_be_released_by_any_thread_or_task(engine_kind: str, valkey: LocalNode) -> None:
+    """A token is valid in every thread and task."""
+    token = await Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind).acquire("key")
+    assert token is not None
+    theirs = redbolt.Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind)
+    assert await asyncio.to_thread(theirs.release, "key", token)
+    token = InBackground(lambda: theirs.acquire("key")).result()
+    assert token is not None
+    assert await Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind).release("key", token)

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.locker.helpers import STYLES, LockerStyle, Locks, ManagerStyle, urls_of
+from tests.lock.locker.helpers import STYLES, Locks, urls_of
 
 
 @pytest.fixture(params=STYLES)
-def style(request: pytest.FixtureRequest) -> type[LockerStyle] | type[ManagerStyle]:
+def style(request: pytest.FixtureRequest, actors) -> partial[Locks]:
     """Each style in turn."""
-    name: str = request.param
-    return STYLES[name]
+    return partial(STYLES[request.param], classes=actors.classes)
 
 
 @pytest.fixture(params=[1, 3, 5])

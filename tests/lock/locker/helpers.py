@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from redbolt import Locker, RedLock
+import redbolt
 from redbolt.local import LocalNode
 from tests.lock.test_arguments import NO_SECONDS
 from tests.support.clients import SLACK, eventually, raw
@@ -51,9 +51,10 @@ class LockerStyle:
         tries: int = 3,
         delay: float = 0.01,
         node_timeout: float = LIMIT,
+        classes: Any = redbolt,
     ) -> None:
         client: Any = urls[0] if len(urls) == 1 else urls
-        self.locker = Locker(client, node_timeout=node_timeout, engine=engine_kind)
+        self.locker = classes.Locker(client, node_timeout=node_timeout, engine=engine_kind)
         self._tries, self._delay = tries, delay
 
     def take(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None:
@@ -76,8 +77,9 @@ class ManagerStyle:
         tries: int = 3,
         delay: float = 0.01,
         node_timeout: float = LIMIT,
+        classes: Any = redbolt,
     ) -> None:
-        self.manager = RedLock(
+        self.manager = classes.RedLock(
             urls, retry_count=tries, retry_delay=delay, node_timeout=node_timeout, engine=engine_kind
         )
 

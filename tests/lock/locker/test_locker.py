@@ -25,6 +25,7 @@ from tests.lock.locker.helpers import (
     ttl_is,
     urls_of,
 )
+from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import NIL, OK, error
@@ -39,6 +40,7 @@ def ends(servers: Sequence[LocalNode], key: str = "key") -> list[Any]:
 # ---- acquire, extend, release ----
 
 
+@each_way_and_loop
 def test_a_token_can_be_acquired_extended_and_released(
     style, engine_kind: str, nodes: LocalNodes, count: int
 ) -> None:
@@ -76,15 +78,16 @@ def test_each_acquire_returns_a_new_token(locks: Locks) -> None:
     assert len(seen) == 10
 
 
+@each_way
 def test_a_held_key_cannot_be_acquired_by_any_client(
-    locks: Locks, servers: list[LocalNode], style, engine_kind
+    locks: Locks, servers: list[LocalNode], style, engine_kind, actors: Actors
 ) -> None:
     token = taken(locks, servers)
     before = ends(servers)
     for other in (locks, style(urls_of(servers), engine_kind, tries=1)):
         assert other.take("key", 60_000) is None
     assert ends(servers) == before
-    lock = RedLock(urls_of(servers), "key", engine=engine_kind, node_timeout=LIMIT)
+    lock = actors.classes.RedLock(urls_of(servers), "key", engine=engine_kind, node_timeout=LIMIT)
     assert lock.acquire(blocking=False) is False
     assert locks.give_back("key", token) is True
     assert lock.acquire() is True
@@ -111,6 +114,7 @@ def test_a_token_that_is_no_text(locks: Locks, servers: list[LocalNode]) -> None
     assert locks.give_back("key", b"\xff\xfe") is True
 
 
+@each_way
 def test_a_wrong_token_changes_nothing(locks: Locks, servers: list[LocalNode]) -> None:
     token = taken(locks, servers)
     before = ends(servers)
@@ -151,6 +155,7 @@ def test_nothing_is_revived(locks: Locks, servers: list[LocalNode]) -> None:
     assert locks.give_back("key", after) is True
 
 
+@each_way
 def test_a_second_release_returns_false(locks: Locks, servers: list[LocalNode]) -> None:
     token = taken(locks, servers)
     assert locks.give_back("key", token) is True
@@ -305,6 +310,7 @@ def test_threads_share_one_object_for_one_key(style, engine_kind: str, servers: 
     all_answer(servers, 0, "DBSIZE")
 
 
+@each_way
 def test_a_thread_can_release_a_token_that_another_thread_acquired(locks: Locks) -> None:
     token = InBackground(lambda: locks.take("key")).result()
     assert token is not None

@@ -25,6 +25,7 @@ from tests.lock.locker.helpers import (
     urls_of,
 )
 from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
+from tests.support.actors import Actors, each_way
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
@@ -56,6 +57,7 @@ def silent() -> Iterator[ScriptedNode]:
         assert node.peers == []
 
 
+@each_way
 def test_a_key_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> None:
     locks = style([silent.url], engine_kind)
     for name, error_type in NO_NAMES:
@@ -64,10 +66,13 @@ def test_a_key_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> No
             lambda name: locks.give_back(name, "token"),
         ):
             assert "name" in refused(error_type, verb, name)
-        if style is LockerStyle or isinstance(name, (str, bytes)):  # else it is an argument of Lock.extend
+        if isinstance(locks, LockerStyle) or isinstance(
+            name, (str, bytes)
+        ):  # else it is an argument of Lock.extend
             assert "name" in refused(error_type, locks.prolong, name, "token", 1_000)
 
 
+@each_way
 def test_a_token_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> None:
     locks = style([silent.url], engine_kind)
     for token, error_type in NO_TOKENS:
@@ -75,8 +80,9 @@ def test_a_token_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> 
         assert "token" in refused(error_type, locks.prolong, "key", token, 1_000)
 
 
-def test_a_length_of_time_that_is_none(engine_kind: str, silent: ScriptedNode) -> None:
-    locker = Locker(silent.url, engine=engine_kind)
+@each_way
+def test_a_length_of_time_that_is_none(engine_kind: str, actors: Actors, silent: ScriptedNode) -> None:
+    locker = actors.classes.Locker(silent.url, engine=engine_kind)
     for value, error_type in NO_SECONDS:
         assert "timeout" in refused(error_type, locker.acquire, "key", value)
         assert "timeout" in refused(error_type, locker.acquire, "key", timeout=value)
@@ -93,8 +99,11 @@ def test_a_length_of_time_that_is_none(engine_kind: str, silent: ScriptedNode) -
         assert "no validity" in refused(ValueError, locker.extend, "key", "token", short)
 
 
-def test_numbers_of_tries_and_pauses_that_are_none(engine_kind: str, silent: ScriptedNode) -> None:
-    locker = Locker(silent.url, engine=engine_kind)
+@each_way
+def test_numbers_of_tries_and_pauses_that_are_none(
+    engine_kind: str, actors: Actors, silent: ScriptedNode
+) -> None:
+    locker = actors.classes.Locker(silent.url, engine=engine_kind)
     value: Any
     error_type: type[Exception]
     for value, error_type in NO_COUNTS:
@@ -186,9 +195,10 @@ def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNo
         all_answer(servers, 0, "DBSIZE")
 
 
-def test_prefix_stands_before_every_key(engine_kind: str, valkey: LocalNode) -> None:
+@each_way
+def test_prefix_stands_before_every_key(engine_kind: str, actors: Actors, valkey: LocalNode) -> None:
     for prefix in ("locks:", b"\xff:"):
-        locker = Locker(valkey.url, prefix=prefix, engine=engine_kind)
+        locker = actors.classes.Locker(valkey.url, prefix=prefix, engine=engine_kind)
         token = locker.acquire("key")
         assert token is not None
         head = prefix if isinstance(prefix, bytes) else prefix.encode()

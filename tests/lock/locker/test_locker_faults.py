@@ -17,6 +17,7 @@ from redbolt import NodesUnavailable, ReleaseUnconfirmed, SetupError
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.locker.helpers import FOREIGN, Locks, addresses, all_answer, taken, ttl_is, urls_of
 from tests.lock.test_interrupts import Instruction, Interrupt, interrupted, no_token_is_left
+from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.requests import by_name
@@ -51,10 +52,11 @@ def test_without_a_minority_everything_works(style, engine_kind: str, valkeys: L
                     server.resume()
 
 
+@each_way_and_loop
 def test_each_call_raises_an_error_without_a_majority(
-    style, engine_kind: str, servers: list[LocalNode], pauses: list[float]
+    style, actors: Actors, engine_kind: str, servers: list[LocalNode], pauses: list[float]
 ) -> None:
-    locks = style(urls_of(servers), engine_kind, tries=3, delay=5.0)
+    locks = style(urls_of(servers), engine_kind, tries=3, delay=0.01)
     token = taken(locks, servers)
     bad = len(servers) // 2 + 1
     for server in servers[:bad]:
@@ -62,7 +64,8 @@ def test_each_call_raises_an_error_without_a_majority(
     with pytest.raises(NodesUnavailable, match=f"cannot acquire .*it needs {bad}") as caught:
         locks.take("another key")
     assert set(caught.value.causes) == addresses(servers[:bad])
-    assert len(pauses) == 2  # there were three tries
+    if actors.api == "threads":  # the pauses of tasks are not recorded
+        assert len(pauses) == 2  # there were three tries
     with pytest.raises(NodesUnavailable, match="cannot extend") as caught:
         locks.prolong("key", token, 20_000)
     assert set(caught.value.causes) == addresses(servers[:bad])
@@ -72,6 +75,7 @@ def test_each_call_raises_an_error_without_a_majority(
     all_answer(servers[bad:], 0, "DBSIZE")
 
 
+@each_way
 def test_an_authentication_error_is_raised_without_a_retry(
     style, engine_kind: str, servers: list[LocalNode], pauses: list[float]
 ) -> None:

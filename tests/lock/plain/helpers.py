@@ -22,14 +22,15 @@ class Deployment:
 
     nodes: Sequence[LocalNode]
     engine_kind: str
+    classes: Any = redbolt
 
     def lock(self, name: str | bytes = "name", timeout: float | None = 10, **options: Any) -> redbolt.Lock:
         """Make a lock on these servers. Each call makes another object."""
         if len(self.nodes) == 1:
-            return redbolt.Lock(self.nodes[0].url, name, timeout, engine=self.engine_kind, **options)
+            return self.classes.Lock(self.nodes[0].url, name, timeout, engine=self.engine_kind, **options)
         urls = [node.url for node in self.nodes]
         options.setdefault("node_timeout", PATIENT)
-        return redbolt.RedLock(urls, name, timeout, engine=self.engine_kind, **options)
+        return self.classes.RedLock(urls, name, timeout, engine=self.engine_kind, **options)
 
     def ask(self, *argv: str | bytes | int) -> list[Any]:
         """The reply of each server to a command."""
@@ -41,7 +42,7 @@ class Deployment:
         A RedLock returns when a quorum has replied, so the other servers may be late.
         """
         eventually(
-            lambda: self.ask(*argv) == [value] * len(self.nodes), 1, f"all answer {value!r} to {argv!r}"
+            lambda: self.ask(*argv) == [value] * len(self.nodes), what=f"all answer {value!r} to {argv!r}"
         )
 
     def refusals(self) -> int:

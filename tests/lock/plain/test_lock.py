@@ -1,4 +1,4 @@
-"""Acquiring Lock and RedLock from threads. After a call, the tests read the keys on the servers."""
+"""Acquiring Lock and RedLock. After a call, the tests read the keys on the servers."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from redbolt import LockError
 from redbolt.local import LocalNode
 from tests.lock.plain.helpers import Deployment, E
 from tests.programs import finish, program
+from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.resp import NIL, OK, reply
 from tests.support.scripted import ScriptedNode
@@ -36,16 +37,19 @@ def agreeable(argv: Argv) -> bytes | None:
 # ---- acquire and release ----
 
 
+@each_way_and_loop
 def test_acquire_writes_one_random_token_with_the_lease_and_release_removes_it(any_place: Deployment) -> None:
-    lock = any_place.lock(timeout=5)
+    lock = any_place.lock(timeout=50)
     assert lock.acquire() is True
     token = any_place.token(lock)
     assert re.match(rb"[0-9a-f]{32}:", token)
-    any_place.ttl_is(4.5, 5)
+    any_place.ttl_is(45, 50)
     assert lock.held
-    lock.release()
+    assert 45 < lock.left() < 50
+    assert not lock.lost.is_set()
+    assert lock.release() is None
     any_place.key_is(None)
-    assert not lock.held
+    assert (lock.held, lock.left()) == (False, 0.0)
 
 
 def test_the_first_tokens_of_two_threads_differ(engine_kind: str, valkey: LocalNode) -> None:
@@ -115,12 +119,13 @@ def test_the_key_never_lacks_an_expiry(engine_kind: str, node: LocalNode) -> Non
         watching.result(5)
 
 
+@each_way
 @pytest.mark.timing
 def test_a_second_acquire_by_the_holder_is_an_error_at_once(deployment: Deployment) -> None:
     with deployment.lock() as lock:
         token = deployment.token(lock)
         started = time.monotonic()
-        with pytest.raises(LockError, match="held by this caller already") as caught:
+        with pytest.raises(LockError, match="held by this caller already, and is not reentrant") as caught:
             lock.acquire()
         assert time.monotonic() - started < E
         assert type(caught.value) is LockError
@@ -129,11 +134,14 @@ def test_a_second_acquire_by_the_holder_is_an_error_at_once(deployment: Deployme
     deployment.key_is(None)
 
 
+@each_way
 def test_a_second_lock_object_cannot_acquire_a_held_lock(deployment: Deployment) -> None:
     with deployment.lock() as lock:
         token = deployment.token(lock)
         other = deployment.lock()
         assert other.acquire(blocking=False) is False
+        assert other.acquire(blocking_timeout=0) is False
+        assert deployment.lock(blocking=False).acquire() is False
         assert not other.held
         assert other.lease is None
         deployment.key_is(token)
@@ -239,6 +247,7 @@ def test_sleep_is_the_longest_pause_between_tries(engine_kind: str, monkeypatch:
     assert min(gaps[:-1]) >= 0.049  # the last try comes just before the deadline
 
 
+@each_way
 def test_a_token_of_the_callers_own(any_place: Deployment) -> None:
     lock = any_place.lock()
     for token in (

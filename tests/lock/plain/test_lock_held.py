@@ -14,6 +14,7 @@ import redbolt.retry
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode
 from tests.lock.plain.helpers import Deployment, E, repeated
+from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import BRIEF, SLACK, eventually
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
@@ -22,9 +23,10 @@ from tests.support.scripted import ScriptedNode
 # ---- local state, and queries ----
 
 
-def test_before_the_first_acquire_nothing_is_held(engine_kind: str) -> None:
+@each_way
+def test_before_the_first_acquire_nothing_is_held(engine_kind: str, actors: Actors) -> None:
     with ScriptedNode() as node:
-        lock = redbolt.Lock(node.url, "name", engine=engine_kind)
+        lock = actors.classes.Lock(node.url, "name", engine=engine_kind)
         assert not lock.held
         assert lock.left() == 0.0
         assert lock.lease is None
@@ -83,6 +85,7 @@ def test_a_lease_exposes_its_key_token_and_length(deployment: Deployment) -> Non
     assert not lease.held
 
 
+@each_way
 def test_locked_reports_whether_any_client_holds_the_lock(any_place: Deployment) -> None:
     lock, other = any_place.lock(), any_place.lock()
     assert lock.locked() is False
@@ -93,6 +96,7 @@ def test_locked_reports_whether_any_client_holds_the_lock(any_place: Deployment)
     assert other.locked() is False
 
 
+@each_way
 def test_owned_asks_whether_the_servers_still_have_our_token(any_place: Deployment) -> None:
     lock = any_place.lock()
     assert lock.owned() is False
@@ -109,6 +113,7 @@ def test_owned_asks_whether_the_servers_still_have_our_token(any_place: Deployme
     assert lock.owned() is False
 
 
+@each_way
 def test_owned_is_false_after_the_end_of_validity(
     deployment: Deployment, clock: Callable[[float], None]
 ) -> None:
@@ -118,9 +123,10 @@ def test_owned_is_false_after_the_end_of_validity(
     assert lock.owned() is False
 
 
+@each_way
 def test_a_repr_names_the_lock_and_its_nodes(deployment: Deployment) -> None:
     text = repr(deployment.lock("a name"))
-    assert "a name" in text
+    assert text.startswith(f"<{'Lock' if len(deployment.nodes) == 1 else 'RedLock'} b'a name' on ")
     for node in deployment.nodes:
         assert f"127.0.0.1:{node.port}" in text
 
@@ -128,6 +134,7 @@ def test_a_repr_names_the_lock_and_its_nodes(deployment: Deployment) -> None:
 # ---- release ----
 
 
+@each_way
 def test_releasing_a_deleted_key_raises_lock_lost(any_place: Deployment) -> None:
     lock = any_place.lock()
     lock.acquire()
@@ -193,40 +200,44 @@ def test_an_acquire_after_an_unconfirmed_release(deployment: Deployment) -> None
 # ---- extend and reacquire ----
 
 
+@each_way
 def test_extend_adds_to_what_is_left(any_place: Deployment, clock: Callable[[float], None]) -> None:
-    lock = any_place.lock(timeout=10)
+    lock = any_place.lock(timeout=100)
     lock.acquire()
     token = any_place.token(lock)
     acquired_ns = lock.lease.started_ns
-    clock(4)
-    assert lock.extend(5) is True
+    clock(40)
+    assert lock.extend(50) is True
     used_ms = (lock.lease.started_ns - acquired_ns) / 1e6
-    any_place.ttl_is(10.5, 11.001)
-    assert 10.5 < lock.left() <= 11 * 0.99 - 0.001
+    any_place.ttl_is(105, 110.001)
+    assert 105 < lock.left() <= 110 * 0.99 - 0.001
     assert any_place.token(lock) == token
-    assert 15_000 - used_ms - 1 <= lock.lease.length_ms <= 11_001
+    assert 150_000 - used_ms - 1 <= lock.lease.length_ms <= 110_001
 
 
+@each_way
 def test_extend_can_set_the_remaining_time(any_place: Deployment) -> None:
-    with any_place.lock(timeout=10) as lock:
-        for seconds in (20, 3):  # longer, and shorter
+    with any_place.lock(timeout=100) as lock:
+        for seconds in (200, 50):  # longer, and shorter
             assert lock.extend(seconds, replace_ttl=True) is True
             any_place.ttl_is(seconds * 0.9, seconds)
             assert seconds * 0.9 < lock.left() <= seconds * 0.99 - 0.002
 
 
+@each_way
 def test_reacquire_gives_the_full_lease_again(any_place: Deployment, clock: Callable[[float], None]) -> None:
-    with any_place.lock(timeout=10) as lock:
+    with any_place.lock(timeout=100) as lock:
         token = any_place.token(lock)
-        any_place.ask("PEXPIRE", "name", 4_000)
-        clock(6)
-        assert lock.left() < 4
+        any_place.ask("PEXPIRE", "name", 40_000)
+        clock(60)
+        assert lock.left() < 40
         assert lock.reacquire() is True
-        any_place.ttl_is(9.5, 10)
-        assert 9.5 < lock.left() <= 9.9
+        any_place.ttl_is(95, 100)
+        assert 95 < lock.left() <= 99
         assert any_place.token(lock) == token
 
 
+@each_way
 def test_nothing_revives_a_lease_that_ran_out(deployment: Deployment, clock: Callable[[float], None]) -> None:
     lock = deployment.lock(timeout=2)
     lock.acquire()
@@ -308,7 +319,21 @@ def test_extends_add_up(deployment: Deployment) -> None:
 
 # ---- with ----
 
+REFUSED = "lock 'name' was not acquired in the time given"
+LOSSES = {"deleted": "lost", "ran out": "lost", "released": "not held by this caller"}
 
+
+def lose(deployment: Deployment, lock: redbolt.Lock, how: str, clock: Callable[[float], None]) -> None:
+    deployment.token(lock)
+    if how == "deleted":
+        deployment.ask("DEL", "name")
+    elif how == "ran out":
+        clock(11)
+    else:
+        lock.release()
+
+
+@each_way_and_loop
 def test_with_holds_the_lock_for_its_block(deployment: Deployment) -> None:
     lock = deployment.lock()
     with lock as entered:
@@ -319,14 +344,18 @@ def test_with_holds_the_lock_for_its_block(deployment: Deployment) -> None:
     deployment.key_is(None)
 
 
+@each_way
 def test_the_block_does_not_run_unless_held(deployment: Deployment) -> None:
     with deployment.lock() as lock:
         token = deployment.token(lock)
-        with pytest.raises(LockTimeout, match="somebody else holds it") as caught:
-            with deployment.lock(blocking_timeout=0.05):
+        for other in (deployment.lock(blocking_timeout=0.05), deployment.lock(blocking=False)):
+            with pytest.raises(LockTimeout, match=f"^{REFUSED}: somebody else holds it: ") as caught, other:
                 pytest.fail("this block must not run")
+            assert caught.value.lock_name == "name"
         deployment.key_is(token)
-    assert caught.value.lock_name == "name"
+    deployment.ask("RPUSH", "list", "data")
+    with pytest.raises(LockTimeout, match="its key holds a list"), deployment.lock("list", blocking=False):
+        pytest.fail("this block must not run")
 
 
 def test_the_block_does_not_run_without_a_quorum(deployment: Deployment) -> None:
@@ -337,6 +366,7 @@ def test_the_block_does_not_run_without_a_quorum(deployment: Deployment) -> None
             pytest.fail("this block must not run")
 
 
+@each_way
 def test_an_exception_in_the_block_comes_out_and_the_lock_is_released(deployment: Deployment) -> None:
     lock = deployment.lock()
     error = KeyError("the body's own")
@@ -348,20 +378,22 @@ def test_an_exception_in_the_block_comes_out_and_the_lock_is_released(deployment
     deployment.key_is(None)
 
 
+@each_way
 @pytest.mark.parametrize("raise_on_release_error", [True, False])
+@pytest.mark.parametrize("how", LOSSES)
 def test_the_exception_of_the_block_wins_over_that_of_the_release(
-    deployment: Deployment, raise_on_release_error: bool
+    deployment: Deployment, clock, how: str, raise_on_release_error: bool
 ) -> None:
     with pytest.raises(KeyError, match="own") as caught:
         with deployment.lock(raise_on_release_error=raise_on_release_error) as lock:
-            deployment.token(lock)
-            deployment.ask("DEL", "name")
+            lose(deployment, lock, how, clock)
             raise KeyError("the body's own")
     (note,) = caught.value.__notes__
-    assert "not released cleanly" in note
-    assert "lost" in note
+    assert note.startswith("and the lock was not released cleanly: ")
+    assert LOSSES[how] in note
 
 
+@each_way
 def test_a_block_raises_lock_lost_if_its_lease_expired_or_its_key_is_gone(
     deployment: Deployment, clock: Callable[[float], None]
 ) -> None:
@@ -371,28 +403,31 @@ def test_a_block_raises_lock_lost_if_its_lease_expired_or_its_key_is_gone(
             deployment.token(lock)
             clock(5)  # only the local clock moves: the key is still there, but the lease is over
     deployment.key_is(None)
-    with pytest.raises(LockLost, match="gone from the servers"):
+    with pytest.raises(LockLost, match="lost before it was released: its token is gone from the servers"):
         with lock:
             deployment.token(lock)
             deployment.ask("DEL", "name")
 
 
+@each_way
+@pytest.mark.parametrize("how", LOSSES)
 def test_a_release_error_can_be_logged_instead(
-    deployment: Deployment, caplog: pytest.LogCaptureFixture
+    deployment: Deployment, clock, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, "redbolt"):
         with deployment.lock(raise_on_release_error=False):
             pass
         assert caplog.records == []
         with deployment.lock(raise_on_release_error=False) as lock:
-            deployment.token(lock)
-            deployment.ask("DEL", "name")
+            lose(deployment, lock, how, clock)
     (record,) = caplog.records
-    assert record.name == "redbolt"
+    assert (record.name, record.levelno) == ("redbolt", logging.WARNING)
+    assert "was not released cleanly" in record.getMessage()
     assert "'name'" in record.getMessage()
-    assert "lost" in record.getMessage()
+    assert LOSSES[how] in record.getMessage()
 
 
+@each_way
 def test_a_second_with_by_the_holder_does_not_release_the_first(deployment: Deployment) -> None:
     with deployment.lock() as lock:
         token = deployment.token(lock)
@@ -403,8 +438,9 @@ def test_a_second_with_by_the_holder_does_not_release_the_first(deployment: Depl
         assert deployment.token(lock) == token
 
 
+@each_way
 def test_a_block_that_releases_the_lock_itself(deployment: Deployment) -> None:
-    with pytest.raises(LockNotOwned):
+    with pytest.raises(LockNotOwned, match="not held by this caller"):
         with deployment.lock() as lock:
             lock.release()
     deployment.key_is(None)

@@ -1,4 +1,4 @@
-"""Lock and RedLock, shared by threads."""
+"""Lock and RedLock, shared by threads or by tasks."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ import pytest
 
 import redbolt
 import redbolt.retry
-from redbolt import LockNotOwned, LockTimeout, NodesUnavailable
+from redbolt import LockError, LockNotOwned, LockTimeout, NodesUnavailable
 from redbolt.local import LocalNode
 from tests.lock.plain.helpers import Deployment, repeated
+from tests.support.actors import each_way_and_loop
 from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.faults import paused
+from tests.support.monitor import Monitor
+from tests.support.waiters import writes
 
 T = TypeVar("T")
 
@@ -26,18 +29,24 @@ def elsewhere(call: Callable[[], T]) -> T:
         return pool.submit(call).result(10 * SLACK)
 
 
+@each_way_and_loop
 def test_a_lease_belongs_to_its_thread(deployment: Deployment) -> None:
     lock = deployment.lock()
     lock.acquire()
+    deployment.token(lock)
+    with Monitor(deployment.nodes[0]) as monitor:
+        for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
+            with pytest.raises(LockNotOwned, match=r"held by (another|this caller)") as caught:
+                elsewhere(verb)
+            assert type(caught.value) is LockNotOwned
+        with pytest.raises(LockError, match="held by this caller already"):
+            lock.acquire()
+        assert writes(monitor.seen()) == []
     assert elsewhere(lambda: lock.held) is False
     assert elsewhere(lambda: lock.left()) == 0.0
     assert elsewhere(lambda: lock.lease) is None
     assert elsewhere(lock.owned) is False
     assert elsewhere(lock.locked) is True
-    for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
-        with pytest.raises(LockNotOwned) as caught:
-            elsewhere(verb)
-        assert type(caught.value) is LockNotOwned
     assert elsewhere(lambda: lock.acquire(blocking=False)) is False
     assert lock.owned()
     lock.release()
@@ -66,6 +75,7 @@ def test_a_new_thread_with_the_id_of_a_dead_one_holds_nothing(
     assert [got for _, got in seen] == [True] + [False] * (len(seen) - 1)
 
 
+@each_way_and_loop
 def test_without_thread_local_any_thread_may_go_on(deployment: Deployment) -> None:
     lock = deployment.lock(thread_local=False)
     lock.acquire()
@@ -77,8 +87,12 @@ def test_without_thread_local_any_thread_may_go_on(deployment: Deployment) -> No
         elsewhere(lambda: lock.acquire(blocking=False)) is False
     )  # the other thread did not acquire the lock
     assert lock.owned()
+    with pytest.raises(LockError, match="already"):
+        lock.acquire()
     elsewhere(lock.release)
     assert not lock.held
+    with pytest.raises(LockNotOwned):
+        lock.release()
     deployment.key_is(None)
 
 

@@ -14,15 +14,15 @@ from tests.support.monitor import Monitor
 
 
 @pytest.fixture
-def spot(engine_kind: str, valkey: LocalNode) -> Spot:
+def spot(engine_kind: str, valkey: LocalNode, actors) -> Spot:
     """A Valkey server, for tests that do not depend on the kind of server."""
-    return Spot(valkey, engine_kind)
+    return Spot(valkey, engine_kind, actors.classes)
 
 
 @pytest.fixture
-def any_spot(engine_kind: str, node: LocalNode) -> Spot:
+def any_spot(engine_kind: str, node: LocalNode, actors) -> Spot:
     """Each kind of server in turn."""
-    return Spot(node, engine_kind)
+    return Spot(node, engine_kind, actors.classes)
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
+import redbolt
 from redbolt import ReentrantLock
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, Client, HasAddress, raw
@@ -52,17 +53,18 @@ class Spot:
 
     node: LocalNode
     engine_kind: str
+    classes: Any = redbolt
 
     def lock(self, name: str | bytes = "name", timeout: float | None = 10, **options: Any) -> ReentrantLock:
         """Make a lock. Each call makes another object."""
-        return ReentrantLock(self.node.url, name, timeout, engine=self.engine_kind, **options)
+        return self.classes.ReentrantLock(self.node.url, name, timeout, engine=self.engine_kind, **options)
 
     def stranger(
         self, name: str | bytes = "name", timeout: float | None = 10, **options: Any
     ) -> ReentrantLock:
         """A lock of another holder: the process cannot tell that this address is the same server."""
         url = self.node.url.replace("//127.0.0.1:", "//127.1:")
-        return ReentrantLock(url, name, timeout, engine=self.engine_kind, **options)
+        return self.classes.ReentrantLock(url, name, timeout, engine=self.engine_kind, **options)
 
     def ask(self, *argv: str | bytes | int) -> Any:
         """The server's reply to a command."""

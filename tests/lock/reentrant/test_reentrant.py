@@ -13,6 +13,7 @@ import pytest
 from redbolt import LockLost, LockNotOwned, ReentrantLock
 from redbolt.local import LocalNode
 from tests.lock.reentrant.helpers import VERBS, Ear, Spot, elsewhere, owner_of
+from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import HasAddress, eventually
 from tests.support.monitor import Monitor
 from tests.support.scripted import ScriptedNode
@@ -27,6 +28,7 @@ def ear(valkey: LocalNode, listen: Callable[[HasAddress, str], Ear]) -> Ear:
 # ---- acquiring it again ----
 
 
+@each_way
 def test_the_holder_can_acquire_again_with_the_same_lock_object(spot: Spot) -> None:
     lock = spot.lock()
     for count in (1, 2, 3):
@@ -43,6 +45,7 @@ def test_the_holder_can_acquire_again_with_the_same_lock_object(spot: Spot) -> N
         lock.release()
 
 
+@each_way_and_loop
 def test_the_holder_can_acquire_again_with_another_lock_object(spot: Spot) -> None:
     first, second = spot.lock(), spot.lock()
     first.acquire()
@@ -59,6 +62,7 @@ def test_the_holder_can_acquire_again_with_another_lock_object(spot: Spot) -> No
         second.release()
 
 
+@each_way_and_loop
 def test_blocks_may_be_nested(spot: Spot, ear: Ear) -> None:
     outer, inner = spot.lock(), spot.lock()
     with outer as entered:
@@ -74,17 +78,20 @@ def test_blocks_may_be_nested(spot: Spot, ear: Ear) -> None:
     assert spot.locks() == []
 
 
+@each_way
 def test_an_exception_in_a_nested_with_block_releases_one_hold(spot: Spot) -> None:
     lock = spot.lock()
     with lock:
-        with pytest.raises(KeyError, match="own"):
+        with pytest.raises(KeyError, match="own") as caught:
             with lock:
                 raise KeyError("the body's own")
+        assert not hasattr(caught.value, "__notes__")
         assert lock.hold_count == 1
         assert spot.counts() == [1]
     assert spot.locks() == []
 
 
+@each_way
 @pytest.mark.parametrize(("first", "second"), [(10, 60), (60, 10)])
 def test_each_change_of_the_count_begins_the_lease_anew(
     spot: Spot, first: float, second: float, clock: Callable[[float], None]
@@ -115,6 +122,7 @@ def test_each_change_of_the_count_begins_the_lease_anew(
     assert spot.locks() == []
 
 
+@each_way_and_loop
 def test_other_threads_are_excluded(spot: Spot) -> None:
     lock = spot.lock()
     with lock:
@@ -197,18 +205,23 @@ def test_a_thread_that_ended_while_it_held_it(spot: Spot) -> None:
 # ---- release ----
 
 
+@each_way
 @pytest.mark.parametrize("verb", VERBS)
-def test_a_call_that_needs_a_held_lock_sends_nothing_without_it(engine_kind: str, verb: str) -> None:
+def test_a_call_that_needs_a_held_lock_sends_nothing_without_it(
+    engine_kind: str, actors: Actors, verb: str
+) -> None:
     with ScriptedNode() as node:
-        lock = ReentrantLock(node.url, "name", engine=engine_kind)
+        lock = actors.classes.ReentrantLock(node.url, "name", engine=engine_kind)
         with pytest.raises(LockNotOwned, match="not held by this caller") as caught:
             VERBS[verb](lock)
         assert type(caught.value) is LockNotOwned
         assert (lock.held, lock.left(), lock.hold_count, lock.lease) == (False, 0.0, 0, None)
         assert lock.owned() is False
+        assert repr(lock).startswith("<ReentrantLock b'name' on ")
         assert node.peers == []  # not even a connection
 
 
+@each_way
 @pytest.mark.parametrize("verb", VERBS)
 def test_the_hold_of_another_thread_is_left_alone(spot: Spot, monitor: Monitor, verb: str) -> None:
     with spot.lock() as lock:
@@ -266,6 +279,7 @@ def test_a_partial_release_is_not_the_end_of_what_is_left(spot: Spot, clock: Cal
 # ---- local state, and queries ----
 
 
+@each_way
 def test_extend_and_reacquire_keep_the_count(spot: Spot) -> None:
     lock, other = spot.lock(timeout=10), spot.lock(timeout=20)
     lock.acquire()
@@ -303,6 +317,7 @@ def test_clock_drift_counts_for_the_whole_of_an_extension(spot: Spot) -> None:
     lock.release()
 
 
+@each_way
 def test_locked_and_owned_ask_the_server(any_spot: Spot) -> None:
     lock, stranger = any_spot.lock(), any_spot.stranger()
     assert not lock.locked()
@@ -324,7 +339,9 @@ def test_locked_and_owned_ask_the_server(any_spot: Spot) -> None:
         assert lock.owned()
 
 
-def test_validity_ends_before_the_key_does(spot: Spot, clock: Callable[[float], None]) -> None:
+@each_way
+@pytest.mark.parametrize("verb", VERBS)
+def test_validity_ends_before_the_key_does(spot: Spot, verb: str, clock: Callable[[float], None]) -> None:
     lock = spot.lock(timeout=10)
     lock.acquire()
     lock.acquire()
@@ -334,12 +351,16 @@ def test_validity_ends_before_the_key_does(spot: Spot, clock: Callable[[float], 
     assert lock.hold_count == 0
     assert not lock.owned()
     assert spot.counts() == [2]
+    if verb != "release":
+        with pytest.raises(LockLost):
+            VERBS[verb](lock)
     with pytest.raises(LockLost):
         lock.release()  # a partial release of a lease that has ended
     assert lock.lease is None
     eventually(lambda: spot.locks() == [], 1, "what was left of it is taken back")
 
 
+@each_way
 def test_the_last_release_after_the_lease_ran_out_by_our_clock(
     spot: Spot, clock: Callable[[float], None]
 ) -> None:

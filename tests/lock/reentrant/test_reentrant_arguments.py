@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from redbolt import LockNotOwned, ReentrantLock
 from tests.lock.reentrant.helpers import Spot, owner_of
+from tests.support.actors import Actors, each_way
 from tests.support.monitor import Monitor
 from tests.support.scripted import ScriptedNode
 
 
+@each_way
 def test_an_owner_of_the_callers_own(any_spot: Spot) -> None:
     lock = any_spot.lock()
     for token in ("mine", b"mine", "ключ 🔑", b"\x00\r\n\xff"):
@@ -29,6 +29,7 @@ def test_an_owner_of_the_callers_own(any_spot: Spot) -> None:
         assert any_spot.locks() == []
 
 
+@each_way
 @pytest.mark.parametrize("token", ["another", b"another"])
 def test_a_nested_acquire_with_another_token_raises_value_error(
     spot: Spot, monitor: Monitor, token: str | bytes
@@ -37,7 +38,7 @@ def test_a_nested_acquire_with_another_token_raises_value_error(
         lock = spot.lock()
         assert lock.acquire(token=own)
         monitor.seen()
-        with pytest.raises(ValueError, match="holds the lock already"):
+        with pytest.raises(ValueError, match=r"holds the lock already.*not as the owner"):
             lock.acquire(token=token)
         assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
         assert lock.hold_count == 1
@@ -53,10 +54,11 @@ def test_acquire_fails_if_its_token_already_owns_the_key(spot: Spot) -> None:
     spot.lives(50, 60)
 
 
+@each_way
 @pytest.mark.parametrize(
     ("arguments", "error", "said"),
     [
-        ({"thread_local": False}, ValueError, "belongs to the thread"),
+        ({"thread_local": False}, ValueError, "must be True: this lock belongs to the thread"),
         ({"thread_local": None}, TypeError, "thread_local"),
         ({"name": ""}, ValueError, "name must not be empty"),
         ({"name": 5}, TypeError, "name"),
@@ -79,44 +81,9 @@ def test_acquire_fails_if_its_token_already_owns_the_key(spot: Spot) -> None:
     ],
 )
 def test_arguments_that_cannot_work(
-    engine_kind: str, arguments: dict[str, Any], error: Any, said: str
+    engine_kind: str, actors: Actors, arguments: dict[str, Any], error: Any, said: str
 ) -> None:
     with ScriptedNode() as node:
         with pytest.raises(error, match=said):
-            ReentrantLock(node.url, **({"name": "name", "engine": engine_kind} | arguments))
+            actors.classes.ReentrantLock(node.url, **({"name": "name", "engine": engine_kind} | arguments))
         assert node.peers == []
-
-
-@pytest.mark.parametrize(
-    ("verb", "error"),
-    [
-        (lambda lock: lock.acquire(sleep=-1), ValueError),
-        (lambda lock: lock.acquire(sleep="1"), TypeError),
-        (lambda lock: lock.acquire(blocking=1), TypeError),
-        (lambda lock: lock.acquire(blocking_timeout=-1), ValueError),
-        (lambda lock: lock.acquire(token=""), ValueError),
-        (lambda lock: lock.acquire(token=5), TypeError),
-        (lambda lock: lock.acquire(token="t" * 65_537), ValueError),
-        (lambda lock: lock.extend(0), ValueError),
-        (lambda lock: lock.extend("1"), TypeError),
-        (lambda lock: lock.extend(1, 1), TypeError),
-        (lambda lock: lock.extend(0.001, replace_ttl=True), ValueError),
-    ],
-)
-@pytest.mark.parametrize("held", [False, True])
-def test_arguments_of_the_verbs_that_cannot_work(
-    spot: Spot, monitor: Monitor, verb: Callable[[ReentrantLock], object], error: Any, held: bool
-) -> None:
-    lock = spot.lock()
-    if held:
-        lock.acquire()
-        monitor.seen()
-    left = lock.left()
-    with pytest.raises((error, LockNotOwned) if not held else error):
-        verb(lock)
-    assert monitor.seen() == []
-    assert lock.hold_count == held
-    assert lock.left() <= left
-    assert lock.left() > 7 or not held
-    if held:
-        lock.release()

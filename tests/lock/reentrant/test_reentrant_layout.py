@@ -14,6 +14,7 @@ import redbolt
 from redbolt import LockTimeout, ReentrantLock
 from redbolt._engine import MAX_KEY
 from tests.lock.reentrant.helpers import Ear, Spot, owner_of
+from tests.support.actors import each_way
 from tests.support.clients import SLACK, HasAddress, eventually
 from tests.support.monitor import Monitor
 from tests.support.scripted import ScriptedNode
@@ -225,6 +226,7 @@ DATA: dict[str, tuple[str, ...]] = {
 }
 
 
+@each_way
 @pytest.mark.parametrize("found", DATA)
 def test_data_under_the_name_is_left_alone(any_spot: Spot, found: str) -> None:
     any_spot.ask(*DATA[found])

@@ -9,7 +9,9 @@ import pytest
 
 from redbolt import LockLost, LockNotOwned, ReentrantLock
 from tests.lock.reentrant.helpers import VERBS, Ear, Spot, elsewhere, owner_of
+from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, HasAddress, eventually
+from tests.support.waiters import Holder, Stay, Waiters
 
 # ---- a lost lock ----
 
@@ -99,6 +101,7 @@ def test_a_loss_is_seen_by_each_verb(any_spot: Spot, how: str, verb: str, count:
     assert is_untouched(any_spot, how)
 
 
+@each_way
 def test_an_acquire_after_a_loss_begins_anew(any_spot: Spot, how: str) -> None:
     lock, other = any_spot.lock(timeout=10), any_spot.lock(timeout=60)
     lock.acquire()
@@ -149,6 +152,7 @@ def test_the_on_lost_of_each_lock_object_is_called(spot: Spot, outer: str, renew
     assert sorted(told) == expected
 
 
+@each_way
 def test_blocks_around_a_loss_say_so(spot: Spot) -> None:
     lock = spot.lock()
     with pytest.raises(LockLost):
@@ -209,6 +213,7 @@ def test_a_holder_whose_lease_expired_cannot_acquire_until_the_key_is_gone(
 # ---- force_unlock ----
 
 
+@each_way_and_loop
 def test_force_unlock_frees_it_and_wakes_those_who_wait(
     any_spot: Spot, listen: Callable[[HasAddress, str], Ear]
 ) -> None:
@@ -230,6 +235,19 @@ def test_force_unlock_frees_it_and_wakes_those_who_wait(
     assert ear.heard() == [b"0"]
 
 
+@each_way_and_loop
+def test_force_unlock_lets_a_waiter_of_the_same_process_in(spot: Spot) -> None:
+    holder, line, stay = Holder(spot.lock()), Waiters(lambda: spot.lock(sleep=60)), Stay()
+    line.join(0, inside=stay)
+    assert spot.lock().force_unlock() is True
+    stay.inside()
+    with pytest.raises(LockLost):
+        holder.let_go().result()
+    stay.leave()
+    assert line.end() == [True]
+
+
+@each_way
 @pytest.mark.parametrize("gone", [False, True])
 def test_force_unlock_ends_the_hold_of_its_caller(spot: Spot, gone: bool) -> None:
     lock = spot.lock()

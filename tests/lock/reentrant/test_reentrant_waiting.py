@@ -9,6 +9,7 @@ import pytest
 
 from redbolt import LockTimeout, Retry
 from tests.lock.reentrant.helpers import Spot, owner_of
+from tests.support.actors import each_way
 from tests.support.clients import SLACK, eventually
 from tests.support.monitor import Monitor
 
@@ -63,6 +64,7 @@ def test_the_number_of_tries_is_bounded(spot: Spot, monitor: Monitor) -> None:
         assert [argv[0] for argv in monitor.seen()].count(".EXISTS") == 4
 
 
+@each_way
 @pytest.mark.timing
 @pytest.mark.parametrize("inside", [False, True])
 def test_blocking_timeout_bounds_the_wait(spot: Spot, inside: bool) -> None:
@@ -79,6 +81,7 @@ def test_blocking_timeout_bounds_the_wait(spot: Spot, inside: bool) -> None:
         assert spot.holders() == {owner_of(stranger): b"1"}
 
 
+@each_way
 @pytest.mark.timing
 def test_an_acquire_that_does_not_wait(spot: Spot) -> None:
     with spot.stranger():

@@ -12,9 +12,11 @@ from tests.support.waiting import LOCK_TYPES, Deployment
 
 
 @pytest.fixture(params=LOCK_TYPES)
-def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
+def deployment(
+    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors
+) -> Iterator[Deployment]:
     """A `Deployment` for each kind of lock."""
-    with Deployment(request.param, engine_kind, list(valkeys)) as made:
+    with Deployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
         yield made
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from redbolt import LockLost, LockNotOwned
 from redbolt._base.clock import now_ns
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
+from tests.support.actors import WAYS, each_way
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.faults import E
 from tests.support.monitor import Monitor
@@ -53,11 +55,18 @@ def everywhere(deployment: Deployment, token: bytes) -> None:
 # ---- one compare-and-set ----
 
 
-def test_it_is_one_write(deployment: Deployment, line: Waiters) -> None:
+@pytest.mark.parametrize("renew", [False, True], ids=["fixed", "renewed"])
+@pytest.mark.parametrize("receiver", WAYS)
+@pytest.mark.parametrize("giver", WAYS)
+@pytest.mark.parametrize("actors", ["tasks"], indirect=True)
+def test_it_is_one_write(
+    deployment: Deployment, line: Waiters, giver: str, receiver: str, renew: bool
+) -> None:
     """One write replaces the old token with the new one and sets a full lease. No other write is sent."""
-    holder, stay = Holder(deployment.lock(timeout=5)), Stay()
+    ways = {"threads": partial(deployment.lock, classes=redbolt), "tasks": deployment.lock}
+    holder, stay = Holder(ways[giver](timeout=20 if renew else 5, renew=renew)), Stay()
     everywhere(deployment, holder.token)
-    line.join(0, deployment.lock(timeout=20), inside=stay)
+    line.join(0, ways[receiver](timeout=20, renew=renew), inside=stay)
     line.listens()
     with Monitors(deployment) as monitors:
         holder.let_go().result()
@@ -75,11 +84,11 @@ def test_it_is_one_write(deployment: Deployment, line: Waiters) -> None:
             ]
     for server in deployment.servers:
         assert 19_000 - 1000 * E < raw(server, "PTTL", NAME) <= 20_000
-    assert holder.lease.ended
-    assert not holder.lease.held
     assert lease.held
     assert 19 - E < lease.left() < 20
     stay.leave()
+    assert holder.lease.ended
+    assert not holder.lease.held
 
 
 def test_a_reentrant_lock_is_handed_on_as_one_field_with_a_count_of_one(
@@ -246,6 +255,7 @@ def test_a_lease_that_is_over_is_not_handed_on(deployment: Deployment, line: Wai
 # ---- consecutive hand-offs ----
 
 
+@each_way
 @pytest.mark.parametrize("most", [0, 1, 3])
 def test_so_many_in_a_row_and_then_a_real_release(deployment: Deployment, most: int) -> None:
     """After ``max_handoffs`` hand-offs the key is deleted, so that other processes can acquire the lock."""
@@ -301,6 +311,7 @@ def test_another_process_can_acquire_the_lock_between_hand_offs(deployment: Depl
     nothing_left(deployment.servers)
 
 
+@each_way
 def test_no_lock_is_handed_off_without_the_local_queue(deployment: Deployment) -> None:
     with Monitors(deployment) as monitors:
         threads = []

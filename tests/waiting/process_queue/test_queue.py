@@ -17,6 +17,7 @@ from redbolt._waiting import turn as acquire
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import expect, finish, program, tell
+from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
@@ -38,6 +39,7 @@ def line(deployment: Deployment) -> Iterator[Waiters]:
 # ---- the order ----
 
 
+@each_way_and_loop
 def test_first_come_first_served(deployment: Deployment, line: Waiters) -> None:
     """At most ``max_handoffs`` waiters in a row are handed the lock; the next one asks the servers."""
     deployment.take()
@@ -209,11 +211,13 @@ def test_the_lease_of_a_holder_ends_while_others_wait(deployment: Deployment, li
     assert line.served == [0, 1, 2, 3]
 
 
+@each_way
 def test_a_moved_clock_wakes_those_whose_time_is_over(deployment: Deployment, line: Waiters, clock) -> None:
     """Nothing else wakes them."""
     deployment.take(200_000)
     for number, patience in enumerate([500.0, 100.0, 100.0, 500.0]):
-        line.join(number, blocking_timeout=patience)
+        lock = deployment.lock(timeout=10_000, node_timeout=2000)  # a request may be under way at the jump
+        line.join(number, lock, blocking_timeout=patience)
     line.listens()
     clock(101)
     assert [thread.result(5) for thread in line.threads[1:3]] == [False] * 2
@@ -349,6 +353,7 @@ def test_one_object_for_all_threads(engine_kind: str, valkeys: LocalNodes, lock_
         nothing_left(deployment.servers)
 
 
+@each_way
 def test_one_object_of_which_each_thread_has_a_lease_of_its_own(deployment: Deployment) -> None:
     lock = deployment.lock()
     line = Waiters(lambda: lock)
