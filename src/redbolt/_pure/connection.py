@@ -189,6 +189,13 @@ class Connection(Opening):
                     self._restart_limits(unsent, now)
         self.busy = False
 
+    def keep_opening(self, now: int) -> None:
+        """Continue opening it without an event, or end it if its connect timeout has passed."""
+        if self.connect_by_ns and now >= self.connect_by_ns:
+            self.end(f"no connection within {self.node.connect_ns // 1_000_000} ms")
+        else:
+            self.proceed(now, 0)
+
     def greet(self) -> None:
         """The socket is open: begin the handshake, or become ready at once if there is none."""
         self.state = HANDSHAKE
@@ -291,7 +298,7 @@ class Connection(Opening):
 
     def ask_first(self, request: Request) -> None:
         """Queue the command that goes before one for a slot that is migrating to the node."""
-        ignored = Ignored(PREPARED[TTL.index], request.key, (), request.node_timeout_ns, 0, 0)
+        ignored = Ignored(PREPARED[TTL.index], (request.key,), request.node_timeout_ns, 0, 0)
         ignored.begun_ns, ignored.due_ns = request.begun_ns, request.due_ns
         self.unanswered.append((ignored, 0, 0))
         self.out += _ASKING

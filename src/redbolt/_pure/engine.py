@@ -59,6 +59,7 @@ __all__ = ["Engine"]
 _POLLIN: Final = select.POLLIN
 _MS: Final = 1_000_000
 _SLICE_MS = 50  # the longest poll: the main thread handles signals at least this often
+_SLICE_NS: Final = _SLICE_MS * _MS
 _STALE_NS = 2_000_000  # after this idle time, closed connections are looked for before sending
 
 
@@ -120,11 +121,11 @@ class Engine:
         fresh = token is None
         votes.verdict = UNDECIDED
         votes.token = token = fresh_token() if token is None else token
-        args = (token, *extra, b"%d" % lease_ms) if lease_ms else (token, *extra)
+        arguments = (key, token, *extra, b"%d" % lease_ms) if lease_ms else (key, token, *extra)
         prepared = PREPARED[settings.command.index]
         fresh = fresh and not prepared.after
-        request = Request(prepared, key, args, node_timeout_ns, 0, self._size)
-        check(prepared, request.arguments)
+        request = Request(prepared, arguments, node_timeout_ns, 0, self._size)
+        check(prepared, arguments)
         votes.begin(request)
         if nodes != -1:
             self.ask_only(request, nodes)
@@ -169,10 +170,10 @@ class Engine:
         if TYPE_CHECKING:
             assert isinstance(votes, Votes)
         process.check_process()
-        prepared = PREPARED[command.index]
+        prepared, arguments = PREPARED[command.index], (key, *args)
         votes.verdict = UNDECIDED
-        request = Request(prepared, key, args, node_timeout_ns, 0, self._size)
-        check(prepared, request.arguments)
+        request = Request(prepared, arguments, node_timeout_ns, 0, self._size)
+        check(prepared, arguments)
         votes.begin(request)
         if ~maybe_written & self._all_nodes:
             self.leave_out(request, maybe_written)
@@ -209,9 +210,9 @@ class Engine:
     def post(self, command: Command, key: bytes, args: tuple[bytes, ...], maybe_written: int = -1) -> None:
         """Send a command along with the next one to each ready node, or alone a little later."""
         process.check_process()
-        prepared = PREPARED[command.index]
-        check(prepared, (key, *args))
-        request = Request(prepared, key, args, POST_LIMIT_NS, 0, self._size)
+        prepared, arguments = PREPARED[command.index], (key, *args)
+        check(prepared, arguments)
+        request = Request(prepared, arguments, POST_LIMIT_NS, 0, self._size)
         if maybe_written != -1:
             self.ask_only(request, maybe_written)
         try:
@@ -222,7 +223,7 @@ class Engine:
             self.hold(conn_set, request, now)
             self._pool.put_back(conn_set, now, HOLD_NS)
         except BaseException:
-            request.queued_elsewhere.clear()  # no undo: an earlier write may have set the token
+            request.queued_elsewhere = ()  # no undo: an earlier write may have set the token
             self._give_up(Votes(self._size), request)
             raise
 
@@ -246,8 +247,7 @@ class Engine:
         if settings.renew is not None:
             check(PREPARED[settings.renew.index], (key, token, b""))  # the TTL does not matter here
         renewals = self._pool.renewals
-        renewal = Renewal(renewals, key, token, settings, grant, until_ns)
-        renewal.wake_event = wake_event
+        renewal = Renewal(renewals, key, token, settings, grant, until_ns, wake_event)
         try:
             renewals.keep(renewal)
         except BaseException:  # the traceback of an interrupt may refer to it for a long time
@@ -321,7 +321,7 @@ class Engine:
         """Leave the other nodes out of the vote."""
         for index in range(self._size):
             if not nodes >> index & 1:
-                request.left_out.add(index)
+                request.left_out |= 1 << index
                 request.count_vote(index, (OPEN, 0, ""))
         request.asked = request.open
 
@@ -350,7 +350,7 @@ class Engine:
     def leave_out(self, request: Request, maybe_written: int) -> None:
         for index in range(self._size):
             if not maybe_written >> index & 1:
-                request.left_out.add(index)
+                request.left_out |= 1 << index
                 request.count_vote(index, (YES, 0, ""))  # the token is not on this node: no need to ask
 
     def timeout_for(self, conn_set: ConnectionSet, node_timeout_ns: int, now: int) -> int:
@@ -378,45 +378,43 @@ class Engine:
             request.node_timeout_ns = self.timeout_for(conn_set, request.node_timeout_ns, now)
         request.due_ns = now + request.node_timeout_ns
         request.expires_ns = now + life_ns
-        prepared, written, answers = request.command, request.written, request.answers
-        ttl_query = request.ttl_query
+        prepared, ttl_query = request.command, request.ttl_query
         if ttl_query is not None:
             ttl_query.due_ns = request.due_ns
             ttl_query.node_timeout_ns = request.node_timeout_ns
-        index, variant, data = prepared.index, -1, b""
-        fresh_until_ns = now + IDLE_NS
-        rest: list[int] | None = None
-        conns = conn_set.conns
-        is_checked = prepared.extends and self._size > 1  # by `_send`
-        with conn_set.lock:
+        variant = -1
+        rest: tuple[int, ...] = ()
+        conn_set.lock.acquire()
+        try:
             for at in self._order:
-                conn = conns[at]
-                node = self._nodes[at]
+                conn = conn_set.conns[at]
                 if (
                     conn is None
                     or conn.state != READY
                     or conn.fresh_until_ns < now
                     or conn.backlog > conn.full_backlog
                     or conn.has_unproven
-                    or node.unresponsive
+                    or (node := conn.node).unresponsive
                     or node.pending_undos
                     or node.failed_undos
-                    or answers[at] is not None
-                    or is_checked
+                    or request.answers[at] is not None
+                    or (prepared.extends and self._size > 1)  # `_send` looks for late undos
                 ):
-                    rest = [at] if rest is None else [*rest, at]
-                else:
-                    if variant != node.variants[index]:
-                        variant = node.variants[index]
-                        data = prepared.packers[variant](request.arguments)
-                    written[at] = conn
-                    conn.busy = True
-                    conn.fresh_until_ns = fresh_until_ns
-                    conn.put(request, variant, data, ttl_query)
-                    conn.busy = False
-        if rest is not None:
-            for at in rest:
-                self._start_on(conn_set, request, at, now)
+                    rest += (at,)
+                    continue
+                if variant != node.variants[prepared.index]:
+                    variant = node.variants[prepared.index]
+                    data = prepared.packers[variant](request.arguments)
+                request.maybe_written |= 1 << at
+                request.written[at] = conn
+                conn.busy = True
+                conn.fresh_until_ns = now + IDLE_NS
+                conn.put(request, variant, data, ttl_query)
+                conn.busy = False
+        finally:
+            conn_set.lock.release()
+        for at in rest:
+            self._start_on(conn_set, request, at, now)
 
     def _start_on(self, conn_set: ConnectionSet, request: Request, index: int, now: int) -> None:
         """Send the command to a node that needs another step first, such as connecting."""
@@ -427,16 +425,16 @@ class Engine:
             request.count_vote(index, (FAULT, 0, f"left out until it answers again: {node.cause}"))
             conn_set.notify(TRACKING_LOST, index)
         else:
-            request.waiting.add(index)
+            request.waiting |= 1 << index
         conn = conn_set.conns[index]
         if conn is None:
             if lacking := node.lacks(conn_set.tracking, now):
-                request.waiting.discard(index)
+                request.waiting &= ~(1 << index)
                 request.count_vote(index, (FAULT, 0, f"it does not know or permit {lacking}"))
                 conn_set.notify(TRACKING_LOST, index, 0, node.loss_value())
                 return
             if node.is_backing_off(now):
-                request.waiting.discard(index)
+                request.waiting &= ~(1 << index)
                 request.count_vote(index, (FAULT, 0, node.cause))
                 conn_set.notify(TRACKING_LOST, index)
                 return
@@ -444,7 +442,7 @@ class Engine:
             conn = self._pool.open(conn_set, node, now, request.node_timeout_ns)
         elif conn.state == READY and conn.fresh_until_ns < now and not node.unresponsive:
             conn.make_sure(now, request.node_timeout_ns)
-        if conn.state == READY and index in request.waiting:
+        if conn.state == READY and request.waiting >> index & 1:
             self._send(conn_set, conn, request)
             conn_set.register(conn)
         else:
@@ -458,15 +456,17 @@ class Engine:
         if conn.state > READY:
             self._pool.clean_up_after(conn)
             again = (
-                conn.degraded and not conn.useless and any(index in request.waiting for request in requests)
+                conn.degraded
+                and not conn.useless
+                and any(request.waiting >> index & 1 for request in requests)
             )
             for request in requests:
-                if request.written[index] is conn or (index in request.waiting and not again):
-                    request.waiting.discard(index)
+                if request.written[index] is conn or (request.waiting >> index & 1 and not again):
+                    request.waiting &= ~(1 << index)
                     request.count_vote(index, (FAULT, 0, conn.cause))
             if again:  # reconnect at once, without what the node does not know
                 node_timeout_ns = max(
-                    request.node_timeout_ns for request in requests if index in request.waiting
+                    request.node_timeout_ns for request in requests if request.waiting >> index & 1
                 )
                 self.follow_up(
                     conn_set, self._pool.open(conn_set, conn.node, now_ns(), node_timeout_ns), request
@@ -476,7 +476,7 @@ class Engine:
             for request in requests:
                 if is_shared and conn.backlog > conn.full_backlog:
                     break
-                if index in request.waiting:
+                if request.waiting >> index & 1:
                     self._send(conn_set, conn, request)
         conn_set.register(conn)
 
@@ -502,24 +502,26 @@ class Engine:
             else:
                 if prepared.deletes:
                     node.cancel_repeat(request.pending_undo())
+                request.maybe_written |= 1 << node.index
                 request.written[node.index] = conn
                 conn.fresh_until_ns = now + IDLE_NS
                 conn.put(request, variant, data, request.ttl_query)
             conn.busy = False
-        request.waiting.discard(node.index)
+        request.waiting &= ~(1 << node.index)
 
     def _finish(self, votes: Votes, conn_set: ConnectionSet, request: Request, quorum: int) -> None:
         """Count votes until they decide the request or it times out."""
-        size, node_timeout_ns = request.asked, request.node_timeout_ns
-        found = verdict(request.yes, request.no, request.open, size, quorum)
-        ended = votes.started_ns
-        timeout = _SLICE_MS if node_timeout_ns >= _SLICE_MS * _MS else -(-node_timeout_ns // _MS)
-        poll, by_fd = conn_set.poll, conn_set.by_fd
-        while found == WAITING:
+        ended = request.begun_ns
+        while (found := verdict(request.yes, request.no, request.open, request.asked, quorum)) == WAITING:
+            left_ns = request.due_ns - ended
+            if left_ns <= 0:
+                self.time_out(conn_set, request)
+                continue
+            timeout = _SLICE_MS if left_ns >= _SLICE_NS else -(-left_ns // _MS)
             if request.waiting:
                 timeout = self._tick(conn_set, request, timeout)
-            for fd, events in poll.poll(timeout):
-                conn = by_fd.get(fd)
+            for fd, events in conn_set.poll.poll(timeout):
+                conn = conn_set.by_fd.get(fd)
                 if conn is None:
                     continue
                 if conn.state == READY and events == _POLLIN:
@@ -528,22 +530,12 @@ class Engine:
                         self.follow_up(conn_set, conn, request)
                 else:
                     self.on_events(conn_set, conn, request, events)
-            found = verdict(request.yes, request.no, request.open, size, quorum)
             ended = now_ns()
-            if found == WAITING:
-                left = request.due_ns - ended
-                if left <= 0:
-                    self.time_out(conn_set, request)
-                    found = verdict(request.yes, request.no, request.open, size, quorum)
-                timeout = min(_SLICE_MS, -(-left // 1_000_000))
         if request.generation != process.generation:
             raise RuntimeError("the process was forked by a signal handler in the middle of a round")
         if request.measured:
             self.measure(request, ended)
         votes.ended_ns = ended
-        votes.yes = request.yes
-        votes.no = request.no
-        votes.deleted = request.deleted
         votes.verdict = found
 
     def on_events(self, conn_set: ConnectionSet, conn: Connection, request: Request, events: int) -> None:
@@ -603,10 +595,7 @@ class Engine:
             if conn is None or not conn.awaits():
                 continue
             if conn.state < HANDSHAKE:
-                if conn.connect_by_ns and now >= conn.connect_by_ns:
-                    conn.end(f"no connection within {conn.node.connect_ns // _MS} ms")
-                else:
-                    conn.proceed(now, 0)
+                conn.keep_opening(now)
                 self.follow_up(conn_set, conn, request)
                 next_ns = min(next_ns, conn.due_again_ns())
             if conn.state <= READY and conn.awaits():
@@ -642,9 +631,8 @@ class Engine:
     def _tick(self, conn_set: ConnectionSet, request: Request, timeout: int) -> int:
         """Continue with connections that wait for a timer or a name. Return the poll timeout to use."""
         now = now_ns()
-        for index in list(request.waiting):
-            conn = conn_set.conns[index]
-            if conn is None or conn.state > HANDSHAKE:
+        for index, conn in enumerate(conn_set.conns):
+            if not request.waiting >> index & 1 or conn is None or conn.state > HANDSHAKE:
                 continue
             if conn.state == HANDSHAKE:
                 if not conn.answer_by_ns:
@@ -652,12 +640,11 @@ class Engine:
                 due_ns = conn.answer_by_ns
                 if now >= due_ns:
                     conn.give_up()
-            elif conn.connect_by_ns and now >= conn.connect_by_ns:
-                conn.end(f"no connection within {conn.node.connect_ns // 1_000_000} ms")
-                due_ns = now
             else:
-                conn.proceed(now, 0)
+                conn.keep_opening(now)
                 due_ns = now + _MS if conn.state == RESOLVING else conn.due_again_ns()
+            if conn.state > READY:
+                due_ns = now  # its fault may decide the request
             self.follow_up(conn_set, conn, request)
             timeout = max(0, min(timeout, -((now - due_ns) // _MS)))
         return timeout if request.open else 0
@@ -701,7 +688,7 @@ class Engine:
                 cause = f"no {what} within {request.node_timeout_ns // 1_000_000} ms"
                 request.count_vote(index, (FAULT, 0, cause))
                 self._nodes[index].mark_unresponsive(cause)
-        request.waiting.clear()
+        request.waiting = 0
         self._pool.wake()
 
     def report_late(self, request: Request) -> None:
@@ -750,7 +737,6 @@ class Engine:
         while True:
             try:
                 votes.verdict = UNDECIDED
-                votes.yes, votes.no, votes.deleted = request.yes, request.no, request.deleted
                 self._pool.leave_to_agent(request)
                 return
             except BaseException:  # a second interrupt; the first one is already being raised

@@ -30,7 +30,7 @@ class _Greeting(Request):
     __slots__ = ()
 
     def __init__(self) -> None:
-        super().__init__(PreparedCommand(TYPE), b"", (), 0, 0, 0)
+        super().__init__(PreparedCommand(TYPE), (b"",), 0, 0, 0)
 
 
 _LOGIN = _Greeting()  # an error ends the connection

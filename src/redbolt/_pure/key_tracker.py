@@ -61,7 +61,7 @@ class KeyTracker:
 
     def _new_placeholder(self) -> Request:
         """Return the request that owns the connection set between attempts."""
-        return Request(PREPARED[TTL.index], b"", (), _LIMIT_NS, 0, len(self._pool.nodes))
+        return Request(PREPARED[TTL.index], (b"",), _LIMIT_NS, 0, len(self._pool.nodes))
 
     # ---- for any thread ----
 

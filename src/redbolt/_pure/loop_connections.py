@@ -126,9 +126,9 @@ class LoopConnections:
         prepared = PREPARED[settings.command.index]
         votes.verdict = UNDECIDED
         votes.token = token = fresh_token() if token is None else token
-        args = (token, *extra, b"%d" % lease_ms) if lease_ms else (token, *extra)
-        check(prepared, (key, *args))
-        request = LoopRequest(prepared, key, args, node_timeout_ns, self._size, settings.quorum)
+        arguments = (key, token, *extra, b"%d" % lease_ms) if lease_ms else (key, token, *extra)
+        check(prepared, arguments)
+        request = LoopRequest(prepared, arguments, node_timeout_ns, self._size, settings.quorum)
         request.lease_ms = lease_ms
         request.drift_ns = settings.drift_ns
         if nodes != -1:
@@ -153,12 +153,12 @@ class LoopConnections:
         if TYPE_CHECKING:
             assert isinstance(votes, Votes)
         conn_set = self._use()
-        prepared = PREPARED[command.index]
+        prepared, arguments = PREPARED[command.index], (key, *args)
         votes.verdict = UNDECIDED
-        check(prepared, (key, *args))
+        check(prepared, arguments)
         if prepared.writes:
             votes.token = args[0]
-        request = LoopRequest(prepared, key, args, node_timeout_ns, self._size, quorum)
+        request = LoopRequest(prepared, arguments, node_timeout_ns, self._size, quorum)
         if maybe_written != -1:
             self._engine.leave_out(request, maybe_written)
         return self._begin(conn_set, request, votes, not prepared.writes, DELETE_LIFE_NS)
@@ -226,9 +226,9 @@ class LoopConnections:
     def post(self, command: Command, key: bytes, args: tuple[bytes, ...], maybe_written: int = -1) -> None:
         """Send a command along with the next one to each ready node, or alone a little later."""
         conn_set = self._use()
-        prepared = PREPARED[command.index]
-        check(prepared, (key, *args))
-        request = Request(prepared, key, args, POST_LIMIT_NS, 0, self._size)
+        prepared, arguments = PREPARED[command.index], (key, *args)
+        check(prepared, arguments)
+        request = Request(prepared, arguments, POST_LIMIT_NS, 0, self._size)
         if maybe_written != -1:
             self._engine.ask_only(request, maybe_written)
         try:
@@ -624,9 +624,6 @@ class LoopConnections:
         votes.ended_ns = ended = now_ns()
         if request.measured:
             engine.measure(request, ended)
-        votes.yes = request.yes
-        votes.no = request.no
-        votes.deleted = request.deleted
         result: bool | None = None
         if request.lease_ms >= 0:
             lease_ms = request.lease_ms
@@ -662,7 +659,6 @@ class LoopConnections:
             for index in range(self._size):
                 request.count_vote(index, (FAULT, 0, cause))
             votes.verdict = UNDECIDED
-            votes.yes, votes.no, votes.deleted = request.yes, request.no, request.deleted
             votes.ended_ns = now_ns()
             _resolve(future, False if request.lease_ms >= 0 else None, get_ident() == self._thread)
         self._answered.clear()

@@ -190,7 +190,7 @@ class Maintenance:
         for node, conn in zip(pool.nodes, request.written, strict=True):
             if conn is not None:
                 self._undo(conn, request, now)
-            elif request.command.deletes and node.index not in request.left_out:
+            elif request.command.deletes and not request.left_out >> node.index & 1:
                 self._send_undo_on(node, delete, now)
         for index, conn_set in request.queued_elsewhere:
             pool.queue_elsewhere(conn_set, index, delete)
@@ -417,7 +417,7 @@ class Maintenance:
         """Send a query on a connection that waits for no reply. Its node is unresponsive because of another
         connection, one of a key tracker, and only a reply can show that it answers again.
         """
-        question = Request(PREPARED[EXISTS.index], b"", (), _LIMIT_NS, 0, 0)
+        question = Request(PREPARED[EXISTS.index], (b"",), _LIMIT_NS, 0, 0)
         question.due_ns = now + _LIMIT_NS
         with conn.lock:
             conn.conn_set.unfinished = True

@@ -1,7 +1,8 @@
 """The connection sets of one engine and their connections, from opening to closing.
 
 Lock order: the pool's lock is taken before the lock of a connection set. After an interrupt, `Pool.unlock`
-releases both in the interrupted thread.
+releases both in the interrupted thread. Locks that every round takes are acquired and released by calls: a
+``with`` statement takes more than twice as long.
 """
 
 from __future__ import annotations
@@ -121,7 +122,9 @@ class Pool:
         write is therefore preferred. On connection sets that other threads use, the command is queued behind
         the write, and nothing waits for its reply.
         """
-        with self.lock:
+        lock = self.lock
+        lock.acquire()
+        try:
             self.closed_ns = 0
             idle = self.idle
             while idle and idle[-1].owner is not None:
@@ -142,6 +145,8 @@ class Pool:
                     idle.remove(conn_set)
             if not fresh and len(self.conn_sets) > 1:
                 self._queue_behind(request, conn_set)
+        finally:
+            lock.release()
         return conn_set
 
     def _preferred(self, request: Request, best: ConnectionSet | None) -> ConnectionSet | None:
@@ -164,7 +169,8 @@ class Pool:
                         continue  # this node is not asked
                     if conn_set.holds(index, token):
                         self.queue_elsewhere(conn_set, index, request)
-                        request.queued_elsewhere.append((index, conn_set))
+                        request.maybe_written |= 1 << index
+                        request.queued_elsewhere += ((index, conn_set),)
                         request.count_vote(index, _QUEUED)
 
     def queue_elsewhere(self, conn_set: ConnectionSet, index: int, request: Request) -> None:
@@ -180,12 +186,16 @@ class Pool:
         unfinished = conn_set.unfinished = conn_set.is_unfinished()
         conn_set.used_ns = self.used_ns = now
         least_used_ns = 0
-        with self.lock:
+        lock = self.lock
+        lock.acquire()
+        try:
             if conn_set in self.conn_sets:  # false in a child that was forked meanwhile
                 if self.idle:
                     least_used_ns = self.idle[0].used_ns
                 self.idle.append(conn_set)
                 conn_set.owner = None
+        finally:
+            lock.release()
         if self.closed_ns:
             self.wake()
         elif unfinished:
@@ -302,9 +312,9 @@ class Pool:
         """Add a delete to the pending undos of each node that it could not be sent to."""
         if None not in request.written:
             return
-        skipped = request.left_out.union([index for index, _ in request.queued_elsewhere])
+        skipped = request.left_out | request.maybe_written  # also those that get it on another set
         for conn, node in zip(request.written, self.nodes, strict=True):
-            if conn is None and node.index not in skipped:
+            if conn is None and not skipped >> node.index & 1:
                 node.add_undo(request.pending_undo(), request.expires_ns)
                 self.wake()
 

@@ -40,39 +40,19 @@ DROPPED: Final[Answer] = (FAULT, 0, "the renewal was given up")
 class Renewal:
     """See `redbolt._engine.Renewal`. The scheduler has only a weak reference to it."""
 
-    __slots__ = (
-        "__weakref__",
-        "command",
-        "drift_ns",
-        "entry",
-        "failed",
-        "failures",
-        "generation",
-        "in_hand",
-        "key",
-        "lease_ms",
-        "lost",
-        "max_validity_ns",
-        "maybe_written",
-        "node_timeout_ns",
-        "open_requests",
-        "paused",
-        "quorum",
-        "ref",
-        "renewals",
-        "renewed",
-        "request",
-        "restore",
-        "retry_ns",
-        "slack_ns",
-        "stopped",
-        "token",
-        "trying",
-        "until_ns",
-        "validity",
-        "waiters",
-        "wake_event",
-    )  # fmt: skip
+    # Most leases are stopped before anything changes these values.
+    stopped = paused = False
+    lost = 0
+    renewed = failed = 0
+    failures = 0  # in a row
+    retry_ns = 0  # time of the next try after a failure
+    max_validity_ns = NEVER  # see `note_unanswered`
+    trying = False  # a request has no verdict yet
+    open_requests = 0  # requests that some node has still to answer
+    request: RenewalRequest | None = None  # the last one
+    in_hand = False  # the agent is working on it
+    entry = 0  # number of its valid heap entry; 0: there is none yet
+    slack_ns = 0  # how much earlier than its heap entry says it may be processed
 
     def __init__(
         self,
@@ -82,32 +62,19 @@ class Renewal:
         settings: Settings,
         grant: Grant,
         until_ns: int,
+        wake_event: _engine.WakeEvent | None,
     ) -> None:
         self.renewals = renewals
         self.generation = process.generation
         self.key = key
         self.token = token
         self.maybe_written = grant.maybe_written
-        self.lease_ms, self.quorum, self.drift_ns, node_timeout_ns, _, renew, restore = settings
-        self.node_timeout_ns = longest_ns(node_timeout_ns)
+        self.settings = settings
+        self.lease_ms = settings.lease_ms
         self.until_ns = until_ns
-        self.max_validity_ns = NEVER  # see `note_unanswered`
-        self.command = None if renew is None else PREPARED[renew.index]
-        self.restore = None if restore is None else PREPARED[restore.index]
-        self.wake_event: _engine.WakeEvent | None = None
+        self.wake_event = wake_event
         # One tuple, because several threads read and set it.
         self.validity = grant.started_ns, self.lease_ms, grant.valid_until_ns
-        self.lost = 0
-        self.renewed = self.failed = 0
-        self.failures = 0  # in a row
-        self.retry_ns = 0  # time of the next try after a failure
-        self.trying = False  # a request has no verdict yet
-        self.open_requests = 0  # requests that some node has still to answer
-        self.request: RenewalRequest | None = None  # the last one
-        self.stopped = self.paused = False
-        self.in_hand = False  # the agent is working on it
-        self.entry = 0  # number of its valid heap entry; 0: there is none yet
-        self.slack_ns = 0  # how much earlier than its heap entry says it may be processed
         self.waiters: list[WakeEvent] = []
         self.ref: weakref.ref[Renewal] = weakref.ref(self, renewals.on_gone)
         hash(self.ref)  # the first hash of a weak reference fails once its object is gone
@@ -234,16 +201,26 @@ class Renewal:
 
     # ---- for the agent ----
 
+    @property
+    def node_timeout_ns(self) -> int:
+        """How long a node may take to answer a renewal."""
+        return longest_ns(self.settings.node_timeout_ns)
+
+    @property
+    def restore(self) -> PreparedCommand | None:
+        """The command that writes the token again on a node that has lost it, if any."""
+        return None if self.settings.restore is None else PREPARED[self.settings.restore.index]
+
     def give_up_ns(self) -> int:
         """When the lease is given up as lost if nothing extends it."""
-        if self.command is None:
+        if self.settings.renew is None:
             return self.validity[2]
         return give_up_ns(self.validity[2], self.lease_ms, self.node_timeout_ns)
 
     def gains(self, now: int) -> bool:
         """Say whether a renewal would extend the validity."""
-        ttl_ms = renewed_life_ms(now, self.lease_ms, self.drift_ns, self.until_ns)
-        end_ns = min(now + ttl_ms * _MS - self.drift_ns, now + self.max_validity_ns)
+        ttl_ms = renewed_life_ms(now, self.lease_ms, self.settings.drift_ns, self.until_ns)
+        end_ns = min(now + ttl_ms * _MS - self.settings.drift_ns, now + self.max_validity_ns)
         return ttl_ms > 0 and end_ns >= self.validity[2] + _MS
 
     def gains_from_ns(self) -> int:
@@ -251,7 +228,7 @@ class Renewal:
         until_ns = self.validity[2]
         if self.until_ns < until_ns + 2 * _MS:
             return NEVER
-        return until_ns + _MS - min(self.max_validity_ns, self.lease_ms * _MS - self.drift_ns)
+        return until_ns + _MS - min(self.max_validity_ns, self.lease_ms * _MS - self.settings.drift_ns)
 
     def due_ns(self) -> int:
         """When to renew the lease; earlier than usual if its validity ends before the key expires, or if some
@@ -262,7 +239,7 @@ class Renewal:
         due_ns = renewal_due_ns(ends_ns, self.lease_ms)
         if not self.renewed and ~self.maybe_written & self.renewals.all_nodes:
             due_ns = min(due_ns, started_ns + self.lease_ms * _MS // 30)
-        sure_ns = until_ns + self.drift_ns * max(length_ms, self.lease_ms) // self.lease_ms
+        sure_ns = until_ns + self.settings.drift_ns * max(length_ms, self.lease_ms) // self.lease_ms
         return due_ns if sure_ns >= ends_ns else min(due_ns, started_ns + (sure_ns - started_ns) // 3)
 
 
@@ -285,12 +262,12 @@ class RenewalRequest(Request):
     kept = True
 
     def __init__(self, renewal: Renewal, prepared: PreparedCommand, now: int, nodes: int) -> None:
-        length_ms = renewed_life_ms(now, renewal.lease_ms, renewal.drift_ns, renewal.until_ns)
-        args = (renewal.token, b"%d" % length_ms)
-        super().__init__(prepared, renewal.key, args, renewal.node_timeout_ns, now + length_ms * _MS, nodes)
+        length_ms = renewed_life_ms(now, renewal.lease_ms, renewal.settings.drift_ns, renewal.until_ns)
+        arguments = (renewal.key, renewal.token, b"%d" % length_ms)
+        super().__init__(prepared, arguments, renewal.node_timeout_ns, now + length_ms * _MS, nodes)
         self.renewals = renewal.renewals
         self.ref = renewal.ref
-        self.quorum = renewal.quorum
+        self.quorum = renewal.settings.quorum
         self.started_ns = now
         self.begun_ns = renewal.renewals.begun_ns
         self.due_ns = now + renewal.node_timeout_ns
@@ -327,8 +304,8 @@ class RestoreRequest(Request):
     kept = True
 
     def __init__(self, renewal: Renewal, prepared: PreparedCommand, now: int, ttl_ms: int) -> None:
-        args = (renewal.token, b"%d" % ttl_ms)
-        super().__init__(prepared, renewal.key, args, renewal.node_timeout_ns, now + ttl_ms * _MS, 0)
+        arguments = (renewal.key, renewal.token, b"%d" % ttl_ms)
+        super().__init__(prepared, arguments, renewal.node_timeout_ns, now + ttl_ms * _MS, 0)
         self.renewals = renewal.renewals
         self.ref = renewal.ref
         self.due_ns = now + renewal.node_timeout_ns

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 __all__ = ["RenewalScheduler"]
 
 _MS: Final = 1_000_000
-_FIRST_LOOK: Final = 250_000  # ns per ms of the lease: the first check comes before the renewal is due
 _SURPLUS_NS = 30_000_000_000  # connections that are unused for longer are closed
 _MOST_SLACK_NS = 500_000_000
 _BATCH = 128  # leases that are processed together
@@ -154,8 +153,11 @@ class RenewalScheduler:
         self._pool.closed_ns = 0  # here and not in the agent, which could undo a concurrent `close`
         self._closing = False
         self._changed[renewal.ref] = None
-        AGENT.due(self, min(renewal.due_ns(), renewal.validity[0] + renewal.lease_ms * _FIRST_LOOK))
-        if 0 < AGENT.wake_ns < renewal.validity[0]:  # its poll does not count the time of a suspend
+        started_ns, length_ms, until_ns = renewal.validity
+        life_ns = until_ns - started_ns if until_ns - started_ns < length_ms * _MS else length_ms * _MS
+        # The first check comes before `Renewal.due_ns`, which most leases never need.
+        AGENT.due(self, started_ns + life_ns // (30 if ~renewal.maybe_written & self.all_nodes else 4))
+        if 0 < AGENT.wake_ns < started_ns:  # its poll does not count the time of a suspend
             AGENT.wake()
         if AGENT.missing:
             raise RuntimeError(f"no thread can be started to renew the lease: {AGENT.missing}")
@@ -292,7 +294,7 @@ class RenewalScheduler:
         """Compute when to process a lease next, and add a heap entry for it."""
         when_ns = renewal.give_up_ns()
         slack_ns = 0
-        if renewal.command is not None and not renewal.paused and not renewal.trying:
+        if renewal.settings.renew is not None and not renewal.paused and not renewal.trying:
             next_ns = renewal.retry_ns if renewal.failures else renewal.due_ns()
             next_ns = max(next_ns, renewal.gains_from_ns())
             if next_ns < when_ns:
@@ -337,7 +339,7 @@ class RenewalScheduler:
             self._pool.maintenance.do_work()  # a node whose reply is not read could not vote
         now = self.begun_ns = now_ns()
         if any(
-            renewal.command is not None and not renewal.paused and now < renewal.give_up_ns()
+            renewal.settings.renew is not None and not renewal.paused and now < renewal.give_up_ns()
             for renewal in due
         ):
             self._connect(now, due[0].node_timeout_ns)
@@ -348,15 +350,15 @@ class RenewalScheduler:
             now = now_ns()
             if now >= renewal.give_up_ns():
                 self._lose(renewal, self._reason(renewal))
-            elif renewal.command is not None and not renewal.paused and not renewal.trying:
-                self._try(renewal, renewal.command, now)
+            elif renewal.settings.renew is not None and not renewal.paused and not renewal.trying:
+                self._try(renewal, PREPARED[renewal.settings.renew.index], now)
             else:
                 self._schedule(renewal)
         self._put_down()
 
     def _reason(self, renewal: Renewal) -> int:
         """Return why a lease is lost that was not renewed in time."""
-        if renewal.command is None:
+        if renewal.settings.renew is None:
             return RAN_OUT
         if not renewal.gains(renewal.give_up_ns()):
             return HELD_TOO_LONG
@@ -371,7 +373,7 @@ class RenewalScheduler:
         pool = self._pool
         conn_set = self.conn_set
         if conn_set is None:
-            placeholder = Request(PREPARED[TTL.index], b"", (), _LIMIT_NS, 0, len(pool.nodes))
+            placeholder = Request(PREPARED[TTL.index], (b"",), _LIMIT_NS, 0, len(pool.nodes))
             conn_set = ConnectionSet(len(pool.nodes), placeholder, now)
             with pool.lock:
                 self.conn_set = conn_set
@@ -508,7 +510,7 @@ class RenewalScheduler:
         started_ns, _, until_ns = renewal.validity
         begun_ns = request.started_ns
         end_ns = min(
-            begun_ns + request.length_ms * _MS - renewal.drift_ns, begun_ns + renewal.max_validity_ns
+            begun_ns + request.length_ms * _MS - renewal.settings.drift_ns, begun_ns + renewal.max_validity_ns
         )
         if now >= until_ns or now >= end_ns:
             self._lose(renewal, UNANSWERED)
@@ -522,14 +524,16 @@ class RenewalScheduler:
     def _fail(self, renewal: Renewal, request: RenewalRequest, now: int) -> None:
         """Too few nodes have voted: schedule the next try."""
         if request.sent:  # a node may still execute it, even after later renewals
-            renewal.note_unanswered(request.length_ms * _MS - renewal.drift_ns)
+            renewal.note_unanswered(request.length_ms * _MS - renewal.settings.drift_ns)
         for node, answer in zip(self._pool.nodes, request.answers, strict=True):
             if answer is not None and answer[2].startswith("ASK ") and node.config.discovery is not None:
                 node.look_up()  # so that the cluster renews the lease
         renewal.failed += 1
         pause_ns = renewal_pause_ns(renewal.failures, renewal.lease_ms)
         renewal.failures += 1
-        renewal.retry_ns = self._with_a_quorum(now + int(pause_ns * random.uniform(0.5, 1.0)), renewal.quorum)
+        renewal.retry_ns = self._with_a_quorum(
+            now + int(pause_ns * random.uniform(0.5, 1.0)), renewal.settings.quorum
+        )
         self._schedule(renewal)
 
     def _with_a_quorum(self, when_ns: int, quorum: int) -> int:
@@ -623,13 +627,9 @@ class RenewalScheduler:
             self._count_all_votes()
         now = now_ns()
         for conn in list(conn_set.conns):
-            if conn is None or conn.state >= HANDSHAKE:
-                continue
-            if conn.connect_by_ns and now >= conn.connect_by_ns:
-                conn.end(f"no connection within {conn.node.connect_ns // _MS} ms")
-            else:
-                conn.proceed(now, 0)
-            self._follow_up(conn_set, conn, now)
+            if conn is not None and conn.state < HANDSHAKE:
+                conn.keep_opening(now)
+                self._follow_up(conn_set, conn, now)
 
     def _follow_up(self, conn_set: ConnectionSet, conn: Connection, now: int) -> None:
         """Do what the state of a connection requires."""

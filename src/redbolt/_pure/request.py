@@ -62,10 +62,9 @@ class Request:
         "doubted",
         "due_ns",
         "expires_ns",
-        "follows",
         "generation",
-        "key",
         "left_out",
+        "maybe_written",
         "measured",
         "no",
         "node_timeout_ns",
@@ -83,19 +82,14 @@ class Request:
     def __init__(
         self,
         prepared: PreparedCommand,
-        key: bytes,
-        args: tuple[bytes, ...],
+        arguments: tuple[bytes, ...],
         node_timeout_ns: int,
         expires_ns: int,
         nodes: int,
     ) -> None:
         self.command = prepared
-        self.key = key
-        self.arguments = (key, *args)
-        self.token = args[0] if args else None
-        self.follows = (
-            self.arguments[prepared.after] if prepared.after else self.token
-        )  # the token whose earlier writes must be sent first
+        self.arguments = arguments  # the key, and then the token if there is one
+        self.token = arguments[1] if len(arguments) > 1 else None
         self.node_timeout_ns = node_timeout_ns
         self.measured = False  # its timeout was adaptive, so its duration counts for later ones
         self.due_ns = self.begun_ns = 0
@@ -110,11 +104,20 @@ class Request:
         self.asking = False  # it follows an ASKING: the node gets its slot, but does not have it yet
         self.answers: list[Answer | None] = [None] * nodes
         self.written: list[Connection | None] = [None] * nodes  # where the command may have been sent
-        self.left_out: set[int] = set()  # nodes that are not asked
-        self.waiting: set[int] = set()  # nodes that get it as soon as their connection is ready
-        self.queued_elsewhere: list[
-            tuple[int, ConnectionSet]
-        ] = []  # nodes that get it on a connection set of another user
+        self.maybe_written = 0  # a bit for each node to which it was sent or queued, and that did not say no
+        self.left_out = 0  # a bit for each node that is not asked
+        self.waiting = 0  # a bit for each node that gets it as soon as its connection is ready
+        self.queued_elsewhere: tuple[tuple[int, ConnectionSet], ...] = ()  # on the sets of other users
+
+    @property
+    def key(self) -> bytes:
+        """The key of the lock."""
+        return self.arguments[0]
+
+    @property
+    def follows(self) -> bytes | None:
+        """The token whose earlier writes must be sent first."""
+        return self.arguments[self.command.after] if self.command.after else self.token
 
     def count_vote(self, index: int, answer: Answer) -> None:
         """Count the vote of one node, if it has none yet."""
@@ -129,6 +132,7 @@ class Request:
                 self.deleted += answer[1]
             elif vote == NO:
                 self.no += 1
+                self.maybe_written &= ~(1 << index)
 
     def is_held_back(self, index: int) -> bool:
         """Whether the node has said yes, and only replies to the companions are missing."""
@@ -141,22 +145,13 @@ class Request:
     def ask_again(self, conn: Connection) -> None:
         """The wrong server has replied: send it on the next connection to the node."""
         self.written[conn.node.index] = None
-        self.waiting.add(conn.node.index)
-
-    def maybe_written(self) -> int:
-        """Return a bit for each node that may have executed it: it was sent, and the answer was not no."""
-        bits = self.doubted
-        for index, answer in enumerate(self.answers):
-            if self.written[index] is not None and (answer is None or answer[0] != NO):
-                bits |= 1 << index
-        for index, _ in self.queued_elsewhere:
-            bits |= 1 << index
-        return bits
+        self.maybe_written &= ~(1 << conn.node.index)
+        self.waiting |= 1 << conn.node.index
 
     def unwaited(self, now: int) -> Request:
         """Return the same command as a request whose replies nothing waits for."""
         expires_ns = self.expires_ns or now + DELETE_LIFE_NS  # 0 if it has not begun yet
-        request = Request(self.command, self.key, self.arguments[1:], self.node_timeout_ns, expires_ns, 0)
+        request = Request(self.command, self.arguments, self.node_timeout_ns, expires_ns, 0)
         request.due_ns = now + self.node_timeout_ns
         request.asking = self.asking
         return request
@@ -181,13 +176,12 @@ class LoopRequest(Request):
     def __init__(
         self,
         prepared: PreparedCommand,
-        key: bytes,
-        args: tuple[bytes, ...],
+        arguments: tuple[bytes, ...],
         node_timeout_ns: int,
         nodes: int,
         quorum: int,
     ) -> None:
-        Request.__init__(self, prepared, key, args, node_timeout_ns, expires_ns=0, nodes=nodes)
+        Request.__init__(self, prepared, arguments, node_timeout_ns, expires_ns=0, nodes=nodes)
         self.kept = True
         self.quorum = quorum
         self.lease_ms = -1  # it is not an acquire attempt
@@ -229,7 +223,7 @@ class Companion(Request):
     __slots__ = ("companions_of",)
 
     def __init__(self, request: Request, companions: Companions, index: int) -> None:
-        super().__init__(PREPARED[TTL.index], request.key, (), request.node_timeout_ns, 0, 0)
+        super().__init__(PREPARED[TTL.index], (request.key,), request.node_timeout_ns, 0, 0)
         self.begun_ns, self.due_ns = request.begun_ns, request.due_ns
         self.companions_of = request
         companions.latest[index] = self
@@ -275,7 +269,7 @@ class Placeholder(Request):
     __slots__ = ("requests",)
 
     def __init__(self, nodes: int) -> None:
-        super().__init__(PREPARED[TTL.index], b"", (), 0, 0, nodes)
+        super().__init__(PREPARED[TTL.index], (b"",), 0, 0, nodes)
         self.requests: list[LoopRequest] = []
 
 
@@ -285,7 +279,7 @@ class TtlQuery(Request):
     __slots__ = ("data", "events", "key_id")
 
     def __init__(self, key: bytes, node_timeout_ns: int, events: deque[Event] | None) -> None:
-        super().__init__(PREPARED[TTL.index], key, (), node_timeout_ns, 0, 0)
+        super().__init__(PREPARED[TTL.index], (key,), node_timeout_ns, 0, 0)
         self.data = self.command.packers[0](self.arguments)
         self.key_id = key_id_of(key)
         self.events = events  # of the key tracker that has asked
@@ -297,7 +291,7 @@ class Subscription(Request):
     __slots__ = ("data", "events")
 
     def __init__(self, channel: bytes, ttl_query: TtlQuery) -> None:
-        super().__init__(ttl_query.command, channel, (), ttl_query.node_timeout_ns, 0, 0)
+        super().__init__(ttl_query.command, (channel,), ttl_query.node_timeout_ns, 0, 0)
         self.data = pack_command((b"SUBSCRIBE", channel))
         self.events = ttl_query.events
         self.due_ns = ttl_query.due_ns
@@ -315,8 +309,8 @@ def undo_for(prepared: PreparedCommand, arguments: tuple[bytes, ...]) -> Pending
 
 def delete_request(pending_undo: PendingUndo, now: int, node_timeout_ns: int, expires_ns: int) -> Request:
     """Return a pending undo as a request that nothing waits for."""
-    index, (key, *args) = pending_undo
-    request = Request(PREPARED[index], key, tuple(args), node_timeout_ns, expires_ns, 0)
+    index, arguments = pending_undo
+    request = Request(PREPARED[index], arguments, node_timeout_ns, expires_ns, 0)
     request.due_ns = now + node_timeout_ns
     return request
 

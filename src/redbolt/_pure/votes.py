@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from redbolt._pure.request import (
-    Companions,
-    Request,
-)
+from redbolt._pure.request import Companions, Request
 from redbolt._redis.quorum import OPEN, UNDECIDED
 
 __all__ = ["Votes"]
@@ -19,19 +16,15 @@ class Votes:
         "_nodes",
         "_request",
         "asking",
-        "deleted",
         "ended_ns",
-        "no",
         "started_ns",
         "token",
         "valid_until_ns",
         "verdict",
-        "yes",
     )  # fmt: skip
 
     def __init__(self, nodes: int, commands: bytes = b"", count: int = 0, least: int = 0) -> None:
         self.verdict = UNDECIDED
-        self.yes = self.no = self.deleted = 0
         self.token = b""
         self.asking = False
         self.started_ns = self.ended_ns = self.valid_until_ns = 0
@@ -52,9 +45,25 @@ class Votes:
         return [[] for _ in range(self._nodes)] if companions is None else companions.replies
 
     @property
+    def yes(self) -> int:
+        """How many nodes said yes."""
+        return 0 if self._request is None else self._request.yes
+
+    @property
+    def no(self) -> int:
+        """How many nodes said no."""
+        return 0 if self._request is None else self._request.no
+
+    @property
+    def deleted(self) -> int:
+        """How many nodes have deleted a token."""
+        return 0 if self._request is None else self._request.deleted
+
+    @property
     def maybe_written(self) -> int:
         """A bit for each node that may have executed the command."""
-        return 0 if self._request is None else self._request.maybe_written()
+        request = self._request
+        return 0 if request is None else request.maybe_written | request.doubted
 
     def outcomes(self) -> list[tuple[int, str]]:
         """Per node: the vote, and the cause of a fault or the text of a reply."""

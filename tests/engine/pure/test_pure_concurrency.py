@@ -135,7 +135,7 @@ def _task(engine: Engine) -> Any:
     from redbolt._pure.request import Request
     from redbolt._pure.resp import PREPARED
 
-    return Request(PREPARED[EXISTS.index], KEY, (), 10**9, 0, len(engine.nodes))
+    return Request(PREPARED[EXISTS.index], (KEY,), 10**9, 0, len(engine.nodes))
 
 
 # ---- processes ----
