@@ -1,5 +1,7 @@
 """The pure engine takes few Python calls for a lock that nobody else wants."""
 
+import pytest
+
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import Settings, engine_for
 from redbolt._pure import engine as pure
@@ -55,3 +57,16 @@ def test_a_new_lease_wakes_an_agent_that_has_slept_through_a_suspend(valkey):
         return is_asleep and "Agent.wake" in calls and "Agent._start" not in calls
 
     eventually(wakes_it)
+
+
+@pytest.mark.parametrize("maybe_written", [0b111, 0b011])
+@pytest.mark.parametrize("validity_s", [3, 29, 600])
+def test_the_agent_looks_at_a_new_lease_before_it_is_due(valkeys, monkeypatch, maybe_written, validity_s):
+    engine = engine_for(tuple(Node.from_url(node.url) for node in valkeys[:3]), "pure")
+    looks = {}
+    monkeypatch.setattr(AGENT, "due", looks.setdefault)
+    started_ns = now_ns()
+    grant = Grant(maybe_written, started_ns, started_ns + validity_s * 1_000_000_000)
+    renewal = engine.renew(b"key", b"token", SETTINGS, grant, NEVER)
+    renewal.stop()
+    assert started_ns < looks[renewal.renewals] <= renewal.due_ns()
