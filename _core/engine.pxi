@@ -262,12 +262,6 @@ cdef class Engine:
         free(r.causes)
         return 0
 
-    def fast_path(self, spec, delete, delete_receipt=None):
-        """The fast path of a lock."""
-        if delegate is not None:
-            return delegate(self.nodes).fast_path(spec, delete, delete_receipt)
-        return FastPath(self, spec, delete, delete_receipt)
-
     def renew(self, bytes key not None, bytes token not None, settings, grant, int64_t until_ns, wake_event=None):
         """Have the agent renew a lease that was just granted."""
         if delegate is not None:

@@ -1,17 +1,22 @@
-# The places in the code where blocks begin. To read the function, module and line of a frame takes longer than to
+# The places in the code where locks are acquired. To read the function, module and line of a frame takes longer than to
 # look them up.
+
+import sys
 
 from cython cimport final
 
 cdef extern from "Python.h":
     ctypedef struct PyFrameObject
     int PyFrame_GetLasti(PyFrameObject* frame)
+    void* class_attribute "_PyType_Lookup"(type kind, object name)
     object frame_code "(PyObject*)PyFrame_GetCode"(PyFrameObject* frame)
 
 cdef enum:
     PLACES = 251
 
 cdef list places = [None] * PLACES  # a direct-mapped cache
+cdef object get_frame = sys._getframe
+cdef object thread_name = threading.Thread.name
 
 
 @final
@@ -24,30 +29,38 @@ cdef class SourceLine:
     cdef bint is_between, is_skipped
 
 
-cdef SourceLine place_of(shared, frame):
-    """``shared`` is `redbolt._holders.fast_blocks.SHARED`."""
+cdef SourceLine place_of(frame):
     code = frame_code(<PyFrameObject*>frame)
     cdef int instruction = PyFrame_GetLasti(<PyFrameObject*>frame)
     cdef size_t slot = (<size_t><void*>code + <size_t>instruction) % PLACES
     cdef SourceLine place = <SourceLine>places[slot]
     if place is None or place.code is not code or place.instruction != instruction:
+        from redbolt._holders import blocks, labels
+
         place = SourceLine.__new__(SourceLine)
         place.code, place.instruction, place.line = code, instruction, frame.f_lineno
-        place.is_between = code.co_name in shared.between
-        place.is_skipped = shared.skipped(frame.f_globals.get("__name__", ""))
+        place.is_between = code.co_name in blocks.BETWEEN
+        place.is_skipped = labels.is_library(frame.f_globals.get("__name__", ""))
         places[slot] = place
     return place
 
 
-cdef bytes place_label(shared, caller, frame, SourceLine place):
-    """As `redbolt._holders.labels.place_label`, beginning at this frame and its place."""
-    cdef bytes label
+cdef bytes place_label(source):
+    """As `redbolt._holders.labels.place_label`, for a thread or a task."""
+    frame = get_frame(0)
+    cdef SourceLine place = place_of(frame)
     while place.is_skipped:
         frame = frame.f_back
         if frame is None:
             break
-        place = place_of(shared, frame)
+        place = place_of(frame)
+    if class_attribute(type(source), "name") == <void*>thread_name:
+        caller = source._name  # without the Python call of the standard property
+    else:
+        caller = "" if source is None else source.name if isinstance(source, threading.Thread) else source.get_name()
     if place.caller is not caller:
-        label = shared.label_for(caller, place.code.co_filename, place.line)
+        from redbolt._holders.labels import label_for
+
+        label = label_for(caller, place.code.co_filename, place.line)
         place.caller, place.label = caller, label
     return place.label

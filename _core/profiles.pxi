@@ -1,5 +1,7 @@
 # Creates a lock object whose profile is known; the twin of `redbolt._profile.profile.profile_for`.
 
+import threading
+
 from cpython.dict cimport PyDict_Update
 from cpython.ref cimport Py_INCREF
 from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
@@ -10,6 +12,14 @@ from redbolt import node as _node
 cdef Py_ssize_t USUAL_KEY = MAX_KEY // 2    # a longer one may leave no room for the names of related keys
 cdef object Node = _node.Node
 cdef object node_of_url = _node.node_of_url
+cdef dict of_threading = vars(threading)
+
+cdef extern from "Python.h":
+    dict PyObject_GenericGetDict(object instance, void* context)
+
+
+cdef inline dict vars_of(instance):
+    return PyObject_GenericGetDict(instance, NULL)
 
 
 cdef object known_node(client):
@@ -74,7 +84,8 @@ cdef RecentProfile recent_profile(dict known, kind, tuple nodes, tuple options):
         return None
     recent = RecentProfile.__new__(RecentProfile)
     recent.prefix, recent.needs_name, recent.nodes, recent.options = profile.prefix, profile.needs_name, nodes, options
-    recent.attributes = {**profile.attributes, "_profile": profile, "name": None, "_key": None}
+    recent.attributes = {**profile.attributes, "_profile": profile}
+    recent.attributes.update(name=None, _key=None, _own_leases=None, _open_blocks=None)
     recent.forced_engine, recent.thread_kind = engine, thread_kind
     known[kind] = recent
     return recent
@@ -108,6 +119,8 @@ def set_up_known(dict known not None, lock, clients, name, tuple options not Non
     PyDict_Update(attributes, recent.attributes)
     attributes["name"] = name
     attributes["_key"] = key
+    attributes["_own_leases"] = {}
+    attributes["_open_blocks"] = []
     if recent.needs_name:
         lock._apply_name()
     return True

@@ -26,7 +26,7 @@ class _Votes:
 
 
 class _Instant:
-    """Takes the place of an engine and of its fast path. It grants everything and sends nothing."""
+    """Takes the place of an engine. It grants everything and sends nothing."""
 
     kind = "instant"
     slot = None
@@ -35,16 +35,10 @@ class _Instant:
     def votes(self, *commands: object) -> _Votes:
         return _Votes()
 
-    def acquire(self, votes: _Votes, token: bytes | None = None, label: bytes = b"") -> bool:
+    def attempt(self, votes: _Votes, *arguments: object) -> bool:
         votes.started_ns = now_ns()
         votes.valid_until_ns = validity_end_ns(votes.started_ns, 10_000, 102_000_000)
         return True
-
-    def release(self, args: tuple[bytes, ...], maybe_written: int) -> bool:
-        return True
-
-    def attempt(self, votes: _Votes, *arguments: object) -> bool:
-        return self.acquire(votes)
 
     def round(self, votes: _Votes, *arguments: object, **limits: int) -> int:
         return GRANTED
@@ -57,8 +51,7 @@ class _Instant:
 def lock(request: pytest.FixtureRequest) -> redbolt.Lock:
     """A lock with such an engine. Its lease belongs to the thread or to the object."""
     lock = redbolt.Lock(NODE, "bench:micro", timeout=10, thread_local=request.param, engine="pure")
-    for name in ("_engine", "_fast_path"):
-        object.__setattr__(lock, name, _Instant())
+    object.__setattr__(lock, "_engine", _Instant())
     return lock
 
 

@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 from redbolt._clients.urls import several_servers
-from redbolt._operations.once import OnceLayout, OnceState, Schedule
+from redbolt._operations.once import OnceLayout, Schedule
 from redbolt._profile.layout import Layout
 from redbolt.node import Node
 
@@ -33,24 +33,19 @@ class Backend:
         """A class of locks for one run each. After ``_note_success()``, the release remembers the run."""
 
         class JobLock(base):  # type: ignore[misc]
-            _lock_state_type = OnceState
-            _layout = OnceLayout
+            _layout_type = OnceLayout
 
             def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
                 return OnceLayout(key, nodes, schedule)
 
             def _note_success(self) -> None:
-                self._lock_state.layout.done = True
+                self._layout.done = True
 
         return JobLock
 
-    def holder_state(self, lock: Any) -> Any:
-        """The caller's `HolderState`."""
-        return lock._lock_state.holders.current()
-
     def fence(self, lock: Any) -> Any:
         """The fence of a held lock; None if it has none."""
-        return lock.fence if lock._lock_state.options.fence else None
+        return lock.fence if lock._profile.options.fence else None
 
     def validity(self, lock: Any, ttl: float) -> float:
         """Seconds for which a lock with this ``timeout`` is valid after a renewal."""
@@ -75,9 +70,6 @@ class ZooKeeper(Backend):
         from redbolt._zookeeper.jobs import OnceLock
 
         return type("JobLock", (OnceLock, base), {"_schedule": schedule})
-
-    def holder_state(self, lock: Any) -> Any:
-        return lock._holders.current()
 
     def fence(self, lock: Any) -> Any:
         return lock.fence

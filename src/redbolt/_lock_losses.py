@@ -17,6 +17,7 @@ import redis.asyncio
 
 import redbolt
 from redbolt._base.clock import now_ns
+from redbolt._holders.callers import lease_of
 from redbolt._redis.quorum import GRANTED
 from redbolt.errors import LockError
 from redbolt.lease import Lease
@@ -207,7 +208,7 @@ class _Run:
     def note(self, event: Event) -> None:
         """Remember who holds what."""
         # On Python 3.11, `asyncio.wait_for` acquires in a task that is not the holder.
-        lease = event.lock._lock_state.holders.current().lease or event.lock._queue.lease
+        lease = lease_of(event.lock, event.lock._calling()) or event.lock._queue.lease
         if event.what == "acquired" and lease is not None:
             self._held[id(event.lock)] = event.lock, lease
         elif event.what in ("released", "lost"):
@@ -239,10 +240,10 @@ class _Run:
 
 def _take_away(lock: Any, lease: Lease) -> None:
     """Let a lease end as if the process had been paused for longer than it."""
-    command, arguments = lock._lock_state.layout.release(lease)
-    engine, options = lock._engine, lock._lock_state.options
+    command, arguments = lock._layout.release(lease)
+    engine, options = lock._engine, lock._profile.options
     votes = engine.votes()
-    engine.round(votes, command, lock._lock_state.key, arguments, options.quorum, options.node_timeout_ns)
+    engine.round(votes, command, lock._key, arguments, options.quorum, options.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise LockError("a server does not answer, so the lock could not be taken away")
     lease.shorten(now_ns())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import repeat
 from typing import Any, Generic, TypeVar, Unpack
 
 import redbolt.latch
@@ -168,11 +169,9 @@ class Servers(
         **options: Unpack[MemberKeywords],
     ) -> MultiLock:
         """Create a `MultiLock` of a `Lock` for each name."""
-        if len(self._nodes) > 1:
-            raise ValueError(_SEVERAL)
-        lock = partial(self._lock, self._nodes[0], **with_timeout(self._options, timeout, options))
+        locks = map(partial(self.lock, **options), names, repeat(timeout))
         if blocking is None:
             blocking = self._options.get("blocking", True)
         if blocking_timeout is None:
             blocking_timeout = self._options.get("blocking_timeout")
-        return self._multi_lock(*map(lock, names), blocking=blocking, blocking_timeout=blocking_timeout)
+        return self._multi_lock(*locks, blocking=blocking, blocking_timeout=blocking_timeout)

@@ -12,6 +12,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import ZooKeeperClient
+from redbolt._holders.callers import ANYBODY
 from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt._lock.base import LockBase
 from redbolt._lock.redlock import QuorumLock
@@ -124,7 +125,7 @@ class Leader(LeaderBase):
             else:
                 self._failure = None
                 if won:
-                    self._holds = self._state.lease
+                    self._holds = self.lock._own_leases.get(ANYBODY)
                     self._lead()
                     self._holds = None
             with self._leading:
@@ -157,7 +158,7 @@ class Leader(LeaderBase):
             )
             with self._leading:  # the watcher must not find the lease missing
                 self._watcher.start()
-                self._lease = self._state.lease
+                self._lease = self.lock._own_leases.get(ANYBODY)
             failed = not self._notify(True)
             with self._leading:
                 returned.set()

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._engine.shared_tracker import tracker_for
 from redbolt._lock.counts import CounterBase, count_down, read_count, set_count, wait_until_open
 from redbolt._lock.sync import SyncLock
 from redbolt._profile.redisson import LatchLayout
@@ -15,7 +12,7 @@ __all__ = ["CountDownLatch"]
 
 
 class _CountLock(SyncLock):
-    _layout = LatchLayout
+    _layout_type = LatchLayout
 
 
 class CountDownLatch(CounterBase):
@@ -48,7 +45,7 @@ class CountDownLatch(CounterBase):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock = self._lock
-        return run(set_count(lock._lock_state, lock._engine, count), lock._engine)
+        return run(set_count(lock, lock._engine, count), lock._engine)
 
     def count_down(self) -> int:
         """Decrement the count and return the new value. At zero, all waiters wake up.
@@ -58,7 +55,7 @@ class CountDownLatch(CounterBase):
                 known whether the count was decremented.
         """
         lock = self._lock
-        return run(count_down(lock._lock_state, lock._engine), lock._engine)
+        return run(count_down(lock, lock._engine), lock._engine)
 
     def count(self) -> int:
         """Ask the server for the count; 0 if the latch is open.
@@ -67,7 +64,7 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock = self._lock
-        return run(read_count(lock._lock_state, lock._engine), lock._engine)
+        return run(read_count(lock, lock._engine), lock._engine)
 
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the count is zero.
@@ -84,5 +81,5 @@ class CountDownLatch(CounterBase):
         """
         lock = self._lock
         engine, options = lock._engine, lock._acquire_options(None, None, timeout, None, {})
-        steps = wait_until_open(lock._lock_state, engine, partial(tracker_for, engine), options)
+        steps = wait_until_open(lock, engine, options)
         return run(steps, engine)

@@ -101,79 +101,66 @@ class Lease:
     """
 
     __slots__ = (
-        "__weakref__",
-        "_abandoned",
-        "_awaited",
-        "_engine",
-        "_handed",
-        "_is_handed_off",
-        "_length_ms",
-        "_lock",
-        "_lost",
-        "_request",
-        "_started_ns",
-        "_valid_until_ns",
-        "acquired_ns",
-        "blocks",
-        "count",
-        "fence",
-        "fence_agreed",
-        "first_written",
-        "generation",
-        "holds",
-        "in_transaction",
-        "key",
-        "max_validity_ns",
-        "name_entry",
-        "on_lost",
-        "owner",
-        "receipt_key",
-        "release_unknown",
-        "renewal",
-        "renewal_terms",
-        "token_exposed",
-        "value",
+        "__weakref__", "_abandoned", "_awaited", "_before", "_caller", "_engine", "_guards", "_handed",
+        "_holds_before", "_is_busy", "_is_handed_off", "_is_of_block", "_length_ms", "_lock", "_lost",
+        "_place", "_request", "_slot", "_started_ns", "_valid_until_ns", "_votes", "acquired_ns", "blocks",
+        "count", "fence", "fence_agreed", "first_written", "generation", "holds", "in_transaction", "key",
+        "max_validity_ns", "name_entry", "on_lost", "owner", "receipt_key", "release_unknown", "renewal",
+        "renewal_terms", "token_exposed", "value",
     )  # fmt: skip
 
-    fence_agreed: bool  # whether a quorum has the number; not set without a fence
-    name_entry: object  # only keeps the entry in `redbolt._waiting.names`
-
     def __init__(
-        self,
-        key: bytes,
-        length_ms: int,
-        votes: Granted,
-        owner: int,
+        self, key: bytes = b"", length_ms: int = 0, votes: Granted | None = None, owner: int = 0,
         lock: weakref.ref[Any] | None = None,
-    ) -> None:
+    ) -> None:  # fmt: skip
         self.key = key
-        self.value = votes.token  # the token, for internal use
-        self.token_exposed = False  # whether `token` was read
-        self.in_transaction = False  # whether a transaction releases it at its end
-        self.fence: int | None = None
-        self._length_ms = length_ms
-        self._started_ns = self.acquired_ns = votes.started_ns  # `acquired_ns` is for observers
-        self._valid_until_ns = votes.valid_until_ns
-        self.max_validity_ns: int | None = None  # of any later renewal; see `note_unanswered`
+        self.value = b""  # the token, for internal use; empty while its acquire is under way
         self.owner = owner  # the number of a thread or task; 0 during a handover
+        self.generation = 0  # of the process that acquired it
         self.count = 1
-        self.holds: list[Hold] | None = None  # one for each count; None if the lock is not reentrant
         self.blocks = 0  # open ``with`` blocks that began with this lease
-        self.on_lost: Callable[[Lease, str], object] | None = None  # gets the lease and the reason
-        self.receipt_key = b""  # where the server stores the reply to the release, if it does
-        self.first_written = votes.maybe_written  # of the acquire; see `maybe_written`
-        self.release_unknown = False  # a release has begun, and its result is unknown
-        self.generation = process.generation  # of the process that acquired it
+        self.holds: list[Hold] | None = None  # one for each count; None if the lock is not reentrant
+        self.fence: int | None = None
+        self.fence_agreed = True  # whether a quorum has the number
+        self.acquired_ns = 0  # for observers
+        self.first_written = 0  # of the acquire; see `maybe_written`
+        self.max_validity_ns: int | None = None  # of any later renewal; see `note_unanswered`
         self.renewal: Renewal | None = None  # the agent renews or monitors the lease
         self.renewal_terms: Terms | None = None
+        self.on_lost: Callable[[Lease, str], object] | None = None  # gets the lease and the reason
+        self.receipt_key = b""  # where the server stores the reply to the release, if it does
+        self.token_exposed = False  # whether `token` was read
+        self.in_transaction = False  # whether a transaction releases it at its end
+        self.release_unknown = False  # a release has begun, and its result is unknown
+        self.name_entry: Any = None  # the `redbolt._waiting.table.Table` that lists it
+        self._length_ms = self._started_ns = self._valid_until_ns = 0
         self._lock = lock  # the lock object that the lease belongs to
-        self._engine: weakref.ref[Any] | None = None  # of a reentrant lock: the one that has acquired it
+        self._engine: Any = None  # the one that has acquired it
+        self._place: object = None  # of the queue that its release serves, in the table
+        self._caller: Any = None  # see `redbolt._holders.callers`, also for `_slot`
+        self._slot: Any = 0
+        self._votes: Any = None  # of its first attempt
+        self._before: Any = None  # the caller's lease when the acquire began, and its holds
+        self._holds_before: list[Hold] | None = None
+        self._is_of_block = False  # whether a block or a transaction has acquired it, and so will end it
+        self._is_busy = False  # whether a transaction awaits the reply to its first attempt or its commit
+        self._guards: object = None  # weak references whose callbacks stop the renewal
         self._request: object = None  # see `redbolt._holders.requests`
         self._lost = 0  # the reason of a known loss
         self._handed: list[object] | None = None  # place of a handover; popped by the next owner
         self._is_handed_off = False
         self._abandoned = False  # renewal has been stopped
         self._awaited = False  # a thread waits for the loss, and the agent does not notify it
+        if votes is not None:
+            self._begin(votes, length_ms)
+
+    def _begin(self, grant: Granted, length_ms: int) -> None:
+        """Record that the servers have written its token with this TTL."""
+        self.generation, self._length_ms = process.generation, length_ms
+        self.first_written = grant.maybe_written
+        self._started_ns = self.acquired_ns = grant.started_ns
+        self._valid_until_ns = grant.valid_until_ns
+        self.value = grant.token
 
     def __repr__(self) -> str:
         return f"<Lease of {self.key!r}, {self.left():.3f} s left>"
@@ -310,10 +297,10 @@ class Lease:
         """
         if self.count > 1 or self.release_unknown or self.in_transaction or self._lost:
             return False
-        if self.generation != process.generation:
-            return False
         renewal = self.renewal
-        if renewal is not None and (process.fork_is_pending() or renewal.awaits_quorum or renewal.lost):
+        if self.generation != process.generation or (
+            renewal is not None and (renewal.awaits_quorum or renewal.lost)
+        ):
             return False
         self.release_unknown = True  # until the result is known
         if renewal is not None and not self._abandoned:
@@ -387,11 +374,10 @@ class Lease:
         """The reason why the lease was lost; empty if it was not lost."""
         if self.inherited:
             return _INHERITED
-        if found := self.found_lost:
-            return found
-        if self.is_claimed() and now_ns() >= self.valid_until_ns:
-            return self.found_lost or _REASONS[RAN_OUT]  # the agent may have detected the loss meanwhile
-        return ""
+        renewal, until_ns = self.renewal, self._valid_until_ns
+        is_claimed = until_ns and not self.release_unknown
+        has_run_out = is_claimed and now_ns() >= (until_ns if renewal is None else renewal.valid_until_ns)
+        return self.found_lost or (_REASONS[RAN_OUT] if has_run_out else "")  # last: the agent may know more
 
     @property
     def lost(self) -> Any:

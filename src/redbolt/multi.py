@@ -2,28 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, overload
+from typing import Any, Self
 
-from redbolt._base import process
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._holders.blocks import Block, Blocks, anchor_of_block, enter_context
+from redbolt._holders.blocks import anchor_of_block, forget_block
 from redbolt._holders.calls import make_calls
-from redbolt._holders.multi_blocks import begin_blocks, end_blocks
-from redbolt._lock.multi import Member, MultiBase, undo_of
+from redbolt._holders.multi_blocks import end_blocks
+from redbolt._lock.multi import MultiBase, release_at_once, take_at_once
 from redbolt._lock.sync import SyncLock
-from redbolt._transaction.keys import Key
-from redbolt._transaction.sync import SyncTransaction, update
-from redbolt._transaction.transaction import Transaction
+from redbolt._lock.transactions import SyncTransactions
+from redbolt._operations.leases import acquired_since, undo
+from redbolt.lease import Lease
 
 __all__ = ["MultiLock"]
 
-T = TypeVar("T")
 
-
-class MultiLock(MultiBase[SyncLock]):
+class MultiLock(MultiBase[SyncLock], SyncTransactions):
     """Several locks that a thread holds together or not at all.
 
         stock, coupon = redbolt.Lock(url, "stock:42", 10), redbolt.Lock(url, "coupon:7", 10)
@@ -50,14 +46,6 @@ class MultiLock(MultiBase[SyncLock]):
     _of = SyncLock
     _run = staticmethod(run)
 
-    def _members(self) -> list[Member]:
-        process.check_process()
-        found = []
-        for lock in self.locks:
-            state = lock._current()
-            found.append(Member(lock._lock_state, state, state.owner or process.owner()))
-        return found
-
     def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
         """Acquire all locks, or none.
 
@@ -70,23 +58,29 @@ class MultiLock(MultiBase[SyncLock]):
         Raises:
             LockError, NodesUnavailable, SetupError: as by `Lock.acquire`. Nothing is held then.
         """
-        locks, members = self.locks, self._members()
-        engines = [lock._engine for lock in locks]
-        undos = list(map(undo_of, engines, members))
-        calls = self._acquiring(
-            engines,
-            members,
-            self._limits(blocking, blocking_timeout),
-            acquire=lambda index, blocking, left: locks[index].acquire(None, blocking, left),
-            release=lambda index: locks[index].release(),
-        )
+        limits = self._limits(blocking, blocking_timeout)
+        leases = [lock._steps.new_lease(lock) for lock in self.locks]
         try:
-            acquired: bool = make_calls(calls)
-            return acquired
-        except BaseException:  # an interrupt may come between the calls
-            for undo in undos:
-                undo()
+            return self._take(leases, limits)
+        except BaseException:
+            self._undo(leases)
             raise
+
+    def _take(self, leases: list[Lease], limits: tuple[bool, float | None]) -> bool:
+        locks, engine = self.locks, self.locks[0]._engine
+        return run(take_at_once(locks, engine, leases[0]._caller, leases), engine) or make_calls(
+            self._acquiring(
+                leases[0]._caller,
+                limits,
+                acquire=lambda index, blocking, left: locks[index].acquire(None, blocking, left),
+                release=lambda index: locks[index].release(),
+            )
+        )
+
+    def _undo(self, leases: list[Lease]) -> None:
+        """Give up what the caller has acquired since these leases were new, after an interrupt."""
+        for lock, lease in zip(self.locks, leases, strict=True):
+            undo(lock, acquired_since(lock, lease), lock._engine)
 
     def release(self) -> None:
         """Release all locks.
@@ -95,8 +89,10 @@ class MultiLock(MultiBase[SyncLock]):
             LockNotOwned, LockLost, ReleaseUnconfirmed: as by `Lock.release`, for the first lock with a
                 problem. The others are released.
         """
-        members, engines = self._members(), [lock._engine for lock in self.locks]
-        make_calls(self._releasing(engines, members, lambda index: self.locks[index].release()))
+        locks, engine = self.locks, self.locks[0]._engine
+        caller = locks[0]._steps.calling_thread()
+        if not run(release_at_once(locks, engine, caller), engine):
+            make_calls(self._releasing(caller, lambda index: locks[index].release()))
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease of each lock; see `Lock.extend`.
@@ -116,92 +112,44 @@ class MultiLock(MultiBase[SyncLock]):
         """Ask the servers whether one of the locks is held, so that an attempt to acquire all would fail."""
         return any(lock.locked() for lock in self.locks)
 
-    @overload
-    def transaction(
-        self, *keys: Key | Iterable[Key], decode: Literal[False] | None = None,
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
-    ) -> SyncTransaction[bytes]: ...  # fmt: skip
-    @overload
-    def transaction(
-        self, *keys: Key | Iterable[Key], decode: Literal[True],
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
-    ) -> SyncTransaction[str]: ...  # fmt: skip
-    @overload
-    def transaction(
-        self, *keys: Key | Iterable[Key], decode: bool | None,
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
-    ) -> SyncTransaction[bytes | str]: ...  # fmt: skip
-    def transaction(
-        self,
-        *keys: Key | Iterable[Key],
-        blocking: bool | None = None,
-        blocking_timeout: Seconds | None = None,
-        decode: bool | None = None,
-    ) -> SyncTransaction:
-        """Return a transaction under all of the locks; see `redbolt.Lock.transaction`.
-
-        Raises:
-            ValueError, TypeError: the locks are not on one server or in one slot, or one has no transactions.
-        """
-        return SyncTransaction(self._call(keys, decode, self._limits(blocking, blocking_timeout)))
-
-    @overload
-    def update(
-        self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
-        decode: Literal[False] | None = None,
-    ) -> T: ...  # fmt: skip
-    @overload
-    def update(
-        self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
-    ) -> T: ...  # fmt: skip
-    @overload
-    def update(
-        self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
-    ) -> T: ...  # fmt: skip
-    def update(
-        self,
-        function: Callable[[Transaction], T],
-        *keys: Key | Iterable[Key],
-        blocking: bool | None = None,
-        blocking_timeout: Seconds | None = None,
-        decode: bool | None = None,
-    ) -> T:
-        """Run a function as a transaction under all of the locks. See `redbolt.Lock.update`.
-
-        Raises:
-            ValueError, TypeError: as by `transaction`.
-        """
-        return update(function, self._call(keys, decode, self._limits(blocking, blocking_timeout)))
-
     def _acquire_or_raise(self, *limits: Any) -> None:
         if not self.acquire(*limits):
             raise self._timeout()
 
     def __enter__(self) -> Self:
-        members = self._members()
-        undos = [undo_of(member.lock_state.engine, member) for member in members]
-        begun: dict[Block, Blocks] = {}
+        blocks, leases = [], []
+        for lock in self.locks:
+            block, lease = lock._steps.new_block(lock)
+            blocks.append(block)
+            leases.append(lease)
         try:
-            self._acquire_or_raise()
-            begin_blocks(anchor_of_block(), members, begun)
-            for block in begun:
-                enter_context(block)
+            is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
+            if not (
+                self._take(leases, (self.blocking, self.blocking_timeout)) if is_original else self.acquire()
+            ):
+                raise self._timeout()
+            for lock, block, lease in zip(self.locks, blocks, leases, strict=True):
+                lock._steps.begin_block(lock, block, lease)
             return self
-        except BaseException:  # an interrupt may come after the acquire
-            for block, blocks in begun.items():
-                blocks.forget(block)
-            for undo in undos:
-                undo()
+        except BaseException:
+            for lock, block in zip(self.locks, blocks, strict=True):
+                forget_block(lock, block)
+            self._undo(leases)
             raise
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        make_calls(end_blocks(anchor_of_block(), self._members(), error, self.release, self._end))
+        make_calls(
+            end_blocks(
+                anchor_of_block(),
+                self.locks,
+                self.locks[0]._steps.calling_thread(),
+                error,
+                self.release,
+                SyncLock._end,
+            )
+        )
 
-    def _end(self, index: int, block: Block | None) -> None:
-        lock = self.locks[index]
-        return lock.release() if block is None else lock._end(block)
+
+_ACQUIRE = MultiLock.acquire

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.released_at_end import ReleasedAtEnd
 from redbolt._lock.counts import CounterBase, add_permits, read_permits, set_permits, take_permits
 from redbolt._lock.sync import SyncLock
@@ -17,7 +15,7 @@ __all__ = ["PlainSemaphore"]
 
 
 class _CountLock(SyncLock):
-    _layout = CountLayout
+    _layout_type = CountLayout
 
 
 class PlainSemaphore(ReleasedAtEnd, CounterBase):
@@ -43,7 +41,7 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(set_permits(lock._lock_state, engine, permits), engine)
+        return run(set_permits(lock, engine, permits), engine)
 
     def acquire(
         self, count: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -61,9 +59,7 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
         """
         lock, engine = self._lock, self._lock._engine
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
-        return run(
-            take_permits(lock._lock_state, engine, partial(tracker_for, engine), options, count), engine
-        )
+        return run(take_permits(lock, engine, options, count), engine)
 
     def release(self, count: int = 1) -> int:
         """Give permits back, or add new ones. Returns how many are free.
@@ -74,7 +70,7 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(add_permits(lock._lock_state, engine, count), engine)
+        return run(add_permits(lock, engine, count), engine)
 
     def available(self) -> int:
         """Ask the server how many permits are free.
@@ -83,12 +79,10 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, self._lock._engine
-        return run(read_permits(lock._lock_state, engine), engine)
+        return run(read_permits(lock, engine), engine)
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            lock_state = self._lock._lock_state
-            raise lock_state.errors.LockTimeout(
-                f"no permit of {self!r} was free in the time given", lock_state.key
-            )
+            lock = self._lock
+            raise lock._errors.LockTimeout(f"no permit of {self!r} was free in the time given", lock._key)
         return self

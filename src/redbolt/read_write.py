@@ -27,19 +27,19 @@ class _Side(SyncLock):
             NodesUnavailable, SetupError: the node did not reply, or is not set up for locks.
         """
         engine = self._engine
-        return run(force_unlock(self._lock_state, engine, self._current()), engine)
+        return run(force_unlock(self, engine, self._calling()), engine)
 
 
 class ReadLock(_Side):
     """The side of a `ReadWriteLock` that several threads and processes may hold at once."""
 
-    _layout = ReadLayout
+    _layout_type = ReadLayout
 
 
 class WriteLock(_Side):
     """The side of a `ReadWriteLock` that one thread holds alone."""
 
-    _layout = WriteLayout
+    _layout_type = WriteLayout
 
 
 class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):

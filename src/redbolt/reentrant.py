@@ -33,7 +33,7 @@ class ReentrantLock(SyncLock):
         ImportError: the requested engine is not installed.
     """
 
-    _layout = RedissonLayout
+    _layout_type = RedissonLayout
 
     hold_count = hold_count
 
@@ -47,7 +47,7 @@ class ReentrantLock(SyncLock):
             NodesUnavailable, SetupError: the node did not reply, or is not set up for locks.
         """
         engine = self._engine
-        return run(force_unlock(self._lock_state, engine, self._current()), engine)
+        return run(force_unlock(self, engine, self._calling()), engine)
 
 
 class FencedLock(ReentrantLock):
@@ -60,7 +60,7 @@ class FencedLock(ReentrantLock):
     The arguments and errors are those of `ReentrantLock`.
     """
 
-    _layout = FencedLayout
+    _layout_type = FencedLayout
 
 
 class FairLock(ReentrantLock):
@@ -73,7 +73,7 @@ class FairLock(ReentrantLock):
     ``max_handoffs`` and ``local_queue`` have no effect.
     """
 
-    _layout = FairLayout
+    _layout_type = FairLayout
 
 
 class ReentrantRedLock(QuorumLock, ReentrantLock):

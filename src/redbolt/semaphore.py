@@ -42,7 +42,7 @@ class Semaphore(PermitLock, SyncLock):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         engine = self._engine
-        return run(count_permits(self._lock_state, engine, self._current()), engine)
+        return run(count_permits(self, engine, self._calling()), engine)
 
     def set_permits(self, permits: int) -> int:
         """Change the number of permits. Current holders keep theirs, even above the new limit.
@@ -55,4 +55,4 @@ class Semaphore(PermitLock, SyncLock):
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         engine = self._engine
-        return run(count_permits(self._lock_state, engine, self._current(), permits), engine)
+        return run(count_permits(self, engine, self._calling(), permits), engine)

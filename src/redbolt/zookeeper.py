@@ -12,7 +12,6 @@ not heard from the process for the session timeout. Waiters get it in order of a
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, ClassVar, Generic, Self, TypeVar, Unpack, cast
@@ -21,9 +20,9 @@ from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import lists_options
 from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.callers import calling_thread
 from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
-from redbolt._holders.threads import holders_of_name, holders_of_object
 from redbolt._profile.keywords import ZooKeeperConnectKeywords, ZooKeeperKeywords, ZooKeeperMemberKeywords
 from redbolt._profile.options import waiting_of_several, with_timeout
 from redbolt._zookeeper.address import ServersLike, read_address
@@ -111,15 +110,7 @@ class Lock(SessionLock, _WithBlocks):
         ValueError, TypeError: an argument is invalid; nothing is sent.
     """
 
-    def _new_holders(self) -> Any:
-        return (
-            holders_of_name(self._shared_name())
-            if self._is_reentrant
-            else holders_of_object(self._thread_local)
-        )
-
-    def _caller(self) -> tuple[int, Any, str]:
-        return self._holders.number(), self._holders.current(), threading.current_thread().name
+    _calling = staticmethod(calling_thread)
 
     def _run(self, calls: Calls) -> Any:
         return make_calls(calls)

@@ -59,7 +59,7 @@ def test_a_block_begins_held_and_leaves_the_lock_free(scene):
 
 @rule("keys", lambda lock_type: lock_type.leased)
 def test_a_block_that_is_alone_in_its_process_releases_or_reports_its_loss(scene):
-    """Each name is new and no rival looks at it meanwhile, so that fast blocks stay fast."""
+    """Each name is new, and no rival looks at it meanwhile."""
     for way in scene.ways:
         scene.name += "+"
         visit = scene.enter(way, False)

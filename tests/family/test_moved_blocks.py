@@ -67,14 +67,14 @@ def test_a_reader_ends_the_block_of_another_one(actors, how, several):
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
 def test_a_task_keeps_nothing_for_each_name(engine_kind, valkey, lock_type):
     async def work():
-        states = weakref.WeakSet()
+        leases = weakref.WeakSet()
         for number in range(50):
             async with getattr(redbolt.asyncio, lock_type)(
                 valkey.url, f"order:{number}", engine=engine_kind
             ) as lock:
-                states.add(lock._lock_state.holders.current())
+                leases.add(lock.lease)
         gc.collect()
-        assert len(states) < 20
+        assert len(leases) < 20
         assert len(asyncio.current_task()._callbacks) < 5
 
     asyncio.run(work())

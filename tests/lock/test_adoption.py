@@ -155,7 +155,7 @@ SEEN: dict[str, tuple[dict[str, Any], Callable[[Node], object], object]] = {
     "protocol": ({"protocol": 3}, lambda node: node.handshake()[0], (b"HELLO", b"3")),
     "socket_timeout": (
         {"socket_timeout": 0.2},
-        lambda node: Lock(node, "x")._lock_state.spec.node_timeout_ns,
+        lambda node: Lock(node, "x")._lock_spec.node_timeout_ns,
         200_000_000,
     ),
     "connect timeout": ({"socket_connect_timeout": 0.1}, lambda node: node.connect_timeout, 0.1),

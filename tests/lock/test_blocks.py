@@ -84,7 +84,7 @@ def test_a_block_is_renewed_though_the_thread_that_began_it_has_ended(
     lock = redbolt.Lock(valkey.url, NAME, 10, renew=True, engine=engine_kind)
     made, first = block(lock), Hand()
     first(next, made)
-    lease = lock._lock_state.blocks._open[0].lease
+    lease = lock._open_blocks[0].lease
     first.end()
     clock(5)
     eventually(lambda: lease.left() > 8, what="it is renewed")
@@ -411,7 +411,7 @@ async def test_a_block_ends_in_another_task_than_it_began_in(
     made = fixture()
     await asyncio.create_task(made.__anext__())  # type: ignore[arg-type]
     assert is_there(valkey)
-    lease = lock._lock_state.blocks._open[0].lease
+    lease = lock._open_blocks[0].lease
     assert lease.held
     if timeout is None:
         assert not lease._abandoned  # the lease is still renewed

@@ -18,6 +18,7 @@ import redbolt
 import redbolt.opentelemetry
 import redbolt.prometheus
 from redbolt import LockLost, monitoring
+from redbolt._operations.ownership import is_held_by_anybody
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
 from tests.support.actors import WAYS, Actor, Actors
@@ -231,7 +232,7 @@ def test_each_form_frees_the_lock_if_its_observer_is_interrupted(
     finally:
         stop()
     eventually(lambda: not actors.ask("EXISTS", name, "b"))
-    assert not events[0].lock._lock_state.is_held_by_anybody()
+    assert not is_held_by_anybody(events[0].lock)
 
 
 def test_each_update_of_a_batch(engine_kind: str, valkey: LocalNode, events: list[Event]) -> None:
@@ -247,15 +248,6 @@ def test_each_update_of_a_batch(engine_kind: str, valkey: LocalNode, events: lis
     assert len(set(asyncio.run(update_all()))) < len(locks)
     for lock in locks:
         assert [event.what for event in events if event.lock is lock] == ["acquired", "released"]
-
-
-def test_fast_blocks_stay_fast(actors: Actors, engine_kind: str, events: list[Event]) -> None:
-    module, one = redbolt if actors.api == "threads" else redbolt.asyncio, actors.new()
-    lock = module.Lock(actors.server.url, "used by no other object", engine=engine_kind)
-    run_block(actors, one, lock)
-    run_block(actors, one, lock.transaction("stock"), lambda tx: tx.set("stock", 1))
-    assert len(events) == 4
-    assert "_lock_state" not in vars(lock)
 
 
 def test_methods_that_were_bound_before(actors: Actors, counting: None) -> None:

@@ -8,7 +8,7 @@ __all__ = ["MUTANTS", "Change", "Mutant"]
 
 BLOCKS = "tests/lock/test_blocks.py"
 CLOCK = "tests/lock/test_clock.py"
-FAST_BLOCKS = "tests/fast_blocks/test_fast_blocks.py"
+FREE_LOCKS = "tests/steps/test_free_locks.py"
 GRACE = "tests/redlock/test_restart_grace.py"
 HAND_ON = "tests/waiting/hand_off/test_hand_off.py"
 LEASES = "tests/lock/test_leases.py"
@@ -26,8 +26,9 @@ WATCH = "tests/engine/test_key_tracker_attempts.py"
 COMMANDS = "src/redbolt/_redis/commands.py"
 ARGUMENTS = "src/redbolt/_base/arguments.py"
 AGENT = "_core/agent.pxi"
-ASYNC_LOCK = "src/redbolt/_lock/asyncio.py"
-LOCK_STATE = "src/redbolt/_operations/state.py"
+IN_TASK = "src/redbolt/_operations/in_task.py"
+CALLERS = "src/redbolt/_holders/callers.py"
+LEASE_RECORDS = "src/redbolt/_operations/leases.py"
 RELEASING = "src/redbolt/_operations/release.py"
 RENEWAL = "_core/renewal.pxi"
 RENEWAL_REQUESTS = "_core/renewal_requests.pxi"
@@ -38,7 +39,6 @@ HAND_OFF_SOURCE = "src/redbolt/_operations/hand_off.py"
 NOTIFICATIONS = "src/redbolt/_waiting/notifications.py"
 PROCESS = "src/redbolt/_base/process.py"
 PURE = "src/redbolt/_pure/engine.py"
-PYTHON_BLOCK = "src/redbolt/_profile/python_blocks.py"
 PURE_POOL = "src/redbolt/_pure/pool.py"
 PURE_RENEWAL = "src/redbolt/_pure/renewal.py"
 PURE_RENEWALS = "src/redbolt/_pure/renewals.py"
@@ -48,7 +48,7 @@ TASK_STATES = "src/redbolt/_holders/tasks.py"
 DRIVERS = "src/redbolt/_engine/drivers.py"
 CONNECTION = "_core/connection.pxi"
 ENGINE = "_core/engine.pxi"
-FAST_BLOCK = "_core/fast_blocks.pxi"
+STEPS = "_core/steps.pxi"
 NODE = "_core/node_state.pxi"
 REPLY = "_core/replies.pxi"
 ROUND = "_core/request.pxi"
@@ -85,44 +85,47 @@ def _both(name: str, *changes: Change, tests: tuple[str, ...]) -> Mutant:
 
 MUTANTS = (
     Mutant(
-        "a fast block overlooks that its token was gone",
+        "a release overlooks that its token was gone",
+        native=(Change(STEPS, "not (<Votes>votes).deleted", "not (MUTATED or (<Votes>votes).deleted)"),),
+        pure=(Change(LEASE_RECORDS, " or not votes.deleted", ""),),
+        tests=(f"{FREE_LOCKS}::test_a_replaced_key_is_reported_and_stays",),
+    ),
+    Mutant(
+        "a block overlooks that its lease has expired",
         native=(
             Change(
-                FAST_BLOCK, "not self.release_votes.deleted", "not (MUTATED or self.release_votes.deleted)"
+                STEPS, "OWNER) or not self.is_held(lease):", "OWNER) or not (MUTATED or self.is_held(lease)):"
             ),
         ),
-        pure=(Change(PYTHON_BLOCK, " or not votes.deleted", ""),),
-        tests=(f"{FAST_BLOCKS}::test_a_replaced_key_is_reported_and_stays",),
+        pure=(Change(LEASE_RECORDS, " or now_ns() >= lease.valid_until_ns:", ":"),),
+        tests=(f"{FREE_LOCKS}::test_an_expired_lease_is_reported_although_the_key_is_there",),
     ),
     Mutant(
-        "a fast block overlooks that its lease has expired",
-        native=(Change(FAST_BLOCK, "if not self.is_valid():", "if not (MUTATED or self.is_valid()):"),),
-        pure=(Change(PYTHON_BLOCK, "if now_ns() >= (renewal or self.votes).valid_until_ns or (", "if ("),),
-        tests=(f"{FAST_BLOCKS}::test_an_expired_lease_is_reported_although_the_key_is_there",),
-    ),
-    Mutant(
-        "a fast block is not renewed",
-        native=(Change(FAST_BLOCK, "GRANTED and b.renewed:", "GRANTED and b.renewed and not MUTATED:"),),
-        pure=(Change(PYTHON_BLOCK, "if terms.renewed:", "if False:"),),
-        tests=(f"{FAST_BLOCKS}::test_the_lease_is_renewed",),
-    ),
-    Mutant(
-        "a fast block is held by every caller",
-        native=(Change(FAST_BLOCK, "if self.caller is not (", "if not MUTATED and self.caller is not ("),),
-        pure=(Change(PYTHON_BLOCK, "if self.caller is not (", "if False and self.caller is not ("),),
-        tests=(f"{FAST_BLOCKS}::test_another_thread_does_not_hold_it_even_in_a_copy_of_the_context",),
+        "a lease is not renewed",
+        native=(Change(STEPS, "if self.is_renewed or has", "if (self.is_renewed and not MUTATED) or has"),),
+        pure=(Change(LEASE_RECORDS, "if terms.renewed or lock._on_lost", "if lock._on_lost"),),
+        tests=(f"{FREE_LOCKS}::test_the_lease_is_renewed",),
     ),
     _both(
-        "a fast block is hidden from other lock objects",
-        Change("src/redbolt/_lock/promotion.py", "        state_of(other)\n", "        pass\n"),
-        tests=(f"{FAST_BLOCKS}::test_a_reentrant_lock_is_entered_again_through_another_object",),
+        "all threads are one owner",
+        Change(CALLERS, "self.owner = process.number()", "self.owner = 1 << 40"),
+        tests=(f"{FREE_LOCKS}::test_another_thread_does_not_hold_it_even_in_a_copy_of_the_context",),
+    ),
+    _both(
+        "a reentrant lock is hidden from other lock objects",
+        Change(
+            "src/redbolt/_lock/base.py",
+            "= profile.servers, key, kind.side",
+            '= profile.servers, key, b"%d" % id(self)',
+        ),
+        tests=(f"{FREE_LOCKS}::test_a_reentrant_lock_is_entered_again_through_another_object",),
     ),
     _both(
         "the end of a block gives back whatever its caller holds now",
         Change(
             "src/redbolt/_holders/blocks.py",
-            "    lease, current = block.lease, block.state.lease\n",
-            "    lease = current = block.state.lease or block.lease\n",
+            "    lease, later, owner = block.lease, None, block.caller.owner\n",
+            "    lease, later, owner = current or block.lease, None, (current or block.lease).owner\n",
         ),
         tests=(f"{BLOCKS}::test_a_block_that_outlives_its_lease_does_not_release_the_next_holders_lock",),
     ),
@@ -135,14 +138,14 @@ MUTANTS = (
         "a thread is inside of every block that it has begun",
         Change(
             "src/redbolt/_holders/blocks.py",
-            "    return any(block.lease is lease for block in reversed(enclosing.get()))\n",
+            "    return lease in map(_lease_of_block, reversed(enclosing.get()))\n",
             "    return True\n",
         ),
         tests=(f"{BLOCKS}::test_a_pool_thread_does_not_hold_the_lock_of_another_request",),
     ),
     _both(
         "a transaction writes over a change that it has not seen",
-        Change("src/redbolt/_transaction/transaction.py", "if changes.touches(item[1])]", "if False]"),
+        Change("src/redbolt/_transaction/transaction.py", "checked.append((item, value))", "pass"),
         tests=(f"{UPDATES}::test_a_restock_during_a_batch_counts",),
     ),
     _both(
@@ -277,8 +280,8 @@ MUTANTS = (
         "validity of a lease that was handed on counted from the end of the exchange",
         Change(
             HAND_OFF_SOURCE,
-            "    return Lease(waiter.spec.key, waiter.spec.lease_ms, votes, waiter.owner)\n",
-            "    heir = Lease(waiter.spec.key, waiter.spec.lease_ms, votes, waiter.owner)\n"
+            "    return Lease(waiter.spec.key, waiter.spec.lease_ms, votes)\n",
+            "    heir = Lease(waiter.spec.key, waiter.spec.lease_ms, votes)\n"
             "    heir.renew(now_ns(), heir.length_ms, now_ns() + votes.valid_until_ns - votes.started_ns)\n"
             "    return heir\n",
         ),
@@ -337,7 +340,7 @@ MUTANTS = (
     ),
     _both(
         "handed on without an end, while others starve",
-        Change(RELEASING, "queue.handoffs < lock_state.options.max_handoffs", "queue.handoffs >= 0"),
+        Change(RELEASING, "queue.handoffs < options.max_handoffs", "queue.handoffs >= 0"),
         tests=(f"{HAND_ON}::test_so_many_in_a_row_and_then_a_real_release",),
     ),
     _both(
@@ -421,9 +424,9 @@ MUTANTS = (
     _both(
         "a lock that everybody has forgotten is renewed for ever",
         Change(
-            LEASE,
-            "        if lease is not None and not self.over:\n",
-            "        if False and lease is not None:\n",
+            LEASE_RECORDS,
+            "    if lease is not None and not lease.blocks and",
+            "    if False and not lease.blocks and",
         ),
         tests=(f"{RULES}::test_the_lease_of_a_thread_that_has_ended_is_not_renewed",),
     ),
@@ -435,11 +438,7 @@ MUTANTS = (
     ),
     _both(
         "what a cancelled task has tried is left where it was sent",
-        Change(
-            ASYNC_LOCK,
-            ("                except BaseException:\n                    engine.cancel(votes)\n"),
-            "                except BaseException:\n",
-        ),
+        Change(IN_TASK, "        engine.cancel(arguments[0])\n", ""),
         Change(DRIVERS, "                    tracker.cancel(step.votes)\n", "                    pass\n"),
         tests=(f"{RULES}::test_an_acquire_that_is_cancelled_before_its_reply_is_undone",),
     ),
@@ -447,8 +446,8 @@ MUTANTS = (
         "all tasks are one owner",
         Change(
             TASK_STATES,
-            "        if last is not None and last.task() is task:\n",
-            "        if last is not None:\n",
+            "        task.add_done_callback(_end)\n",
+            "        life.caller.owner = 1 << 40\n",
         ),
         tests=(f"{RULES}::test_a_task_does_not_hold_the_lock_of_another_task",),
     ),

@@ -297,7 +297,7 @@ def behind_pythons_back(lock_type: str, urls: list[str], engine_kind: str, times
     lease = lock.lease
     eventually(lambda: lease.renewal.renewed >= 2)
     ours = descriptors() - before
-    parent = _process.owner(), _process.generation
+    parent = _process.generation
     assert ours
 
     def child() -> str:
@@ -305,8 +305,7 @@ def behind_pythons_back(lock_type: str, urls: list[str], engine_kind: str, times
         assert not descriptors() & ours, descriptors() & ours
         assert lease.lost.is_set()
         assert lock.left() == 0.0
-        assert _process.owner() != parent[0]
-        assert _process.generation != parent[1]
+        assert _process.generation != parent
         for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             try:
                 verb()

@@ -80,18 +80,19 @@ def values(library: str, when: str) -> dict[str, bool]:
     """Which greenlets and threads get their own value from a `ThreadLocal`, and how long the value lives."""
     greenlets = Greenlets(library, when)
     from redbolt._base import process as _process
+    from redbolt._holders.callers import calling_thread
 
     local = _process.ThreadLocal(Value)
-    mine, owner = local.get(), _process.owner()
+    mine, owner = local.get(), calling_thread().owner
     greenlets.now(MADE)
     ends: list[weakref.ref[Value]] = []
 
     def look() -> tuple[bool, int, int]:
         value = local.get()
         ends.append(weakref.ref(value))
-        number = _process.owner()
+        number = calling_thread().owner
         time.sleep(0.01)  # the other greenlets run meanwhile
-        return local.get() is value and value is not mine, id(value), _process.owner() * (number > 0)
+        return local.get() is value and value is not mine, id(value), calling_thread().owner * (number > 0)
 
     started = [greenlets.spawn(look) for _ in range(3)]
     seen = [greenlets.wait(greenlet) for greenlet in started]
@@ -101,7 +102,7 @@ def values(library: str, when: str) -> dict[str, bool]:
     gc.collect()
     return {
         "patched": _process.patched_by() == library,
-        "the caller keeps its own": local.get() is mine and _process.owner() == owner,
+        "the caller keeps its own": local.get() is mine and calling_thread().owner == owner,
         "each has its own": all(own for own, _, _ in seen) and len({value for _, value, _ in seen[:3]}) == 3,
         "owners differ": len({owner, *[number for _, _, number in seen]}) == 5,
         "they end with greenlets": not any(end() for end in ends[:3]),

@@ -132,7 +132,7 @@ def test_a_lock_is_handed_on_by_a_young_server(engine_kind: str, valkeys: LocalN
     key = raw(server, "GET", NAME)
     young = redbolt.Lock(server.url, NAME, 10, engine=engine_kind, restart_grace=3600)
     votes = young._engine.votes()
-    target = young._lock_state.spec
+    target = young._lock_spec
     arguments = (target.key, b"next", Settings(10_000, 1, 0, int(SLACK * 1e9), target.hand_off), (key,))
     assert young._engine.attempt(votes, *arguments)
     assert raw(server, "GET", NAME) == b"next"

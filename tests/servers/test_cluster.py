@@ -18,6 +18,7 @@ from redis.crc import key_slot
 import redbolt
 import redbolt.asyncio
 from redbolt import Lock, Node, NodesUnavailable, SetupError
+from redbolt._base import events
 from redbolt._base.clock import sleep_until
 from redbolt._base.log import warn_once
 from redbolt._engine.cluster import Cluster
@@ -25,7 +26,6 @@ from redbolt._engine.drivers import Sleep
 from redbolt._engine.slot_engine import SlotEngine
 from redbolt._local.clients import ask
 from redbolt._local.cluster import info
-from redbolt._operations.state import LockState
 from redbolt._pure.node_state import NodeState
 from redbolt.local import LocalCluster, LocalNode
 from tests.support.clients import SLACK, eventually, raw
@@ -212,7 +212,7 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
     move.begin()
     try:
         with monkeypatch.context() as late, pytest.raises(KeyboardInterrupt):
-            late.setattr(LockState, "granted", interrupt)
+            late.setattr(events, "observers", (interrupt,))
             if tasks:
                 asyncio.run(acquire())
             else:

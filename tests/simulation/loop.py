@@ -256,7 +256,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             for module in users:
                 if hasattr(module, name):
                     stack.enter_context(mock.patch.object(module, name, stand_in))
-        for names in (lifecycle.receipt_names, mailbox._unused_channels):  # made of tokens
+        for names in (lifecycle._receipt_names, mailbox._unused_channels):  # made of tokens
             names.clear()
             stack.callback(names.clear)
         world.wake_agent = mine.wake

@@ -239,7 +239,7 @@ def test_so_does_an_error_that_would_not_come_again(queue):
 def test_a_caller_that_has_left_before_its_function_began_is_not_written(queue, monkeypatch):
     def execute_late(run, data):
         if run._caller.function is late:
-            waiter = run._caller._waiter
+            waiter = waiters[-1]
             ctypes.pythonapi.PyThreadState_SetAsyncExc(
                 ctypes.c_ulong(leaving.ident), ctypes.py_object(TimeLimit)
             )
@@ -254,6 +254,7 @@ def test_a_caller_that_has_left_before_its_function_began_is_not_written(queue, 
     monkeypatch.setattr(Run, "_execute", execute_late)
     with queue.first():
         holder, leaving = queue.update(lambda tx: tx.set("first", 1)), queue.update(late)
+        waiters = list(queue.data.lock()._queue.waiters)
     holder.result()
     with pytest.raises(TimeLimit):
         leaving.result()

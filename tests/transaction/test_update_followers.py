@@ -5,26 +5,12 @@ import asyncio
 import pytest
 
 from redbolt import Field, LockError, LockTimeout
-from redbolt._lock.base import LockBase
 from tests.support.transactions import in_both
 
 
 def count(tx):
     tx["n"] = number = int(tx["n"] or 0) + 1
     return number
-
-
-@pytest.mark.parametrize("lock_type", ["Lock"])
-def test_callers_that_are_served_create_no_lock_state(queue, monkeypatch):
-    created, new_lock_state = [], LockBase._new_lock_state
-    with queue.first():
-        pending = [queue.update(count, "n")]
-        monkeypatch.setattr(
-            LockBase, "_new_lock_state", lambda lock: created.append(lock) or new_lock_state(lock)
-        )
-        pending += [queue.update(count, "n") for _ in range(3)]
-    assert [one.result(30) for one in pending] == [1, 2, 3, 4]
-    assert not created
 
 
 @pytest.mark.parametrize("options", [{"blocking": False}, {"blocking_timeout": 0.01}])

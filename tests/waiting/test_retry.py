@@ -104,7 +104,7 @@ class Virtual:
         steps = wait_for_turn(
             engine,
             Queue(engine),
-            Waiter(target, engine, 1),
+            Waiter(target, engine),
             retry,
             lambda votes: None,
             partial(tracker_for, engine),

@@ -25,7 +25,6 @@ __all__ = [
     "number",
     "on_fork",
     "on_patch",
-    "owner",
     "patched_by",
     "thread_kind",
 ]
@@ -75,6 +74,10 @@ class ThreadLocal(Generic[T]):
             pass
         return self._first()
 
+    def storage(self) -> tuple[type[threading.local], threading.local]:
+        """For native code: while `threading.local` is this class, this object has the ``value`` of `get`."""
+        return self._kind, self._values
+
     def _first(self) -> T:
         """The caller has no value yet, or `threading` was patched."""
         if threading.local is not thread_kind:
@@ -110,16 +113,6 @@ def patched_by() -> str:
     if eventlet is not None and eventlet.is_monkey_patched("thread"):
         return "eventlet"
     return ""
-
-
-_owner = ThreadLocal(_numbers.__next__)
-
-
-def owner() -> int:
-    """The number of the calling thread. No other thread ever gets the same number, while thread ids are
-    reused.
-    """
-    return _owner.get()
 
 
 number: Callable[[], int] = _numbers.__next__
@@ -178,10 +171,9 @@ def fork_is_pending() -> bool:
 
 def forked() -> None:
     """Reset the state of this module and call the fork hooks, in a child."""
-    global _pid, generation, _owner, _client_bits
+    global _pid, generation, _client_bits
     _pid = _getpid()
     generation += 1
-    _owner = ThreadLocal(_numbers.__next__)
     _client_bits = uuid.uuid4().int
     for hook in _hooks:
         hook()

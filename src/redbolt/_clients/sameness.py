@@ -8,13 +8,14 @@ from typing import Protocol, TypeAlias
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
 
-__all__ = ["Servers", "addresses_of", "note_same", "other_spellings", "servers_of"]
+__all__ = ["Servers", "addresses_of", "note_same", "other_spellings", "servers_of", "spellings"]
 
 Servers: TypeAlias = frozenset[tuple[Hashable, ...]]
 """Equal for the same addresses (or cluster, or Sentinel service) and databases, in any order and with any
 login and settings."""
 
-_spellings: dict[Servers, frozenset[Servers]] = {}
+spellings: dict[Servers, frozenset[Servers]] = {}
+"""See `other_spellings`."""
 
 
 class _Node(Protocol):
@@ -47,10 +48,10 @@ def note_same(servers: Servers, earlier: Iterable[Servers]) -> None:
     """
     for other in earlier:
         if other != servers:
-            _spellings[servers] = other_spellings(servers) | {other}
-            _spellings[other] = other_spellings(other) | {servers}
+            spellings[servers] = other_spellings(servers) | {other}
+            spellings[other] = other_spellings(other) | {servers}
 
 
 def other_spellings(servers: Servers) -> frozenset[Servers]:
     """The other values that stand for the same cluster."""
-    return _spellings.get(servers, frozenset())
+    return spellings.get(servers, frozenset())

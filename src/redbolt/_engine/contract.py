@@ -104,10 +104,10 @@ Further commands
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from redbolt._base.arguments import MAX_KEY
-from redbolt._engine.settings import AttemptSettings, Grant, KeySettings, Settings
+from redbolt._engine.settings import AttemptSettings, Grant, Settings
 from redbolt._redis.commands import RELEASE, Command
 from redbolt.node import Node
 
@@ -135,7 +135,6 @@ __all__ = [
     "AttemptArguments",
     "Engine",
     "Event",
-    "FastPath",
     "KeyTracker",
     "LoopAdapter",
     "LoopConnections",
@@ -445,13 +444,6 @@ class Engine(Protocol):
         executed, or a delete of it has still to be sent or repeated.
         """
 
-    def fast_path(
-        self, spec: KeySettings, delete: Command, delete_receipt: Command | None = None
-    ) -> FastPath:
-        """The fast path of a lock that is always acquired by the same attempt and released by ``delete``.
-        After that, ``delete_receipt`` is posted for the key that is the third argument of the release.
-        """
-
     def renew(
         self,
         key: bytes,
@@ -506,23 +498,6 @@ class Engine(Protocol):
     def close(self) -> None:
         """Retire all connections, also those that trackers have left. The engine may be used again
         afterwards, with new ones.
-        """
-
-
-class FastPath(Protocol):
-    """The two calls of an uncontended acquire and release, with all arguments that never change."""
-
-    def acquire(self, votes: Votes, token: bytes | None = None, label: bytes = b"") -> bool | None:
-        """As `Engine.attempt`. A new token gets this label; see `redbolt._base.tokens`. None: nothing was
-        sent, because the lock has no name, a fork was not handled yet, or threads have become greenlets.
-        """
-
-    def release(self, args: tuple[bytes, ...], maybe_written: int) -> Votes | Literal[True] | None:
-        """As `Engine.round` with the command that deletes the token.
-
-        Returns:
-            True: a quorum has confirmed it, and the token was there; its receipt, if any, is then
-            deleted as by `Engine.post`. Else the votes. None: nothing was sent, as above.
         """
 
 

@@ -91,6 +91,7 @@ class LockSpec(NamedTuple):
     it does not. ``methods`` are the ways of waiting, best first; empty for the usual ones. ``confirmation``
     is the packed command that waits for replicas, and how many have to confirm a write; empty for none.
     ``has_queue``: its waiters join the queue on the server. ``errors`` are the classes that the lock raises.
+    ``reads`` is a packed command that goes along with each attempt, or empty.
     """
 
     key: bytes
@@ -112,9 +113,12 @@ class LockSpec(NamedTuple):
     confirmation: tuple[bytes, int] | tuple[()] = ()
     has_queue: bool = False
     errors: Errors = PLAIN
+    reads: bytes = b""
 
     def votes(self, engine: Sender, commands: bytes = b"", count: int = 0) -> Votes:
         """An empty result for an attempt, which sends further commands along; see `Engine.votes`."""
+        if self.reads:
+            commands, count = self.reads + commands, 1 + count
         if self.counting is not None:
             commands, count = self.counting() + commands, FENCE_COMMANDS + count
         if self.confirmation:

@@ -6,7 +6,7 @@ from typing import NamedTuple, Protocol
 
 from redbolt._redis.commands import ACQUIRE, EXTEND, Command
 
-__all__ = ["AttemptSettings", "Grant", "KeySettings", "Settings"]
+__all__ = ["AttemptSettings", "Grant", "Settings"]
 
 
 class AttemptSettings(Protocol):
@@ -22,15 +22,6 @@ class AttemptSettings(Protocol):
     def node_timeout_ns(self) -> int: ...
     @property
     def command(self) -> Command: ...
-
-
-class KeySettings(AttemptSettings, Protocol):
-    """The same, with the arguments of an attempt that depend on the lock's name."""
-
-    @property
-    def key(self) -> bytes: ...
-    @property
-    def extra(self) -> tuple[bytes, ...]: ...
 
 
 class Settings(NamedTuple):

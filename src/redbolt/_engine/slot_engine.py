@@ -20,7 +20,6 @@ from redbolt._base.clock import now_ns, sleep_until
 from redbolt._clients.cluster import UNKNOWN_HOST
 from redbolt._engine.contract import (
     Engine,
-    FastPath,
     KeyTracker,
     LoopAdapter,
     LoopConnections,
@@ -29,8 +28,7 @@ from redbolt._engine.contract import (
     WakeEvent,
 )
 from redbolt._engine.drivers import Round
-from redbolt._engine.settings import AttemptSettings, Grant, KeySettings, Settings
-from redbolt._engine.slot_fast_path import SlotFastPath
+from redbolt._engine.settings import AttemptSettings, Grant, Settings
 from redbolt._engine.slot_parts import needs_parts, parts_of
 from redbolt._engine.slot_renewal import SlotRenewal
 from redbolt._engine.topology import Address, MakeEngine, Topology
@@ -261,11 +259,6 @@ class SlotEngine:
 
     def pending(self, token: bytes) -> bool:
         return self.inner.pending(token)
-
-    def fast_path(
-        self, spec: KeySettings, delete: Command, delete_receipt: Command | None = None
-    ) -> FastPath:
-        return SlotFastPath(self, spec, IN_CLUSTER.get(delete.index, delete), delete_receipt)
 
     def renew(
         self,

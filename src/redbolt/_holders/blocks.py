@@ -17,25 +17,17 @@ from contextlib import AsyncExitStack, ExitStack
 from contextvars import ContextVar
 from functools import partial
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
+from operator import attrgetter
 from types import FrameType
 from typing import Any
 
 from redbolt._holders.calls import Calls
-from redbolt._holders.states import HolderState
 from redbolt.errors import LockLost
-from redbolt.lease import Lease, Terms
 
 __all__ = [
-    "BETWEEN",
-    "Block",
-    "Blocks",
-    "anchor_of_block",
-    "enclosing",
-    "enter_context",
-    "is_inside",
-    "leave_context",
-    "release_block",
-]
+    "BETWEEN", "Block", "anchor_of_block", "begin_block", "block_of_destroyed_task", "enclosing",
+    "find_block", "forget_block", "is_inside", "release_block",
+]  # fmt: skip
 
 
 class Block:
@@ -43,20 +35,15 @@ class Block:
 
     Attributes:
         anchor: what identifies it; None after its end.
-        owner: the number of the thread or task that began it.
-        state: the holder state that had the lease when the block began.
-        lease: the lease that it owns.
-        terms: the terms on which the lease was acquired.
+        caller: the thread or task that began it.
+        lease: the lease that it owns; None if a replaced ``acquire`` has reported success without one.
     """
 
-    __slots__ = ("anchor", "lease", "owner", "state", "terms")
+    __slots__ = ("anchor", "caller", "lease")
 
-    def __init__(self, anchor: object, owner: int, state: HolderState, lease: Lease, terms: Terms) -> None:
-        self.anchor = anchor
-        self.owner = owner
-        self.state = state
-        self.lease = lease
-        self.terms = terms
+    def __init__(self, anchor: object, caller: Any) -> None:
+        self.anchor, self.caller = anchor, caller
+        self.lease: Any = None
 
 
 # Functions between a ``with`` statement and the lock: those of derived classes, wrappers and exit stacks.
@@ -111,138 +98,108 @@ def _can_move(anchor: object) -> bool:
     return not isinstance(anchor, FrameType) or bool(anchor.f_code.co_flags & resumable)
 
 
-enclosing: ContextVar[tuple[Any, ...]] = ContextVar("redbolt_blocks", default=())
-"""The blocks, fast or not, that a context runs in. They end in any order, so none refers to another."""
+enclosing: ContextVar[tuple[Block, ...]] = ContextVar("redbolt_blocks", default=())
+"""The blocks of threads that a context runs in. They end in any order, so none refers to another."""
 _FEW = 16
+_lease_of_block = attrgetter("lease")
 
 
-class Blocks:
-    """The open blocks of one lock object.
+def begin_block(lock: Any, block: Block, lease: Any) -> None:
+    """Add a block to the open ones of its lock. Code that runs in this context is inside it from now on.
 
-    Attributes:
-        expired_holders: by owner, leases that ended before they were released, while another holder has the
-            lock.
+    Blocks that have ended in another context are dropped from this one, and so are those whose lease was
+    released: they may never end. Among many blocks, they are looked for only when the number has doubled.
     """
-
-    __slots__ = ("_open", "expired_holders")
-
-    def __init__(self) -> None:
-        self._open: list[Block] = []
-        self.expired_holders: dict[int, Lease] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._open)
-
-    def begin(self, block: Block) -> None:
-        """Add a block."""
-        block.lease.blocks += 1
-        block.state.blocks += 1
-        self._open.append(block)
-
-    def end(self, anchor: object, owner: int, state: HolderState) -> Block | None:
-        """Find the block that ends and remove it. None if there is none.
-
-        A block that was entered by a direct call or by compiled code may not be found by an anchor. It is the
-        last block of the caller, or else the last of all blocks if the caller holds nothing itself.
-        """
-        blocks = self._open[::-1]  # a copy: other threads begin and end blocks meanwhile
-        found = _find(blocks, anchor, owner) or _find(blocks, _frame_around(anchor), owner)
-        found = found or next((block for block in blocks if block.owner == owner), None)
-        if found is None and blocks and state.lease is None:
-            found = blocks[0]
-        if found is not None:
-            self.forget(found)
-        return found
-
-    def end_of(self, anchor: object) -> Block | None:
-        """As `end`, for a task that is being destroyed. None if its block cannot be told from the others."""
-        blocks = self._open[::-1]
-        found = _find(blocks, anchor, 0) if _can_move(anchor) else blocks[0] if len(blocks) == 1 else None
-        if found is not None:
-            self.forget(found)
-        return found
-
-    def forget(self, block: Block) -> None:
-        """Remove a block that has ended. May be called again."""
-        if block in self._open:
-            self._open.remove(block)
-            block.lease.blocks = max(0, block.lease.blocks - 1)
-            block.state.blocks -= 1
-        block.anchor = None  # a context may still refer to the block
+    block.lease = lease
+    lock._open_blocks.append(block)
+    if lease is None:
+        return
+    lease.blocks += 1
+    if block.caller.is_thread:
+        outer = enclosing.get()
+        if outer and (len(outer) < _FEW or not len(outer) & (len(outer) - 1)):
+            outer = tuple(filter(_is_current, outer))
+        enclosing.set((*outer, block))
 
 
-def _find(blocks: list[Block], anchor: object, owner: int) -> Block | None:
+def _is_current(block: Block) -> bool:
+    return block.anchor is not None and (not block.lease.ended or bool(block.lease.found_lost))
+
+
+def forget_block(lock: Any, block: Block) -> None:
+    """Undo `begin_block`. May be called again."""
+    if block in lock._open_blocks:
+        lock._open_blocks.remove(block)
+        if block.lease is not None and block.lease.blocks:
+            block.lease.blocks -= 1
+    block.anchor = None  # another context may still refer to the block
+    outer = enclosing.get()
+    if outer and outer[-1] is block:
+        enclosing.set(outer[:-1])
+    elif block in outer:
+        at = outer.index(block)
+        enclosing.set(outer[:at] + outer[at + 1 :])
+
+
+def find_block(lock: Any, anchor: object, caller: Any, holds: bool) -> Block | None:
+    """The block of a lock that a caller ends. None if there is none.
+
+    A block that was entered by a direct call or by compiled code may not be found by an anchor. It is the
+    last block of the caller, or else the last of all blocks unless the caller ``holds`` a lease itself.
+    """
+    blocks: list[Block] = lock._open_blocks[::-1]  # a copy: other threads begin and end blocks meanwhile
+    if not blocks:
+        return None
+    found = _find(blocks, anchor, caller) or _find(blocks, _frame_around(anchor), caller)
+    found = found or next((block for block in blocks if block.caller is caller), None)
+    return blocks[0] if found is None and not holds else found
+
+
+def block_of_destroyed_task(lock: Any, anchor: object) -> Block | None:
+    """As `find_block`, outside of any task. None if its block cannot be told from the others."""
+    blocks: list[Block] = lock._open_blocks[::-1]
+    return _find(blocks, anchor, None) if _can_move(anchor) else blocks[0] if len(blocks) == 1 else None
+
+
+def _find(blocks: list[Block], anchor: object, caller: Any) -> Block | None:
     """The block that a caller ends at this anchor, of ``blocks`` from the last to the first."""
     foreign = None
     for block in blocks:
         if block.anchor is anchor:
-            if block.owner == owner or not isinstance(anchor, FrameType):  # a stack ends its last block
+            if block.caller is caller or not isinstance(anchor, FrameType):  # a stack ends its last block
                 return block
             foreign = foreign or block
     if foreign is not None and not _can_move(anchor):
-        return next((block for block in blocks if block.owner == owner), foreign)
+        return next((block for block in blocks if block.caller is caller), foreign)
     return foreign
 
 
-def enter_context(block: Block) -> None:
-    """Code that runs in this context from now on runs inside the block. Blocks that have ended in another
-    context are dropped, and so are those whose lease was released: they may never end. Among many blocks,
-    they are looked for only when the number has doubled.
-    """
-    blocks = enclosing.get()
-    if blocks and (len(blocks) < _FEW or not len(blocks) & (len(blocks) - 1)):
-        blocks = tuple(filter(_is_current, blocks))
-    enclosing.set((*blocks, block))
-
-
-def _is_current(block: Block) -> bool:
-    lease = block.lease
-    return block.anchor is not None and (lease is None or not lease.ended or bool(lease.found_lost))
-
-
-def leave_context(block: Block) -> None:
-    """Undo `enter_context`, if the block began in this context."""
-    blocks = enclosing.get()
-    if blocks and blocks[-1] is block:
-        enclosing.set(blocks[:-1])
-    elif block in blocks:
-        at = blocks.index(block)
-        enclosing.set(blocks[:at] + blocks[at + 1 :])
-
-
-def is_inside(lease: Lease) -> bool:
+def is_inside(lease: Any) -> bool:
     """Whether the caller runs inside a block with that lease. Thread pools run many requests in one thread,
     each in its own context: a generator of another request may have an open block there.
     """
-    return any(block.lease is lease for block in reversed(enclosing.get()))
+    return lease in map(_lease_of_block, reversed(enclosing.get()))
 
 
 def release_block(
-    block: Block,
-    release: Callable[[HolderState, Lease | None, Terms | None], object],
-    lost_error: Callable[[str], LockLost],
+    block: Block, current: Any, release: Callable[[Any], object], lost_error: Callable[[str], LockLost]
 ) -> Calls:
-    """Release what a block owns at its end, and raise ``lost_error(reason)`` if that was lost meanwhile."""
-    lease, later = _leases_of(block)
+    """Release what a block owns at its end, and raise ``lost_error(reason)`` if that was lost meanwhile.
+
+    That is the lease that it began with, or if that was released or handed over inside the block, the one
+    that its caller acquired there instead. A lease that was acquired there after a loss is released, too.
+    ``current`` is the current lease of its caller.
+    """
+    lease, later, owner = block.lease, None, block.caller.owner
+    if current is not lease and current is not None and current.owner == owner and not current.blocks:
+        later = current
+    if lease.owner != owner or (lease.ended and not lease.found_lost):
+        lease, later = later, None
     lost = "" if lease is None or lease.release_unknown else lease.lost_reason
     try:
-        yield partial(release, block.state, lease, block.terms)
+        yield partial(release, lease)
     finally:
-        if later is not None:
-            yield partial(release, block.state, later, None)
+        if later is not None and not block.lease.holds:
+            yield partial(release, later)
     if lost:
         raise lost_error(lost)
-
-
-def _leases_of(block: Block) -> tuple[Lease | None, Lease | None]:
-    """Return the leases that the end of a ``with`` block releases. The first is the lease that the
-    block began with, or if that was released or handed over inside the block, the lease that the caller
-    acquired there instead. The second is a lease that the caller acquired there after a loss.
-    """
-    lease, current = block.lease, block.state.lease
-    later = None
-    if current is not lease and current is not None and current.owner == block.owner and not current.blocks:
-        later = current
-    if lease.owner != block.owner or (lease.ended and not lease.found_lost):
-        return later, None
-    return lease, None if lease.holds else later

@@ -3,38 +3,21 @@
 from __future__ import annotations
 
 import sys
-import threading
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
-from typing import Any
 
 from redbolt._base.arguments import seconds_text
 from redbolt._base.tokens import clean
-from redbolt._holders.states import HolderState
 
-__all__ = ["Holder", "is_library", "label_for", "label_of", "place_label"]
+__all__ = ["Holder", "is_library", "label_for", "place_label"]
 
 _SKIPPED = {"redbolt", "click", "contextlib", "asyncio", "threading", "concurrent", "functools"}
 
 
-def label_of(state: HolderState) -> bytes:
-    """The label for the tokens of a caller: its name, and the place in the code where it has first asked for
-    the lock.
-    """
-    task: Any = getattr(state, "task", lambda: None)()
-    caller = "" if task is None else task.get_name()
-    if state.owner:
-        caller = threading.current_thread().name
-    state.label = place_label(caller)
-    return state.label
-
-
-def place_label(caller: str, depth: int = 1) -> bytes:
-    """The label for a caller of this name, with the innermost place in the code that is not redbolt's. The
-    search begins ``depth`` frames up.
-    """
-    frame = sys._getframe(depth)
+def place_label(caller: str) -> bytes:
+    """The label for a caller of this name, with the innermost place in the code that is not redbolt's."""
+    frame = sys._getframe(1)
     while is_library(frame.f_globals.get("__name__", "")) and frame.f_back is not None:
         frame = frame.f_back
     return label_for(caller, frame.f_code.co_filename, frame.f_lineno)
@@ -61,7 +44,7 @@ class Holder:
             instance since somebody uses the name for another type of lock.
         host, pid: its host and process; None if another library or another kind of lock created the token.
         caller: the name of the thread or task that acquired the lock.
-        place: the file and line where that caller first acquired the lock object.
+        place: the file and line where that caller acquired it.
         since: when it acquired the lock, by the clock of its host.
         left: seconds until the lock ends if it is not renewed; None if it never expires.
     """

@@ -49,7 +49,7 @@ class Losses:
         others = self._known.get(known, ((), None))[0]
         if on_lost not in others:
             self._known[known] = (*others, on_lost), None
-        if lease.lost_reason:  # lost after it was handed off, before this callback was added
+        if lease.found_lost:  # lost after it was handed off, before this callback was added
             self.wake_event.wake()
         if self._thread is None:
             with self._lock:
@@ -68,7 +68,7 @@ class Losses:
         """
         known = weakref.ref(lease)
         found = self._known.pop(known, None)
-        if found is not None and lease.lost_reason:
+        if found is not None and lease.found_lost:
             self._known[known] = found[0], lease
             self.wake_event.wake()
 

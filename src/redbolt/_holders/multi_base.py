@@ -50,10 +50,10 @@ class MultiLockBase(Generic[L]):
                 )
             if not isinstance(lock, self._of):
                 raise TypeError(f"each member must be a lock of the module of this MultiLock, not {lock!r}")
-        by_id = {self._lock_id(lock): lock for lock in given}
+        by_id = dict(zip(map(self._lock_id, given), given, strict=True))
         if len(by_id) < len(given):
             raise ValueError("a MultiLock has one of its locks twice, and would wait for itself")
-        self.locks = tuple(by_id[lock_id] for lock_id in sorted(by_id))
+        self.locks = tuple(map(by_id.__getitem__, sorted(by_id)))
         self.blocking = check_bool(blocking, "blocking")
         self.blocking_timeout = None if blocking_timeout is None else _waiting_time(blocking_timeout)
 

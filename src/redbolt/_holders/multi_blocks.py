@@ -3,69 +3,58 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any
 
-from redbolt._holders.blocks import Block, Blocks, leave_context
+from redbolt._holders.blocks import Block, begin_block, find_block, forget_block
+from redbolt._holders.callers import Caller, Owned, lease_of
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import release_all
 from redbolt._holders.released_at_end import report_release_error
-from redbolt._holders.states import HolderState
 from redbolt.errors import LockError
-from redbolt.lease import Terms
 
 __all__ = ["begin_blocks", "end_blocks"]
 
 
-class BlockMember(Protocol):
-    """One of the locks, and what the caller holds through it; see `Block`."""
-
-    @property
-    def blocks(self) -> Blocks: ...
-    @property
-    def owner(self) -> int: ...
-    @property
-    def state(self) -> HolderState: ...
-    @property
-    def terms(self) -> Terms: ...
-    def valid_lease(self) -> object: ...
-
-
-def begin_blocks(anchor: object, members: Sequence[BlockMember], begun: dict[Block, Blocks]) -> None:
-    """Begin a block for each lock that the caller has just acquired. Each is first added to ``begun``, so
-    that an interrupt can undo it.
-    """
-    for member in members:
-        if (lease := member.state.lease) is not None:  # a mocked acquire leaves no lease
-            block = Block(anchor, member.owner, member.state, lease, member.terms)
-            begun[block] = blocks = member.blocks
-            blocks.begin(block)
+def begin_blocks(anchor: object, locks: Sequence[Owned], caller: Caller) -> None:
+    """Begin a block on each lock that the caller has just acquired."""
+    for lock in locks:
+        begin_block(lock, Block(anchor, caller), lease_of(lock, caller))
 
 
 def end_blocks(
     anchor: object,
-    members: Sequence[BlockMember],
+    locks: Sequence[Owned],
+    caller: Caller,
     error: BaseException | None,
     release: Callable[[], Any],
-    end_one: Callable[[int, Block | None], Any],
+    end_one: Callable[[Any, Block | None], Any],
 ) -> Calls:
     """End the block of each lock, and release its lease.
 
     Args:
         anchor: identifies the blocks.
-        members: the locks.
+        locks: the locks.
+        caller: the thread or task that ends them.
         error: the exception of the ``with`` statement's body.
         release: the multi-lock's method, which a subclass may extend. It is used if the caller still holds
             the leases of all blocks.
-        end_one: otherwise releases what the block of the lock with this index owns.
+        end_one: otherwise releases what the block of a lock owns.
     """
-    blocks = [member.blocks.end(anchor, member.owner, member.state) for member in members]
-    for block in filter(None, reversed(blocks)):
-        leave_context(block)
-    pairs = zip(members, blocks, strict=True)
+    blocks: dict[int, Block | None] = {}
+    is_whole = True
+    for at, lock in reversed(list(enumerate(locks))):
+        blocks[at] = lock._steps and lock._steps.end_usual_block(lock, caller)
+        if blocks[at] is None:
+            lease = lease_of(lock, caller)
+            block = blocks[at] = find_block(lock, anchor, caller, lease is not None)
+            if block is not None:
+                forget_block(lock, block)
+            if block is not None and block.lease is not None:
+                is_whole &= block.lease is lease and lease.owner == caller.owner and lease.held
     try:
-        if all(block is None or block.lease is member.valid_lease() for member, block in pairs):
+        if is_whole:
             yield release
         else:
-            yield from release_all([tuple(range(len(blocks)))], None, lambda at: end_one(at, blocks[at]))
+            yield from release_all([tuple(sorted(blocks))], None, lambda at: end_one(locks[at], blocks[at]))
     except LockError as problem:
         report_release_error(problem, error)

@@ -9,56 +9,36 @@ from redbolt._base.clock import now_ns
 from redbolt._base.events import Source, What, report
 from redbolt._engine import Renewal
 from redbolt._engine.drivers import Step
-from redbolt._holders.fast_blocks import FastBlock
-from redbolt._holders.states import HolderState
 from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, SetupError, TransactionError
 from redbolt.lease import Lease
 
-__all__ = ["AcquireReport", "ReleaseReport", "outcome_of_release", "report_fast_release"]
+__all__ = ["ReleaseReport", "outcome_of_release", "report_acquire", "report_failure"]
 
 T = TypeVar("T")
 
 
-class AcquireReport:
-    """Reports one acquire for a holder state. It is created before that changes."""
+def report_acquire(lock: Source, lease: Lease, acquired: bool, began_ns: int) -> None:
+    """Report the result of an acquire."""
+    lease.acquired_ns = now_ns()
+    report("acquired" if acquired else "refused", lock, began_ns)
 
-    def __init__(self, lock: Source, state: HolderState, began_ns: int = 0) -> None:
-        self._lock, self._state, self._began_ns = lock, state, began_ns or now_ns()
-        held = state.lease
-        self._before = None if held is None else (held, held.count, held.holds)
 
-    def returned(self, acquired: bool) -> None:
-        """Report the result."""
-        lease = self._state.lease
-        if acquired and lease is not None and lease.count == 1:
-            lease.acquired_ns = now_ns()
-        report("acquired" if acquired else "refused", self._lock, self._began_ns)
-
-    def raised(self, error: BaseException) -> None:
-        """Report an error. If it has interrupted an observer, undo the further hold of a reentrant lock."""
-        if self._before is not None:
-            held, count, holds = self._before
-            if held.count > count:
-                held.count, held.holds = count, holds
-        if isinstance(error, LockTimeout):
-            report("refused", self._lock, self._began_ns)
-        elif isinstance(error, (NodesUnavailable, SetupError)):
-            report("failed", self._lock, self._began_ns, 0, error.causes)
+def report_failure(lock: Source, error: LockError, began_ns: int) -> None:
+    """Report the error of an acquire."""
+    if isinstance(error, LockTimeout):
+        report("refused", lock, began_ns)
+    elif isinstance(error, (NodesUnavailable, SetupError)):
+        report("failed", lock, began_ns, 0, error.causes)
 
 
 class ReleaseReport:
-    """Reports the release of leases or fast blocks, except inner holds. It is created before they end."""
+    """Reports the release of leases, except inner holds. It is created before they end."""
 
-    def __init__(self, held: Iterable[tuple[Source, Lease | FastBlock | None]]) -> None:
+    def __init__(self, held: Iterable[tuple[Source, Lease | None]]) -> None:
         self._holds: list[tuple[Source, int, Renewal | None, bool]] = []
-        for lock, hold in held:
-            if isinstance(hold, Lease):
-                if hold.count == 1:
-                    self._holds.append((lock, hold.acquired_ns, hold.renewal, bool(hold.lost_reason)))
-            elif hold is not None:
-                votes, renewal = hold.votes, hold.renewal
-                is_lost = now_ns() >= votes.valid_until_ns if renewal is None else bool(renewal.lost)
-                self._holds.append((lock, votes.started_ns, renewal, is_lost))
+        for lock, lease in held:
+            if lease is not None and lease.count == 1:
+                self._holds.append((lock, lease.acquired_ns, lease.renewal, bool(lease.lost_reason)))
 
     def ended(self, error: Exception | None = None) -> None:
         """Report the outcome."""
@@ -84,12 +64,3 @@ def outcome_of_release(error: BaseException | None) -> What:
     if not isinstance(error, LockError) or isinstance(error, TransactionError):
         return "released"
     return "lost" if isinstance(error, LockLost) else "failed"
-
-
-def report_fast_release(lock: Source, block: FastBlock, error: LockError | None = None) -> None:
-    """Report a fast block that has ended without a promotion."""
-    began_ns, renewals = block.votes.started_ns, 0 if block.renewal is None else block.renewal.renewed
-    if error is None:
-        report("released", lock, began_ns, renewals)
-    else:
-        report(outcome_of_release(error), lock, began_ns, renewals, error.causes)

@@ -40,9 +40,9 @@ class Request(NamedTuple):
     context: int
 
 
-def current_request() -> Request:
-    """What the calling thread is working on."""
-    loop, owner = _get_running_loop(), process.owner()
+def current_request(owner: int) -> Request:
+    """What the calling thread, which has this number, is working on."""
+    loop = _get_running_loop()
     task = None if loop is None else current_task(loop)
     if _mark.get()[0] != owner:  # the requests of a pool may all inherit one mark from another thread
         _mark.set((owner, process.number()))
@@ -65,21 +65,22 @@ def _is_suspended(lease: Any) -> bool:
     that block has inherited its context.
     """
     lock = lease.lock
-    for block in () if lock is None else lock._lock_state.blocks._open.copy():
+    for block in () if lock is None else lock._open_blocks.copy():
         frame = block.anchor
         if block.lease is lease and isinstance(frame, FrameType):
             return bool(frame.f_code.co_flags & CO_COROUTINE) and frame.f_back is None
     return False
 
 
-def warn_if_shared(lease: Any) -> None:
+def warn_if_shared(lease: Any, owner: int) -> None:
     """Warn, once in a process, if the thread that enters a lock again has acquired its lease (or its claim on
     ZooKeeper) for another task or request.
     """
     first: Request | None = lease._request
-    if first is None:  # a fast block does not record it
+    if first is None:  # it began with a block, which tells the same at less cost
         is_other = lease.blocks and (not is_inside(lease) or _is_suspended(lease))
     else:
-        is_other = any(old and new and old != new for old, new in zip(first, current_request(), strict=True))
+        pairs = zip(first, current_request(owner), strict=True)
+        is_other = any(old and new and old != new for old, new in pairs)
     if is_other:
         warn_once(_SHARED)

@@ -12,7 +12,6 @@ from typing import Any, ParamSpec, TypeAlias, TypeVar
 from redbolt._backends import servers_of
 from redbolt._clients.client_types import ZooKeeperClient, gives_settings
 from redbolt._jobs.naming import LockName, call_signature, name_maker
-from redbolt.errors import LockTimeout
 from redbolt.node import NodeLike
 
 __all__ = ["ServerSource", "Servers", "check_function", "guarded", "run_plain"]
@@ -103,7 +102,7 @@ def guarded(
         if waits:
             with lock:
                 return run_plain(function, args, kwargs)
-        if not _try_enter(lock):
+        if not lock.acquire():
             return skipped(lock)
         try:
             result = run_plain(function, args, kwargs)
@@ -122,7 +121,7 @@ def guarded(
         if waits:
             async with lock:
                 return await function(*args, **kwargs)  # type: ignore[misc]
-        if not await _try_enter_async(lock):
+        if not await lock.acquire():
             return skipped(lock)
         try:
             result = await function(*args, **kwargs)  # type: ignore[misc]
@@ -149,30 +148,6 @@ def run_plain(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[
             " put the decorator right above an `async def`, or use a `with` statement inside a generator"
         )
     return result
-
-
-def _try_enter(lock: Any) -> object:
-    """Acquire a lock that was made for this call, by a fast block if it can have one. False if it is busy."""
-    if getattr(lock, "_fast_blocks", None) is None:
-        return lock.acquire()
-    vars(lock)["_explains_timeout"] = False
-    try:
-        lock.__enter__()
-    except LockTimeout:
-        return False
-    return True
-
-
-async def _try_enter_async(lock: Any) -> object:
-    """As `_try_enter`, for tasks."""
-    if getattr(lock, "_fast_blocks", None) is None:
-        return await lock.acquire()
-    vars(lock)["_explains_timeout"] = False
-    try:
-        await lock.__aenter__()
-    except LockTimeout:
-        return False
-    return True
 
 
 def _is_good_exit(error: BaseException) -> bool:

@@ -52,9 +52,8 @@ class LeaderBase:
             options["retry"] = _STANDBY
         servers, plain = servers_of(client)
         self.lock: Any = self._backend.lock_types(self._for_tasks)[plain](servers, name, **options)
-        self._state = self._backend.holder_state(self.lock)
         # `holder` shows this call, and not a line of redbolt's thread or task.
-        self._state.label = place_label("leader")
+        self.lock._token_label = place_label("leader")
         self._on_change = on_change
         self._lease: Lease | None = None
         self._pause = 0.0  # seconds between the end of this lead and the next attempt

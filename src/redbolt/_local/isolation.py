@@ -17,13 +17,15 @@ from typing import Any, Final
 
 from redbolt._base.redirects import redirects
 from redbolt._clients.client_types import gives_settings
+from redbolt._clients.sameness import servers_of
 from redbolt._engine import Engine, close_engines, engine_for
 from redbolt._local.node import LocalNode
 from redbolt._local.nodes import LocalNodes
-from redbolt._lock.attributes import LAZY
 from redbolt._lock.base import LockBase
-from redbolt._lock.promotion import state_of
+from redbolt._operations import steps
+from redbolt._operations.ownership import is_held_by_anybody
 from redbolt._profile.profile import known
+from redbolt._waiting.table import table_for
 from redbolt.compat.redis_py._common import Common
 from redbolt.compat.redis_py._library import library_for
 from redbolt.locker import Keys
@@ -109,9 +111,14 @@ class _Redirect:
                 new["_by_key"] = by_key = copy.copy(lock._by_key)
                 by_key._engine = engine
         if isinstance(lock, LockBase):
-            new |= dict.fromkeys(LAZY, _ABSENT)
+            new |= {"_own_leases": {}, "_open_blocks": [], "_own_queue": _ABSENT, "_steps": steps}
             new["_profile"] = profile = copy.copy(lock._profile)
             profile.options = profile.options._replace(replicas=None)
+            profile.spec = profile.spec._replace(confirmation=())
+            profile.servers = servers_of(nodes)
+            profile.table = table_for(profile.servers, lock._layout.acquire)
+            if lock._reentry_name is not None:
+                new["_reentry_name"] = profile.servers, *lock._reentry_name[1:]
         elif isinstance(lock, Common):
             new["local"] = local = threading.local() if lock.thread_local else SimpleNamespace()
             local.token = None
@@ -135,15 +142,12 @@ def _existing_locks() -> list[Any]:
 
 def _is_held(lock: Any) -> bool:
     """Whether it has a lease."""
-    is_used = isinstance(lock, LockBase) and (lock._fast_block is not None or "_lock_state" in vars(lock))
-    return is_used and lock._lock_state.is_held_by_anybody()
+    return isinstance(lock, LockBase) and is_held_by_anybody(lock)
 
 
 def _swap(lock: Any, new: dict[str, Any]) -> dict[str, Any]:
     """Set or remove attributes, and return the argument that undoes it."""
     own = vars(lock)
-    if own.get("_fast_block") is not None:
-        state_of(lock)  # fast blocks are registered by name alone, whatever their server
     old = {name: own.get(name, _ABSENT) for name in new}
     for name, value in new.items():
         if value is _ABSENT:

@@ -5,17 +5,15 @@ be changed, and pickling.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, ClassVar, Final, Generic, NoReturn, Protocol, TypeVar
+from typing import Any, ClassVar, Final, NoReturn, Protocol
 
 from redbolt._base.arguments import check_bool, seconds
 from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.ownership import is_held_by_anybody
 from redbolt._profile.options import retry_of
 
-__all__ = ["COMPAT", "LAZY", "Lazy", "UnsupportedMethod", "reduced", "remade", "set_attribute", "unexpected"]
+__all__ = ["COMPAT", "UnsupportedMethod", "reduced", "remade", "set_attribute", "unexpected"]
 
-T = TypeVar("T")
-LAZY: Final = {"_fast_block"}
-"""The attributes that a lock gets only when it is used."""
 COMPAT: Final = "redbolt.compat.redis_py has locks that do as redis-py's in every detail"
 
 _LEASE: Final = "the length of the lease is timeout=, in seconds"
@@ -49,23 +47,6 @@ def unexpected(call: str, names: Iterable[str]) -> TypeError:
         elif hint == _LEASE:
             hint = "the length of the lease is timeout= of the lock"
     return TypeError(f"{call} got an unexpected keyword argument {name!r}" + (f": {hint}" if hint else ""))
-
-
-class Lazy(Generic[T]):
-    """An attribute that is computed when it is first read. Unlike `functools.cached_property` in Python 3.11,
-    it has no mutex that all objects share.
-    """
-
-    def __init__(self, compute: Callable[[Any], T]) -> None:
-        self._compute = compute
-        self._name = compute.__name__
-        LAZY.add(self._name)
-
-    def __get__(self, lock: object, kind: type | None = None) -> T:
-        if lock is None:
-            return self  # type: ignore[return-value]
-        value: T = lock.__dict__.setdefault(self._name, self._compute(lock))
-        return value
 
 
 class _Configurable(RedisLock, Protocol):
@@ -129,10 +110,10 @@ def reduced(lock: _Configurable) -> tuple[Any, ...]:
     Raises:
         TypeError: the lock is held, and the copy would not be.
     """
-    if lock._lock_state.is_held_by_anybody():
+    if is_held_by_anybody(lock):
         raise TypeError(f"{lock!r} is held, and a copy would not be: release it first, or create a new lock")
     given = lock._arguments()
-    ours = vars(remade(type(lock), given, {})).keys() | LAZY
+    ours = vars(remade(type(lock), given, {})).keys() | {"_own_queue"}
     changed = {name: value for name, value in vars(lock).items() if name not in ours or name in _CHANGEABLE}
     return remade, (type(lock), given, changed)
 

@@ -4,37 +4,38 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from asyncio import _get_running_loop, current_task
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, ClassVar, Unpack
 
-from redbolt._base import process
-from redbolt._base.arguments import MAX_KEY, Seconds, check_bool, key_bytes, seconds, token_bytes
+from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.signatures import NoOptions, constructor_of
+from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, EngineChoice, is_of_slot
-from redbolt._holders.fast_blocks import FastBlock, FastBlocks
+from redbolt._engine.drivers import LockSpec
+from redbolt._holders.blocks import Block
+from redbolt._holders.callers import Caller, Name
 from redbolt._holders.loss_notifier import OnLost
-from redbolt._holders.states import Holders
-from redbolt._lock.attributes import LAZY, Lazy, reduced, set_attribute, unexpected
-from redbolt._lock.promotion import state_of
-from redbolt._operations.state import LockState
+from redbolt._lock.attributes import reduced, set_attribute, unexpected
+from redbolt._operations import steps
+from redbolt._operations.fence import counting
+from redbolt._operations.ownership import lease_of_caller, lease_of_others
 from redbolt._operations.transfer import hand_over
-from redbolt._profile import fast
+from redbolt._profile import native
 from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import Layout, StringLayout
 from redbolt._profile.options import (
     MAX_HANDOFFS,
     AcquireOptions,
-    LockOptions,
     check_on_lost,
     polling,
     retry_of,
 )
 from redbolt._profile.profile import Profile, known, profile_for
-from redbolt._redis.keys import check_braces
-from redbolt._waiting.queue import Queue, Waiting
+from redbolt._redis.keys import check_braces, related_key
+from redbolt._waiting.queue import Queue, SharedQueue, Waiting
+from redbolt._waiting.readers import ReaderQueue
 from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease, Loss, Terms
 from redbolt.node import Node, NodeLike, _as_own, as_node, check_key
@@ -67,19 +68,25 @@ class LockBase(ABC):
     raise_on_release_error: bool
     retry: Retry
     engine_choice: EngineChoice
-    _layout: ClassVar[type[Layout]] = StringLayout
-    _lock_state_type: ClassVar[type[LockState]] = LockState
+    _layout_type: ClassVar[type[Layout]] = StringLayout
     _blocks_threads: ClassVar[bool]
     _construct: ClassVar[Callable[..., None]]  # redbolt's constructor; a derived class may have another
     _option_names: ClassVar[tuple[str, ...]] = OPTIONS
-    _plain_methods: ClassVar[tuple[tuple[str, object], ...]]  # a block is fast only while none is replaced
+    # See `redbolt._operations.lock_object.RedisLock`.
     _profile: Profile
     _key: bytes
     _engine: Engine
+    _layout: Layout
+    _steps: Any
+    _errors: Errors
+    _lease_terms: Terms
+    _is_per_caller: bool
+    _own_leases: dict[int, Lease]
+    _open_blocks: list[Block]
+    _reentry_name: Name | None = None
+    _own_queue: Queue | None = None
     _on_lost: OnLost | None = None
-    _explains_timeout = True  # whether a LockTimeout says who holds the lock, which takes two requests
-    _fast_blocks: FastBlocks | None = None
-    _fast_block: FastBlock | None = None
+    _token_label = b""
 
     @constructor_of("Lock")
     def __init__(
@@ -117,9 +124,9 @@ class LockBase(ABC):
             max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
             replica_timeout, replica_fsync,
         )  # fmt: skip
-        if engine == "pure" or not fast.set_up_known(known, self, (client,), name, options):
+        if engine == "pure" or not native.set_up_known(known, self, (client,), name, options):
             nodes = (as_node(client, self._blocks_threads),)  # only Python can read a cluster client
-            if engine == "pure" or not fast.set_up_known(known, self, nodes, name, options):
+            if engine == "pure" or not native.set_up_known(known, self, nodes, name, options):
                 self._set_up(nodes, name, options)
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)
@@ -132,13 +139,11 @@ class LockBase(ABC):
         profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
         attributes = vars(self)
         if "_profile" in attributes:  # the constructor runs again
-            for lazy in (*LAZY, "_on_lost"):
-                attributes.pop(lazy, None)
+            attributes.update(_own_queue=None, _on_lost=None)
         attributes.update(profile.attributes, _profile=profile, name=name, _key=key)
+        attributes.update(_own_leases={}, _open_blocks=[])
         if profile.needs_name:
             self._apply_name()
-        if len(key) > MAX_KEY // 2:
-            self._make_layout(key, nodes)  # it checks that its related keys fit
         if redirects:
             redirect(self)
 
@@ -148,21 +153,24 @@ class LockBase(ABC):
     @classmethod
     def _new_profile(cls, nodes: tuple[Node, ...], options: tuple[Any, ...], key: bytes) -> Profile:
         given = dict(zip(cls._option_names, options, strict=True))
-        profile = Profile(cls._layout, nodes, given, key)
-        if cls._lock_state_type is LockState or cls._layout.is_shared:
-            profile.attributes["_fast_blocks"] = fast.blocks_for(
-                profile, cls, cls._plain_methods, cls._layout
-            )
+        profile = Profile(cls._layout_type, nodes, given, key)
+        is_native = profile.engine_kind == "native"
+        profile.attributes["_steps"] = native.steps_for(profile, cls._layout_type) if is_native else steps
         return profile
 
     def _apply_name(self) -> None:
         """Set up what a profile cannot share; see `Profile.needs_name`."""
-        profile = self._profile
-        if self.name is not None:
-            check_key(profile.nodes, self.name, self._key)
-        vars(self)["_engine"] = profile.engine_for(self._key)
-        if is_of_slot(self._engine) and (self._layout.has_related_keys or profile.options.fence):
-            check_braces(self._key)
+        profile, key, kind, attributes = self._profile, self._key, self._layout_type, vars(self)
+        if profile.checks_names:
+            if self.name is not None:
+                check_key(profile.nodes, self.name, key)
+            attributes["_engine"] = profile.engine_for(key)
+            if is_of_slot(self._engine) and (kind.has_related_keys or profile.options.fence):
+                check_braces(key)
+        if kind is not StringLayout:
+            attributes["_layout"] = self._make_layout(key, self._engine.nodes)
+        if kind.is_reentrant:
+            attributes["_reentry_name"] = profile.servers, key, kind.side
 
     def _set_own(self, blocking_timeout: Seconds | None, retry: Retry | None, on_lost: OnLost | None) -> None:
         """Check and set the options that often differ from call to call, and so are not in the profile."""
@@ -172,42 +180,54 @@ class LockBase(ABC):
         if retry is not None:
             attributes["retry"] = retry_of(retry, self.sleep)
         if on_lost is not None:
-            attributes.update(_on_lost=check_on_lost(on_lost), _fast_blocks=None)
+            attributes["_on_lost"] = check_on_lost(on_lost)
+            if self._reentry_name is not None:
+                attributes["_lease_terms"] = Terms(*self._lease_terms)
 
     def _arguments(self) -> dict[str, Any]:
         """The arguments with which `_construct` creates a copy."""
         profile = self._profile
         return {**profile.given, "client": profile.nodes[0], "name": self.name, "on_lost": self._on_lost}
 
-    @Lazy
-    def _lock_state(self) -> LockState:
-        return state_of(self)
-
-    @Lazy
-    def _queue(self) -> Queue:
-        return self._lock_state.queue
-
-    @Lazy
-    def _leaseless(self) -> list[int]:
-        """The owners of blocks for which a replaced `acquire` has reported success without a lease."""
-        return []
-
-    def _new_lock_state(self) -> LockState:
-        engine, options = self._engine, self._profile.options
-        if self._on_lost is not None:  # the holds of a reentrant lock tell lock objects apart by their terms
-            options = options._replace(on_lost=self._on_lost, terms=Terms(*options.terms))
-        layout = self._make_layout(self._key, engine.nodes)
-        return self._lock_state_type(
-            self, self._key, options, engine, layout, self._make_holders(engine, options, layout)
-        )
-
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
         """How the lock is stored."""
-        return self._layout(key, nodes)
+        return self._layout_type(key, nodes)
+
+    @property
+    def _lock_spec(self) -> LockSpec:
+        """The arguments of its attempts, for the operations."""
+        layout, profile = self._layout, self._profile
+        fence = related_key(layout.fence, self._key) if profile.options.fence else b""
+        return profile.spec._replace(
+            key=self._key,
+            extra=layout.extra,
+            new_token=layout.new_token if layout.makes_tokens else None,
+            channel=layout.channel,
+            fence=fence,
+            counting=partial(counting, fence, layout.has_fence) if fence else None,
+            reads=layout.reads,
+        )
+
+    @property
+    def _queue(self) -> Queue:
+        """The waiters for this lock in this process. It lasts as long as an object that has used it."""
+        queue = self._own_queue
+        if queue is None:
+            queue = vars(self)["_own_queue"] = self._new_queue(self._profile.options.local_queue)
+        return queue
+
+    def _new_queue(self, is_shared: bool = False) -> Queue:
+        """The queue of its name, or one for a single waiter."""
+        layout, engine = self._layout, self._engine
+        kind = Queue if not layout.is_shared else ReaderQueue if layout.side else SharedQueue
+        queue = self._profile.table.queue_for(self._key, engine, kind) if is_shared else kind(engine)
+        if layout.patience_ms and self._profile.options.waiting is None and queue.method == "tracking":
+            queue.method = Waiting("channel", "not waited yet")
+        return queue
 
     @abstractmethod
-    def _make_holders(self, engine: Engine, options: LockOptions, layout: Layout) -> Holders:
-        """The possible holders of the lock: threads or tasks."""
+    def _calling(self) -> Caller:
+        """The thread or task that is running."""
 
     @abstractmethod
     def _loss_of(self, lease: Lease | None) -> Loss:
@@ -235,15 +255,14 @@ class LockBase(ABC):
         """The current lease (with ``thread_local``, that of the caller), even if it has expired. None if
         there is none.
         """
-        lock_state = self._lock_state
-        return lock_state.lease_of_caller(lock_state.holders.current())
+        return lease_of_caller(self, self._calling())
 
     @property
     def fence(self) -> int | None:
         """The fencing number of the current lease, which is higher than that of every holder before. None if
         there is no lease. The lock must have been created with ``fence=True``.
         """
-        if not self._lock_state.options.fence:
+        if not self._profile.options.fence:
             raise AttributeError(f"this {type(self).__name__} has no fence: create it with fence=True")
         lease = self.lease
         return None if lease is None else lease.fence
@@ -259,8 +278,6 @@ class LockBase(ABC):
     @property
     def held(self) -> bool:
         """Whether the current lease is valid, according to the local clock. No server is asked."""
-        if self._left_in_fast_block():
-            return True
         lease = self.lease
         return lease is not None and lease.held
 
@@ -268,17 +285,8 @@ class LockBase(ABC):
         """Seconds for which the current lease is still valid, according to the local clock; 0.0 if the lock
         is not held.
         """
-        if left := self._left_in_fast_block():
-            return left
         lease = self.lease
         return 0.0 if lease is None else lease.left()
-
-    def _left_in_fast_block(self) -> float:
-        block = self._fast_block
-        if block is None:
-            return 0.0
-        loop = _get_running_loop()
-        return block.left(None if loop is None else current_task(loop))
 
     @property
     def lost(self) -> Any:
@@ -291,12 +299,12 @@ class LockBase(ABC):
         Raises:
             LockNotOwned: another thread or task holds the lock. A loss would not be reported to the caller.
         """
-        lease, lock_state = self.lease, self._lock_state
-        if lease is None and lock_state.lease_of_others() is not None:
-            raise lock_state.errors.LockNotOwned(
-                f"lock {lock_state.key!r} is held by another {lock_state.holders.noun}: read lock.lost there,"
-                " and pass it on",
-                lock_state.key,
+        caller = self._calling()
+        lease = lease_of_caller(self, caller)
+        if lease is None and lease_of_others(self, caller) is not None:
+            raise self._errors.LockNotOwned(
+                f"lock {self._key!r} is held by another {caller.noun}: read lock.lost there, and pass it on",
+                self._key,
             )
         return lease
 
@@ -323,12 +331,13 @@ class LockBase(ABC):
         """Check the arguments of one acquire. The settings of the lock replace omitted ones."""
         if unknown:
             raise unexpected("acquire()", unknown)
-        process.check_process()
-        self._check_named()
+        if not self._key:
+            raise ValueError(_NAMELESS)
         retry, timeout = self.retry, self.blocking_timeout
         if sleep is not None:
             retry = polling(seconds(sleep, "sleep", zero=True), retry.count)
-        blocking = self.blocking if blocking is None else check_bool(blocking, "blocking")
+        if blocking is not True and blocking is not False:
+            blocking = self.blocking if blocking is None else check_bool(blocking, "blocking")
         if blocking_timeout is not None:
             timeout = seconds(blocking_timeout, "blocking_timeout", zero=True)
         return AcquireOptions(retry, blocking, timeout, None if token is None else token_bytes(token))
@@ -337,32 +346,23 @@ class LockBase(ABC):
         if not self._key:
             raise ValueError(_NAMELESS)
 
-    def _transaction_options(self, blocking: bool | None, timeout: Seconds | None) -> AcquireOptions | None:
-        """Check how a transaction is to wait; None if the settings of the lock apply."""
-        self._check_transactions()
-        return (
-            None if blocking is None and timeout is None else self._acquire_options(None, blocking, timeout)
-        )
-
     def _check_transactions(self) -> None:
         """Raise TypeError if the lock has no transactions."""
         if not self._layout.has_transactions:
             raise TypeError(f"a {type(self).__name__} has no transactions: use a Lock or a ReentrantLock")
 
     def _hand_over(self, lease: Lease) -> None:
-        hand_over(self._lock_state, lease)
+        hand_over(self, lease)
 
     def _refused_by_mock(self, acquire: object) -> None:
         """Raise LockTimeout if `acquire` is a mock, so that no server is asked for a reason."""
         if not getattr(acquire, "__qualname__", "").endswith(".acquire"):
             key = self._key
-            raise self._profile.options.errors.LockTimeout(
-                f"lock {key!r} was not acquired in the time given", key
-            )
+            raise self._errors.LockTimeout(f"lock {key!r} was not acquired in the time given", key)
 
     def _lost_meanwhile(self, reason: str) -> LockLost:
         key = self._key
-        return self._lock_state.errors.LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
+        return self._errors.LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
 
     def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
         """Report a failed release after a ``with`` block. ``error``, the exception of the block, is kept."""

@@ -11,11 +11,10 @@ from typing import Any, Unpack
 from redbolt._base.arguments import Seconds, check_bool, whole
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Sender, Step
-from redbolt._holders.states import HolderState
+from redbolt._engine.drivers import Sender, Step
+from redbolt._holders.callers import Caller
 from redbolt._lock.base import LockBase
 from redbolt._operations.queries import ask_number
-from redbolt._operations.state import Acquisition, LockState
 from redbolt._profile.keywords import UnfencedKeywords
 from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import PermitLayout
@@ -51,32 +50,21 @@ def _totals_seen(host: str, port: int, db: int, key: bytes, permits: int) -> set
     return set()
 
 
-class _SpecWithTotal(LockSpec):
-    """Its attempts also read how many permits there are, in the same round trip."""
-
-    __slots__ = ()
-
-    def votes(self, engine: Sender, commands: bytes = b"", count: int = 0) -> Votes:
-        holders = tagged(self.key) + b":timeout"
-        total = pack_command((b"EVAL", DERIVES_KEYS + _TOTAL, b"1", self.key, holders))
-        return super().votes(engine, total + commands, count + 1)
-
-
-class _PermitState(LockState):
+class _CheckedLayout(PermitLayout):
     """Compares ``permits`` with the server's total at the first grant, and lets an idle counter expire."""
 
-    def __init__(self, lock: PermitLock, *arguments: Any) -> None:
-        super().__init__(lock, *arguments)
-        self._permits, self._expire_idle = lock.permits, lock._expire_idle
-        self._totals = lock._totals
-        self._usual = self.spec, self.sends_extra_commands
+    def __init__(self, key: bytes, nodes: tuple[Node, ...], permits: int, expire_idle: bool) -> None:
+        super().__init__(key, nodes, permits)
+        self._key, self._permits, node = key, permits, nodes[0]
+        self._totals = _totals_seen(node.host, node.port, node.db, _ID.sub(b"0", key), permits)
         if not self._totals:
-            self.spec, self.sends_extra_commands = _SpecWithTotal(*self.spec), True
+            self.reads = pack_command((b"EVAL", DERIVES_KEYS + _TOTAL, b"1", key, tagged(key) + b":timeout"))
+        if expire_idle:
+            self.after_release = PERMIT_COUNT, (b"idle", *self.extra)
 
-    def granted(self, acquisition: Acquisition, votes: Votes) -> None:
-        super().granted(acquisition, votes)
-        if type(self.spec) is _SpecWithTotal:
-            self.spec, self.sends_extra_commands = self._usual
+    def note_grant(self, lease: Lease, votes: Votes) -> None:
+        if self.reads:
+            self.reads = b""
             for replies in votes.replies():
                 for reply in replies:
                     if isinstance(reply, bytes) and reply.startswith(b"permits "):
@@ -87,17 +75,9 @@ class _PermitState(LockState):
             _log.warning(
                 "semaphore %s has %d permits on the server, so permits=%d has no effect:"
                 " call set_permits(%d) to change that for all processes",
-                quoted(self.key), total, self._permits, self._permits,
+                quoted(self._key), total, self._permits, self._permits,
             )  # fmt: skip
         self._totals.add(total)
-
-    def begin_release(self, state: HolderState, lease: Lease) -> bool:
-        return not self._expire_idle and super().begin_release(state, lease)
-
-    def finish_release(self, engine: Sender, *arguments: Any, **options: Any) -> None:
-        super().finish_release(engine, *arguments, **options)
-        if self._expire_idle:
-            engine.post(PERMIT_COUNT, self.key, (b"idle", *self.layout.extra))
 
 
 class PermitLock(LockBase):
@@ -105,9 +85,7 @@ class PermitLock(LockBase):
 
     permits: int
     _expire_idle: bool
-    _totals: set[int]
-    _layout = PermitLayout
-    _lock_state_type = _PermitState
+    _layout_type = PermitLayout
 
     @lists_options(LockBase)
     @constructor_of("Semaphore")
@@ -121,13 +99,8 @@ class PermitLock(LockBase):
         expire_idle: bool = False,
         **options: Unpack[UnfencedKeywords],
     ) -> None:
-        object.__setattr__(self, "permits", check_permits(permits))
+        vars(self).update(permits=check_permits(permits), _expire_idle=check_bool(expire_idle, "expire_idle"))
         super().__init__(client, name, timeout, **options)
-        node = self._profile.nodes[0]
-        totals = _totals_seen(node.host, node.port, node.db, _ID.sub(b"0", self._key), self.permits)
-        vars(self).update(_totals=totals, _expire_idle=expire_idle)
-        if (expire_idle is not False and check_bool(expire_idle, "expire_idle")) or not totals:
-            vars(self)["_fast_blocks"] = None
 
     _construct = __init__
 
@@ -136,12 +109,12 @@ class PermitLock(LockBase):
         return {**super()._arguments(), "permits": self.permits, **optional}
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
-        return PermitLayout(key, nodes, self.permits)
+        return _CheckedLayout(key, nodes, self.permits, self._expire_idle)
 
 
 def count_permits(
-    lock: LockState, engine: Sender, state: HolderState, permits: int | None = None
+    lock: LockBase, engine: Sender, caller: Caller, permits: int | None = None
 ) -> Generator[Step, Any, int]:
     """How many permits are free; with a number, after there are so many in all."""
     wanted = b"" if permits is None else b"%d" % check_permits(permits)
-    return (yield from ask_number(engine, lock.spec, PERMIT_COUNT, wanted, *lock.layout.extra))
+    return (yield from ask_number(engine, lock._lock_spec, PERMIT_COUNT, wanted, *lock._layout.extra))

@@ -16,7 +16,7 @@ from redbolt._holders.loss_notifier import OnLost
 from redbolt._lock.attributes import unexpected
 from redbolt._lock.base import OPTIONS, LockBase
 from redbolt._operations.by_key import ByKey
-from redbolt._profile import fast
+from redbolt._profile import native
 from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_LIMIT
 from redbolt._profile.profile import Profile, known
@@ -95,7 +95,7 @@ class QuorumLock(LockBase):
             max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
             replica_timeout, replica_fsync, quorum, retry_count, retry_delay, clock_drift_factor,
         )  # fmt: skip
-        if not fast.set_up_known(known, self, clients, name, options):
+        if not native.set_up_known(known, self, clients, name, options):
             self._set_up(as_nodes(clients, self._blocks_threads), name, options)
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)

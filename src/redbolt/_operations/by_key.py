@@ -89,7 +89,7 @@ class ByKey:
             assert not isinstance(votes, Lease)  # there are no hand-offs here
             mine.append(votes)
 
-        waiter = Waiter(spec, sender, 0, accepts_handoff=False)
+        waiter = Waiter(spec, sender, accepts_handoff=False)
         return (
             yield from wait_for_turn(
                 sender,

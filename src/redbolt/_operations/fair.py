@@ -19,7 +19,7 @@ from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import MAX_KEY, Engine, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, Wait
-from redbolt._operations.state import LockState
+from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
@@ -139,10 +139,9 @@ process.on_fork(_crowds.clear)
 
 
 def wait_in_server_queue(
-    lock_state: LockState,
+    lock: RedisLock,
     engine: Sender,
     open_tracker: OpenTracker,
-    owner: int,
     options: AcquireOptions,
     first: Votes | None,
     *,
@@ -153,17 +152,17 @@ def wait_in_server_queue(
     """Wait where the server keeps the order, after a ``first`` attempt that was not granted. Each waiter asks
     for itself, always with the same token, and has a channel of its own on which it is told of its turn.
     """
-    token = options.token or lock_state.layout.new_token()
-    spec = lock_state.spec._replace(
-        extra=(b"%d" % lock_state.layout.patience_ms,),
-        channel=b"%b:%b" % (lock_state.spec.channel, token),
+    token = options.token or lock._layout.new_token()
+    spec = lock._lock_spec._replace(
+        extra=(b"%d" % lock._layout.patience_ms,),
+        channel=b"%b:%b" % (lock._layout.channel, token),
         methods=("channel", "polling"),
     )
-    queue = Queue(lock_state.engine)
+    queue = Queue(lock._engine)
     queue.last_votes = first  # they count if no time is left for another attempt
-    member = Waiter(spec, engine, owner, accepts_handoff=False)
+    member = Waiter(spec, engine, accepts_handoff=False)
     name = weakref.ref(engine), spec.key
-    crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock_state.engine))
+    crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock._engine))
     retry, until_ns = options.retry, NEVER if deadline_ns is None else deadline_ns
     votes: Votes | None = None
     schedule = Schedule(retry)
@@ -173,7 +172,7 @@ def wait_in_server_queue(
     acquired = may_have_place = False
     try:
         while True:
-            if engine is lock_state.engine:
+            if engine is lock._engine:
                 yield from crowd.arrive(member, until_ns)
             crowd.tokens.add(token)
             crowd.sleeping.join(member)
@@ -204,7 +203,7 @@ def wait_in_server_queue(
         acquired = yield from wait_for_turn(
             engine,
             queue,
-            Waiter(spec, engine, owner, accepts_handoff=False),
+            Waiter(spec, engine, accepts_handoff=False),
             retry,
             got,
             open_tracker,
@@ -212,7 +211,7 @@ def wait_in_server_queue(
             deadline_ns=deadline_ns,
             first=votes,
             token=token,
-            waiting=lock_state.options.waiting,
+            waiting=lock._profile.options.waiting,
         )
         return acquired
     finally:
@@ -222,6 +221,6 @@ def wait_in_server_queue(
             crowd.leave(member, token)
             raise
         finally:
-            lock_state.queue.method = queue.method
+            lock._queue.method = queue.method
             if not acquired and (may_have_place or queue.tries):
                 spec.undo(engine, token, -1)  # that also leaves the queue

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from functools import partial
 from typing import Any, Final, cast
 
@@ -43,23 +43,20 @@ _log = logging.getLogger("redbolt")
 _warned = False
 
 
-def counting(key: bytes, forever: bool) -> Callable[[], bytes]:
-    """Return a function that packs the `FENCE_COMMANDS` which increment a fence counter. The reply to the
-    first one is 1 if the server's time was used, and that to the third one is the new value.
+def counting(key: bytes, forever: bool) -> bytes:
+    """Pack the `FENCE_COMMANDS` which increment a fence counter. The reply to the first one is 1 if the
+    server's time was used, and that to the third one is the new value.
 
     Args:
         key: the counter.
         forever: whether it has no end, as Redisson's.
     """
-    head, _, tail = pack_command((b"SET", key, b"%d" % _LEAST, b"NX")).rpartition(b"%d" % _LEAST)
-    head = pack_command((b"EVAL", _ADVANCE, b"1", key)) + head
-    tail += pack_command((b"INCR", key))
-    tail += pack_command((b"PERSIST", key) if forever else (b"PEXPIRE", key, _LIFE_MS))
-
-    def packed() -> bytes:
-        return b"%b%d%b" % (head, max(_LEAST, time.time_ns() // 1_000), tail)
-
-    return packed
+    return pack_command(
+        (b"EVAL", _ADVANCE, b"1", key),
+        (b"SET", key, b"%d" % max(_LEAST, time.time_ns() // 1_000), b"NX"),
+        (b"INCR", key),
+        (b"PERSIST", key) if forever else (b"PEXPIRE", key, _LIFE_MS),
+    )
 
 
 def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:

@@ -83,7 +83,7 @@ def hand_off(
 
 def _successor(votes: Votes, waiter: Waiter, lease: Lease) -> Lease:
     lease.end(handed_off=True)
-    return Lease(waiter.spec.key, waiter.spec.lease_ms, votes, waiter.owner)
+    return Lease(waiter.spec.key, waiter.spec.lease_ms, votes)
 
 
 def _restore(

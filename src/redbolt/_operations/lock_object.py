@@ -2,27 +2,51 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Any, Protocol
 
+from redbolt._base.arguments import Seconds
+from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine
-from redbolt._operations.state import LockState
+from redbolt._engine.drivers import LockSpec
+from redbolt._holders.callers import Caller, Owned
+from redbolt._holders.loss_notifier import OnLost
 from redbolt._profile.layout import Layout
+from redbolt._profile.options import AcquireOptions
 from redbolt._profile.profile import Profile
-from redbolt.lease import Lease
+from redbolt._waiting.queue import Queue
+from redbolt.lease import Lease, Terms
 
 __all__ = ["RedisLock"]
 
 
-class RedisLock(Protocol):
-    """A lock on Redis, for threads or for tasks."""
+class RedisLock(Owned, Protocol):
+    """A lock on Redis, for threads or for tasks.
+
+    Attributes:
+        _lease_terms: those of the profile. The holds of a reentrant lock tell lock objects apart by them, so
+            a lock with ``on_lost`` has a copy.
+        _token_label: stands for the caller and its place in the tokens; empty for the real ones.
+    """
 
     _key: bytes
     _engine: Engine
     _profile: Profile
+    _layout: Layout
+    _errors: Errors
+    _lease_terms: Terms
+    _on_lost: OnLost | None
+    _token_label: bytes
 
     @property
-    def _layout(self) -> type[Layout]: ...
+    def _lock_spec(self) -> LockSpec: ...
     @property
-    def _lock_state(self) -> LockState: ...
+    def _queue(self) -> Queue: ...
     @property
     def lease(self) -> Lease | None: ...
+    def _calling(self) -> Caller: ...
+    def _acquire_options(
+        self, sleep: None = None, blocking: bool | None = None, blocking_timeout: Seconds | None = None
+    ) -> AcquireOptions: ...
+    def _check_transactions(self) -> None: ...
+    def _node_faults(self) -> dict[str, str]: ...
+    def _new_queue(self) -> Any: ...

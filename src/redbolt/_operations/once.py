@@ -10,7 +10,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._operations.state import Acquisition, LockState
+from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.layout import CommandCall, StringLayout, related_key
 from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
 from redbolt._redis.quorum import GRANTED, YES
@@ -18,7 +18,7 @@ from redbolt.errors import NodesUnavailable
 from redbolt.lease import Lease
 from redbolt.node import Node
 
-__all__ = ["OnceLayout", "OnceState", "Period", "Schedule", "record_key"]
+__all__ = ["OnceLayout", "Period", "Schedule", "acquire_run", "record_key"]
 
 _PAUSES: Final = (0.05, 0.1, 0.2)  # seconds at most, before the next try
 
@@ -65,7 +65,6 @@ class OnceLayout(StringLayout):
     """
 
     acquire = ONCE_ACQUIRE
-    delete = ONCE_RELEASE
     hand_off = None
     restore = None
     has_related_keys = True
@@ -76,8 +75,13 @@ class OnceLayout(StringLayout):
         self.schedule = schedule
         # A cron schedule gets its period in the acquire, which reads the servers' time.
         self.set_period(schedule if isinstance(schedule, Period) else Period(0, 0, 0))
+        self.is_ready = isinstance(schedule, Period)
         self.began_ns = now_ns()
         self.done = False
+        self._all_nodes = (1 << len(nodes)) - 1
+
+    def note_grant(self, lease: Lease, votes: Votes) -> None:
+        lease.touch(self._all_nodes)  # they all record the run, even those that were not asked
 
     def set_period(self, period: Period, time: bytes = b"") -> None:
         """Set the rules of this run, and the time by which all servers judge it instead of their own."""
@@ -91,54 +95,35 @@ class OnceLayout(StringLayout):
         return ONCE_RELEASE, (lease.value, self._memory, *(b"%d" % number for number in numbers))
 
 
-class OnceState(LockState):
-    """Tries again on several servers, unless a quorum remembers a run: of hosts that begin at the same moment
-    each may get some of the servers, and nobody the quorum.
+def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Generator[Step, Any, None]:
+    """Find the scheduled time that this call belongs to, by the median of the servers' clocks."""
+    votes, spec = engine.votes(), lock._lock_spec
+    yield Round(votes, SERVER_TIME, spec.key, (), spec.quorum, spec.node_timeout_ns)
+    if votes.verdict != GRANTED:
+        raise unavailable_error(engine, votes, spec, "cannot acquire")
+    times = sorted(int(text) for vote, text in votes.outcomes() if vote == YES)
+    now_ms = times[(len(times) - 1) // 2]
+    layout.set_period(layout.schedule.period_at(now_ms), b"%d" % now_ms)
+
+
+def acquire_run(
+    lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Generator[Step, Any, bool]]
+) -> Generator[Step, Any, bool]:
+    """Acquire the lock for one run. It tries again on several servers, unless a quorum remembers a run: of
+    hosts that begin at the same moment each may get some of the servers, and nobody the quorum.
     """
-
-    layout: OnceLayout
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._needs_time = not isinstance(self.layout.schedule, Period)
-        self.has_fast_path &= not self._needs_time
-
-    def _choose_run(self, engine: Sender) -> Generator[Step, Any, None]:
-        """Find the scheduled time that this call belongs to, by the median of the servers' clocks."""
-        votes, layout = engine.votes(), self.layout
-        yield Round(votes, SERVER_TIME, self.key, (), self.options.quorum, self.options.node_timeout_ns)
-        if votes.verdict != GRANTED:
-            raise unavailable_error(engine, votes, self.spec, "cannot acquire")
-        times = sorted(int(text) for vote, text in votes.outcomes() if vote == YES)
-        now_ms = times[(len(times) - 1) // 2]
-        layout.set_period(layout.schedule.period_at(now_ms), b"%d" % now_ms)
-        self.spec = self.spec._replace(extra=layout.extra)
-
-    def granted(self, acquisition: Acquisition, votes: Votes) -> None:
-        super().granted(acquisition, votes)
-        # All nodes record the run, even those that were not asked.
-        acquisition.leases[-1].touch((1 << len(self.engine.nodes)) - 1)
-
-    def acquire_run(
-        self,
-        engine: Sender,
-        acquire: Callable[[Votes | None], Generator[Step, Any, bool]],
-        first: Votes | None,
-    ) -> Generator[Step, Any, bool]:
-        """Acquire the lock for one run. ``acquire`` takes the votes of an earlier attempt, if any."""
-        if self._needs_time:
-            yield from self._choose_run(engine)
-        memory, rest = self.layout.extra[0], self.layout.extra[1:]
-        for pause in _PAUSES if self.options.quorum > 1 else ():
-            try:
-                if (yield from acquire(first)):
-                    return True
-            except NodesUnavailable:
-                pass
-            votes = engine.votes()
-            yield Round(votes, ONCE_RESTS, memory, rest, self.options.quorum, self.options.node_timeout_ns)
-            if votes.verdict == GRANTED:
-                return False
-            yield Sleep(now_ns() + int(random.uniform(0.2, 1) * pause * 1e9))
-            first = None
-        return (yield from acquire(first))
+    if not layout.is_ready:
+        yield from _choose_run(lock, layout, engine)
+    memory, rest, options = layout.extra[0], layout.extra[1:], lock._profile.options
+    for pause in _PAUSES if options.quorum > 1 else ():
+        try:
+            if (yield from acquire()):
+                return True
+        except NodesUnavailable:
+            pass
+        votes = engine.votes()
+        yield Round(votes, ONCE_RESTS, memory, rest, options.quorum, options.node_timeout_ns)
+        if votes.verdict == GRANTED:
+            return False
+        yield Sleep(now_ns() + int(random.uniform(0.2, 1) * pause * 1e9))
+    return (yield from acquire())

@@ -12,9 +12,10 @@ from redbolt._base.tokens import read_label
 from redbolt._engine.drivers import LockSpec, Round, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served
+from redbolt._holders.callers import Caller
 from redbolt._holders.labels import Holder
-from redbolt._holders.states import HolderState
-from redbolt._operations.state import LockState
+from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.ownership import lease_of_caller
 from redbolt._redis.commands import EXISTS, Command
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, REFUSED, YES
@@ -46,33 +47,33 @@ def ask_number(
         ) from None
 
 
-def is_locked(lock_state: LockState, engine: Sender) -> Generator[Step, Any, bool]:
+def is_locked(lock: RedisLock, engine: Sender) -> Generator[Step, Any, bool]:
     """Query the nodes whether the lock is held by any client."""
     votes = engine.votes()
-    enough = len(engine.nodes) - lock_state.options.quorum + 1
-    command, args = lock_state.layout.is_locked
-    yield Round(votes, command, lock_state.key, args, enough, lock_state.options.node_timeout_ns)
+    enough = len(engine.nodes) - lock._profile.options.quorum + 1
+    command, args = lock._layout.is_locked
+    yield Round(votes, command, lock._key, args, enough, lock._profile.options.node_timeout_ns)
     if votes.verdict in (GRANTED, REFUSED):
         return votes.verdict == GRANTED
-    raise unavailable_error(engine, votes, lock_state.spec, "cannot tell who holds")
+    raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
 
 
-def is_owner(lock_state: LockState, engine: Sender, state: HolderState) -> Generator[Step, Any, bool]:
+def is_owner(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step, Any, bool]:
     """Query the nodes whether a quorum has the token of the caller's lease."""
-    lease = lock_state.lease_of_caller(state)
+    lease = lease_of_caller(lock, caller)
     if lease is None or not lease.held:
         return False
     votes = engine.votes()
-    command, args = lock_state.layout.is_owner(lease)
+    command, args = lock._layout.is_owner(lease)
     yield Round(
-        votes, command, lock_state.key, args, lock_state.options.quorum, lock_state.options.node_timeout_ns
+        votes, command, lock._key, args, lock._profile.options.quorum, lock._profile.options.node_timeout_ns
     )
     if votes.verdict in (GRANTED, REFUSED):
         return votes.verdict == GRANTED and lease.held
-    raise unavailable_error(engine, votes, lock_state.spec, "cannot tell who holds")
+    raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
 
 
-def find_holder(lock_state: LockState, engine: Sender) -> Generator[Step, Any, Holder | None]:
+def find_holder(lock: RedisLock, engine: Sender) -> Generator[Step, Any, Holder | None]:
     """Ask the servers who holds a lock.
 
     Returns:
@@ -82,16 +83,16 @@ def find_holder(lock_state: LockState, engine: Sender) -> Generator[Step, Any, H
         NodesUnavailable, SetupError: too few nodes answered to decide.
         TypeError: several may hold this lock at once, and the servers do not know them.
     """
-    query = lock_state.layout.holder_query
+    query = lock._layout.holder_query
     if query is None:
-        raise TypeError(f"the servers do not know who holds {lock_state.key!r}")
-    words = tuple(lock_state.key if word is None else word for word in query)
-    reads = partial(engine.votes, pack_command(words) + pack_command((b"PTTL", lock_state.key)), 2)
-    votes = yield from ask_until_served(engine, lock_state.spec, (EXISTS, ()), reads)
+        raise TypeError(f"the servers do not know who holds {lock._key!r}")
+    words = tuple(lock._key if word is None else word for word in query)
+    reads = partial(engine.votes, pack_command(words, (b"PTTL", lock._key)), 2)
+    votes = yield from ask_until_served(engine, lock._lock_spec, (EXISTS, ()), reads)
     if votes.verdict == REFUSED:
         return None
     if votes.verdict != GRANTED:
-        raise unavailable_error(engine, votes, lock_state.spec, "cannot tell who holds")
+        raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
     found: list[tuple[bytes, int]] = []
     for (vote, _), replies in zip(votes.outcomes(), votes.replies(), strict=True):
         if vote == YES and len(replies) == 2 and isinstance(replies[1], int) and replies[1] != _NO_KEY:
@@ -103,7 +104,7 @@ def find_holder(lock_state: LockState, engine: Sender) -> Generator[Step, Any, H
     left = None if left_ms < 0 else left_ms / 1000
     label = read_label(token)
     if label is None:
-        host, pid = lock_state.layout.owner_of(token) or (None, None)
+        host, pid = lock._layout.owner_of(token) or (None, None)
         return Holder(token, host, pid, left=left)
     since = datetime.fromtimestamp(label.since, UTC)
     return Holder(

@@ -14,10 +14,12 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._holders.states import HolderState
+from redbolt._holders.callers import Caller, lease_of
+from redbolt._operations import leases
 from redbolt._operations.lock_object import RedisLock
-from redbolt._operations.state import LockState
+from redbolt._operations.ownership import is_foreign, through_engine_of
 from redbolt._operations.wait_for_renewal import wait_for_renewal
+from redbolt._profile.layout import settings_for
 from redbolt._profile.options import NEVER, AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED, drift_ns, validity_end_ns
 from redbolt._redis.timeouts import longest_ns, shortened_ns
@@ -25,11 +27,11 @@ from redbolt.errors import SetupError
 from redbolt.lease import Hold, Lease, Terms
 from redbolt.retry import Retry
 
-__all__ = ["acquire_again", "force_unlock", "hold_count", "release_once"]
+__all__ = ["acquire_again", "force_unlock", "hold_count", "release_once", "renew_on"]
 
 
 def _set_count(
-    lock_state: LockState, engine: Sender, spec: LockSpec, lease: Lease, start_renewal: Callable[[], object]
+    lock: RedisLock, engine: Sender, spec: LockSpec, lease: Lease, start_renewal: Callable[[], object]
 ) -> Generator[Step, None, Votes]:
     """Set the hold count and the TTL on the server to the count of the lease and the lease length of
     ``spec``. The TTL is not set shorter than a remaining hold has extended it to. Then ``start_renewal``
@@ -52,7 +54,7 @@ def _set_count(
         valid_until_ns = validity_end_ns(started_ns, spec.lease_ms, spec.drift_ns)
         lease.shorten(valid_until_ns)
         votes = engine.votes()
-        command, args = lock_state.layout.extend(lease, spec.lease_ms)
+        command, args = lock._layout.extend(lease, spec.lease_ms)
         yield Round(votes, command, spec.key, args, spec.quorum, spec.node_timeout_ns)
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
             lease.renew(started_ns, spec.lease_ms, valid_until_ns)
@@ -66,7 +68,7 @@ def _set_count(
 
 
 def _reenter(
-    lock_state: LockState,
+    lock: RedisLock,
     engine: Sender,
     spec: LockSpec,
     lease: Lease,
@@ -87,7 +89,7 @@ def _reenter(
     tries = 0
     lease.count += 1
     while lease.held:
-        votes = yield from _set_count(lock_state, engine, spec, lease, start_renewal)
+        votes = yield from _set_count(lock, engine, spec, lease, start_renewal)
         if votes.verdict == GRANTED and lease.held:
             return True
         if votes.verdict != UNDECIDED:  # refused, or too late: no validity is left
@@ -112,88 +114,86 @@ hold_count = property(_hold_count)
 
 
 def acquire_again(
-    lock_state: LockState, engine: Sender, state: HolderState, lease: Lease, options: AcquireOptions
+    lock: RedisLock, engine: Sender, lease: Lease, options: AcquireOptions
 ) -> Generator[Step, Any, bool]:
     """The holder acquires the lock again. False means that the lock was not held any more."""
-    if lock_state.is_foreign(lease):
-        return bool((yield lock_state.through_engine_of(lease, acquire_again, state, lease, options)))
-    lock_state.holders.note_reentry(lease)
+    if is_foreign(lock, lease, engine):
+        return (yield from through_engine_of(lock, lease, acquire_again, options))
+    lease._caller.note_reentry(lease)
     retry, blocking, timeout, token = options
     if token is not None and token != lease.value:
         raise ValueError("this caller holds the lock already, and not as the owner that token= names")
     deadline_ns = now_ns() if not blocking else None if timeout is None else now_ns() + int(timeout * 1e9)
     count, before = lease.count, lease.holds
-    hold = _hold(lock_state, lease)
+    hold = _hold(lock, lease)
     lease.holds = [*(before or ()), hold]
     try:
-        spec, start_renewal = _wanted(lock_state, state, lease)
+        spec, start_renewal = _wanted(lock, lease)
         if (
             yield from _reenter(
-                lock_state, engine, spec, lease, retry, deadline_ns=deadline_ns, start_renewal=start_renewal
+                lock, engine, spec, lease, retry, deadline_ns=deadline_ns, start_renewal=start_renewal
             )
         ):
             if hold.on_lost is not None:
-                lock_state.report_loss(lease)
+                leases.report_loss(lease)
             return True
     except BaseException:
         lease.count, lease.holds = count, before  # an interrupt may also come after the hold was counted
         raise
     lease.count, lease.holds = count, before
-    _lose(lock_state, engine, state, lease)
+    _lose(lock, engine, lease)
     return False
 
 
-def _hold(lock_state: LockState, lease: Lease) -> Hold:
+def _hold(lock: RedisLock, lease: Lease) -> Hold:
     """A further hold of the lease, with the ``on_lost`` of its lock unless that is called anyway."""
-    hold, on_lost = Hold.of(lock_state.options.terms), lock_state.options.on_lost
-    if on_lost is None or lease.is_of(lock_state.lock):
+    hold, on_lost = Hold.of(lock._lease_terms), lock._on_lost
+    if on_lost is None or lease.lock is lock:
         return hold
     if any(other.terms is hold.terms and other.on_lost is not None for other in lease.holds or ()):
         return hold
-    return hold._replace(on_lost=lock_state.holders.listener(on_lost))
+    return hold._replace(on_lost=lease._caller.listener(on_lost))
 
 
-def release_once(
-    lock_state: LockState, engine: Sender, state: HolderState, lease: Lease, terms: Terms
-) -> Generator[Step, Any, None]:
-    """Release one of several holds: the one that was acquired on these terms.
+def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Generator[Step, Any, None]:
+    """Release one of several holds: the one that was acquired on the terms of this lock.
 
     The server receives the total count, not a decrement, so it does not matter if this command is lost.
     """
     lease.count -= 1
     holds = lease.holds or []
-    ended = next((at for at in reversed(range(len(holds))) if holds[at].terms is terms), len(holds) - 1)
+    ended = next(
+        (at for at in reversed(range(len(holds))) if holds[at].terms is lock._lease_terms), len(holds) - 1
+    )
     lease.holds = [hold for at, hold in enumerate(holds) if at != ended]
     if lease.held:
-        spec, start_renewal = _wanted(lock_state, state, lease)
-        votes = yield from _set_count(lock_state, engine, spec, lease, start_renewal)
+        spec, start_renewal = _wanted(lock, lease)
+        votes = yield from _set_count(lock, engine, spec, lease, start_renewal)
         if votes.verdict != REFUSED:
             return
-    _lose(lock_state, engine, state, lease)
-    raise lock_state.errors.LockLost(
-        f"lock {lock_state.key!r} was lost before it was released", lock_state.key
-    )
+    _lose(lock, engine, lease)
+    raise lock._errors.LockLost(f"lock {lock._key!r} was lost before it was released", lock._key)
 
 
-def force_unlock(lock_state: LockState, engine: Sender, state: HolderState) -> Generator[Step, Any, bool]:
+def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step, Any, bool]:
     """Release the lock, whoever holds it. Returns whether it was held."""
-    spec, lease = lock_state.spec, state.lease
+    spec, lease = lock._lock_spec, lease_of(lock, caller)
     votes = engine.votes()
-    command, args = lock_state.layout.force_unlock()
-    yield Round(votes, command, lock_state.key, args, spec.quorum, spec.node_timeout_ns)
+    command, args = lock._layout.force_unlock()
+    yield Round(votes, command, lock._key, args, spec.quorum, spec.node_timeout_ns)
     if votes.verdict not in (GRANTED, REFUSED):
         raise unavailable_error(engine, votes, spec, "cannot free")
     if lease is not None:
         lease.end()
-        lock_state.forget(state, lease)
+        leases.forget(lock, lease)
     return votes.verdict == GRANTED
 
 
-def _wanted(lock_state: LockState, state: HolderState, lease: Lease) -> tuple[LockSpec, Callable[[], None]]:
+def _wanted(lock: RedisLock, lease: Lease) -> tuple[LockSpec, Callable[[], None]]:
     """The settings that satisfy all open holds: the longest lease of them, renewed if one of them is renewed.
     Also returns a function that has the agent renew the lease accordingly.
     """
-    holds = lease.holds or [Hold.of(lock_state.options.terms)]
+    holds = lease.holds or [Hold.of(lock._lease_terms)]
     longest = max([hold.terms for hold in holds], key=itemgetter(0))
     renewed = [hold.until_ns for hold in holds if hold.terms.renewed]
     wanted = longest._replace(renewed=bool(renewed))
@@ -203,16 +203,27 @@ def _wanted(lock_state: LockState, state: HolderState, lease: Lease) -> tuple[Lo
         if renewal_terms is None or renewal_terms[:3] != wanted[:3]:
             lease.stop_renewal()
             if renewed or lease.listeners:
-                lock_state.start_renewal(lease, wanted, max(renewed, default=NEVER))
-                state.guard_renewal(lease)
+                renew_on(lock, lease, wanted, max(renewed, default=NEVER))
         elif renewed and lease.renewal is not None:
             lease.renewal.bound(max(renewed))
 
-    return lock_state.spec._replace(lease_ms=wanted.lease_ms, drift_ns=wanted.drift_ns), start_renewal
+    return lock._lock_spec._replace(lease_ms=wanted.lease_ms, drift_ns=wanted.drift_ns), start_renewal
 
 
-def _lose(lock_state: LockState, engine: Sender, state: HolderState, lease: Lease) -> None:
+def renew_on(lock: RedisLock, lease: Lease, terms: Terms, until_ns: int) -> None:
+    """Let the agent renew a lease on other terms than it was granted on, or only monitor it."""
+    options, latest = lock._profile.options, (lease.started_ns, lease.length_ms, lease.valid_until_ns)
+    settings = settings_for(type(lock._layout), terms, options.quorum, options.node_timeout_ns)
+    renewal = leases.renew(lease, settings, lease, until_ns)
+    lease.renewal_terms = terms
+    if latest[1] != terms.lease_ms:  # the lease came from another lock, or was extended
+        renewal.note(*latest)
+    if lease.max_validity_ns is not None:
+        renewal.note_unanswered(lease.max_validity_ns)
+
+
+def _lose(lock: RedisLock, engine: Sender, lease: Lease) -> None:
     """Note that the caller has lost the lock."""
     lease.lose()
-    lock_state.forget(state, lease)
-    lock_state.spec.undo(engine, lease.value, lease.maybe_written)
+    leases.forget(lock, lease)
+    lock._lock_spec.undo(engine, lease.value, lease.maybe_written)

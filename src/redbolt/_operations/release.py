@@ -9,16 +9,18 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
-from redbolt._holders.states import HolderState
+from redbolt._holders.callers import ANYBODY
+from redbolt._operations import leases
 from redbolt._operations.hand_off import hand_off
+from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.ownership import is_foreign, required, through_engine_of
 from redbolt._operations.reenter import release_once
-from redbolt._operations.state import LockState
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.commands import RELEASE, UNDO_HAND_OFF, Command
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
-from redbolt.errors import ReleaseUnconfirmed
-from redbolt.lease import Lease, Terms
+from redbolt.errors import LockLost, ReleaseUnconfirmed
+from redbolt.lease import Lease
 
 __all__ = ["after_hang_up", "release", "repeat_delete"]
 
@@ -90,52 +92,44 @@ def repeat_delete(
 
 
 def release(
-    lock_state: LockState,
-    engine: Sender,
-    state: HolderState,
-    given: Lease | None,
-    votes: Votes | None = None,
-    terms: Terms | None = None,
+    lock: RedisLock, engine: Sender, given: Lease | None, votes: Votes | None = None
 ) -> Generator[Step, Any, None]:
     """Release a lease: hand it off to the next waiter of this process, or delete its token. The lease is
     no longer claimed as soon as the release begins.
 
     Args:
+        lock: the lock.
         engine: sends the commands.
-        state: the holder state of the caller.
         given: the lease.
         votes: the votes of the delete, if it was sent after `begin_release`. Default None.
-        terms: the terms of the acquire, if the lease is held more than once. Default: those of the lock.
     """
-    begun = votes is not None
-    lease = given if begun and given is not None else lock_state.required(given, "release")
-    if lock_state.is_foreign(lease):
-        yield lock_state.through_engine_of(lease, release, state, lease, votes, terms)
-        return
+    begun, key, options = votes is not None, lock._key, lock._profile.options
+    lease = given if begun and given is not None else required(lock, given, "release")
+    if is_foreign(lock, lease, engine):
+        return (yield from through_engine_of(lock, lease, release))
+    queue = leases.queue_of(lease)
     if lease.ended and lease.found_lost:
-        if lock_state.queue.ticket and lock_state.queue.lease is lease:
-            lock_state.queue.ticket.leave(engine, lock_state.queue)
-        lock_state.blocks.expired_holders.pop(lease.owner, None)
-        raise lock_state.errors.LockLost(
-            f"lock {lock_state.key!r} was lost before it was released: {lease.found_lost}", lock_state.key
-        )
+        if queue is not None and queue.ticket and queue.lease is lease:
+            queue.ticket.leave(engine, queue)
+        if not lock._is_per_caller and lease._slot != ANYBODY:
+            leases.forget(lock, lease)
+        raise _lost(lock, lease.found_lost)
     if lease.count > 1:
-        yield from release_once(lock_state, engine, state, lease, terms or lock_state.options.terms)
-        return
-    queue, node_timeout_ns, begun_ns = lock_state.queue, lock_state.options.node_timeout_ns, 0
-    hands_off = queue.waiters and queue.handoffs < lock_state.options.max_handoffs and lease.held
+        return (yield from release_once(lock, engine, lease))
+    node_timeout_ns, begun_ns = options.node_timeout_ns, 0
+    hands_off = queue is not None and queue.waiters and queue.handoffs < options.max_handoffs and lease.held
     lost = "" if begun else lease.found_lost
     first = begun or not lease.release_unknown
-    lease.release_unknown = True  # until the result is known
-    call = lock_state.layout.release(lease)
+    call = lock._layout.release(lease)
     try:
+        lease.release_unknown = True  # until the result is known
         if votes is None:
-            lock_state.forget(state, lease)
-        if hands_off and votes is None:
+            leases.forget(lock, lease)
+        if queue is not None and hands_off and votes is None:
             begun_ns = now_ns()
-            done = yield from hand_off(engine, lock_state.spec, queue, lease)
+            done = yield from hand_off(engine, lock._lock_spec, queue, lease)
             if done is True:
-                return
+                return None
             if done:  # the handoff failed; some nodes may have replaced the token before the undo
                 first = done.verdict == REFUSED and not done.yes
                 node_timeout_ns = shortened_ns(node_timeout_ns, now_ns() - begun_ns)
@@ -143,41 +137,39 @@ def release(
             lease.abandon()
             if lease.renewal is not None and lease.renewal.awaits_quorum:
                 begun_ns = begun_ns or now_ns()
-                until_ns = begun_ns + longest_ns(lock_state.options.node_timeout_ns)
-                yield from wait_for_renewal(lease, until_ns)
-                node_timeout_ns = shortened_ns(lock_state.options.node_timeout_ns, now_ns() - begun_ns)
-            ticket = queue.ticket
+                yield from wait_for_renewal(lease, begun_ns + longest_ns(options.node_timeout_ns))
+                node_timeout_ns = shortened_ns(options.node_timeout_ns, now_ns() - begun_ns)
+            ticket = None if queue is None else queue.ticket
             leaving = None if ticket is None else ticket.leaving()
             votes = engine.votes() if leaving is None else engine.votes(leaving.commands, 1)
-            command, args = call
-            yield Round(
-                votes,
-                command,
-                lock_state.key,
-                args,
-                quorum=lock_state.options.quorum,
-                node_timeout_ns=node_timeout_ns,
-                maybe_written=lease.maybe_written,
-            )
+            yield Round(votes, call[0], key, call[1], options.quorum, node_timeout_ns, lease.maybe_written)
             if ticket is not None:
                 ticket.leave(engine, queue, votes)
         if votes.verdict != GRANTED:
+            leases.note_release(lease)
             begun_ns = begun_ns or votes.started_ns
             votes = yield from repeat_delete(
-                engine, lock_state.spec, call, lease.maybe_written, votes, begun_ns
+                engine, lock._lock_spec, call, lease.maybe_written, votes, begun_ns
             )
             first = False
+        leases.note_release(lease)
     except ReleaseUnconfirmed as error:
         if not lost:
-            lock_state.keep_for_retry(state, lease)
+            leases.interrupt_release(lock, lease)
             raise
-        if queue.waiters:
-            queue.note_release(lease)
-        lock_state.raise_lost(lease, lost, error)
+        leases.end_release(lock, lease, engine)
+        raise _lost(lock, lost) from error
     except BaseException:
-        lock_state.interrupt_release(state, lease)
+        leases.interrupt_release(lock, lease)
         raise
-    finally:
-        if (queue.waiters or queue.ticket) and not lease.ended:
-            queue.note_release(lease)
-    lock_state.finish_release(engine, lease, votes, first, lost)
+    # An earlier release of the same lease may have deleted the token.
+    if not lost and not votes.deleted and (first or votes.started_ns >= lease.valid_until_ns):
+        lost = "its token is gone from the servers"
+    leases.end_release(lock, lease, engine)
+    if lost:
+        raise _lost(lock, lost)
+    return None
+
+
+def _lost(lock: RedisLock, reason: str) -> LockLost:
+    return lock._errors.LockLost(f"lock {lock._key!r} was lost before it was released: {reason}", lock._key)

@@ -2,83 +2,82 @@
 
 from __future__ import annotations
 
+import weakref
+
+from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.loss_notifier import losses_of
-from redbolt._holders.states import HolderState
-from redbolt._operations.state import LockState
+from redbolt._operations import leases
+from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.ownership import lease_of_caller, required
+from redbolt._operations.reenter import renew_on
+from redbolt._waiting.table import listed_leases
 from redbolt.errors import quoted
-from redbolt.lease import Lease
+from redbolt.lease import NEVER, Hold, Lease
 
 __all__ = ["adopt", "hand_over"]
 
 
-def _part_with(lock_state: LockState, state: HolderState, lease: Lease) -> None:
+def _offer(lock: RedisLock, lease: Lease) -> None:
     """Detach a lease from its holder without ending it."""
-    state.drop(lease)
-    if lock_state.queue.lease is lease:
-        lock_state.queue.lease = None
+    leases.forget(lock, lease)
+    lease.offer((lock._engine, lock._layout.acquire))
 
 
-def hand_over(lock_state: LockState, lease: Lease) -> None:
+def hand_over(lock: RedisLock, lease: Lease) -> None:
     """Detach the caller's lease, so that another thread or task can adopt it; see `Lease.hand_over`."""
-    state = lock_state.holders.current()
-    if lock_state.required(lock_state.lease_of_caller(state), "hand over") is not lease:
-        raise lock_state.errors.LockNotOwned(
-            f"cannot hand over lock {lock_state.key!r}: this lease is not held by this caller", lock_state.key
+    key = lock._key
+    if required(lock, lease_of_caller(lock, lock._calling()), "hand over") is not lease:
+        raise lock._errors.LockNotOwned(
+            f"cannot hand over lock {key!r}: this lease is not held by this caller", key
         )
     if not lease.held:
-        raise lock_state.errors.LockLost(
-            f"cannot hand over lock {lock_state.key!r}: {lease.lost_reason}", lock_state.key
-        )
-    lock_id = lock_state.engine, lock_state.layout.acquire
+        raise lock._errors.LockLost(f"cannot hand over lock {key!r}: {lease.lost_reason}", key)
     try:
-        _part_with(lock_state, state, lease)
-        lease.offer(lock_id)
+        _offer(lock, lease)
     except BaseException:  # an interrupt: complete the hand-over, so that the lease can be adopted
-        _part_with(lock_state, state, lease)
-        lease.offer(lock_id)
+        _offer(lock, lease)
         raise
 
 
-def adopt(lock_state: LockState, state: HolderState, owner: int, lease: Lease) -> None:
+def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
     """The caller becomes the holder of a lease that was handed over."""
-    lock_id = lease.offered
-    if lock_id is None:
-        raise lock_state.errors.LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
-    if lease.key != lock_state.key or lock_id != (lock_state.engine, lock_state.layout.acquire):
-        raise ValueError(f"the lease of {quoted(lease.key)} does not belong to lock {quoted(lock_state.key)}")
-    before = state.lease
+    key, errors, before = lock._key, lock._errors, lease_of(lock, caller)
+    if lease.offered is None:
+        raise errors.LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
+    if lease.key != key or lease.offered not in (None, (lock._engine, lock._layout.acquire)):
+        raise ValueError(f"the lease of {quoted(lease.key)} does not belong to lock {quoted(key)}")
     if before is not None and before.held:
-        raise lock_state.errors.LockError(
-            f"lock {lock_state.key!r} is held by this caller already", lock_state.key
-        )
-    if not lease.take_over(owner):
-        raise lock_state.errors.LockError(
-            f"another holder has adopted this lease of lock {lock_state.key!r}", lock_state.key
-        )
+        raise errors.LockError(f"lock {key!r} is held by this caller already", key)
+    if not lease.take_over(caller.owner):
+        raise errors.LockError(f"another holder has adopted this lease of lock {key!r}", key)
     try:
-        lease.belong(lock_state.lock)
-        losses_of(lock_state.engine).forget(lease)  # from now on a loss is reported to this lock
-        lease.on_lost = None
+        lease.belong(weakref.ref(lock))
+        losses_of(lock._engine).forget(lease)  # from now on a loss is reported to this lock
+        lease._caller, lease._is_of_block, lease.on_lost = caller, False, None
+        lease._place = (key, lock._engine) if lock._profile.options.local_queue else None
         if lease.holds:
             lease.holds = [hold._replace(on_lost=None) for hold in lease.holds]
-        if before is not None:
-            lock_state.note_expired_holder(before, owner)
-        state.lease = lease
-        if (
-            not lock_state.queue.is_held_here()
-        ):  # else somebody has taken the key away, and it has another holder
-            lock_state.queue.lease = lease
-        lock_state.note_owner(lease)
-        lock_state.note_request(lease)
-        if lease.held and (lock_state.watches or lease.renewal is not None):
-            lock_state.watch(state, lease, lock_state.options.terms)
+        if lease.held:
+            _apply_terms(lock, lease)
+            # Somebody may have taken the key away, so that it has another holder.
+            others = listed_leases(lock._profile.servers, lock._layout.acquire, key)
+            leases.record(lock, lease, not any(other.held for other in others))
+            if lock._on_lost is not None:
+                leases.listen(lease, lock._on_lost)
     except BaseException:  # an interrupt: offer the lease again
-        _part_with(lock_state, state, lease)
-        lease.offer(lock_id)
+        _offer(lock, lease)
         raise
     if not lease.held:
-        reason = lease.lost_reason
-        _part_with(lock_state, state, lease)
-        raise lock_state.errors.LockLost(
-            f"cannot adopt the lease of lock {lock_state.key!r}: {reason}", lock_state.key
-        )
+        leases.forget(lock, lease)
+        raise errors.LockLost(f"cannot adopt the lease of lock {key!r}: {lease.lost_reason}", key)
+
+
+def _apply_terms(lock: RedisLock, lease: Lease) -> None:
+    """Have the agent renew or monitor an adopted lease as its new lock wants."""
+    terms, until_ns = Hold.of(lock._lease_terms)[:2]
+    if lease.renewal is not None and (lease.renewed or not terms.renewed):
+        lease.renewal.bound(until_ns)
+        if until_ns != NEVER:
+            lease.renewal.shorten(until_ns)
+    elif terms.renewed or lock._on_lost is not None:
+        renew_on(lock, lease, terms, until_ns)

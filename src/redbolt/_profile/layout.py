@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import ClassVar, TypeAlias
 
-from redbolt._engine import Settings
+from redbolt._engine import Settings, Votes
 from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, Command
 from redbolt._redis.keys import related_key
 from redbolt.lease import Lease, Terms
@@ -19,14 +19,13 @@ CommandCall: TypeAlias = tuple[Command, tuple[bytes, ...]]
 
 
 class Layout:
-    """How a lock is stored. Each type of lock has a class of its own.
+    """How a lock is stored. Each type of lock has a class of its own. The locks of a profile share one object
+    if it is a `StringLayout`, which does not depend on the name.
 
     Attributes:
         acquire: sets the lock if it is free. Arguments: the token, ``extra``, the lease in milliseconds.
-        delete: deletes the token; see `release`.
         hand_off: exchanges the holder's token for that of the next holder; None: it is never handed off.
         renew: sets the TTL of the key. Arguments: the token, the lease in milliseconds.
-        delete_receipt: deletes what ``delete`` leaves behind under its third argument; None if nothing.
         restore: sets the lock again on a node that has lost it; None for a lock on one node only.
         redis_type: the reply of ``TYPE`` for the key.
         is_reentrant: whether the holder may acquire the lock again.
@@ -36,7 +35,6 @@ class Layout:
         channel: the channel on which a release is published; empty for none.
         side: which side of a read-write lock it is; empty for other locks. The sides share a key, but each
             has its own holders.
-        other_side: the command that acquires the other side; None for other locks.
         is_shared: whether several may hold it at once.
         retry_ms: how often a waiter tries although no change was reported, since not all that it waits for
             changes the key; 0: it does not.
@@ -51,20 +49,21 @@ class Layout:
         is_locked: what asks whether an attempt to acquire the lock would fail.
         holder_query: the command whose reply is the holder's token, with None for the key; None if the
             servers do not know the holder.
+        reads: a packed command that goes along with each attempt, for `note_grant`; empty for none.
+        note_grant: is told of a new lease and the votes of its attempt; None if nothing is.
+        after_release: what is posted for the key after a release; None for nothing.
+        is_ready: whether an attempt can be sent without asking the servers something first.
     """
 
     acquire: ClassVar[Command]
-    delete: ClassVar[Command]
     hand_off: ClassVar[Command | None]
     renew: ClassVar[Command]
-    delete_receipt: ClassVar[Command | None] = None
     restore: ClassVar[Command | None] = None
     redis_type: ClassVar[str]
     is_reentrant: ClassVar[bool] = False
     makes_tokens: ClassVar[bool] = False
     labels_tokens: ClassVar[bool] = False
     side: ClassVar[bytes] = b""
-    other_side: ClassVar[Command | None] = None
     is_shared: ClassVar[bool] = False
     retry_ms: ClassVar[int] = 0
     patience_ms: ClassVar[int] = 0
@@ -79,6 +78,10 @@ class Layout:
 
     extra: tuple[bytes, ...] = ()
     channel: bytes = b""
+    reads: bytes = b""
+    note_grant: Callable[[Lease, Votes], None] | None = None
+    after_release: CommandCall | None = None
+    is_ready: bool = True
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         """The lock ``key`` on ``nodes``."""
@@ -118,7 +121,6 @@ class StringLayout(Layout):
     """
 
     acquire = ACQUIRE
-    delete = RELEASE
     hand_off: ClassVar[Command | None] = HAND_OFF
     renew = EXTEND
     restore: ClassVar[Command | None] = ACQUIRE

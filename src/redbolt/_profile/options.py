@@ -178,7 +178,6 @@ class LockOptions(NamedTuple):
         local_queue: whether the waiters of the process share one queue.
         max_handoffs: how often in a row the lock is handed off within the process.
         waiting: the only method of waiting; None for the best one that the servers support.
-        on_lost: called when a lease is lost; None in a profile.
         fence: whether each lease gets a fencing number.
         replicas: how many replicas have to confirm a write, within how many milliseconds, and whether they
             must have it on disk; None if none has to.
@@ -193,7 +192,6 @@ class LockOptions(NamedTuple):
     local_queue: bool
     max_handoffs: int
     waiting: str | None
-    on_lost: OnLost | None
     fence: bool
     replicas: ReplicaOptions | None
     errors: Errors
@@ -245,7 +243,6 @@ class LockOptions(NamedTuple):
             local_queue=check_bool(given["local_queue"], "local_queue"),
             max_handoffs=0 if fence or replicas else handoffs,  # the servers number or confirm each token
             waiting=waiting,
-            on_lost=None,
             fence=fence,
             replicas=replicas,
             errors=errors_for(nodes),

@@ -11,9 +11,12 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
 from redbolt._base.redirects import redirects
+from redbolt._clients.sameness import servers_of
 from redbolt._engine import Engine, chosen, is_of_slot, on_close, on_idle
+from redbolt._engine.drivers import LockSpec
 from redbolt._profile.layout import Layout, StringLayout, settings_for
 from redbolt._profile.options import DRIFT_FACTOR, DefaultTimeout, LockOptions, polling
+from redbolt._waiting.table import table_for
 from redbolt.node import Node, with_grace, with_own_names
 
 __all__ = ["Profile", "known", "profile_for"]
@@ -40,28 +43,22 @@ class Profile:
         nodes, given: as above.
         options: the checked options.
         settings: what the engine needs of them.
+        spec: what the operations need of them; it has no key.
         prefix: the beginning of each key.
+        servers: the same for all profiles on these servers, whatever their settings.
+        table: what this process holds or awaits there.
+        rank: sorts the servers in an order that is the same in all processes.
         engine_kind: "native" or "pure".
-        needs_name: whether a lock needs more than `attributes`: a check of its name against the client, or
-            the engine of its slot.
+        has_transactions, key_form: whether the locks have transactions, and how their client sends names.
+        is_plain: whether the locks are plain string keys, and share their layout.
+        checks_names: whether a lock needs a check of its name against the client, or the engine of its slot.
+        needs_name: whether a lock needs more than `attributes`: that, or a layout of its own.
         attributes: those with which each lock object begins.
 
     Raises:
         ValueError, TypeError: an option is invalid.
         ImportError: the engine that was asked for is not installed.
     """
-
-    __slots__ = (
-        "_cluster",
-        "attributes",
-        "engine_kind",
-        "given",
-        "needs_name",
-        "nodes",
-        "options",
-        "prefix",
-        "settings",
-    )
 
     def __init__(
         self, layout: type[Layout], nodes: tuple[Node, ...], given: Mapping[str, Any], key: bytes
@@ -70,14 +67,22 @@ class Profile:
         self.prefix = key_bytes(given["prefix"], "-")[:-1]
         sleep = seconds(given["sleep"], "sleep", zero=True)
         options = LockOptions.check(given, nodes, given.get("clock_drift_factor", DRIFT_FACTOR))
-        self.options = _for_layout(options, layout)
+        options = self.options = _for_layout(options, layout)
+        self.spec = _spec_for(options, layout)
         self.settings = settings_for(layout, options.terms, options.quorum, options.node_timeout_ns)
         if given["restart_grace"] is not None:
             nodes = with_grace(nodes, seconds(given["restart_grace"], "restart_grace"))
         engine, choice = chosen(nodes, given["engine"], key)
         self.engine_kind = choice.name
         self._cluster = engine if is_of_slot(engine) else None
-        self.needs_name = bool(self._cluster or with_own_names(nodes))
+        self.checks_names = bool(self._cluster or with_own_names(nodes))
+        self.has_transactions = layout.has_transactions and "quorum" not in given
+        self.key_form = nodes[0].key_form
+        self.is_plain = layout is StringLayout
+        self.needs_name = self.checks_names or not self.is_plain
+        self.servers = servers_of(engine.nodes)
+        self.table = table_for(self.servers, layout.acquire)
+        self.rank = "".join(sorted(str((node.identity, node.db)) for node in engine.nodes))
         self.attributes: dict[str, Any] = {
             "timeout": None if given["timeout"] is None else as_seconds(given["timeout"], "timeout"),
             "sleep": sleep,
@@ -88,6 +93,10 @@ class Profile:
             "retry": polling(sleep),
             "engine_choice": choice,
             "_engine": engine,
+            "_errors": options.errors,
+            "_is_per_caller": options.thread_local,
+            "_lease_terms": options.terms,
+            "_layout": StringLayout(key, nodes),
         }
 
     def engine_for(self, key: bytes) -> Engine:
@@ -111,6 +120,24 @@ def _for_layout(options: LockOptions, layout: type[Layout]) -> LockOptions:
     if layout.has_fence or layout.hand_off is None:
         return options._replace(fence=layout.has_fence, max_handoffs=0)
     return options
+
+
+def _spec_for(options: LockOptions, layout: type[Layout]) -> LockSpec:
+    return LockSpec(
+        b"",
+        lease_ms=options.terms.lease_ms,
+        quorum=options.quorum,
+        drift_ns=options.terms.drift_ns,
+        node_timeout_ns=options.node_timeout_ns,
+        command=layout.acquire,
+        redis_type=layout.redis_type,
+        hand_off=layout.hand_off,
+        announce=layout.announce,
+        retry_ns=layout.retry_ms * 1_000_000,
+        confirmation=options.replicas.command() if options.replicas else (),
+        has_queue=layout.has_queue and options.local_queue and options.waiting in (None, "queue"),
+        errors=options.errors,
+    )
 
 
 def profile_for(

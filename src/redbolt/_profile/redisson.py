@@ -10,7 +10,6 @@ from redbolt._engine import MAX_KEY
 from redbolt._profile.layout import CommandCall, Layout, related_key
 from redbolt._redis.commands import (
     COUNT_ACQUIRE,
-    DELETE_RECEIPT,
     EXTEND,
     FAIR_ACQUIRE,
     FAIR_FORCE_UNLOCK,
@@ -33,7 +32,6 @@ from redbolt._redis.commands import (
     REENTRANT_RENEW,
     REENTRANT_RESTORE,
     REENTRANT_SET_COUNT,
-    RELEASE,
     WRITE_ACQUIRE,
     WRITE_RELEASE,
     WRITE_RENEW,
@@ -106,8 +104,6 @@ class RedissonLayout(_OwnersLayout):
     """
 
     acquire = REENTRANT_ACQUIRE
-    delete = REENTRANT_RELEASE
-    delete_receipt: ClassVar[Command | None] = DELETE_RECEIPT
     hand_off: ClassVar[Command | None] = REENTRANT_HAND_OFF
     renew = REENTRANT_RENEW
     restore: ClassVar[Command | None] = REENTRANT_RESTORE
@@ -150,8 +146,6 @@ class FairLayout(RedissonLayout):
     """
 
     acquire = FAIR_ACQUIRE
-    delete = FAIR_RELEASE
-    delete_receipt = None
     hand_off = None
     restore = None
     has_queue = False  # it has Redisson's
@@ -177,6 +171,7 @@ class _ReadWriteLayout(_OwnersLayout):
     stored.
     """
 
+    delete: ClassVar[Command]
     hand_off = None
     retry_ms = 400
 
@@ -202,7 +197,6 @@ class ReadLayout(_ReadWriteLayout):
     renew = READ_RENEW
     extra = (b"",)  # no group of waiting readers
     side = b"read"
-    other_side = WRITE_ACQUIRE
     is_shared = True
     is_locked = READ_WRITE_MODE, (b"write",)
 
@@ -220,7 +214,6 @@ class WriteLayout(_ReadWriteLayout):
     delete = WRITE_RELEASE
     renew = WRITE_RENEW
     side = b"write"
-    other_side = READ_ACQUIRE
     announce = WRITER_WAITS, (_LEAD_MS,)
 
     def new_token(self) -> bytes:
@@ -233,7 +226,6 @@ class PermitLayout(Layout):
     """
 
     acquire = PERMIT_ACQUIRE
-    delete = PERMIT_RELEASE
     renew = PERMIT_RENEW
     hand_off = None
     redis_type = "string"
@@ -260,7 +252,6 @@ class CountLayout(Layout):
     """A number of free permits, compatible with Redisson's ``RSemaphore``. Who has them is not stored."""
 
     acquire = COUNT_ACQUIRE
-    delete = RELEASE
     renew = EXTEND
     hand_off = None
     redis_type = "string"
@@ -278,7 +269,6 @@ class LatchLayout(Layout):
 
     acquire = LATCH_WAIT
     has_related_keys = False
-    delete = RELEASE
     renew = EXTEND
     hand_off = None
     redis_type = "string"

@@ -13,7 +13,7 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import errors_for_any_client
 from redbolt._engine import TRACKING_LOST
-from redbolt._engine.settings import AttemptSettings, Grant, KeySettings, Settings
+from redbolt._engine.settings import AttemptSettings, Grant, Settings
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
@@ -26,7 +26,6 @@ from redbolt._pure.connection import (
     Connection,
 )
 from redbolt._pure.connection_set import ConnectionSet
-from redbolt._pure.fast_path import FastPath
 from redbolt._pure.key_tracker import KeyTracker
 from redbolt._pure.loop_connections import LoopConnections
 from redbolt._pure.node_state import NodeState
@@ -226,12 +225,6 @@ class Engine:
             request.queued_elsewhere = ()  # no undo: an earlier write may have set the token
             self._give_up(Votes(self._size), request)
             raise
-
-    def fast_path(
-        self, spec: KeySettings, delete: Command, delete_receipt: Command | None = None
-    ) -> FastPath:
-        """Return the fast path of a lock."""
-        return FastPath(self, spec, delete, delete_receipt)
 
     def renew(
         self,

@@ -8,25 +8,20 @@ __all__ = ["MAX_PACKED", "pack_arguments", "pack_command"]
 
 MAX_PACKED = 250_000
 """Most bytes of the arguments that `pack_arguments` joins; it fits into a connection's backlog."""
-_SHORT = 256
-_HEADERS = [b"$%d\r\n" % size for size in range(_SHORT)]  # formatting is most of the cost of packing
+_bulk = b"$%d\r\n%b\r\n".__mod__
 
 
-def _joined(head: bytes, words: Sequence[bytes]) -> bytes:
-    lines = [head]
-    for word in words:
-        size = len(word)
-        lines += (_HEADERS[size] if size < _SHORT else b"$%d\r\n" % size, word, b"\r\n")
+def pack_command(*commands: Sequence[bytes]) -> bytes:
+    """Return commands as they are sent."""
+    lines = []
+    for words in commands:
+        lines.append(b"*%d\r\n" % len(words))
+        lines += map(_bulk, zip(map(len, words), words, strict=True))
     return b"".join(lines)
-
-
-def pack_command(words: Sequence[bytes]) -> bytes:
-    """Return one command as it is sent."""
-    return _joined(b"*%d\r\n" % len(words), words)
 
 
 def pack_arguments(words: Sequence[bytes]) -> bytes:
     """Return any number of arguments as the one argument that a negative `Part` stands for: how many they
     are, in four bytes, and the arguments as they are sent.
     """
-    return _joined(len(words).to_bytes(4, "little"), words)
+    return len(words).to_bytes(4, "little") + b"".join(map(_bulk, zip(map(len, words), words, strict=True)))

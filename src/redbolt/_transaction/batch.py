@@ -50,7 +50,7 @@ class Caller(Protocol):
     """A call of ``update``; see `redbolt._transaction.update.Update`."""
 
     function: Callable[[Transaction], Any]
-    call: Call[Any]
+    call: Call
     context: Context
 
     def perform(self, steps: Callable[[Sender], Generator[Step, Any, Any]]) -> Any: ...
@@ -60,15 +60,15 @@ class Caller(Protocol):
 class Run(Transaction):
     """One run of a function: what it reads and writes, and its result."""
 
+    _result: Any = None
+    _error: BaseException | None = None
+    _is_in_batch = False
+
     def __init__(self, caller: Caller, commit: Commit) -> None:
-        call = caller.call
-        Transaction.__init__(self, call.keys, call.items, call.decode)
+        Transaction.__init__(self, caller.call)
         self._caller = caller
         self._commit = commit
         self._began_ns = now_ns() if events.observers else 0
-        self._result: Any = None
-        self._error: BaseException | None = None
-        self._is_in_batch = False
 
     def _execute(self, data: Data) -> None:
         """Run the function on these values."""
@@ -114,27 +114,19 @@ class Run(Transaction):
 
 
 class Batch:
-    """The runs that are committed together. It begins with that of the holder, which has read ``data``.
+    """The runs that are committed together. It begins with that of the holder.
 
     Attributes:
         changes: what they write.
-        is_plain: whether further runs may follow.
     """
 
-    def __init__(self, first: Run, data: Data) -> None:
-        first._expect_unchanged(data)
-        first._is_in_batch = True
-        self.is_plain = not first._asked
-        self.changes = first._changes
+    def __init__(self, first: Run) -> None:
+        self.changes = Changes()
         self._uses: dict[bytes, bytes] = {}  # of the keys that are written
         self._own: list[Item] = []  # the values of the last view that have not come from the server
+        self._extend(first._changes, _uses_of(first._changes))
 
-    def open(self) -> None:
-        """Prepare for further runs."""
-        first, self.changes = self.changes, Changes()
-        self._extend(first, _uses_of(first))
-
-    def view(self, call: Call[Any], stored: Data) -> Data | None:
+    def view(self, call: Call, stored: Data) -> Data | None:
         """The data of the next caller after the runs so far; None if only the server can tell it, or if it
         may be more than a transaction reads.
         """

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Generic, TypeVar
+from operator import attrgetter
+from typing import Any, Final
 
-from redbolt._base.arguments import check_bool
+from redbolt._base.arguments import Seconds, check_bool
 from redbolt._base.log import warn_once
-from redbolt._engine.drivers import LockSpec
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions
+from redbolt._redis.packing import pack_command
 from redbolt._transaction.commands import Item
-from redbolt._transaction.keys import DataKeys, reading
-from redbolt._waiting.names import names, queues_of
-from redbolt._waiting.queue import Queue
+from redbolt._transaction.keys import DataKeys
 from redbolt._waiting.waiter import Reader
 
 __all__ = ["Call", "QueueEntry"]
@@ -28,12 +27,12 @@ _READS_COMPRESSED: Final = (
 )
 
 
-L = TypeVar("L", bound=RedisLock, covariant=True)
 _STRINGS = frozenset((str, bytes))
+_key, _key_form = attrgetter("_key"), attrgetter("_profile.key_form")
 
 
-class Call(Generic[L]):
-    """The checked arguments of a transaction.
+class Call:
+    """The checked arguments of a transaction on ``source``, a lock or a `MultiLock`.
 
     Attributes:
         locks: one lock, or those of a `MultiLock`.
@@ -43,55 +42,47 @@ class Call(Generic[L]):
         items: what it reads at the start.
         commands: the packed commands that read them.
         decode: whether it reads text.
-        queue, spec: those of a waiting transaction on an equal lock. Without one, the queue is None.
     """
 
-    __slots__ = (
-        "acquire_all",
-        "commands",
-        "decode",
-        "items",
-        "keys",
-        "locks",
-        "options",
-        "queue",
-        "spec",
-    )
+    __slots__ = ("acquire_all", "commands", "decode", "items", "keys", "locks", "options")
 
+    locks: Sequence[RedisLock]
+    acquire_all: Callable[[], Any] | None
     commands: bytes
     items: dict[Item, None]
     keys: DataKeys
-    spec: LockSpec
 
     def __init__(
         self,
-        locks: Sequence[L],
+        source: Any,
         keys: Sequence[object],
-        options: AcquireOptions | None,
         decode: bool | None,
-        acquire_all: Callable[[], Any] | None = None,
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
     ) -> None:
-        self.locks = locks
-        self.acquire_all = acquire_all
-        self.options = options
-        self.queue: Queue | None = None
-        lock = locks[0]
-        entry = names.get(lock._key) if acquire_all is None else None
-        name = None if entry is None else entry()
-        last = None
-        if name is not None:
-            self._find_queue(lock)
-            last = name.last_read
-        forms = [each._profile.nodes[0].key_form for each in locks]
-        if last is not None and last[0] is lock._engine and last[1] == keys and last[2] == forms:
-            _, _, _, self.keys, self.items, self.commands = last
+        several = getattr(type(source), "_for_transaction", None)
+        locks, acquire_all = (
+            ((source,), None) if several is None else several(source, blocking, blocking_timeout)
+        )
+        self.locks, self.acquire_all, lock = locks, acquire_all, locks[0]
+        if not lock._profile.has_transactions:
+            lock._check_transactions()
+        self.options: AcquireOptions | None = None
+        if several is None and (blocking is not None or blocking_timeout is not None):
+            self.options = lock._acquire_options(None, blocking, blocking_timeout)
+        listed = lock._profile.table.queues.get((lock._key, lock._engine)) if acquire_all is None else None
+        queue = None if listed is None else listed()
+        last = None if queue is None else queue.last_read
+        forms = list(map(_key_form, locks))
+        if last is not None and last[0] == keys and last[1] == forms:
+            _, _, self.keys, self.items, self.commands = last
         else:
-            self.keys = DataKeys(lock._engine, [each._key for each in locks], forms)
+            self.keys = DataKeys(lock._engine, list(map(_key, locks)), forms)
             self.items = self.keys.items(keys)
-            self.commands = reading(self.items)
+            self.commands = pack_command(*self.items)
             # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.
-            if name is not None and _STRINGS.issuperset(map(type, keys)):
-                name.last_read = lock._engine, tuple(keys), forms, self.keys, self.items, self.commands
+            if queue is not None and _STRINGS.issuperset(map(type, keys)):
+                queue.last_read = tuple(keys), forms, self.keys, self.items, self.commands
         self.decode = decode is not None and check_bool(decode, "decode")
         for form in forms:
             if decode is None and form.decodes:
@@ -99,31 +90,10 @@ class Call(Generic[L]):
             if form.compresses and keys:
                 warn_once(_READS_COMPRESSED)
 
-    def _find_queue(self, lock: RedisLock) -> None:
-        """Note where the last waiter waits, if that is a transaction on an equal lock."""
-        for queue in queues_of(lock._key, lock._layout.acquire):
-            if not queue.waiters:
-                continue
-            try:
-                waiter = queue.waiters[-1]
-            except IndexError:
-                continue
-            entry = waiter.reader
-            if (
-                isinstance(entry, QueueEntry)
-                and entry.call.locks[0]._profile is lock._profile
-                and waiter.accepts_handoff
-            ):
-                self.queue, self.spec = queue, waiter.spec
-                return
-
 
 class QueueEntry(Reader):
     """A transaction in the queue of its lock. ``update`` is its `Update`; None for a ``with`` block."""
 
-    __slots__ = ("call", "update")
-
-    def __init__(self, call: Call[Any], update: Any = None) -> None:
-        Reader.__init__(self, call.commands, len(call.items))
-        self.call = call
-        self.update = update
+    def __init__(self, call: Call, update: Any = None) -> None:
+        self.commands, self.count = call.commands, len(call.items)
+        self.call, self.update = call, update

@@ -18,10 +18,8 @@ from redbolt._engine.outcomes import causes
 from redbolt._redis.packing import MAX_PACKED, pack_command
 from redbolt._redis.quorum import GRANTED, SHORTFALL
 from redbolt._redis.server_errors import is_refusal, is_setup_fault
-from redbolt._transaction.commands import Words
 from redbolt._transaction.replies import Reply, results_of
 from redbolt._transaction.script import Script
-from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Reader
 from redbolt.errors import (
     LockError,
@@ -53,7 +51,7 @@ def has_committed(copies: Sequence[Votes], latest: Votes, age_ns: int) -> bool |
     """
     if latest.verdict != GRANTED:
         return False if len(copies) > 1 and all(is_refusal(_text(one).encode()) for one in copies) else None
-    status = _text(latest)
+    status = latest.outcomes()[0][1]
     if status.startswith(_UNRECORDED) and len(copies) > 1:
         return None
     if status.removeprefix(_UNRECORDED) == "LOST" and age_ns >= _RECEIPT_NS:
@@ -77,30 +75,28 @@ class Commit:
     """A commit that can be sent again until its outcome is known.
 
     Attributes:
+        script: what is sent. Once it is set, the data may be written.
         written: whether the server has written the data; None while that is not known.
         error: why it has not, why that is not known, or that too few replicas have confirmed it.
         copies: the votes of each time that it was sent.
+        reader: the one whose commands went along with the first copy, if there was room.
     """
 
-    def __init__(self, spec: LockSpec) -> None:
-        self.written: bool | None = None
-        self.error: LockError | None = None
-        self.copies: list[Votes] = []
-        self._arguments: Words = ()
-        self._receipt: bytes | int | str | None = None
-        self._spec = spec
-        self._thread = threading.get_ident()
+    written: bool | None = None
+    error: LockError | None = None
+    script: Script | None = None
+    reader: Reader | None = None
+    _receipt: bytes | int | str | None = None
 
-    def prepare(self, script: Script, receipt_key: bytes, arguments: Words) -> None:
-        """Fix what is sent. From now on, the data may be written."""
-        self._script = script
-        self._receipt_key = receipt_key
-        self._sent_ns = now_ns()
-        self._arguments = arguments
+    def __init__(self, key: bytes, spec: LockSpec) -> None:
+        self.copies: list[Votes] = []
+        self._key, self._spec = key, spec
+        self._thread = threading.get_ident()
+        self._sent_ns = 0
 
     def discard(self) -> None:
         """Record that nothing is written, unless the commit was prepared or its outcome is known."""
-        if not self._arguments and self.written is None:
+        if self.script is None and self.written is None:
             self.written = False
 
     def resolve(self, engine: Sender, successor: Reader | None = None) -> Generator[Step, Any, Votes | None]:
@@ -113,30 +109,36 @@ class Commit:
         Returns:
             The votes of the request that has told the outcome, if this call has sent it.
         """
-        while not self._arguments and self.written is None:  # another thread still runs the batch
+        while self.script is None and self.written is None:  # another thread still runs the batch
             yield Sleep(now_ns() + _PAUSE_NS)
-        spec, shortfall, pause_ns = self._spec, "", _PAUSE_NS
-        until_ns = now_ns() + max(spec.node_timeout_ns, _RESOLVE_NS)
-        while self.written is None:
+        spec, script, shortfall, pause_ns, now = self._spec, self.script, "", _PAUSE_NS, now_ns()
+        self._sent_ns, until_ns = self._sent_ns or now, now + max(spec.node_timeout_ns, _RESOLVE_NS)
+        while script is not None and self.written is None:
             commands, count = b"", 0
-            if self._script.commands:
-                commands, count = pack_command((b"GET", self._receipt_key)), 1
-            if successor is not None:
-                commands, count, successor = commands + successor.commands, count + successor.count, None
+            if script.commands:
+                commands, count = pack_command((b"GET", script.receipt_key)), 1
+            if (
+                successor is not None
+                and len(script.arguments[2]) + len(script.receipt_key) + len(successor.commands) < MAX_PACKED
+            ):
+                commands, count = commands + successor.commands, count + successor.count
+                self.reader = successor
+            successor = None
             waits = spec.confirmation and not shortfall
             votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
             self.copies.append(votes)
-            yield Round(votes, self._script.command, spec.key, self._arguments, 1, spec.node_timeout_ns)
-            text, age_ns = _text(votes), now_ns() - self._sent_ns
+            yield Round(votes, script.command, self._key, script.arguments, 1, spec.node_timeout_ns)
+            age_ns = votes.ended_ns - self._sent_ns
             written = has_committed(self.copies, votes, age_ns)
             if self.written is not None:  # another caller was faster
                 break
-            if written and self._script.commands and _lacks_receipt(votes) and now_ns() < until_ns:
+            if written and script.commands and _lacks_receipt(votes) and now_ns() < until_ns:
                 yield Sleep(now_ns() + _PAUSE_NS)
                 continue
             if written is not None:
-                self._conclude(written, votes, shortfall)
+                self._conclude(script, written, votes, shortfall)
                 return votes
+            text = _text(votes)
             if waits and (text.startswith(_NOT_REPLICATED) or is_refusal(text.encode())):
                 shortfall = text  # it hides the status of the script, which comes without the replicas
             elif votes.verdict == GRANTED and age_ns >= _RECEIPT_NS:
@@ -151,16 +153,6 @@ class Commit:
                 pause_ns = min(2 * pause_ns, _LONGEST_PAUSE_NS)
         return None
 
-    def resolve_and_leave(self, engine: Sender, queue: Queue) -> Generator[Step, Any, None]:
-        """As `resolve`. The same request serves the next process in the queue on the server."""
-        ticket = queue.ticket
-        leaving = None if ticket is None else ticket.leaving()
-        if leaving is not None and not self.fits(leaving):
-            leaving = None
-        votes = yield from self.resolve(engine, leaving)
-        if ticket is not None:
-            ticket.leave(engine, queue, votes if leaving is not None and len(self.copies) == 1 else None)
-
     def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
         """Find out whether the data was written.
 
@@ -168,25 +160,21 @@ class Commit:
             ReleaseUnconfirmed: the server does not tell.
             RuntimeError: the caller is a function of the batch, and would wait for itself.
         """
-        if not self._arguments and self.written is None and self._thread == threading.get_ident():
+        if self.script is None and self.written is None and self._thread == threading.get_ident():
             raise RuntimeError("call was_written() after update() has ended, not inside its function")
         yield from self.resolve(engine)
         if self.written is None:
             self.check()
         return bool(self.written)
 
-    def fits(self, successor: Reader) -> bool:
-        """Whether the request has room to read the data of the next holder."""
-        return len(self._arguments[2]) + len(self._receipt_key) + len(successor.commands) < MAX_PACKED
-
-    def _conclude(self, written: bool, votes: Votes, shortfall: str) -> None:
+    def _conclude(self, script: Script, written: bool, votes: Votes, shortfall: str) -> None:
         """Record the outcome. `written` is set last, since other threads watch it."""
         if written:
-            if self._script.commands:
+            if script.commands:
                 self._receipt = votes.replies()[0][0]
             self.error = self._written_but(shortfall) if shortfall else None
         else:
-            self.error = self._refusal(votes, _text(votes).removeprefix(_UNRECORDED))
+            self.error = self._refusal(script, votes, _text(votes).removeprefix(_UNRECORDED))
         self.written = written
 
     def check(self) -> None:
@@ -201,19 +189,18 @@ class Commit:
             ReleaseUnconfirmed: they cannot be read.
         """
         receipt = self._receipt
-        if isinstance(receipt, bytes):
+        if self.script is not None and isinstance(receipt, bytes):
             try:
-                return results_of(receipt, self._script.commands)
+                return results_of(receipt, self.script.commands)
             except OverflowError as error:
                 receipt = str(error)
-        raise self._written_but(
-            f"the replies to its commands cannot be read: {receipt or 'the server has deleted them'}"
-        )
+        why = receipt if isinstance(receipt, str) else "the server has deleted them"
+        raise self._written_but(f"the replies to its commands cannot be read: {why}")
 
     # ---- errors ----
 
-    def _refusal(self, votes: Votes, text: str) -> LockError:
-        key, script = self._spec.key, self._script
+    def _refusal(self, script: Script, votes: Votes, text: str) -> LockError:
+        key = self._key
         if votes.verdict != GRANTED:
             return self._failure(text, script.keys)
         if text == "LOST":
@@ -236,17 +223,17 @@ class Commit:
         names = ", ".join([quoted(key) for key in keys[:5]]) + (", ..." if len(keys) > 5 else "")
         errors = self._spec.errors
         kind = errors.SetupError if is_setup_fault(text) else errors.TransactionError
-        key, text = self._spec.key, text.removeprefix("ERR ")
+        key, text = self._key, text.removeprefix("ERR ")
         return kind(f"nothing of the transaction on lock {quoted(key)} was written: {names}: {text}", key)
 
     def _written_but(self, problem: str) -> ReleaseUnconfirmed:
-        key = self._spec.key
+        key = self._key
         return self._spec.errors.ReleaseUnconfirmed(
             f"the transaction on lock {quoted(key)} was written, but {problem}", key
         )
 
     def _unknown(self, why: str) -> ReleaseUnconfirmed:
-        key = self._spec.key
+        key = self._key
         return self._spec.errors.ReleaseUnconfirmed(
             f"whether the transaction on lock {key!r} was written is not known: {why}", key
         )

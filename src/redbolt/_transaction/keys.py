@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from redbolt._base.arguments import MAX_KEY
-from redbolt._clients.key_names import KeyForm, check_data_key
-from redbolt._engine import Engine, is_of_slot
+from redbolt._clients.key_names import PLAIN, KeyForm, check_data_key
+from redbolt._engine import Engine
 from redbolt._redis.keys import RESULT, check_braces
 from redbolt._redis.packing import pack_command
 from redbolt._transaction.commands import GET, HGET, MAX_BYTES, MAX_KEYS, PTTL, SISMEMBER, Item
@@ -61,9 +61,9 @@ class DataKeys:
     __slots__ = ("_checked", "_engine", "_forms", "_locks", "lock_key")
 
     def __init__(self, engine: Engine, locks: Sequence[bytes], forms: Sequence[KeyForm]) -> None:
-        if is_of_slot(engine):
+        if engine.slot is not None:
             check_braces(locks[0])
-        self._engine = engine
+        self._engine: Any = engine
         self._locks = locks
         self._forms = forms  # of the locks' own clients: an engine serves all clients of its server
         self._checked: dict[object, Item] = {}
@@ -71,24 +71,16 @@ class DataKeys:
 
     def item(self, key: object) -> Item:
         """The item that a key, a `Field` or a `Member` stands for."""
-        if isinstance(key, _STRINGS):
-            return self._checked.get(key) or self._check(key)
-        if isinstance(key, (Field, Member)):
-            if isinstance(key.key, _STRINGS):
-                name = encoded(key.name)
-                if not name.isascii() and isinstance(key.name, str):
-                    check_data_key(self._forms, key.name, is_field=True)
-                return HGET if isinstance(key, Field) else SISMEMBER, self.item(key.key)[1], name
-            key = key.key
-        raise TypeError(f"a key must be str or bytes, not {type(key).__name__}")
-
-    def _check(self, key: str | bytes) -> Item:
+        if not isinstance(key, _STRINGS):
+            return self._part(key)
+        if item := self._checked.get(key):
+            return item
         name, engine = key.encode() if isinstance(key, str) else key, self._engine
         if not name or len(name) > MAX_KEY:
             raise ValueError(f"a key must have from 1 to {MAX_KEY} bytes, not {len(name)}")
-        if not name.startswith(RESULT):  # the user's client never reads those
+        if PLAIN not in self._forms and not name.startswith(RESULT):  # the user's client never reads those
             check_data_key(self._forms, key)
-        if is_of_slot(engine) and not engine.has(name):
+        if engine.slot is not None and not engine.has(name):
             raise ValueError(
                 f"{quoted(name)} is in another slot of the cluster than the lock {quoted(self.lock_key)}:"
                 " give both names the same part in braces, as in {42}:lock and {42}:stock"
@@ -99,6 +91,16 @@ class DataKeys:
             self._checked.clear()
         item = self._checked[key] = GET, name
         return item
+
+    def _part(self, key: object) -> Item:
+        if isinstance(key, (Field, Member)):
+            if isinstance(key.key, _STRINGS):
+                name = encoded(key.name)
+                if not name.isascii() and isinstance(key.name, str):
+                    check_data_key(self._forms, key.name, is_field=True)
+                return HGET if isinstance(key, Field) else SISMEMBER, self.item(key.key)[1], name
+            key = key.key
+        raise TypeError(f"a key must be str or bytes, not {type(key).__name__}")
 
     def items(self, keys: Sequence[object]) -> dict[Item, None]:
         """The items to read, in order and each once, and if there is room when their keys expire. ``keys``
@@ -116,13 +118,14 @@ class DataKeys:
             size += 2 * len(item[1]) + len(item[-1]) + 64
         if size > MAX_BYTES:  # a hash or set needs it more: an absent field does not show that it has expired
             strings = {(PTTL, item[1]) for item in items if item[0] is GET}
-            return {item: None for item in items if item not in strings}
+            items = {item: None for item in items if item not in strings}
+            reading(items)  # they may still be too many
         return items
 
 
 def reading(items: Iterable[Item]) -> bytes:
     """The packed commands that read the items."""
-    commands = b"".join(map(pack_command, items))
+    commands = pack_command(*items)
     if len(commands) > MAX_BYTES:
         raise ValueError(f"the keys of a transaction have at most {MAX_BYTES:,} bytes")
     return commands

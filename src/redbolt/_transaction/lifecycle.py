@@ -11,58 +11,79 @@ from functools import partial
 from typing import Any
 
 from redbolt._base import process
-from redbolt._base.events import Source
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import TOO_LONG, Votes
 from redbolt._engine.drivers import Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served, redirection
-from redbolt._holders.blocks import leave_context
-from redbolt._holders.reports import ReleaseReport
-from redbolt._profile.layout import related_key
+from redbolt._holders.callers import Caller
+from redbolt._operations.leases import (
+    acquired_since,
+    report_loss,
+    undo,
+)
+from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.ownership import is_held_by
+from redbolt._operations.release import release
+from redbolt._redis.commands import COMMANDS
+from redbolt._redis.keys import related_key
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._transaction.changes import Changes
-from redbolt._transaction.commands import MAX_BYTES, PTTL, Data, Item
+from redbolt._transaction.commands import MAX_BYTES, PTTL, Data, Item, Words
 from redbolt._transaction.commit import Commit
-from redbolt._transaction.held_lock import HeldLock
+from redbolt._transaction.heir import Heir
 from redbolt._transaction.keys import described, reading
 from redbolt._transaction.script import Script
 from redbolt._waiting.waiter import Reader
 from redbolt.errors import LockError, LockLost, quoted
+from redbolt.lease import Lease
 
-__all__ = ["HeldLocks", "data_of", "receipt_names", "unused_receipt_name"]
+__all__ = ["HeldLocks"]
 
-receipt_names: list[bytes] = []  # those that are not in use: a hot lock has few receipts on its server
-process.on_fork(receipt_names.clear)
+_receipt_names: list[bytes] = []  # those that are not in use: a hot lock has few receipts on its server
+process.on_fork(_receipt_names.clear)
 
 
 class HeldLocks:
-    """The locks of one transaction, all on one server.
+    """The locks of one transaction, all on one server, from their acquire until the commit has passed them
+    on. `abort` can follow at any point.
 
     Attributes:
-        locks: each of them.
-        first: the one that names the transaction in errors, and whose settings apply to its requests.
+        locks, leases: each lock, and the lease that the caller gets.
+        lock, lease: the first ones, which name the transaction in errors. Its requests have their settings.
+        heirs: for each lease, the waiter that the commit hands it off to, if anybody waits.
+
+    Raises:
+        LockError: the caller holds one of the locks already.
     """
 
     _commits = 0
     _receipt_name = b""
-    _is_held = False
 
-    def __init__(self, locks: Sequence[HeldLock]) -> None:
+    def __init__(self, locks: Sequence[RedisLock], caller: Caller) -> None:
         self.locks = locks
-        self.first = locks[0]
+        self.leases: list[Lease] = []
+        self.heirs: dict[Lease, Heir] = {}
+        self._over: list[Lease] = []
+        for lock in locks:
+            lease = lock._steps.new_lease(lock, caller, True)
+            if lease._before is not None and is_held_by(caller, lease._before):
+                raise lock._errors.LockError(
+                    f"lock {lock._key!r} is held by this caller already: a transaction acquires it itself,"
+                    " and cannot be inside another block of the lock",
+                    lock._key,
+                )
+            lease.in_transaction = True
+            self.leases.append(lease)
+        self.lock, self.lease = locks[0], self.leases[0]
 
     def take_over(self) -> None:
-        """Take the leases that a `MultiLock` has acquired."""
-        for lock in self.locks:
-            lock.take_over()
-
-    def begin(self) -> None:
-        """Record that the caller has acquired all of them for the transaction."""
-        self._is_held = True
-        for lock in self.locks:
-            lease = lock.lease
+        """Take the leases that a `MultiLock` has acquired for the caller."""
+        pairs = zip(self.locks, self.leases, strict=True)
+        self.leases = [lease if lease.value else acquired_since(lock, lease) for lock, lease in pairs]
+        self.lease = self.leases[0]
+        for lease in self.leases:
             lease.in_transaction = True
 
     def read(
@@ -76,52 +97,33 @@ class HeldLocks:
         """
         if not items:
             return {}
-        lock_state, lease = self.first.lock_state, self.first.lease
-        votes = None if reader is None else reader.received_with(lease.value)
-        if votes is None or redirection(votes):
-            reads = partial(engine.votes, reading(items), len(items))
-            votes = yield from ask_until_served(
-                engine, lock_state.spec, lock_state.layout.is_owner(lease), reads
-            )
+        lock, lease, key = self.lock, self.lease, self.lease.key
+        votes = reader.votes if reader is not None and reader.token == lease.value else None
+        if votes is None or (lock._engine.slot is not None and redirection(votes)):
+            reads, spec = partial(engine.votes, reading(items), len(items)), lock._lock_spec
+            votes = yield from ask_until_served(engine, spec, lock._layout.is_owner(lease), reads)
             if votes.verdict == REFUSED:
                 lease.lose()
-                raise lock_state.errors.LockLost(
-                    f"lock {lock_state.key!r} was lost before its data could be read", lock_state.key
-                )
-            if votes.verdict != GRANTED:
-                raise unavailable_error(engine, votes, lock_state.spec, "cannot read the data of")
-        if (
-            not lease.held
-        ):  # the reads follow the check of the token, and another holder may have come between
-            raise lock_state.errors.LockLost(
-                f"lock {lock_state.key!r} was lost before its data could be read", lock_state.key
-            )
-        return data_of(lock_state.key, items, votes, lock_state.errors)
-
-    def release_report(self, sources: Sequence[Source]) -> ReleaseReport:
-        """What reports their release, as that of these lock objects."""
-        return ReleaseReport(zip(sources, [lock.lease for lock in self.locks], strict=True))
-
-    def end_blocks(self) -> None:
-        """Record that the user's ``with`` block has ended. May be called again."""
-        for lock in reversed(self.locks):
-            if lock.block is not None:
-                leave_context(lock.block)
-                lock.lock_state.blocks.forget(lock.block)
+            elif votes.verdict != GRANTED:
+                raise unavailable_error(engine, votes, spec, "cannot read the data of")
+        # The reads follow the check of the token, and another holder may have come between.
+        if votes is not lease._votes and not lease.held:
+            raise lock._errors.LockLost(f"lock {key!r} was lost before its data could be read", key)
+        return _data_of(key, items, votes, lock._errors)
 
     def check_holder(self) -> None:
         """Raise LockError if the user's code has left the locks in a state that permits no commit."""
-        for lock in self.locks:
-            lease, key = lock.lease, lock.lock_state.key
-            if lease.inherited:
-                raise lock.lock_state.errors.LockNotOwned(
-                    f"the transaction on lock {key!r} belongs to the parent of this process", key
+        errors = self.lock._errors
+        for lease in self.leases:
+            if not self.lock._steps.is_held(lease) and lease.inherited:
+                raise errors.LockNotOwned(
+                    f"the transaction on lock {lease.key!r} belongs to the parent of this process", lease.key
                 )
             if lease.count > 1:
-                raise lock.lock_state.errors.LockError(
-                    f"lock {key!r} was acquired inside its transaction, and not released: nothing was"
+                raise errors.LockError(
+                    f"lock {lease.key!r} was acquired inside its transaction, and not released: nothing was"
                     " written",
-                    key,
+                    lease.key,
                 )
 
     def commit(
@@ -133,76 +135,84 @@ class HeldLocks:
     ) -> Generator[Step, Any, None]:
         """Write the changes and pass the locks on. If the server refuses the data, the locks stay held.
 
+        The leases are renewed until the commit is written, since the server may refuse or delay that.
         ``on_written`` runs before the next waiter is woken, so that served callers can join its batch.
 
         Raises:
             ValueError: the request is too long; nothing was sent.
             LockError: see `Commit.error`.
         """
-        script = Script(changes, len(self.locks))
         self._commits += 1
-        self._receipt_name = self._receipt_name or unused_receipt_name()
+        try:
+            self._receipt_name = self._receipt_name or _receipt_names.pop()
+        except IndexError:
+            self._receipt_name = b":" + fresh_token()[:16]
         keys: list[bytes] = []
         holders: list[bytes] = []
-        for lock in self.locks:
-            keys.append(lock.lock_state.key)
-            holders += lock.begin_commit()
-            if lock.successor is not None:
-                lock.successor.note_holder(engine)
+        for lock, lease in zip(self.locks, self.leases, strict=True):
+            queue, is_held = lock._steps.queue_of(lease), lock._steps.is_held(lease)
+            next_holder: Words = b"", b""
+            lease._is_busy, lease.release_unknown = True, is_held  # one that is lost stays so
+            lock._steps.forget(lock, lease)
+            if is_held and queue and queue.waiters and queue.handoffs < lock._profile.options.max_handoffs:
+                self.heirs[lease] = Heir(queue)
+                next_holder = self.heirs[lease].reserve(engine)
+            keys.append(lease.key)
+            holders += lease.value, lock._layout.channel, *next_holder
         receipt_key = related_key("redbolt_commit", keys[0]) + self._receipt_name
         try:
-            commit.prepare(
-                script, receipt_key, script.arguments(self._commits, [*keys[1:], receipt_key], holders)
-            )
+            commit.script = Script(changes, self._commits, (*keys[1:], receipt_key), tuple(holders))
         except ValueError:
             self._keep()
             raise
-        waiter = self.first.successor
-        votes = reader = None
-        if waiter is None and len(self.locks) == 1:
-            yield from commit.resolve_and_leave(engine, self.first.lock_state.queue)
-        else:
-            if waiter is not None and waiter.reader is not None and commit.fits(waiter.reader):
-                reader = waiter.reader
-            votes = yield from commit.resolve(engine, reader)
+        heir = self.heirs.get(self.lease)
+        waiter = None if heir is None else heir.waiter
+        ticket = queue.ticket if queue and waiter is None and len(keys) == 1 else None
+        # The request also reads the data of the next holder, or serves the next process on the server.
+        reader = waiter.reader if waiter is not None else None if ticket is None else ticket.leaving()
+        votes = yield from commit.resolve(engine, reader)
+        if len(commit.copies) > 1:
+            votes = None
+        if ticket is not None:
+            ticket.leave(engine, queue, None if commit.reader is None else votes)
         if commit.written:
-            receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
+            _receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
             if on_written is not None:
                 on_written()
-        self.conclude(engine, commit, votes, reader)
-
-    def conclude(
-        self, engine: Sender, commit: Commit, votes: Votes | None = None, reader: Reader | None = None
-    ) -> None:
-        """Pass the locks on, keep them or let go of them, as the outcome of a commit says, and raise its
-        error.
-        """
-        if commit.written:
-            self._is_held = False
-            for lock in self.locks:
-                lock.pass_on(engine, votes if len(commit.copies) == 1 else None, reader)
+            for lock, lease in zip(self.locks, self.leases, strict=True):
+                heir = self.heirs.get(lease)
+                (self._finish if heir is None or heir.confirm(votes, commit.reader) else self._abort)(
+                    engine, lock, lease
+                )
         elif commit.written is None or isinstance(commit.error, LockLost):
-            if commit.written is not None and len(self.locks) == 1:
-                self.first.lease.lose()
+            if commit.written is not None and len(keys) == 1:
+                self.lease.lose()
             self.abort(engine)
         else:
             self._keep()
-        commit.check()
+        if commit.error is not None:
+            commit.check()
 
     def _keep(self) -> None:
-        for lock in self.locks:
-            lock.cancel_release()
+        """The commit was refused, and the locks are still held."""
+        for lease in self.leases:
+            lease.release_unknown = lease._is_busy = False
+            if lease.on_lost is not None:
+                report_loss(lease)
+            if lease in self.heirs:
+                self.heirs[lease].settle()
+                del self.heirs[lease]
 
     def release(self, engine: Sender, error: BaseException | None = None) -> Generator[Step, Any, None]:
-        """Release the locks that are still held, and write nothing. A problem is raised, or added to the
-        ``error`` that has ended the transaction.
+        """Release the locks that are still held as a plain block does, and write nothing. A problem is
+        raised, or added to the ``error`` that has ended the transaction.
         """
-        if not self._is_held:
-            return
-        self._is_held = False
         try:
-            for lock in reversed(self.locks):
-                yield from lock.release(engine)
+            for lock, lease in zip(self.locks[::-1], self.leases[::-1], strict=True):
+                if lease not in self._over:
+                    lease.in_transaction, lease.count = False, 1
+                    yield from release(lock, engine, lease)
+                    self._over.append(lease)
         except LockError as problem:
             self.abort(engine)
             if error is None:
@@ -211,12 +221,40 @@ class HeldLocks:
 
     def abort(self, engine: Sender) -> None:
         """Let go of the locks without waiting for replies. May be called again, and at any point."""
-        self._is_held = False
-        for lock in self.locks:
-            lock.abort(engine)
+        self.take_over()
+        for lock, lease in zip(self.locks, self.leases, strict=True):
+            self._abort(engine, lock, lease)
+
+    def _abort(self, engine: Sender, lock: RedisLock, lease: Lease) -> None:
+        if not lease.value:
+            undo(lock, lease, engine)
+        elif lease not in self._over and lease.generation == process.generation:
+            spec, heir = lock._lock_spec, self.heirs.get(lease)
+            lease.end()
+            if heir is None or not heir.token:
+                spec.undo(engine, lease.value, lease.maybe_written)
+            elif heir.lease is None:  # one script deletes either token, so the commit cannot come in between
+                assert spec.hand_off is not None
+                engine.undo(
+                    spec.key, heir.token, -1, COMMANDS[spec.hand_off.undo], (*spec.extra, lease.value)
+                )
+            self._finish(engine, lock, lease)
+
+    def _finish(self, engine: Sender, lock: RedisLock, lease: Lease) -> None:
+        """End a lease, and let the next waiter of the process go on."""
+        heir = self.heirs.get(lease)
+        is_handed_off = heir is not None and heir.lease is not None
+        lock._steps.end_lease(lease, is_handed_off)
+        lease._is_busy = False
+        lock._steps.forget(lock, lease)
+        if heir is not None:
+            heir.settle()
+        if not is_handed_off:
+            lock._steps.note_release(lease)
+        self._over.append(lease)
 
 
-def data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) -> Data:
+def _data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) -> Data:
     """The values of the items, which are the last replies to a request of the lock ``key``.
 
     Raises:
@@ -243,11 +281,3 @@ def data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) -
     if size > MAX_BYTES:
         raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes, not {size:,}")
     return data
-
-
-def unused_receipt_name() -> bytes:
-    """The end of the key of a receipt."""
-    try:
-        return receipt_names.pop()
-    except IndexError:
-        return b":" + fresh_token()[:16]

@@ -15,25 +15,31 @@ __all__ = ["Script"]
 
 
 class Script:
-    """The part of a commit that describes its data.
+    """What a commit sends.
 
     Args:
         changes: what is written, and what it expects.
-        locks: how many locks guard the data.
+        number: of this commit under its token.
+        others: the keys of the locks behind the first, and of the receipt.
+        holders: the four words for each lock.
 
     Attributes:
         command: the script.
         keys: the keys of the data.
         commands: what the script runs; empty if it only sets and deletes strings.
+        arguments: those of `command`.
+
+    Raises:
+        ValueError: the request is too long.
     """
 
-    __slots__ = ("_checks", "_first", "_words", "command", "commands", "keys")
+    __slots__ = ("_first", "arguments", "command", "commands", "keys", "receipt_key")
 
     command: Command
 
-    def __init__(self, changes: Changes, locks: int) -> None:
-        self.commands = changes.commands
-        self._first = first = locks + 2  # the number of the first key of the data in KEYS
+    def __init__(self, changes: Changes, number: int, others: Words, holders: Words) -> None:
+        self.commands, self.receipt_key = changes.commands, others[-1]
+        self._first = first = len(others) + 2  # the number of the first key of the data in KEYS
         if changes.commands:
             self.command = RUN_AND_COMMIT
             numbers, words = _for_commands(changes.commands, first)
@@ -55,29 +61,14 @@ class Script:
                 digest = sha1(value, usedforsecurity=False).hexdigest().encode()
             checks.append(b"%d:%.1b:%.16b%b" % (numbers[item[1]], item[0], digest, b"?" * may_expire))
             fields += item[2:]
-        self._checks = b" ".join(checks)
-        self._words = fields + words
-
-    def arguments(self, number: int, keys: Sequence[bytes], holders: Sequence[bytes]) -> Words:
-        """The arguments of `command`.
-
-        Args:
-            number: of this commit under its token.
-            keys: those of the locks behind the first, and the receipt.
-            holders: the four words for each lock.
-
-        Raises:
-            ValueError: the request is too long.
-        """
-        packed = pack_arguments(
-            [*keys, *self.keys, b"%d" % number, b"%d" % len(keys), self._checks, *holders, *self._words]
-        )
+        head = b"%d" % number, b"%d" % len(others), b" ".join(checks)
+        packed = pack_arguments([*others, *self.keys, *head, *holders, *fields, *words])
         if len(packed) > MAX_PACKED:
             raise ValueError(
                 f"a transaction writes at most {MAX_BYTES:,} bytes, with the names of its locks and of the"
                 " fields that it has read: nothing was written"
             )
-        return holders[0], b"%d" % (1 + len(keys) + len(self.keys)), packed
+        self.arguments = holders[0], b"%d" % (1 + len(others) + len(self.keys)), packed
 
     def key_with(self, number: int) -> bytes:
         """The key with this number in KEYS."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, overload
 
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
+from redbolt._transaction.call import Call
 from redbolt._transaction.changes import UNCHANGED, Changes, combined
 from redbolt._transaction.commands import (
     ASSIGN,
@@ -17,11 +18,10 @@ from redbolt._transaction.commands import (
     PTTL,
     SISMEMBER,
     Data,
-    Item,
     check_command,
     keys_of,
 )
-from redbolt._transaction.keys import DataKeys, Field, Key, Member, Value, described, encoded
+from redbolt._transaction.keys import Field, Key, Member, Value, described, encoded
 from redbolt.errors import quoted
 from redbolt.lease import Lease
 
@@ -57,10 +57,8 @@ class Transaction(ABC, Generic[Text_co]):
 
     results: Sequence[Any] = ()
 
-    def __init__(self, keys: DataKeys, named: dict[Item, None], decode: bool) -> None:
-        self._keys = keys
-        self._named = named
-        self._decode = decode
+    def __init__(self, call: Call) -> None:
+        self._call, self._keys, self._named, self._decode = call, call.keys, call.items, call.decode
         self._data: Data | None = None  # what the server has given; None while the transaction does not run
         self._changes = Changes()
         self._seen: Data = {}  # the values of the server that it has used
@@ -111,7 +109,8 @@ class Transaction(ABC, Generic[Text_co]):
     # ---- writing ----
 
     def __setitem__(self, key: Key, value: Value) -> None:
-        self._running()
+        if self._data is None:
+            self._running()
         item = self._keys.item(key)
         if item[0] is GET:
             self._changes.assign(item[1], encoded(value))
@@ -185,8 +184,11 @@ class Transaction(ABC, Generic[Text_co]):
         be gone, unless it would come back without a time to live.
         """
         changes, due = self._changes, set()
-        checked = [(item, value) for item, value in self._seen.items() if changes.touches(item[1])]
-        for item, _ in checked:
+        checked = []
+        for item, value in self._seen.items():
+            if item[1] not in changes.writes and not changes.touches(item[1]):
+                continue
+            checked.append((item, value))
             end = data.get((PTTL, item[1]), b"0")
             if end and int(end) <= now_ns() + _COMMIT_NS:
                 due.add(item[1])

@@ -21,15 +21,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
 from contextvars import copy_context
 from functools import partial
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
-from redbolt._base import events, process
+from redbolt._base import events
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import OpenTracker, Sender, Step
-from redbolt._holders.reports import AcquireReport, outcome_of_release
-from redbolt._holders.states import leases_of
-from redbolt._operations.acquire import raise_timeout
+from redbolt._engine.drivers import Sender, Step
+from redbolt._holders.callers import Caller
+from redbolt._holders.reports import ReleaseReport, outcome_of_release, report_acquire, report_failure
+from redbolt._operations.acquire import acquire, raise_timeout
+from redbolt._operations.leases import queue_of
 from redbolt._transaction.batch import PLAIN_ONLY, Batch, Run
 from redbolt._transaction.call import Call, QueueEntry
 from redbolt._transaction.commands import MAX_KEYS, Data, Item
@@ -37,10 +37,8 @@ from redbolt._transaction.commit import Commit
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Transaction
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import wait_for_turn
 from redbolt._waiting.waiter import Waiter
 from redbolt.errors import LockError, LockLost, ReleaseUnconfirmed, TransactionConflict
-from redbolt.lease import Lease
 
 __all__ = ["MAX_BATCH", "MAX_RUNS", "Update"]
 
@@ -52,20 +50,25 @@ _NOT_PLAIN: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASY
 
 
 class Update(ABC):
-    """One call of ``update``. After an error in `follow` or `steps`, `abort` has to follow.
+    """One call of ``update``. After an error in `steps`, `abort` has to follow.
 
     Args:
         function: the function that the user passed.
         call: the other arguments.
 
     Attributes:
+        locks: the locks as the caller holds them.
+        entry: its place in the queue, which has its latest run.
         is_alone: whether the function is kept out of batches.
     """
 
-    is_of_thread: ClassVar[bool]
-    """Whether the caller is a thread, and not a task."""
+    locks: HeldLocks
+    entry: QueueEntry | None = None
+    _commit: Commit | None = None  # of the batch that it leads
+    _has_written = False
+    _started_ns = 0
 
-    def __init__(self, function: Callable[[Transaction], Any], call: Call[Any]) -> None:
+    def __init__(self, function: Callable[[Transaction], Any], call: Call) -> None:
         code = getattr(function.func if type(function) is partial else function, "__code__", None)
         if code is None and not callable(function):
             raise TypeError(
@@ -77,111 +80,38 @@ class Update(ABC):
         self.call = call
         self.context = copy_context()
         self.is_alone = call.acquire_all is not None
-        self.locks: HeldLocks | None = None
-        self._entry: QueueEntry | None = None
-        self._waiter: Waiter | None = None  # of `follow`
-        self._commit: Commit | None = None  # of the batch that it leads
-        self._has_written = False
-        self._started_ns = 0
         self._served: list[Waiter] = []
 
     @abstractmethod
     def perform(self, steps: Callable[[Sender], Generator[Step, Any, Any]]) -> Any:
         """Run steps as the caller's lock does: in this thread, or as a coroutine."""
 
-    @abstractmethod
-    def _of_caller(self) -> HeldLocks:
-        """The locks as the calling thread or task is going to hold them."""
-
-    def held(self) -> HeldLocks:
-        """The locks. A caller that is served by the holder never needs them."""
-        if self.locks is None:
-            self.locks = self._of_caller()
-        return self.locks
-
     # ---- each caller ----
 
-    def follow(
-        self, engine: Sender, open_tracker: OpenTracker, owner: int, label: bytes
-    ) -> Generator[Step, Any, bool] | None:
-        """The steps that wait behind other transactions, without a lock state. None if the caller has no
-        reason to wait there. Unless it `is_done` afterwards, `steps` has to follow, with their LockError if
-        any.
+    def begin(self, caller: Caller) -> HeldLocks:
+        """Prepare to acquire the locks for this caller."""
+        if events.observers:
+            self._started_ns = self._started_ns or now_ns()
+        self.locks, self.entry, self._commit = (
+            HeldLocks(self.call.locks, caller),
+            QueueEntry(self.call, self),
+            None,
+        )
+        return self.locks
+
+    def steps(self, engine: Sender, is_held: bool) -> Generator[Step, Any, None]:
+        """Wait until the function has run and the server has confirmed that. ``is_held``: whether the caller
+        has acquired the locks already.
         """
-        call = self.call
-        lock, queue, spec = call.locks[0], call.queue, call.spec
-        retry, blocking, timeout, _ = call.options or (lock.retry, lock.blocking, lock.blocking_timeout, None)
-        process.check_process()
-        if queue is None or not queue.waiters or not blocking or timeout == 0:
-            return None
-        if leases_of(queue.engine, spec.key, spec.command, owner):
-            return None
-        started_ns = self._started_ns = now_ns()
-        entry = self._entry = QueueEntry(call, self)
-        waiter = self._waiter = Waiter(
-            spec, engine, owner, True, entry, label if lock._layout.labels_tokens else b""
-        )
-        return wait_for_turn(
-            engine,
-            queue,
-            waiter,
-            retry,
-            self._take,
-            open_tracker,
-            started_ns=started_ns,
-            deadline_ns=None if timeout is None else started_ns + int(timeout * 1e9),
-            waiting=lock._profile.options.waiting,
-        )
-
-    def _take(self, got: Votes | Lease) -> None:
-        self.held().first.take(got)
-
-    def is_done(self) -> bool:
-        """Whether a holder has written the function, and the caller has nothing to release."""
-        run = None if self._entry is None else self._entry.run
-        if run is None or not run._is_in_batch or self.locks is not None:
-            return False
-        return run._commit.written is True and run._commit.error is None
-
-    def steps(
-        self, engine: Sender, open_tracker: OpenTracker, problem: LockError | None
-    ) -> Generator[Step, Any, None]:
-        """Wait until the function has run and the server has confirmed that."""
-        locks, waiter = self.held(), self._waiter
-        first = locks.first
-        started_ns = self._started_ns = self._started_ns or now_ns()
-        options = self.call.options or self.call.locks[0]._acquire_options()
-        entry = self._entry = self._entry or QueueEntry(self.call, self)
-        has_waited = waiter is not None and (not waiter.dismissed or entry.run is not None)
-        is_reported = events.observers and self.call.acquire_all is None  # a MultiLock reports its own
-        report = AcquireReport(self.call.locks[0], first.state, started_ns) if is_reported else None
-        while has_waited or not first.leases:
-            if not has_waited:
-                try:
-                    yield from first.acquire(engine, open_tracker, options, entry, started_ns)
-                except LockError as error:
-                    problem = error
-            has_waited = False
-            if (yield from self._was_served(engine, entry)):
-                if first.leases or problem is not None:  # its own attempt was under way when it was served
-                    locks.abort(engine)
-                return
-            if problem is not None:
-                if report is not None:
-                    report.raised(problem)
-                raise problem
-            if entry.run is not None:
-                entry = self._entry = QueueEntry(self.call, self)
-            elif not first.leases:
-                if report is not None:
-                    report.returned(False)
-                yield from raise_timeout(first.lock_state, engine)
-        locks.begin()
-        if report is not None:
-            report.returned(True)
-        ending = locks.release_report(self.call.locks) if events.observers else None
+        locks, ending = self.locks, None
+        if not is_held and not (yield from self._wait(engine)):
+            return
+        if events.observers:
+            if self.call.acquire_all is None:  # a MultiLock reports its own
+                report_acquire(locks.lock, locks.lease, True, self._started_ns or now_ns())
+            ending = ReleaseReport(zip(locks.locks, locks.leases, strict=True))
         try:
-            has_run = yield from self._lead(engine, locks, entry)
+            has_run = yield from self._lead(engine, locks)
         except (LockError, ValueError) as error:
             self._dismiss()
             yield from locks.release(engine, error)
@@ -191,8 +121,39 @@ class Update(ABC):
         if ending is not None:
             ending.ended()
         if not has_run:
-            self.locks = self._entry = self._waiter = self._commit = None
-            yield from self.steps(engine, open_tracker, None)
+            self.begin(locks.lease._caller)
+            yield from self.steps(engine, False)
+
+    def _wait(self, engine: Sender) -> Generator[Step, Any, bool]:
+        """Wait until the caller has the lock (True), or a holder has written its function or may have."""
+        locks, first = self.locks, self.locks.lease._votes
+        started_ns = self._started_ns = self._started_ns or (now_ns() if first is None else first.started_ns)
+        acquired = False
+        while not acquired:
+            entry, problem = self.entry, None
+            assert entry is not None
+            try:
+                options = self.call.options
+                acquired = yield from acquire(
+                    locks.lock, engine, locks.lease, options, entry, started_ns=started_ns
+                )
+            except LockError as error:
+                problem = error
+            if entry.run is not None and (yield from self._was_served(engine, entry.run)):
+                if acquired or problem is not None:  # its own attempt was under way when it was served
+                    locks.abort(engine)
+                return False
+            if problem is not None:
+                if events.observers:
+                    report_failure(locks.lock, problem, started_ns)
+                raise problem
+            if entry.run is not None:
+                self.entry = QueueEntry(self.call, self)
+            elif not acquired:
+                if events.observers:
+                    report_acquire(locks.lock, locks.lease, False, started_ns)
+                yield from raise_timeout(locks.lock, engine)
+        return True
 
     def _report_served(self, run: Run) -> None:
         """Report a caller whose function the holder has run: it has held the lock from then on."""
@@ -201,11 +162,8 @@ class Update(ABC):
         events.report(outcome_of_release(error), lock, ran_ns, 0, getattr(error, "causes", None))
 
     @staticmethod
-    def _was_served(engine: Sender, entry: QueueEntry) -> Generator[Step, Any, bool]:
+    def _was_served(engine: Sender, run: Run) -> Generator[Step, Any, bool]:
         """Whether the function is part of a holder's commit that was written, or may be."""
-        run = entry.run
-        if run is None:
-            return False
         commit = run._commit
         if commit.written is None and commit.error is None:
             yield from commit.resolve(engine)
@@ -215,15 +173,15 @@ class Update(ABC):
 
     def result(self) -> Any:
         """Return what the function has returned, or raise what it has raised."""
-        assert self._entry is not None
-        run = self._entry.run
+        assert self.entry is not None
+        run = self.entry.run
         assert run is not None
         if events.observers and self._commit is None:
             self._report_served(run)
         self._has_written = run._changes.size > 0
-        if self._has_written:
+        if self._has_written and run._commit.error is not None:
             run._commit.check()
-        self._entry = self._waiter = None  # so that no cycle of references stays
+        self.entry = None  # so that no cycle of references stays
         if run._asked:
             run._take_results(run._commit.replies())
         if run._error is not None:
@@ -232,7 +190,7 @@ class Update(ABC):
 
     def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
         """Find out whether the last run of the function was written."""
-        entry = self._entry
+        entry = self.entry
         run = None if entry is None else entry.run
         if run is None:
             return self._has_written
@@ -241,35 +199,38 @@ class Update(ABC):
 
     def abort(self, engine: Sender) -> None:
         """Let go of the lock and the batch, after an error or an interrupt at any point. Never blocks."""
-        if self.locks is not None:
-            self.locks.abort(engine)
+        self.locks.abort(engine)
         self._dismiss()
 
     # ---- the holder ----
 
-    def _lead(self, engine: Sender, locks: HeldLocks, entry: QueueEntry) -> Generator[Step, Any, bool]:
+    def _lead(self, engine: Sender, locks: HeldLocks) -> Generator[Step, Any, bool]:
         """Run and commit a batch that begins with the own function. False if the functions of others have
         used up the lease: the caller has to acquire the lock again.
         """
-        reader: QueueEntry | None = entry
+        entry = reader = self.entry
+        assert entry is not None
         for runs in range(1, MAX_RUNS + 1):
-            commit = self._commit = Commit(locks.first.lock_state.spec)
+            commit = self._commit = Commit(locks.lease.key, locks.lock._profile.spec)
             data = yield from locks.read(engine, self.call.items, reader)
             run = entry.run = Run(self, commit)
             run._execute(data)
-            batch, reader = Batch(run, data), None
-            if batch.is_plain and not self.is_alone and locks.first.lease.held:
-                had_waiters = yield from self._serve_waiters(engine, locks, commit, batch)
-                if had_waiters and not locks.first.lease.held:
+            run._expect_unchanged(data)
+            run._is_in_batch, reader, changes = True, None, run._changes
+            queue = locks.lock._steps.queue_of(locks.lease)
+            if queue is not None and not run._asked and not self.is_alone and locks.lease.held:
+                batch = yield from self._serve_waiters(engine, queue, run)
+                changes = changes if batch is None else batch.changes
+                if batch is not None and not locks.lease.held:
                     self._break_up()
                     locks.abort(engine)
                     return False
             try:
                 locks.check_holder()
-                if batch.changes:
-                    yield from locks.commit(engine, commit, batch.changes, self._dismiss)
-                else:  # all results come from values that the server has given under the lock
-                    commit.written = True
+                if changes.size:
+                    yield from locks.commit(engine, commit, changes, self._dismiss if self._served else None)
+                    return True
+                commit.written = True  # all results come from values that the server has given under the lock
                 break
             except ReleaseUnconfirmed:
                 if run._changes:
@@ -285,13 +246,11 @@ class Update(ABC):
         yield from locks.release(engine, run._error)
         return True
 
-    def _serve_waiters(
-        self, engine: Sender, locks: HeldLocks, commit: Commit, batch: Batch
-    ) -> Generator[Step, Any, bool]:
-        """Read the data of the updates at the front of the queue, and add their runs to the batch. False if
-        there were none to run.
+    def _serve_waiters(self, engine: Sender, queue: Queue, first: Run) -> Generator[Step, Any, Batch | None]:
+        """Read the data of the updates at the front of the queue, and run them behind the holder's run. None
+        if there were none to run.
         """
-        queue, lease = locks.first.lock_state.queue, locks.first.lease
+        locks, lease = self.locks, self.locks.lease
         waiters, items = self._waiting_behind(engine, queue)
         try:
             stored = yield from locks.read(engine, items)
@@ -299,8 +258,10 @@ class Update(ABC):
             for _, entry in waiters:
                 entry.update.is_alone = True
             waiters = []
-        if waiters:
-            batch.open()
+        if not waiters:
+            queue.last_batch = 0
+            return None
+        batch, commit = Batch(first), first._commit
         until_ns = (now_ns() + lease.valid_until_ns) // 2  # slow functions must not use up the lease
         for waiter, entry in waiters:
             if now_ns() >= until_ns or (data := batch.view(entry.call, stored)) is None:
@@ -314,7 +275,7 @@ class Update(ABC):
                 self._served.pop()
                 break
         queue.last_batch = len(self._served)
-        return bool(waiters)
+        return batch
 
     def _serve(self, waiter: Waiter, entry: QueueEntry, run: Run, data: Data, batch: Batch) -> bool:
         """Run the function of a waiter that was taken out of the queue. False if it is not in the batch."""
@@ -323,7 +284,7 @@ class Update(ABC):
         if waiter.gone:  # one that leaves from now on finds the run, and asks for its outcome
             return False
         run._execute(data)
-        if run._error is not None and self.is_of_thread:
+        if run._error is not None and self.locks.lease._caller.is_thread:
             run._raise_foreign_error(data)
         # A caller that has left may have seen that its function has not begun, and rely on that.
         return not waiter.gone and batch.add(run, data)
@@ -368,11 +329,12 @@ class Update(ABC):
         again.
         """
         commit, served = self._commit, self._served
-        if commit is None or self.locks is None:
+        if commit is None:
             return
         commit.discard()
         if commit.written is False:
-            self.locks.first.lock_state.queue.return_to_front(*served)
+            if (queue := queue_of(self.locks.lease)) is not None:
+                queue.return_to_front(*served)
         else:
             for waiter in served:
                 waiter.dismiss()

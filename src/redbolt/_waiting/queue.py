@@ -59,12 +59,10 @@ class Queue:
 
     Attributes:
         engine: the engine for the lock's nodes.
-        name: keeps the entry of its key in `redbolt._waiting.names`.
-        last_spec: a profile, and the `LockSpec` of its locks with this key; for waiters without a state.
+        table: lists this queue and the lease of its key; None for a queue that nobody else finds.
+        place: its key and its engine, under which the table lists it.
+        last_read: what the last transaction on the key has read; see `redbolt._transaction.call`.
         waiters: in order of arrival. The first one asks the servers.
-        lease: the valid lease held in this process, as far as is known.
-        is_busy: whether a transaction waits for the reply to its first attempt or its commit. It wakes the
-            first waiter afterwards, so others need not ask the servers meanwhile.
         ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
         arrival: when a waiter that has given up arrived there; the next one takes that place.
         hot_until_ns: see `is_hot`; 0 if it is not.
@@ -100,22 +98,21 @@ class Queue:
         "handed_off_ns",
         "handoffs",
         "hot_until_ns",
-        "is_busy",
         "known_first",
         "last_batch",
-        "last_spec",
+        "last_read",
         "last_votes",
-        "lease",
         "method",
         "missed_handoffs",
-        "name",
         "outage",
+        "place",
         "raced_ns",
         "released_ns",
         "releases",
         "renewing_ns",
         "stall_checker",
         "stuck_until_ns",
+        "table",
         "ticket",
         "tries",
         "type_ns",
@@ -124,10 +121,9 @@ class Queue:
     )  # fmt: skip
     registers = False  # whether attempts tell the server who waits; see `for_attempt`
 
-    def __init__(self, engine: Engine) -> None:
-        self.engine = engine
-        self.name: Any = None
-        self.last_spec: tuple[Any, Any] = None, None
+    def __init__(self, engine: Engine, key: bytes = b"", table: Any = None) -> None:
+        self.engine, self.table, self.place = engine, table, (key, engine)
+        self.last_read: Any = None
         self._order: tuple[int, ...] = ()
         self.method = _NOT_WAITED
         self.reset()
@@ -136,8 +132,6 @@ class Queue:
     def reset(self) -> None:
         """Reset all state, as in a forked child: the waiters belong to another process."""
         self.waiters: deque[Waiter] = new_line()
-        self.lease: Lease | None = None
-        self.is_busy = False
         self.ticket: Any = None
         self.arrival = b""
         self.hot_until_ns = 0
@@ -176,6 +170,21 @@ class Queue:
         if self.hot_until_ns and now_ns() >= self.hot_until_ns:
             self.forget_rivals()
         return self.hot_until_ns != 0
+
+    @property
+    def lease(self) -> Lease | None:
+        """The lease in this process whose release serves this queue, as far as is known."""
+        listed = None if self.table is None else self.table.leases.get(self.place[0])
+        lease: Lease | None = listed and listed()
+        return lease if lease is not None and lease._place == self.place else None
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a transaction waits for the reply to its first attempt or its commit. It wakes the first
+        waiter afterwards, so others need not ask the servers meanwhile.
+        """
+        lease = self.lease
+        return lease is not None and lease._is_busy and lease.generation == process.generation
 
     def is_held_here(self) -> bool:
         """Whether a valid lease is held in this process."""
@@ -248,7 +257,7 @@ class Queue:
         for lease in list(waiter.handed):  # cleared last, so that an interrupted call can be repeated
             lease.end()
             waiter.spec.undo(waiter.engine or self.engine, lease.value, lease.maybe_written)
-            self.note_release(lease)
+            self.note_release()
         waiter.handed.clear()
 
     # ---- for holders ----
@@ -260,10 +269,8 @@ class Queue:
         if JUST_NS < age_ns < RACE_NS:
             self.usual_wait_ns += (age_ns - self.usual_wait_ns) // 4
 
-    def note_release(self, lease: Lease) -> None:
+    def note_release(self) -> None:
         """Note that the lock was released to the servers."""
-        if self.lease is lease:
-            self.lease = None
         if (ticket := self.ticket) is not None:
             ticket.leave(self.engine, self)
         self.handoffs = 0
@@ -331,8 +338,9 @@ class Queue:
         """Hand a reserved waiter its lease. May be called again, if it was interrupted."""
         self.handoffs += 1
         self.handed_off_ns = now_ns()
-        if not waiter.accepted:
-            self.lease = lease
+        if not waiter.accepted and self.table is not None:
+            lease._place = self.place
+            self.table.leases[self.place[0]] = weakref.ref(lease)
         if self.stall_checker is waiter:
             self.stall_checker = None
         if not waiter.handed and not waiter.accepted:
@@ -352,13 +360,12 @@ class Queue:
 
 
 class SharedQueue(Queue):
-    """The queue of a lock that several may hold at once. So no lease here stands for the lock, and none is
+    """The queue of a lock that several may hold at once. So no lease stands for the lock, and none is
     handed off. Each change of the key is worth an attempt, since the key also stays while more may enter.
     """
 
     __slots__ = ()
 
-    lease = property(lambda self: None, lambda self, lease: None)
     renewing_ns = property(lambda self: -(1 << 62), lambda self, when_ns: None)
 
 

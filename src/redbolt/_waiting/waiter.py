@@ -23,24 +23,20 @@ class Reader:
 
     Attributes:
         commands, count: the packed commands, and how many they are.
+        token, votes: those of the request that has written the token. Its last replies are the data.
         run: set if a holder has run the waiter's function, so that the waiter may not need the lock.
     """
 
-    __slots__ = ("_token", "_votes", "commands", "count", "run")
+    token = b""
+    votes: Votes | None = None
+    run: Any = None
 
     def __init__(self, commands: bytes, count: int) -> None:
-        self.commands = commands
-        self.count = count
-        self.run: Any = None
-        self._token: bytes | None = None
+        self.commands, self.count = commands, count
 
     def receive(self, token: bytes, votes: Votes) -> None:
-        """Keep the votes of the request that has written this token. Its last replies are the data."""
-        self._token, self._votes = token, votes
-
-    def received_with(self, token: bytes) -> Votes | None:
-        """The votes that came with this token, if any."""
-        return self._votes if token == self._token else None
+        """Keep the votes of the request that has written this token."""
+        self.token, self.votes = token, votes
 
 
 class Waiter:
@@ -49,7 +45,6 @@ class Waiter:
     Attributes:
         spec: the lock that it waits for.
         engine: the engine that acquires and releases it; None if its event loop is gone.
-        owner: the owner number for the lease.
         generation: the process generation in which it waits.
         wake_event: where it waits.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
@@ -78,7 +73,6 @@ class Waiter:
         "gone",
         "handed",
         "label",
-        "owner",
         "reader",
         "spec",
         "state",
@@ -89,14 +83,12 @@ class Waiter:
         self,
         spec: LockSpec,
         engine: Sender,
-        owner: int,
         accepts_handoff: bool = True,
         reader: Reader | None = None,
         label: bytes = b"",
     ) -> None:
         self.spec = spec
         self._engine = weakref.ref(engine)
-        self.owner = owner
         self.generation = process.generation
         self.wake_event: WakeEvent = engine.wake_event()
         self.accepts_handoff = accepts_handoff
@@ -150,7 +142,6 @@ class Waiter:
     def stay(self) -> None:
         """The waiter is in a forked child: a lease that was being handed to it belongs to the parent."""
         self.generation = process.generation
-        self.owner = process.owner()
         self.handed.clear()
         self.accepted = self.gone = self.dismissed = False
         self._open = [True]

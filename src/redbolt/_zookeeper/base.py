@@ -16,7 +16,8 @@ from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import NoOptions, constructor_of, lists_options
 from redbolt._base.tokens import read_label
-from redbolt._holders.blocks import Blocks
+from redbolt._holders.blocks import Block
+from redbolt._holders.callers import Caller, Name, lease_of
 from redbolt._holders.labels import Holder
 from redbolt._holders.multi_base import waiting_limits
 from redbolt._lock.permits import check_permits
@@ -38,6 +39,7 @@ _LACKS = (
     "a lock on ZooKeeper lasts as long as the session of its process, so it has no {what}: timeout is the"
     " length of the session"
 )
+_OF_HOLDERS = frozenset(("_own_leases", "_open_blocks", "_is_per_caller", "_reentry_name"))
 _ELSEWHERE = {"adopt", "lease", "nodes", "set_permits", "waiting"}
 
 
@@ -63,6 +65,8 @@ class ZooKeeperBase:
     # Pickles of earlier versions lack these.
     _settings: Settings = ()
     _keeps_folder = False
+    _token_label = b""
+    _steps: Any = None
     _thread_local = True
     _max_hold: float | None = None
     _on_lost: Callable[[Any, str], object] | None = None
@@ -104,15 +108,15 @@ class ZooKeeperBase:
         self._keeps_folder = path is not None
         self._thread_local, self._on_lost = thread_local, on_lost
         self._max_hold = None if max_hold is None else seconds(max_hold, "max_hold")
-        self._holders, self._blocks = self._new_holders(), Blocks()
+        self._hold_nothing()
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name not in ("_holders", "_blocks")}
+        return {name: value for name, value in vars(self).items() if name not in _OF_HOLDERS}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self._key = unquote_to_bytes(state["_folder"].rpartition("/")[2])
         vars(self).update(state)
-        self._holders, self._blocks = self._new_holders(), Blocks()
+        self._hold_nothing()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {quoted(self.name)} on {self._hosts}>"
@@ -130,22 +134,23 @@ class ZooKeeperBase:
         fault = self._session.fault
         return {self._hosts: fault} if fault else {}
 
-    def _new_holders(self) -> Any:
-        """The threads or tasks that may hold it; see `redbolt._holders.states.Holders`."""
-        raise NotImplementedError
+    def _hold_nothing(self) -> None:
+        """Set up what `redbolt._holders.callers.Owned` has."""
+        self._own_leases: dict[int, Any] = {}
+        self._open_blocks: list[Block] = []
+        self._is_per_caller = self._thread_local
+        self._reentry_name: Name | None = (
+            (self._hosts, self._folder.encode(), b"") if self._is_reentrant else None
+        )
 
-    def _shared_name(self) -> tuple[Any, bytes]:
-        """The namespace and key under which all objects of a reentrant lock find their holder states."""
-        return ZooKeeperBase, (self._hosts + self._folder).encode()
-
-    def _caller(self) -> tuple[int, Any, str]:
-        """The number, holder state and name of the calling thread or task."""
+    def _calling(self) -> Caller:
+        """The thread or task for which a call is made."""
         raise NotImplementedError
 
     # ---- local state ----
 
     def _mine(self) -> Claim | None:
-        claim: Claim | None = self._caller()[1].lease
+        claim: Claim | None = lease_of(self, self._calling())
         return None if claim is None or claim.contender.session.is_inherited else claim
 
     def _contender(self) -> Contender | None:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from redbolt._base.clock import now_ns
-from redbolt._holders.blocks import Blocks
 from redbolt._zookeeper.recipe import Contender
 from redbolt.errors import quoted
 
-__all__ = ["Claim", "Member"]
+__all__ = ["Claim"]
 
 _log = logging.getLogger("redbolt")
 
@@ -28,6 +27,8 @@ class Claim:
         found_lost: its release has found it lost.
     """
 
+    _caller: Any = None  # see `redbolt._holders.callers`, also for `_slot`
+    _slot: Any = 0
     _request: object = None  # see `redbolt._holders.requests`
     release_unknown = False  # the session repeats such a release by itself
 
@@ -78,17 +79,3 @@ class Claim:
                 on_lost(self, self.lost_reason)
         except Exception:
             _log.exception("on_lost of lock %s has failed", quoted(self.key))
-
-
-class Member(NamedTuple):
-    """A lock's blocks and its caller, for `redbolt._holders.multi_blocks`."""
-
-    blocks: Blocks
-    owner: int
-    state: Any
-    terms: Any = None  # a session has no lease terms
-
-    def valid_lease(self) -> Claim | None:
-        """The caller's claim, unless it is lost."""
-        claim: Claim | None = self.state.lease
-        return None if claim is None or claim.lost_reason else claim

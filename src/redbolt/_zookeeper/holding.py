@@ -11,19 +11,19 @@ from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._holders.blocks import Block, Blocks, enter_context, leave_context, release_block
+from redbolt._holders.blocks import Block, begin_block, find_block, forget_block, release_block
+from redbolt._holders.callers import Caller, lease_of, remove_lease, store_lease
 from redbolt._holders.calls import Calls
 from redbolt._holders.labels import place_label
-from redbolt._holders.multi_blocks import begin_blocks
 from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.reports import outcome_of_release
 from redbolt._zookeeper import recipe
 from redbolt._zookeeper.base import ZooKeeperBase
-from redbolt._zookeeper.claims import Claim, Member
+from redbolt._zookeeper.claims import Claim
 from redbolt._zookeeper.recipe import Contender, Waiter
 from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError, quoted
 
-__all__ = ["SessionLock", "enter_blocks", "hold_count"]
+__all__ = ["SessionLock", "hold_count"]
 
 # By servers, folder, owner and kind: what callers hold through any lock object.
 _claims: weakref.WeakValueDictionary[tuple[str, str, int, str], Claim] = weakref.WeakValueDictionary()
@@ -44,10 +44,6 @@ class SessionLock(ZooKeeperBase):
         """Run an algorithm for the caller."""
         raise NotImplementedError
 
-    def _would_block(self) -> bool:
-        """Whether the caller cannot continue, and so cannot release, while this call waits."""
-        return True
-
     def _take(self, data: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
         """Set ``waiter.granted``, unless the lock stays taken."""
         recipe.acquire(
@@ -67,87 +63,87 @@ class SessionLock(ZooKeeperBase):
 
     def _acquiring(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
         began_ns, deadline_ns = now_ns(), self._deadline_ns(blocking, blocking_timeout)
-        owner, state, name = self._caller()
+        caller = self._calling()
         mine = self._mine()
         if mine is not None and not mine.held:
-            if self._is_reentrant and self._is_callers(mine, owner):
+            if self._is_reentrant and self._is_callers(mine, caller):
                 raise self._lost_error(mine.lost_reason)
             mine.contender.abandon()  # its node may still be in the way
             mine = None
-        if mine is not None and not self._is_callers(mine, owner):
+        if mine is not None and not self._is_callers(mine, caller):
             mine = None
         waiter, claim = Waiter(), None
         try:
             if mine is not None and (self._is_reentrant or self._rule.kind == "read"):
-                self._holders.note_reentry(mine)
+                caller.note_reentry(mine)
                 mine.count += 1
                 claim = mine
-            elif self._rule.kind == "read" and (outer := self._held_as(owner, "write", "read")):
-                self._holders.note_reentry(outer)
-                claim = self._keep(outer.contender, owner, state)
-            elif self._may_try(mine, owner, deadline_ns):
-                data = new_token(state.label or place_label(name))
+            elif self._rule.kind == "read" and (outer := self._held_as(caller, "write", "read")):
+                caller.note_reentry(outer)
+                claim = self._keep(outer.contender, caller)
+            elif self._may_try(mine, caller, deadline_ns):
+                data = new_token(self._token_label or place_label(caller.name))
                 yield partial(self._call, partial(self._take, data, deadline_ns, waiter), waiter)
                 if waiter.granted is not None:
                     if self._max_hold is not None:
                         waiter.granted.hold_until_ns = now_ns() + int(self._max_hold * 1e9)
-                    claim = self._keep(waiter.granted, owner, state)
+                    claim = self._keep(waiter.granted, caller)
             if events.observers:
                 events.report("refused" if claim is None else "acquired", self, began_ns)
             return claim is not None
         except BaseException as error:
             waiter.cancel()
             if claim is not None:
-                _drop(state, claim)
+                _drop(self, claim)
             if events.observers and isinstance(error, (NodesUnavailable, SetupError)):
                 events.report("failed", self, began_ns)
             raise
 
-    def _is_callers(self, claim: Claim, owner: int) -> bool:
-        return claim.owner == owner and self._holders.is_inside(claim)
+    def _is_callers(self, claim: Claim, caller: Caller) -> bool:
+        return claim.owner == caller.owner and caller.is_inside(claim)
 
-    def _held_as(self, owner: int, *kinds: str) -> Claim | None:
+    def _held_as(self, caller: Caller, *kinds: str) -> Claim | None:
         """The caller's claim of one of these kinds on this name, through any lock object."""
         for kind in kinds:
-            claim = _claims.get((self._hosts, self._folder, owner, kind))
-            if claim is not None and claim.held and self._is_callers(claim, owner):
+            claim = _claims.get((self._hosts, self._folder, caller.owner, kind))
+            if claim is not None and claim.held and self._is_callers(claim, caller):
                 return claim
         return None
 
-    def _may_try(self, mine: Claim | None, owner: int, deadline_ns: int | None) -> bool:
+    def _may_try(self, mine: Claim | None, caller: Caller, deadline_ns: int | None) -> bool:
         """Whether to ask the servers. Raises `LockError` if the caller would wait for itself."""
         if mine is not None and deadline_ns is not None and deadline_ns <= now_ns():
             return False
         if mine is None and deadline_ns is None and self._rule.kind != "permit":
-            mine = self._held_as(owner, "lock", "write", "read")
-        if mine is not None and self._thread_local and self._would_block():
+            mine = self._held_as(caller, "lock", "write", "read")
+        if mine is not None and self._thread_local and caller.is_calling():
             raise LockError(
                 f"lock {quoted(self.name)} is held by this caller already: it would wait for itself"
             )
         return True
 
-    def _keep(self, contender: Contender, owner: int, state: Any) -> Claim:
-        state.lease = claim = Claim(self._key, contender, owner)
-        self._holders.note_request(claim)
-        if self._thread_local and self._held_as(owner, self._rule.kind) is None:
-            _claims[self._hosts, self._folder, owner, self._rule.kind] = claim
+    def _keep(self, contender: Contender, caller: Caller) -> Claim:
+        claim = Claim(self._key, contender, caller.owner)
+        store_lease(self, caller, claim)
+        caller.note_request(claim)
+        if self._thread_local and self._held_as(caller, self._rule.kind) is None:
+            _claims[self._hosts, self._folder, caller.owner, self._rule.kind] = claim
         if self._on_lost is not None or self._max_hold is not None:
-            claim.supervise(self._on_lost and self._holders.listener(self._on_lost))
+            claim.supervise(self._on_lost and caller.listener(self._on_lost))
         return claim
 
     # ---- releasing ----
 
-    def _releasing(self, state: Any = None, claim: Claim | None = None) -> Calls:
+    def _releasing(self, claim: Claim | None = None) -> Calls:
         """Release one hold of a claim; by default of the caller's."""
-        if state is None:
-            state, claim = self._caller()[1], self._mine()
+        claim = claim or self._mine()
         if claim is None or claim.ended or claim.contender.session.is_inherited:
             raise LockNotOwned(
-                f"cannot release lock {quoted(self.name)}: it is not held by this {self._holders.noun}"
+                f"cannot release lock {quoted(self.name)}: it is not held by this {self._calling().noun}"
             )
         contender = claim.contender
         try:
-            _drop(state, claim)
+            _drop(self, claim)
             if not contender.claims and not contender.ended:
                 yield partial(self._call, partial(self._release_lease, contender))
             elif contender.reason:
@@ -173,34 +169,31 @@ class SessionLock(ZooKeeperBase):
     def _entering(self, anchor: object) -> Calls:
         if not (yield self.acquire):
             raise self._timeout((yield self.holder))
-        enter_blocks(anchor, [self._member()])
+        caller = self._calling()
+        begin_block(self, Block(anchor, caller), lease_of(self, caller))
         return self
 
-    def _member(self) -> Member:
-        owner, state, _ = self._caller()
-        return Member(self._blocks, owner, state)
-
     def _exiting(self, anchor: object, error: BaseException | None) -> Calls:
-        owner, state, _ = self._caller()
-        if (block := self._blocks.end(anchor, owner, state)) is not None:
-            leave_context(block)
+        caller = self._calling()
         try:
-            yield from self._releasing_block(state, block)
+            yield from self._ending(find_block(self, anchor, caller, lease_of(self, caller) is not None))
         except LockError as problem:
             report_release_error(problem, error)
 
-    def _releasing_block(self, state: Any, block: Block | None) -> Calls:
-        """Release what a block owns, or without one what the caller holds. ``state`` is the caller's."""
+    def _ending(self, block: Block | None) -> Calls:
+        """End a block, and release what it owns; without one, what the caller holds."""
 
-        def release(its_state: Any, claim: Any, terms: object) -> Any:
-            if its_state is state and claim is state.lease:
+        def release(claim: Claim | None) -> Any:
+            if claim is lease_of(self, self._calling()):
                 return self.release()  # a subclass may extend it
-            return self._run(self._releasing(its_state, claim))
+            return self._run(self._releasing(claim or block.lease))  # type: ignore[union-attr]
 
-        if block is None:
+        if block is not None:
+            forget_block(self, block)
+        if block is None or block.lease is None:
             yield self.release
         else:
-            yield from release_block(block, release, self._lost_error)
+            yield from release_block(block, lease_of(self, block.caller), release, self._lost_error)
 
 
 def _hold_count(lock: SessionLock) -> int:
@@ -212,17 +205,9 @@ def _hold_count(lock: SessionLock) -> int:
 hold_count = property(_hold_count)
 
 
-def enter_blocks(anchor: object, members: list[Member]) -> None:
-    """Begin a block on each of these locks, in the caller's context."""
-    begun: dict[Block, Blocks] = {}
-    begin_blocks(anchor, members, begun)
-    for block in begun:
-        enter_context(block)
-
-
-def _drop(state: Any, claim: Claim) -> None:
+def _drop(lock: SessionLock, claim: Claim) -> None:
     """Take one hold from a claim."""
     claim.count -= 1
     if claim.ended:
         claim.contender.claims -= 1
-        state.drop(claim)
+        remove_lease(lock, claim)

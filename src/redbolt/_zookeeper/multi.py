@@ -10,8 +10,8 @@ from redbolt._holders.blocks import Block
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Operations, acquire_all, release_all
 from redbolt._holders.multi_base import MultiLockBase
-from redbolt._holders.multi_blocks import end_blocks
-from redbolt._zookeeper.holding import SessionLock, enter_blocks
+from redbolt._holders.multi_blocks import begin_blocks, end_blocks
+from redbolt._zookeeper.holding import SessionLock
 
 __all__ = ["MultiBase"]
 
@@ -46,14 +46,11 @@ class MultiBase(MultiLockBase[L]):
     def _entering(self, anchor: object) -> Calls:
         if not (yield self.acquire):
             raise self._not_acquired([lock._key for lock in self.locks])
-        enter_blocks(anchor, [lock._member() for lock in self.locks])
+        begin_blocks(anchor, self.locks, self.locks[0]._calling())
         return self
 
     def _exiting(self, anchor: object, error: BaseException | None) -> Calls:
-        members = [lock._member() for lock in self.locks]
+        def end(lock: SessionLock, block: Block | None) -> Any:
+            return lock._run(lock._ending(block))
 
-        def end(index: int, block: Block | None) -> Any:
-            lock = self.locks[index]
-            return lock._run(lock._releasing_block(members[index].state, block))
-
-        yield from end_blocks(anchor, members, error, self.release, end)
+        return end_blocks(anchor, self.locks, self.locks[0]._calling(), error, self.release, end)

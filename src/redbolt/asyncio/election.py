@@ -14,6 +14,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import ZooKeeperClient
+from redbolt._holders.callers import ANYBODY
 from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt._lock.base import LockBase
 from redbolt._lock.redlock import QuorumLock
@@ -135,7 +136,7 @@ class Leader(LeaderBase):
 
     async def _lead(self) -> None:
         """Lead until the lock is lost or given up, or until the task is cancelled."""
-        self._lease = self._state.lease
+        self._lease = self.lock._own_leases.get(ANYBODY)
         self._wake_waiters()
         returned: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._term = term = asyncio.create_task(self._until_lost())

@@ -13,7 +13,7 @@ __all__ = ["CountDownLatch"]
 
 
 class _CountLock(AsyncLock):
-    _layout = LatchLayout
+    _layout_type = LatchLayout
 
 
 class CountDownLatch(CounterBase):
@@ -40,7 +40,7 @@ class CountDownLatch(CounterBase):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await run_async(set_count(lock._lock_state, engine, count), engine)
+        return await run_async(set_count(lock, engine, count), engine)
 
     async def count_down(self) -> int:
         """Decrement the count and return the new value. At zero, all waiters wake up.
@@ -50,7 +50,7 @@ class CountDownLatch(CounterBase):
                 known whether the count was decremented.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await run_async(count_down(lock._lock_state, engine), engine)
+        return await run_async(count_down(lock, engine), engine)
 
     async def count(self) -> int:
         """Ask the server for the count; 0 if the latch is open.
@@ -59,7 +59,7 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await run_async(read_count(lock._lock_state, engine), engine)
+        return await run_async(read_count(lock, engine), engine)
 
     async def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the count is zero.
@@ -76,4 +76,4 @@ class CountDownLatch(CounterBase):
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
         options = lock._acquire_options(None, None, timeout, None, {})
-        return await run_async(wait_until_open(lock._lock_state, engine, engine.tracker, options), engine)
+        return await run_async(wait_until_open(lock, engine, options), engine)

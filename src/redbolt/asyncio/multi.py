@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Coroutine
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, overload
+from typing import Any, Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
-from redbolt._holders.blocks import Block, anchor_of_block
+from redbolt._engine.event_loop import LoopEngine
+from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.callers import Caller
 from redbolt._holders.calls import await_calls
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
-from redbolt._holders.tasks import running_task
-from redbolt._lock.asyncio import AsyncLock, Caller
-from redbolt._lock.multi import Member, MultiBase
-from redbolt._transaction.asyncio import AsyncTransaction, update
-from redbolt._transaction.keys import Key
-from redbolt._transaction.transaction import Transaction
+from redbolt._holders.tasks import awaiting, running_task
+from redbolt._lock.asyncio import AsyncLock
+from redbolt._lock.multi import MultiBase, release_at_once, take_at_once
+from redbolt._lock.transactions import AsyncTransactions
 
 __all__ = ["MultiLock"]
 
-T = TypeVar("T")
 
-
-class MultiLock(MultiBase[AsyncLock]):
+class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
     """Several locks that a task holds together or not at all; see `redbolt.MultiLock`.
 
         async with redbolt.asyncio.MultiLock(stock, coupon):
@@ -42,14 +40,6 @@ class MultiLock(MultiBase[AsyncLock]):
     _of = AsyncLock
     _run = staticmethod(run_async)
 
-    def _callers(self) -> list[Caller]:
-        """The calling task, for each lock. On Python 3.11, `asyncio.wait_for` awaits in another task."""
-        return [lock._awaiting() for lock in self.locks]
-
-    def _members(self, callers: list[Caller]) -> list[Member]:
-        pairs = zip(self.locks, callers, strict=True)
-        return [Member(lock._lock_state, state, owner) for lock, (state, owner, _) in pairs]
-
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> Coroutine[Any, Any, bool]:
@@ -64,15 +54,18 @@ class MultiLock(MultiBase[AsyncLock]):
         Raises:
             LockError, NodesUnavailable, SetupError: as by `Lock.acquire`. Nothing is held then.
         """
-        locks, callers = self.locks, self._callers()
-        calls = self._acquiring(
-            [engine for _, _, engine in callers],
-            self._members(callers),
-            self._limits(blocking, blocking_timeout),
-            acquire=lambda index, blocking, left: locks[index]._acquire(callers[index], None, blocking, left),
-            release=lambda index: locks[index]._released(callers[index]),
+        return self._acquire(*awaiting(self.locks[0]), self._limits(blocking, blocking_timeout))
+
+    async def _acquire(self, caller: Caller, engine: LoopEngine, limits: tuple[bool, float | None]) -> bool:
+        locks, task = self.locks, caller.source()
+        return await run_async(take_at_once(locks, engine, caller), engine) or await await_calls(
+            self._acquiring(
+                caller,
+                limits,
+                acquire=lambda index, blocking, left: locks[index]._acquire(task, None, blocking, left),
+                release=lambda index: locks[index]._released(task),
+            )
         )
-        return await_calls(calls)
 
     def release(self) -> Coroutine[Any, Any, None]:
         """Release all locks; to be awaited.
@@ -81,13 +74,12 @@ class MultiLock(MultiBase[AsyncLock]):
             LockNotOwned, LockLost, ReleaseUnconfirmed: as by `Lock.release`, for the first lock with a
                 problem. The others are released.
         """
-        callers = self._callers()
-        calls = self._releasing(
-            [engine for _, _, engine in callers],
-            self._members(callers),
-            lambda index: self.locks[index]._released(callers[index]),
-        )
-        return await_calls(calls)
+        return self._released(*awaiting(self.locks[0]))
+
+    async def _released(self, caller: Caller, engine: LoopEngine) -> None:
+        locks, task = self.locks, caller.source()
+        if not await run_async(release_at_once(locks, engine, caller), engine):
+            await await_calls(self._releasing(caller, lambda index: locks[index]._released(task)))
 
     async def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease of each lock; see `Lock.extend`.
@@ -107,66 +99,6 @@ class MultiLock(MultiBase[AsyncLock]):
         """Ask the servers whether one of the locks is held, so that an attempt to acquire all would fail."""
         return any([await lock.locked() for lock in self.locks])
 
-    @overload
-    def transaction(
-        self, *keys: Key | Iterable[Key], decode: Literal[False] | None = None,
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
-    ) -> AsyncTransaction[bytes]: ...  # fmt: skip
-    @overload
-    def transaction(
-        self, *keys: Key | Iterable[Key], decode: Literal[True],
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
-    ) -> AsyncTransaction[str]: ...  # fmt: skip
-    @overload
-    def transaction(
-        self, *keys: Key | Iterable[Key], decode: bool | None,
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
-    ) -> AsyncTransaction[bytes | str]: ...  # fmt: skip
-    def transaction(
-        self,
-        *keys: Key | Iterable[Key],
-        blocking: bool | None = None,
-        blocking_timeout: Seconds | None = None,
-        decode: bool | None = None,
-    ) -> AsyncTransaction:
-        """Return a transaction under all of the locks; see `redbolt.Lock.transaction`.
-
-        Raises:
-            ValueError, TypeError: the locks are not on one server or in one slot, or one has no transactions.
-        """
-        return AsyncTransaction(self._call(keys, decode, self._limits(blocking, blocking_timeout)))
-
-    @overload
-    def update(
-        self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
-        decode: Literal[False] | None = None,
-    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
-    @overload
-    def update(
-        self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
-    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
-    @overload
-    def update(
-        self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
-        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
-    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
-    def update(
-        self,
-        function: Callable[[Transaction], T],
-        *keys: Key | Iterable[Key],
-        blocking: bool | None = None,
-        blocking_timeout: Seconds | None = None,
-        decode: bool | None = None,
-    ) -> Coroutine[Any, Any, T]:
-        """Run a function as a transaction under all of the locks; to be awaited. See `redbolt.Lock.update`.
-
-        Raises:
-            ValueError, TypeError: as by `transaction`.
-        """
-        return update(function, self._call(keys, decode, self._limits(blocking, blocking_timeout)))
-
     async def _acquire_or_raise(self, *limits: Any) -> None:
         if not await self.acquire(*limits):
             raise self._timeout()
@@ -174,7 +106,7 @@ class MultiLock(MultiBase[AsyncLock]):
     async def __aenter__(self) -> Self:
         anchor = anchor_of_block()
         await self._acquire_or_raise()
-        begin_blocks(anchor, self._members(self._callers()), {})
+        begin_blocks(anchor, self.locks, self.locks[0]._calling())
         return self
 
     async def __aexit__(
@@ -183,12 +115,7 @@ class MultiLock(MultiBase[AsyncLock]):
         anchor = anchor_of_block()
         if running_task() is None:  # the task is being destroyed: each lock only stops its renewal
             for lock in self.locks:
-                await lock._exit(anchor, None, error)
+                await lock._exit(anchor, error)
             return
-        callers = self._callers()
-
-        def end(index: int, block: Block | None) -> Coroutine[Any, Any, None]:
-            lock, caller = self.locks[index], callers[index]
-            return lock._released(caller) if block is None else lock._end(caller[2], block)
-
-        await await_calls(end_blocks(anchor, self._members(callers), error, self.release, end))
+        caller = self.locks[0]._calling()
+        await await_calls(end_blocks(anchor, self.locks, caller, error, self.release, AsyncLock._end))

@@ -16,7 +16,7 @@ __all__ = ["PlainSemaphore"]
 
 
 class _CountLock(AsyncLock):
-    _layout = CountLayout
+    _layout_type = CountLayout
 
 
 class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
@@ -42,7 +42,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await run_async(set_permits(lock._lock_state, engine, permits), engine)
+        return await run_async(set_permits(lock, engine, permits), engine)
 
     async def acquire(
         self, count: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -60,7 +60,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
-        return await run_async(take_permits(lock._lock_state, engine, engine.tracker, options, count), engine)
+        return await run_async(take_permits(lock, engine, options, count), engine)
 
     async def release(self, count: int = 1) -> int:
         """Give permits back, or add new ones. Returns how many are free.
@@ -71,7 +71,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await run_async(add_permits(lock._lock_state, engine, count), engine)
+        return await run_async(add_permits(lock, engine, count), engine)
 
     async def available(self) -> int:
         """Ask the server how many permits are free.
@@ -80,12 +80,10 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock, engine = self._lock, loop_engine(self._lock._engine)
-        return await run_async(read_permits(lock._lock_state, engine), engine)
+        return await run_async(read_permits(lock, engine), engine)
 
     async def __aenter__(self) -> Self:
         if not await self.acquire():
-            lock_state = self._lock._lock_state
-            raise lock_state.errors.LockTimeout(
-                f"no permit of {self!r} was free in the time given", lock_state.key
-            )
+            lock = self._lock
+            raise lock._errors.LockTimeout(f"no permit of {self!r} was free in the time given", lock._key)
         return self

@@ -33,13 +33,13 @@ class _Side(AsyncLock):
 class ReadLock(_Side):
     """The side of a `ReadWriteLock` that several tasks and processes may hold at once."""
 
-    _layout = ReadLayout
+    _layout_type = ReadLayout
 
 
 class WriteLock(_Side):
     """The side of a `ReadWriteLock` that one task holds alone."""
 
-    _layout = WriteLayout
+    _layout_type = WriteLayout
 
 
 class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):

@@ -31,7 +31,7 @@ class ReentrantLock(AsyncLock):
         ImportError: the forced engine is not installed.
     """
 
-    _layout = RedissonLayout
+    _layout_type = RedissonLayout
 
     hold_count = hold_count
 
@@ -53,7 +53,7 @@ class FencedLock(ReentrantLock):
     see `redbolt.FencedLock`.
     """
 
-    _layout = FencedLayout
+    _layout_type = FencedLayout
 
 
 class FairLock(ReentrantLock):
@@ -61,7 +61,7 @@ class FairLock(ReentrantLock):
     `redbolt.FairLock`.
     """
 
-    _layout = FairLayout
+    _layout_type = FairLayout
 
 
 class ReentrantRedLock(QuorumLock, ReentrantLock):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
@@ -19,10 +18,11 @@ from typing import Any, ClassVar, Final, Self, TypeVar, Unpack
 from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import lists_options
 from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.callers import Caller
 from redbolt._holders.calls import Calls, await_calls
 from redbolt._holders.guard import BlockGuard
 from redbolt._holders.labels import Holder
-from redbolt._holders.tasks import holders_of_name, holders_of_object, running_task
+from redbolt._holders.tasks import NO_TASK, caller_of, running_task
 from redbolt._profile.keywords import ZooKeeperConnectKeywords
 from redbolt._zookeeper.address import ServersLike
 from redbolt._zookeeper.base import PermitsBase, ReadWriteBase
@@ -167,25 +167,11 @@ class _WithBlocks:
 class Lock(SessionLock, _WithBlocks):
     """A mutual exclusion lock on ZooKeeper, for tasks; see `redbolt.zookeeper.Lock`."""
 
-    def _new_holders(self) -> Any:
-        space, key = self._shared_name()
-        return (
-            holders_of_name(space, (space, key))
-            if self._is_reentrant
-            else holders_of_object(space, self._thread_local)
-        )
-
-    def _caller(self) -> tuple[int, Any, str]:
+    def _calling(self) -> Caller:
         task = _calling_task()
-        if task is not None:
-            owner, state = self._holders.state_of(weakref.ref(task))
-            return owner, state, task.get_name()
-        if self._thread_local:
-            raise RuntimeError("this lock belongs to tasks, and no task is running")
-        return 0, self._holders.current(), ""
-
-    def _would_block(self) -> bool:
-        return _calling_task() is running_task()
+        if task is None and self._thread_local:
+            raise RuntimeError(NO_TASK)
+        return caller_of(task)
 
     def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
         return _in_thread(call, waiter)

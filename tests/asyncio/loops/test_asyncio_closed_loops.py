@@ -177,20 +177,19 @@ def test_a_loop_that_is_closed_between_a_holder_and_a_waiter_of_another_one(
 
 @pytest.mark.parametrize("form", ["lock", "transaction"])
 def test_a_loop_that_is_closed_while_a_lock_is_held(engine_kind, loop_kind, urls, form) -> None:
-    # If another test has left a queue for the name, the block is not a fast one.
     lock = lock_at(
         urls if form == "lock" else urls[:1], engine_kind, uuid.uuid4().hex, timeout=0.8, renew=True
     )
-    is_fast = []
+    is_held = []
 
     async def state() -> None:
         async def hold() -> None:
             async with lock if form == "lock" else lock.transaction("stock"):
-                is_fast.append(lock._fast_block is not None)
+                is_held.append(lock.held)
                 await asyncio.sleep(60)
 
         await started(hold(), 1)
-        await soon(lambda: is_fast == [True])
+        await soon(lambda: is_held == [True])
 
     closed_in(state, loop_kind)
     eventually(lambda: not keys(urls), 5, "it is given back, or ends with its lease")
@@ -210,8 +209,7 @@ def test_a_block_in_a_generator_outlives_the_task_that_began_it(
         generator = rows()
         task = await asyncio.ensure_future(anext(generator))
         await soon(lambda: task() is None)
-        assert lock._fast_block is not None
-        assert await lock.locked()  # this promotes the block
+        assert await lock.locked()
         assert lock.held is not thread_local
         await anext(generator, None)
 

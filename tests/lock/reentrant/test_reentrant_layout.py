@@ -23,20 +23,12 @@ OWNER = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}@[\w.-]+/\d+:[1-9
 
 
 class Unsent:
-    """The engine of a lock, which does not send the commands posted to it. The lock has no fast path: that
-    would post them itself.
-    """
+    """The engine of a lock, which does not send the commands posted to it."""
 
     def __init__(self, lock: ReentrantLock) -> None:
         self._engine = lock._engine
         self.posted: list[tuple[Any, ...]] = []
         lock._engine = self
-        lock._fast_path = self
-
-    def acquire(self, *words: Any) -> None:
-        """Send nothing, as a fast path that cannot be used."""
-
-    release = acquire
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._engine, name)

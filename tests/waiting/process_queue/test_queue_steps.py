@@ -16,6 +16,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import LockSpec
 from redbolt._redis.commands import RELEASE
 from redbolt._waiting.queue import Queue
+from redbolt._waiting.table import Table
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 from redbolt.local import LocalNode
@@ -35,7 +36,7 @@ class Steps:
         node = redbolt.Node.from_url(valkey.url)
         gate = redbolt.Lock(valkey.url, NAME, engine=engine_kind)._engine.wake_event
         self.engine: Any = Stub(nodes=(node,), wake_event=gate, undo=self._undo)
-        self.queue = Queue(self.engine)
+        self.queue = Queue(self.engine, b"name", Table())
         self.spec = LockSpec(b"name", 10_000, 1, 0, 1_000_000_000)
 
     def _undo(self, key: bytes, token: bytes, maybe_written: int, command: object, extra: object) -> None:
@@ -43,7 +44,7 @@ class Steps:
         self.taken_back.append(token)
 
     def waiter(self, **options: Any) -> Waiter:
-        waiter = Waiter(self.spec, self.engine, 1, **options)
+        waiter = Waiter(self.spec, self.engine, **options)
         self.queue.join(waiter)
         return waiter
 
@@ -55,7 +56,7 @@ class Steps:
         votes: Any = SimpleNamespace(
             token=token, started_ns=now, valid_until_ns=now + 10**10, maybe_written=1
         )
-        return Lease(b"name", 10_000, votes, 1)
+        return Lease(b"name", 10_000, votes)
 
     def woken(self, waiter: Waiter) -> bool:
         """Whether it was woken since the last call."""
@@ -182,7 +183,7 @@ def test_a_lease_for_a_reserved_waiter_that_has_left_is_undone(steps: Steps) -> 
     steps.queue.give(first, lease)
     assert steps.taken_back == [b"token"]
     assert not lease.held
-    assert steps.queue.lease is None
+    assert not steps.queue.is_held_here()
     assert steps.woken(second)
     assert steps.in_line() == [second]
 
@@ -227,7 +228,7 @@ def test_a_lease_is_undone_if_the_waiter_leaves_without_accepting_it(steps: Step
     steps.queue.leave(first)
     assert set(steps.taken_back) == {b"token"}
     assert not lease.held
-    assert steps.queue.lease is None
+    assert not steps.queue.is_held_here()
     assert steps.woken(second)
 
 
@@ -256,7 +257,7 @@ def test_a_lease_is_undone_if_the_waiter_leaves_during_the_hand_off(steps: Steps
     steps.queue.give(first, lease)
     assert set(steps.taken_back) == {b"token"}
     assert not lease.held
-    assert steps.queue.lease is None
+    assert not steps.queue.is_held_here()
     assert steps.woken(second)
 
 
@@ -335,22 +336,11 @@ def test_reserving_is_interrupted(steps: Steps) -> None:
 
 def test_a_release_wakes_the_first(steps: Steps) -> None:
     first = steps.waiter()
-    lease = steps.lease()
-    steps.queue.lease = lease
     steps.queue.handoffs = 5
-    steps.queue.note_release(lease)
-    assert steps.queue.lease is None
+    steps.queue.note_release()
     assert steps.queue.handoffs == 0
     assert steps.queue.releases == 1
     assert steps.woken(first)
-
-
-def test_a_late_release_does_not_forget_the_next_lease(steps: Steps) -> None:
-    old, new = steps.lease(b"old"), steps.lease(b"new")
-    steps.queue.lease = new
-    steps.queue.note_release(old)
-    assert steps.queue.lease is new
-    assert steps.queue.is_held_here()
 
 
 @pytest.mark.parametrize("seed", range(3))

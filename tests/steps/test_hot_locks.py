@@ -1,4 +1,4 @@
-"""Fast blocks of a thread that has waited behind other processes."""
+"""The blocks of a thread that has waited behind other processes."""
 
 import threading
 
@@ -6,7 +6,6 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, LockTimeout
-from redbolt._profile.hot_blocks import HotBlock
 from redbolt._redis.commands import QUEUE_QUIT
 from redbolt._waiting.server_queue import keys_of_queue
 from tests.support.clients import eventually, raw
@@ -39,13 +38,11 @@ def rival(valkey, request, monkeypatch):
     return Rival(valkey, request.node.name)
 
 
-def test_it_needs_no_backend_and_has_a_full_lease(valkey, rival):
+def test_it_has_a_full_lease(valkey, rival):
     rival.release_when_waited_for()
     with redbolt.Lock(valkey.url, rival.name) as lock:
-        assert isinstance(lock._fast_block, HotBlock)
         assert lock.left() > 15
         assert raw(valkey, "PTTL", rival.name) > 15_000
-    assert "_lock_state" not in vars(lock)
     rival.nothing_is_left()
 
 
@@ -55,7 +52,6 @@ def test_a_transaction(valkey, rival, writes):
     rival.release_when_waited_for()
     lock = redbolt.Lock(valkey.url, rival.name)
     with lock.transaction("stock") as tx:
-        assert isinstance(lock._fast_block, HotBlock)
         if writes:
             tx["stock"] = int(tx["stock"]) - 1
     assert raw(valkey, "GET", "stock") == (b"4" if writes else b"5")
@@ -82,7 +78,7 @@ def test_another_thread_waits_for_it(valkey, rival):
 
     rival.release_when_waited_for()
     with redbolt.Lock(valkey.url, rival.name) as lock:
-        queue = lock._fast_block.queue
+        queue = lock._queue
         following = InBackground(follow)
         eventually(lambda: queue.waiters)
         assert lock.held

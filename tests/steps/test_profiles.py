@@ -1,13 +1,10 @@
-"""A lock object for each use: what it costs, and that shared profiles neither go stale nor pile up."""
+"""A lock object for each use: shared profiles neither go stale nor pile up."""
 
-import asyncio
 import copy
 import gc
-import os
 import pickle
 import sys
 import weakref
-from contextlib import contextmanager
 from functools import partial
 
 import pytest
@@ -17,77 +14,6 @@ import redbolt
 from redbolt._profile import profile
 from redbolt.node import as_node
 from tests.support.clients import eventually, raw
-
-PACKAGE = os.path.dirname(redbolt.__file__)
-
-
-@contextmanager
-def python_calls():
-    """Yield a list of the library's functions that begin or resume."""
-    calls = []
-
-    def note(frame, event, argument):
-        if event == "call" and frame.f_code.co_filename.startswith(PACKAGE):
-            calls.append(frame.f_code.co_qualname)
-
-    gc.disable()  # finalizers would count
-    sys.setprofile(note)
-    try:
-        yield calls
-    finally:
-        sys.setprofile(None)
-        gc.enable()
-
-
-def block(make, *arguments, **options):
-    def line(name):
-        with make(*arguments, name, **options):
-            pass
-
-    return line
-
-
-LINES = {
-    "url": (3, lambda client, urls: block(redbolt.Lock, urls[0])),
-    "client": (3, lambda client, urls: block(redbolt.Lock, client)),
-    "lock_class": (3, lambda client, urls: block(client.lock, lock_class=redbolt.Lock)),
-    "connect": (4, lambda client, urls: block(redbolt.connect(client).lock)),
-    "locked": (7, lambda client, urls: redbolt.locked(client, "{name}")(lambda name: None)),
-    "skip": (9, lambda client, urls: redbolt.locked(client, "{name}", busy="skip")(lambda name: None)),
-    "RedLock": (3, lambda client, urls: block(redbolt.RedLock, urls, node_timeout=5)),
-    "ReentrantLock": (10, lambda client, urls: block(redbolt.ReentrantLock, client)),
-    "FairLock": (11, lambda client, urls: block(redbolt.FairLock, client)),
-    "Semaphore": (10, lambda client, urls: block(redbolt.Semaphore, client, permits=2)),
-}
-
-
-@pytest.mark.every_case
-@pytest.mark.parametrize("way", LINES)
-@pytest.mark.parametrize("engine_kind", ["native"])
-def test_python_calls_of_a_block(valkeys, way):
-    most, make = LINES[way]
-    line = make(redis.Redis.from_url(valkeys[0].url), [node.url for node in valkeys])
-    for number in range(3):
-        with python_calls() as calls:
-            line(f"counted:{way}:{number}")
-    assert 0 < len(calls) <= most, " ".join(calls)
-
-
-@pytest.mark.parametrize("engine_kind", ["native"])
-def test_python_calls_of_an_async_block(valkey):
-    url = valkey.url
-
-    async def line(name):
-        with python_calls() as calls:
-            async with redbolt.asyncio.Lock(url, name):
-                pass
-        return calls
-
-    async def fewest():
-        return min([await line(f"counted:async:{number}") for number in range(5)], key=len)
-
-    calls = asyncio.run(fewest())
-    assert 0 < len(calls) <= 13, " ".join(calls)
 
 
 def test_a_skipped_call_does_not_ask_who_holds_the_lock(valkey):

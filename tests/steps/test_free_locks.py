@@ -1,4 +1,4 @@
-"""Blocks that begin fast: they keep the rules of all blocks, whether or not something promotes them."""
+"""The two steps on a lock that is free, in Python and in their native twin."""
 
 import asyncio
 import contextvars
@@ -17,7 +17,6 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, LockNotOwned, ReleaseUnconfirmed
-from redbolt._holders.fast_blocks import holders
 from tests.lock.test_interrupts import Interrupt, interrupted
 from tests.programs import finish, program
 from tests.support.clients import eventually, raw
@@ -31,19 +30,14 @@ def name(request):
     return request.node.name
 
 
-def is_fast(lock):
-    return lock._fast_block is not None
-
-
 def nothing_is_left(node, name):
     eventually(lambda: not [key for key in raw(node, "KEYS", "*") if key.startswith(name.encode())])
-    assert not [key for key in holders if key.startswith(name.encode())]
 
 
-def test_held_and_left_need_no_promotion(caller, lock_type, valkey, name):
+def test_held_and_left(caller, lock_type, valkey, name):
     lock = getattr(caller.api, lock_type)(valkey.url, name)
-    held, left, fast = caller.inside(lock, lambda: (lock.held, lock.left(), is_fast(lock)))
-    assert (held, fast) == (True, True)
+    held, left = caller.inside(lock, lambda: (lock.held, lock.left()))
+    assert held
     assert 15 < left < 30
     assert (lock.held, lock.left()) == (False, 0)
     nothing_is_left(valkey, name)
@@ -63,17 +57,13 @@ def test_another_request_in_the_same_thread_does_not_hold_it(valkey, name):
         assert not contextvars.Context().run(lambda: lock.held)
 
 
-@pytest.mark.parametrize("promoted", [False, True])
-def test_the_lease_is_renewed(caller, lock_type, valkey, name, clock, promoted):
+def test_the_lease_is_renewed(caller, lock_type, valkey, name, clock):
     lock = getattr(caller.api, lock_type)(valkey.url, name)
 
     def body():
-        if promoted:
-            assert InBackground(getattr(redbolt, lock_type)(valkey.url, name).locked).result()
         raw(valkey, "PEXPIRE", name, 15_000)
         clock(11)
         eventually(lambda: raw(valkey, "PTTL", name) > 15_000)
-        assert is_fast(lock) != promoted
 
     caller.inside(lock, body)
     nothing_is_left(valkey, name)
@@ -118,7 +108,7 @@ def test_an_unanswered_release_is_reported(caller, lock_type, valkey, name):
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["own objects", "one object"])
-def test_promotions_race_with_the_beginning_and_the_end(caller, lock_type, valkey, name, shared):
+def test_other_callers_race_with_the_beginning_and_the_end(caller, lock_type, valkey, name, shared):
     locks = [
         getattr(caller.api, lock_type)(valkey.url, f"{name}:{i}", blocking_timeout=20) for i in range(100)
     ]
@@ -169,14 +159,14 @@ def test_a_reentrant_hold_outlives_its_lock_object(valkey, name):
     nothing_is_left(valkey, name)
 
 
-@pytest.mark.parametrize("step", ["enter", pytest.param("promote", marks=pytest.mark.slow), "exit"])
+@pytest.mark.parametrize("step", ["enter", "exit"])
 def test_an_interrupt_at_each_place(lock_type, valkey, name, step):
     def prepared(number):
         lock = getattr(redbolt, lock_type)(valkey.url, f"{name}:{number}")
         if step == "enter":
             return lock, lock.__enter__
-        assert is_fast(lock.__enter__())
-        return lock, partial(lock.__exit__, None, None, None) if step == "exit" else lambda: lock.lease
+        lock.__enter__()
+        return lock, partial(lock.__exit__, None, None, None)
 
     for number in (-2, -1):  # Python 3.12+ traces opcodes from the second call of a function on
         lock, verb = prepared(number)
@@ -191,7 +181,7 @@ def test_an_interrupt_at_each_place(lock_type, valkey, name, step):
         if step == "exit":
             with suppress(LockNotOwned):
                 lock.release()
-        elif step == "promote" or not was_interrupted:
+        elif not was_interrupted:
             assert lock.held, at
             lock.__exit__(None, None, None)
         assert lock.lease is None, at
@@ -227,10 +217,9 @@ def test_only_the_caller_holds_and_releases_it(lock_type, valkey, scenario, monk
     if scenario == "greenlets":
         monkeypatch.delenv("REDBOLT_ENGINE")  # the patch makes new locks change engines
     with program(
-        "fast_blocks", scenario, ["-Wignore::DeprecationWarning"], url=valkey.url, lock_type=lock_type
+        "open_blocks", scenario, ["-Wignore::DeprecationWarning"], url=valkey.url, lock_type=lock_type
     ) as process:
         assert json.loads(finish(process)) == {
-            "fast": True,
             "other holds": False,
             "owned": True,
         }
@@ -239,16 +228,16 @@ def test_only_the_caller_holds_and_releases_it(lock_type, valkey, scenario, monk
 
 @pytest.mark.parametrize("method", ["acquire", "release"])
 @pytest.mark.parametrize("where", ["class", "object"])
-def test_a_block_is_not_fast_while_a_method_is_replaced(valkey, name, method, where):
+def test_a_block_calls_a_method_that_is_replaced_later(valkey, name, method, where):
     class Derived(redbolt.Lock):
         pass
 
     with Derived(valkey.url, name) as lock:
-        assert is_fast(lock)
+        assert lock.held
     target = Derived if where == "class" else lock
     with mock.patch.object(target, method, mock.Mock(wraps=getattr(lock, method))) as spy, lock:
-        assert not is_fast(lock)
         assert spy.called == (method == "acquire")
+    spy.assert_called_once_with()
 
 
 def test_the_holder_is_named(caller, valkey, name):
@@ -267,7 +256,7 @@ def test_a_lock_is_not_copied_inside_its_block(caller, valkey, name):
 
 def test_the_label_follows_the_line_and_the_name_of_the_thread(valkey, engine_kind, monkeypatch):
     def label(lock):
-        return lock._fast_block.value.split(b":")[-3:]
+        return lock.lease.token.split(b":")[-3:]
 
     # More places than the native engine remembers.
     code = compile("with make() as lock: found.append(label(lock))\n" * 300, "shop.py", "exec")

@@ -15,7 +15,7 @@ def fork(url, lock_type):
             finally:
                 os._exit(lock.held or lock.acquire(blocking=False))
         status = os.waitpid(child, 0)[1]
-        return {"fast": lock._fast_block is not None, "other holds": bool(status), "owned": lock.owned()}
+        return {"other holds": bool(status), "owned": lock.owned()}
 
 
 def greenlets(url, lock_type):
@@ -25,9 +25,8 @@ def greenlets(url, lock_type):
         pass
     gevent.monkey.patch_all(ssl=False)
     with getattr(redbolt, lock_type)(url, "name") as lock:
-        fast = lock._fast_block is not None
         other = gevent.spawn(lambda: lock.held or lock.acquire(blocking=False))
-        return {"fast": fast, "other holds": other.get(), "owned": lock.owned()}
+        return {"other holds": other.get(), "owned": lock.owned()}
 
 
 if __name__ == "__main__":

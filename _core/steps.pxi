@@ -1,0 +1,425 @@
+# The twin of `redbolt._operations.steps`, which has the rules. It fills the same `Lease` and `Block`, for every type
+# of lock and every option; what only some of them need is left to the Python functions.
+
+from cpython.contextvars cimport PyContextVar_Set, get_value
+from cpython.weakref cimport PyWeakref_NewRef
+
+from redbolt._base import events as _events
+from redbolt._clients import sameness as _sameness
+
+cdef int64_t NEVER = _clock.NEVER
+cdef dict of_process = vars(_process)
+cdef int known_generation = 1   # the last process generation that redbolt._base.process knows
+cdef dict of_events = vars(_events), spellings = _sameness.spellings
+cdef object python = None, steps = None     # the modules `redbolt._operations.leases` and `.steps`
+cdef object Lease, Block, Caller, new_one, enclosing, orphan, partial
+
+cdef struct LeaseSlots:
+    Py_ssize_t key, value, owner, generation, count, blocks, holds, fence_agreed, acquired_ns, first_written
+    Py_ssize_t max_validity_ns, renewal, renewal_terms, on_lost, receipt_key, in_transaction, release_unknown
+    Py_ssize_t name_entry, _length_ms, _started_ns, _valid_until_ns, _lock, _engine, _place, _caller, _slot, _votes
+    Py_ssize_t _before, _holds_before, _is_of_block, _is_busy, _guards, _lost, _abandoned, _awaited
+
+cdef enum:
+    FEW = 16  # as in `redbolt._holders.blocks`
+
+cdef LeaseSlots L
+cdef Py_ssize_t FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE
+
+
+def know_generation():
+    """Record that the Python side has noticed a fork."""
+    global known_generation
+    known_generation = rb_generation
+
+
+_process.on_fork(know_generation)
+
+
+cdef int load_steps() except -1:
+    """Look up what the layers above the engine define."""
+    global python, steps, Lease, Block, Caller, new_one, enclosing, orphan, partial
+    global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE
+    from functools import partial
+    from redbolt._holders.blocks import Block, enclosing
+    from redbolt._holders.callers import Caller
+    from redbolt._operations import leases, steps
+    from redbolt.lease import Lease
+
+    offsets = {name: offset_of(Lease, name) for name in Lease.__slots__ if name != "__weakref__"}
+    L, FIRST_SLOT, LAST_SLOT = offsets, min(offsets.values()), max(offsets.values())
+    ANCHOR, BLOCK_CALLER, BLOCK_LEASE = [offset_of(Block, name) for name in ("anchor", "caller", "lease")]
+    OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
+    new_one, orphan, python = Lease(), leases.orphan, leases
+    return 0
+
+
+cdef inline bint is_as_granted(renewal) noexcept:
+    """Whether the agent has neither renewed a lease nor found it lost."""
+    if type(renewal) is not Renewal:
+        return renewal is None
+    cdef RenewedLease* k = (<Renewal>renewal).k
+    return not rb_load64(&k.round_started_ns) and rb_now_ns() < rb_load64(&k.valid_until_ns)
+
+
+@final
+cdef class Steps:
+    """The steps of the locks of one profile."""
+
+    cdef object table, terms, settings, thread_kind, of_thread, wake_event
+    cdef dict leases, queues
+    cdef Settings limits
+    cdef int renew_index, restore_index, generation
+    cdef int64_t hold_ns
+    cdef bint is_plain, is_renewed, is_reentrant, is_shared, is_per_caller, has_queue, has_options
+
+    def __cinit__(self, profile, layout):
+        from redbolt._holders.callers import lives
+
+        if python is None:
+            load_steps()
+        options, self.settings = profile.options, profile.settings
+        self.table, self.leases, self.queues = profile.table, profile.table.leases, profile.table.queues
+        self.terms, self.is_renewed, self.hold_ns = options.terms, options.terms.renewed, options.terms.hold_ns
+        self.limits = read_settings(self.settings)
+        self.renew_index, self.restore_index = renew_index(self.settings.renew), restore_index(self.settings.restore)
+        self.is_plain, self.is_reentrant, self.is_shared = profile.is_plain, layout.is_reentrant, layout.is_shared
+        self.is_per_caller, self.has_queue = options.thread_local, options.local_queue
+        self.has_options = options.fence or options.replicas is not None
+        self.thread_kind, self.of_thread = lives.storage()
+
+    cdef inline bint is_same_process(self) except -1:
+        """Whether there was no fork that Python has not noticed, and threads have not become greenlets."""
+        return known_generation == rb_generation and of_threading["local"] is self.thread_kind
+
+    cpdef calling_thread(self):
+        life = getattr(self.of_thread, "value", None) if self.is_same_process() else None
+        return steps.calling_thread() if life is None else life.caller
+
+    def check_process(self):
+        if not self.is_same_process():
+            _process.check_process()
+
+    cdef dict leases_of(self, lock, caller):
+        """Where the lease of a caller is stored."""
+        return get(checked(caller, Caller), REENTRANT) if self.is_reentrant else vars_of(lock)["_own_leases"]
+
+    cdef object slot_of(self, lock, caller):
+        return vars_of(lock)["_reentry_name"] if self.is_reentrant else get(caller, OWNER) if self.is_per_caller else 0
+
+    cpdef lease_of(self, lock, caller):
+        cdef dict leases = self.leases_of(lock, caller)
+        if not leases:
+            return None
+        if self.is_reentrant and spellings:
+            return python.lease_of(lock, caller)
+        return leases.get(self.slot_of(lock, caller))
+
+    # ---- taking ----
+
+    cpdef new_lease(self, lock, caller=None, bint is_of_block=False):
+        cdef dict attributes = vars_of(lock)
+        cdef Py_ssize_t at = FIRST_SLOT
+        caller = self.calling_thread() if caller is None else checked(caller, Caller)
+        lease, key, engine = new_instance(Lease), attributes["_key"], attributes["_engine"]
+        while at <= LAST_SLOT:
+            slot(lease, at)[0] = slot(new_one, at)[0]
+            Py_INCREF(<object>slot(lease, at)[0])
+            at += sizeof(PyObject*)
+        put(lease, L.key, key)
+        put(lease, L.owner, get(caller, OWNER))
+        put(lease, L._caller, caller)
+        put(lease, L._lock, PyWeakref_NewRef(lock, None))
+        put(lease, L._engine, engine)
+        put(lease, L.name_entry, self.table)
+        put(lease, L._is_of_block, is_of_block)
+        if self.has_queue:
+            put(lease, L._place, (key, engine))
+        before = self.lease_of(lock, caller)
+        if before is not None:
+            put(lease, L._before, before)
+            put(lease, L._holds_before, before.holds)
+        return lease
+
+    def new_block(self, lock, caller=None):
+        lease, block, frame = self.new_lease(lock, caller, True), new_instance(Block), get_frame(0)
+        frame = frame.f_back
+        put(block, ANCHOR, python.anchor_of_block() if frame is None or place_of(frame).is_between else frame)
+        put(block, BLOCK_CALLER, get(lease, L._caller))
+        put(block, BLOCK_LEASE, lease)
+        return block, lease
+
+    cpdef queue_of(self, lease):
+        if get(checked(lease, Lease), L.name_entry) is not self.table:
+            return python.queue_of(lease)
+        listed = self.queues.get(get(lease, L._place)) if self.queues else None
+        return None if listed is None else listed()
+
+    cdef object first_token(self, lock, lease, sender, reader):
+        """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
+        cdef dict attributes = vars_of(lock)
+        cdef Votes votes
+        queue, key = self.queue_of(lease), get(lease, L.key)
+        if get(lease, L._before) is not None or not key:
+            return False
+        if queue is not None and (queue.waiters or queue.hot_until_ns):
+            return False
+        layout = None if self.is_plain else attributes["_layout"]
+        if layout is not None and not layout.is_ready:
+            return False
+        if reader is not None and key not in self.leases:
+            put(lease, L.generation, of_process["generation"])
+            put(lease, L._is_busy, True)
+            self.leases[key] = PyWeakref_NewRef(lease, None)
+        elif reader is not None and python.is_busy(lease):
+            return False
+        if self.has_options or (layout is not None and layout.reads):
+            put(lease, L._votes, python.votes_for(lock, sender, reader))
+        elif reader is not None or delegate is not None:
+            put(lease, L._votes, sender.votes() if reader is None else sender.votes(reader.commands, reader.count))
+        else:
+            put(lease, L._votes, Votes.__new__(Votes))
+        if layout is None or layout.labels_tokens:
+            return fresh_token(attributes.get("_token_label") or place_label(get(get(lease, L._caller), SOURCE)()))
+        return layout.new_token() if layout.makes_tokens else None
+
+    def first_attempt(self, lock, lease, sender, reader=None):
+        token = self.first_token(lock, lease, sender, reader)
+        if token is False:
+            return None
+        extra = () if self.is_plain else lock._layout.extra
+        return get(lease, L._votes), get(lease, L.key), token, self.settings, extra
+
+    def take(self, lock, lease, options=None, reader=None):
+        if of_events["observers"] or (options is not None and options.token is not None):
+            return steps.take(lock, lease, options, reader)
+        return self.try_first(lock, lease, reader) or steps.go_on_taking(lock, lease, options, reader)
+
+    cpdef bint try_first(self, lock, lease, reader=None) except -1:
+        cdef Request r
+        engine = get(checked(lease, Lease), L._engine)
+        token = self.first_token(lock, lease, engine, reader)
+        if token is False:
+            return False
+        votes, key, extra = get(lease, L._votes), get(lease, L.key), () if self.is_plain else lock._layout.extra
+        if type(engine) is Engine and delegate is None:
+            (<Engine>engine).new_attempt(&r, -1)
+            r.fresh = True  # no connection has to be searched for an earlier write of the token
+            run_try(&r, <Votes?>votes, key, token, self.limits, extra)
+        else:
+            engine.attempt(votes, key, token, self.settings, extra)
+        return self.after_attempt(lock, lease, reader)
+
+    cpdef bint after_attempt(self, lock, lease, reader=None) except -1:
+        votes = get(checked(lease, Lease), L._votes)
+        if type(votes) is not Votes or (reader is not None and (<Votes>votes).verdict != GRANTED):
+            return python.after_attempt(lock, lease, reader)
+        if (<Votes>votes).verdict != GRANTED:
+            return False
+        self.hold(lock, lease, votes)
+        if reader is not None:
+            put(lease, L._is_busy, False)
+            reader.token, reader.votes = (<Votes>votes).token, votes
+        return get(lease, L.fence_agreed)
+
+    cpdef hold(self, lock, lease, grant):
+        if type(grant) is not Votes or not self.is_same_process():
+            return python.hold(lock, lease, grant)
+        cdef Votes votes = <Votes>grant
+        cdef dict attributes = vars_of(lock)
+        cdef int64_t until_ns = NEVER if self.hold_ns == NEVER else rb_now_ns() + self.hold_ns
+        cdef bint has_listener = attributes.get("_on_lost") is not None
+        engine, key, started_ns = get(checked(lease, Lease), L._engine), get(lease, L.key), <object>votes.started_ns
+        put(lease, L.generation, of_process["generation"])
+        put(lease, L._length_ms, self.terms[0])
+        put(lease, L.first_written, votes.maybe_written)
+        put(lease, L._started_ns, started_ns)
+        put(lease, L.acquired_ns, started_ns)
+        put(lease, L._valid_until_ns, votes.valid_until_ns)
+        put(lease, L.value, votes.token)
+        if self.is_renewed or has_listener:
+            if self.generation != rb_generation:
+                self.wake_event, self.generation = python.losses_of(engine).wake_event, rb_generation
+            if type(engine) is Engine:
+                put(lease, L.renewal, (<Engine>engine).start_renewal(
+                    key, votes.token, self.limits, votes.maybe_written, votes.started_ns, votes.valid_until_ns,
+                    until_ns, self.renew_index, self.restore_index, self.wake_event,
+                ))  # fmt: skip
+            else:
+                put(lease, L.renewal, engine.renew(key, votes.token, self.settings, votes, until_ns, self.wake_event))
+            put(lease, L.renewal_terms, attributes["_lease_terms"] if self.is_reentrant else self.terms)
+        self.record(lock, lease)
+        if self.has_options or has_listener or not self.is_plain:
+            python.apply_options(lock, lease, votes, until_ns)
+
+    cdef int record(self, lock, lease) except -1:
+        caller = get(lease, L._caller)
+        if not self.is_per_caller or (self.is_reentrant and get(lease, L._is_of_block) is False):
+            python.record(lock, lease)
+            return 0
+        put(lease, L._slot, self.slot_of(lock, caller))
+        self.leases_of(lock, caller)[get(lease, L._slot)] = lease
+        if not self.is_shared:
+            self.leases[get(lease, L.key)] = PyWeakref_NewRef(lease, None)
+            if len(self.leases) > 1 and len(self.leases) > self.table.room:
+                self.table.sweep()
+        if get(lease, L._is_of_block) is False:
+            life, callback = get(caller, LIFE)(), partial(orphan, PyWeakref_NewRef(lease, None))
+            of_caller = callback() if life is None else PyWeakref_NewRef(life, callback)
+            put(lease, L._guards, (PyWeakref_NewRef(lock, callback), of_caller))
+        return 0
+
+    # ---- blocks ----
+
+    def begin_block(self, lock, block, lease):
+        cdef tuple outer = get_value(enclosing)
+        caller = get(checked(block, Block), BLOCK_CALLER)
+        if lease is not None and not get(checked(lease, Lease), L.value):
+            lease = self.lease_of(lock, caller)
+        if lease is None or len(outer) >= FEW or (outer and not self.are_open(outer)):
+            return python.begin_block(lock, block, lease)
+        put(block, BLOCK_LEASE, checked(lease, Lease))
+        (<list?>vars_of(lock)["_open_blocks"]).append(block)
+        put(lease, L.blocks, get(lease, L.blocks) + 1)
+        if type(caller) is Caller:  # a thread
+            PyContextVar_Set(enclosing, outer + (block,))
+
+    cdef bint are_open(self, tuple blocks) except -1:
+        for block in blocks:
+            lease = get(checked(block, Block), BLOCK_LEASE)
+            if get(block, ANCHOR) is None or type(lease) is not Lease or not get(lease, L._valid_until_ns):
+                return False
+        return True
+
+    cpdef forget_block(self, lock, block):
+        cdef list blocks = vars_of(lock)["_open_blocks"]
+        cdef tuple outer = get_value(enclosing)
+        lease = get(checked(block, Block), BLOCK_LEASE)
+        cdef bint is_innermost = not outer or outer[len(outer) - 1] is block
+        if len(blocks) != 1 or blocks[0] is not block or type(lease) is not Lease or not is_innermost:
+            return python.forget_block(lock, block)
+        del blocks[0]
+        if get(lease, L.blocks):
+            put(lease, L.blocks, get(lease, L.blocks) - 1)
+        put(block, ANCHOR, None)
+        if outer:
+            PyContextVar_Set(enclosing, outer[: len(outer) - 1])
+
+    def end_usual_block(self, lock, caller=None):
+        cdef list blocks = vars_of(lock)["_open_blocks"]
+        caller = self.calling_thread() if caller is None else checked(caller, Caller)
+        if len(blocks) != 1:
+            return None
+        block = checked(blocks[0], Block)
+        lease = get(block, BLOCK_LEASE)
+        if get(block, BLOCK_CALLER) is not caller or lease is None or lease is not self.lease_of(lock, caller):
+            return None
+        if get(checked(lease, Lease), L.owner) != get(caller, OWNER) or not self.is_held(lease):
+            return None
+        self.forget_block(lock, block)
+        return block
+
+    cpdef bint is_held(self, lease) except -1:
+        renewal, until_ns = get(checked(lease, Lease), L.renewal), get(lease, L._valid_until_ns)
+        if not until_ns or get(lease, L.release_unknown) or get(lease, L.generation) != of_process["generation"]:
+            return False
+        if not self.is_same_process() or not is_as_granted(renewal):
+            return lease.held
+        return renewal is not None or rb_now_ns() < <int64_t>until_ns
+
+    # ---- giving back ----
+
+    cdef bint take_from_holder(self, lock, lease) except -1:
+        """As `begin_release`, without its result."""
+        queue, renewal = self.queue_of(lease), get(lease, L.renewal)
+        if queue is not None and (queue.waiters or queue.ticket):
+            return False
+        if get(lease, L._engine) is not vars_of(lock)["_engine"]:
+            return False
+        cdef bint is_simple = get(lease, L.count) == 1 and not get(lease, L.in_transaction) and not get(lease, L._lost)
+        if not (is_simple and is_as_granted(renewal) and self.is_held(lease)):
+            if not lease.begin_release():
+                return False
+        else:
+            put(lease, L.release_unknown, True)
+            if renewal is not None:
+                (<Renewal>renewal).stop()
+                put(lease, L._abandoned, True)
+        self.forget(lock, lease)
+        return True
+
+    def begin_release(self, lock, lease, sender):
+        if not self.take_from_holder(lock, lease):
+            return None
+        key, value = get(lease, L.key), get(lease, L.value)
+        command, arguments = (commands.RELEASE, (value,)) if self.is_plain else lock._layout.release(lease)
+        written = get(lease, L.first_written) if is_as_granted(get(lease, L.renewal)) else lease.maybe_written
+        return sender.votes(), command, key, arguments, self.limits.quorum, self.limits.node_timeout_ns, written
+
+    def give(self, lock, lease):
+        return steps.give(lock, lease) if lease is None or of_events["observers"] else self.delete(lock, lease)
+
+    cpdef delete(self, lock, lease):
+        engine = get(checked(lease, Lease), L._engine)
+        if type(engine) is not Engine or delegate is not None or (<Engine>engine).generation != rb_generation:
+            return steps.delete(lock, lease)
+        try:
+            votes = self.send_delete(lock, lease, <Engine>engine) if self.take_from_holder(lock, lease) else None
+            if votes is None or not self.after_release(lock, lease, engine, votes):
+                steps.go_on_giving(lock, lease, votes)
+        except BaseException:
+            python.interrupt_release(lock, lease)
+            raise
+
+    cdef Votes send_delete(self, lock, lease, Engine engine):
+        cdef Request r
+        cdef Votes votes
+        cdef bint is_untouched = is_as_granted(get(lease, L.renewal))
+        command, arguments = (None, (get(lease, L.value),)) if self.is_plain else lock._layout.release(lease)
+        votes, key = Votes.__new__(Votes), get(lease, L.key)
+        memset(&r, 0, sizeof(r))
+        prepare_ask(
+            &r, votes, RELEASE if command is None else command.index, key, arguments, self.limits.quorum,
+            self.limits.node_timeout_ns, get(lease, L.first_written) if is_untouched else lease.maybe_written,
+        )  # fmt: skip
+        # The only node has answered each write of the token, so no other thread's connection has to be searched.
+        r.fresh = self.is_plain and is_untouched and engine.e.nodes == 1 and get(lease, L.max_validity_ns) is None
+        engine.run(&r)
+        votes.fill(&r)
+        return votes
+
+    cpdef bint after_release(self, lock, lease, sender, votes) except -1:
+        if type(votes) is not Votes or (not self.is_plain and lock._layout.after_release is not None):
+            return python.after_release(lock, lease, sender, votes)
+        if (<Votes>votes).verdict != GRANTED or not (<Votes>votes).deleted:
+            return False
+        self.note_release(lease)
+        if get(lease, L.receipt_key):
+            sender.post(commands.DELETE_RECEIPT, get(lease, L.receipt_key), ())
+        self.end_lease(lease)
+        return True
+
+    cpdef note_release(self, lease):
+        if self.queue_of(lease) is not None:
+            python.note_release(lease)
+
+    cpdef end_lease(self, lease, bint handed_off=False):
+        renewal = get(checked(lease, Lease), L.renewal)
+        cdef bint is_watched = get(lease, L._awaited) or get(lease, L.on_lost) is not None
+        if handed_off or is_watched or not (renewal is None or type(renewal) is Renewal):
+            return python.end_lease(lease, handed_off)
+        put(lease, L._valid_until_ns, 0)
+        if renewal is not None and not get(lease, L._abandoned):
+            (<Renewal>renewal).stop()
+            put(lease, L._abandoned, True)
+
+    cpdef forget(self, lock, lease):
+        if get(checked(lease, Lease), L.name_entry) is not self.table:
+            return python.forget(lock, lease)
+        cdef dict leases = self.leases_of(lock, get(lease, L._caller))
+        at, key = get(lease, L._slot), get(lease, L.key)
+        if leases.get(at) is lease:
+            del leases[at]
+        put(lease, L._guards, None)
+        if not get(lease, L._is_busy) and self.leases.get(key) is PyWeakref_NewRef(lease, None):
+            del self.leases[key]

@@ -1,0 +1,161 @@
+"""Threads as the owners of leases, and where the lease of a caller is stored.
+
+The lease of a reentrant lock is stored in its caller, so that any object of that name finds it. Every other
+lease is stored in its lock object. Nothing else keeps a lease alive, except its open blocks.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from asyncio import _get_running_loop
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Protocol, TypeAlias
+
+from redbolt._base import process
+from redbolt._clients.sameness import other_spellings
+from redbolt._engine import Engine
+from redbolt._engine.drivers import OpenTracker
+from redbolt._engine.shared_tracker import tracker_for
+from redbolt._holders.blocks import Block, is_inside
+from redbolt._holders.loss_notifier import OnLost
+from redbolt._holders.requests import current_request, warn_if_shared
+
+__all__ = [
+    "ANYBODY", "Caller", "Life", "Name", "Owned", "calling_thread", "lease_of", "remove_lease", "store_lease",
+]  # fmt: skip
+
+Name: TypeAlias = tuple[Any, bytes, bytes]
+"""What makes two objects the same reentrant lock: its servers, its key, and its side if it has two."""
+ANYBODY: Final = 0
+"""Stands for the owner of a lease that any thread or task may release."""
+
+
+class Owned(Protocol):
+    """A lock on any backend.
+
+    Attributes:
+        _own_leases: by the number of their owner. Without ``thread_local``, the current one is that of
+            `ANYBODY`; the others have ended, and their owners may not know that.
+        _open_blocks: in the order in which they began.
+        _reentry_name: None unless the lock is reentrant.
+        _is_per_caller: its ``thread_local``.
+        _steps: `redbolt._operations.steps`, or its native twin; None on other backends.
+    """
+
+    _own_leases: dict[int, Any]
+    _open_blocks: list[Block]
+    _reentry_name: Name | None
+    _is_per_caller: bool
+    _steps: Any
+
+
+class Caller:
+    """A thread or greenlet that uses locks.
+
+    Attributes:
+        owner: its number, which no other thread or task ever gets.
+        reentrant: its leases of reentrant locks.
+        life: refers to its `Life`.
+        source: gives the thread or task, which has a name.
+    """
+
+    __slots__ = ("life", "owner", "reentrant", "source")
+
+    noun = "thread"
+    is_thread = True
+
+    def __init__(self, source: Callable[[], Any], life: Callable[[], Life | None]) -> None:
+        self.owner = process.number()
+        self.reentrant: dict[Name, Any] = {}
+        self.source, self.life = source, life
+
+    @property
+    def name(self) -> str:
+        """The name for the label of its tokens."""
+        return str(getattr(self.source(), "name", ""))
+
+    def is_calling(self) -> bool:
+        """Whether it runs now, so that it cannot release anything while a call for it waits."""
+        return True
+
+    def is_inside(self, lease: Any) -> bool:
+        """Whether it runs inside the block that began with this lease of its own."""
+        # Tasks of a running event loop share the thread, and waiting would block them all.
+        return lease.count > lease.blocks or is_inside(lease) or _get_running_loop() is not None
+
+    def note_request(self, lease: Any) -> None:
+        """Record for which task or request it has acquired a reentrant lock."""
+        lease._request = current_request(self.owner)
+
+    def note_reentry(self, lease: Any) -> None:
+        """Warn if it enters a lock again for another task or request."""
+        warn_if_shared(lease, self.owner)
+
+    def sender(self, engine: Engine) -> Any:
+        """What sends its commands through an engine."""
+        return engine
+
+    def tracker(self, sender: Any) -> OpenTracker:
+        """What opens its key trackers."""
+        return partial(tracker_for, sender)
+
+    def listener(self, on_lost: OnLost) -> OnLost:
+        """A callback for the thread that detects a loss. It calls ``on_lost``."""
+        return on_lost
+
+
+class Life:
+    """Exists for as long as a thread or task runs. Blocks and tracebacks keep its caller, but not this."""
+
+    __slots__ = ("__weakref__", "caller")
+
+    def __init__(self, kind: type[Caller], source: object) -> None:
+        self.caller = kind(weakref.ref(source), weakref.ref(self))
+
+
+lives: Final = process.ThreadLocal(lambda: Life(Caller, threading.current_thread()))
+
+
+def calling_thread() -> Caller:
+    """The caller that is running. It also notices a fork, and that threads have become greenlets."""
+    process.check_process()
+    return lives.get().caller
+
+
+# ---- where leases are stored ----
+
+
+def lease_of(lock: Owned, caller: Caller) -> Any:
+    """The current lease of a caller, valid or not; None if it has none."""
+    name = lock._reentry_name
+    if name is None:
+        return lock._own_leases.get(caller.owner if lock._is_per_caller else ANYBODY)
+    if not caller.reentrant:
+        return None
+    lease = caller.reentrant.get(name)
+    for servers in other_spellings(name[0]):
+        other = caller.reentrant.get((servers, *name[1:]))
+        if other is not None and (lease is None or other.held > lease.held):
+            lease = other
+    return lease
+
+
+def store_lease(lock: Owned, caller: Caller, lease: Any) -> None:
+    """Make a lease the current one of a caller."""
+    lease._caller, name = caller, lock._reentry_name
+    if name is None:
+        lease._slot = slot = caller.owner if lock._is_per_caller else ANYBODY
+        lock._own_leases[slot] = lease
+    else:
+        lease._slot = name
+        caller.reentrant[name] = lease
+
+
+def remove_lease(lock: Owned, lease: Any) -> None:
+    """Undo `store_lease`, unless another lease has taken its place."""
+    slot = lease._slot
+    leases = lock._own_leases if type(slot) is int else lease._caller.reentrant
+    if leases.get(slot) is lease:
+        leases.pop(slot, None)

@@ -1,0 +1,217 @@
+"""The methods ``transaction`` and ``update``, of a lock and of several locks as one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable
+from functools import cache
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+
+from redbolt._base.arguments import Seconds
+
+if TYPE_CHECKING:
+    from redbolt._transaction.asyncio import AsyncTransaction
+    from redbolt._transaction.keys import Key
+    from redbolt._transaction.sync import SyncTransaction
+    from redbolt._transaction.transaction import Transaction
+
+__all__ = ["AsyncTransactions", "SyncTransactions"]
+
+T = TypeVar("T")
+
+
+@cache
+def _module(name: str) -> Any:
+    """A module of transactions. It is loaded when it is first needed, since most programs do not need it."""
+    return import_module(f"redbolt._transaction.{name}")
+
+
+class SyncTransactions:
+    """For threads."""
+
+    __slots__ = ()
+
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[False] | None = None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> SyncTransaction[bytes]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[True],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> SyncTransaction[str]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: bool | None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> SyncTransaction[bytes | str]: ...  # fmt: skip
+    def transaction(
+        self,
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> SyncTransaction:
+        """Return a transaction: data that the lock guards, for a ``with`` block.
+
+            with lock.transaction("stock:42") as tx:
+                left = int(tx["stock:42"] or 0)
+                tx["stock:42"] = left - 1
+
+        The block acquires the lock, in the same round trip as it reads the data. At its end, what was written
+        and the release are one request, which the server carries out only if the lock is still held. If the
+        block raises an exception, nothing is written. See `redbolt.Transaction`.
+
+        Args:
+            keys: what to read: the keys of strings, a `redbolt.Field`, a `redbolt.Member`. They must be on
+                the server of the lock, and in a cluster in its slot.
+            blocking, blocking_timeout: as in the constructor, for this transaction.
+            decode: True: values are read as text in UTF-8. Default: as bytes.
+
+        Raises:
+            LockTimeout, NodesUnavailable, SetupError: at the beginning of the block, as by a ``with``
+                statement on the lock.
+            LockLost: at the end of the block: the lock was lost, and nothing was written.
+            TransactionConflict: a key that the block has read and writes has changed; nothing was written.
+            TransactionError: the server refused the data; nothing was written.
+            ReleaseUnconfirmed: the server does not answer, and it is not known whether the data was written;
+                or it was written, and fewer replicas than ``replicas`` have confirmed that.
+            ValueError, TypeError: an argument is invalid, this type of lock has no transactions, or the locks
+                of a `MultiLock` are not on one server or in one slot. Nothing was sent.
+        """
+        module = _module("sync")
+        made: SyncTransaction = module.SyncTransaction(
+            module.Call(self, keys, decode, blocking, blocking_timeout)
+        )
+        return made
+
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+        decode: Literal[False] | None = None,
+    ) -> T: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
+    ) -> T: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
+    ) -> T: ...  # fmt: skip
+    def update(
+        self,
+        function: Callable[[Transaction], T],
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> T:
+        """Run a function as a transaction, and return its result. This is the form for a hot key.
+
+            def sell(tx):
+                tx["stock:42"] = left = int(tx["stock:42"]) - 1
+                return left
+
+            left = lock.update(sell, "stock:42")
+
+        The holder of the lock runs the functions of the threads that wait in this process, and commits them
+        together; one that calls ``tx.run`` runs alone. If a key has changed meanwhile, they run again with
+        fresh values.
+
+        Args:
+            function: gets a `redbolt.Transaction`. It must be short and touch nothing else, since it may run
+                more than once, and in another thread. If it raises an exception, nothing of it is written.
+            keys, blocking, blocking_timeout, decode: as for `transaction`.
+
+        Returns:
+            The result of the function, after the server has confirmed all that it has read and written.
+
+        Raises:
+            Exception: what the function has raised, and the errors of `transaction`.
+            TransactionConflict: a key has changed in each of 64 runs.
+            TypeError: the function is a coroutine function.
+        """
+        module = _module("sync")
+        result: T = module.update(function, module.Call(self, keys, decode, blocking, blocking_timeout))
+        return result
+
+
+class AsyncTransactions:
+    """For tasks."""
+
+    __slots__ = ()
+
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[False] | None = None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> AsyncTransaction[bytes]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: Literal[True],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> AsyncTransaction[str]: ...  # fmt: skip
+    @overload
+    def transaction(
+        self, *keys: Key | Iterable[Key], decode: bool | None,
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+    ) -> AsyncTransaction[bytes | str]: ...  # fmt: skip
+    def transaction(
+        self,
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> AsyncTransaction:
+        """Return a transaction: data that the lock guards, for an ``async with`` block.
+
+            async with lock.transaction("stock:42") as tx:
+                left = int(tx["stock:42"] or 0)
+                tx["stock:42"] = left - 1
+
+        The arguments and errors are those of `redbolt.Lock.transaction`.
+        """
+        module = _module("asyncio")
+        made: AsyncTransaction = module.AsyncTransaction(
+            module.Call(self, keys, decode, blocking, blocking_timeout)
+        )
+        return made
+
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None,
+        decode: Literal[False] | None = None,
+    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
+    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
+    @overload
+    def update(
+        self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
+        blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
+    ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
+    def update(
+        self,
+        function: Callable[[Transaction], T],
+        *keys: Key | Iterable[Key],
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        decode: bool | None = None,
+    ) -> Coroutine[Any, Any, T]:
+        """Run a plain function as a transaction, and return its result; to be awaited. The arguments and
+        errors are those of `redbolt.Lock.update`.
+
+            left = await lock.update(sell, "stock:42")
+        """
+        module = _module("asyncio")
+        result: Coroutine[Any, Any, T] = module.update(
+            function, module.Call(self, keys, decode, blocking, blocking_timeout)
+        )
+        return result

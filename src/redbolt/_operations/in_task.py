@@ -1,0 +1,80 @@
+"""The two steps for a task; see `redbolt._operations.steps`."""
+
+from __future__ import annotations
+
+from redbolt._base import events
+from redbolt._base.clock import now_ns
+from redbolt._engine.drivers import run_async
+from redbolt._engine.event_loop import LoopEngine
+from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
+from redbolt._operations.acquire import acquire
+from redbolt._operations.leases import (
+    interrupt_release,
+)
+from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.release import release
+from redbolt._profile.options import AcquireOptions
+from redbolt._waiting.waiter import Reader
+from redbolt.errors import LockError
+from redbolt.lease import Lease
+
+__all__ = ["give", "take", "try_first"]
+
+
+async def try_first(lock: RedisLock, engine: LoopEngine, lease: Lease, reader: Reader | None = None) -> bool:
+    """Acquire a lock that is free. False if `redbolt._operations.acquire` has to go on."""
+    arguments = lock._steps.first_attempt(lock, lease, engine, reader)
+    if arguments is None:
+        return False
+    try:
+        await engine.attempt(*arguments)
+    except BaseException:
+        engine.cancel(arguments[0])
+        raise
+    return bool(lock._steps.after_attempt(lock, lease, reader))
+
+
+async def take(
+    lock: RedisLock,
+    engine: LoopEngine,
+    lease: Lease,
+    options: AcquireOptions | None = None,
+    reader: Reader | None = None,
+) -> bool:
+    """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
+    began_ns = now_ns() if events.observers else 0
+    try:
+        acquired = (options is None or options.token is None) and await try_first(lock, engine, lease, reader)
+        acquired = acquired or await run_async(acquire(lock, engine, lease, options, reader), engine)
+    except LockError as error:
+        if began_ns:
+            report_failure(lock, error, began_ns)
+        raise
+    if began_ns:
+        report_acquire(lock, lease, acquired, began_ns)
+    return acquired
+
+
+async def give(lock: RedisLock, engine: LoopEngine, lease: Lease | None) -> None:
+    """Release a lease, and tell the observers."""
+    votes = None
+    report = ReleaseReport([(lock, lease)]) if events.observers else None
+    try:
+        arguments = None if lease is None else lock._steps.begin_release(lock, lease, engine)
+        if lease is not None and arguments is not None:
+            votes = arguments[0]
+            await engine.round(*arguments)
+        if lease is None or votes is None or not lock._steps.after_release(lock, lease, engine, votes):
+            await run_async(release(lock, engine, lease, votes), engine)
+    except LockError as error:
+        if report is not None:
+            report.ended(error)
+        raise
+    except BaseException:
+        if votes is not None:
+            engine.cancel(votes)
+        if lease is not None:
+            interrupt_release(lock, lease)
+        raise
+    if report is not None:
+        report.ended()

@@ -1,0 +1,370 @@
+"""What happens to a lease in this process, from the beginning of its acquire to its end. Nothing waits."""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+from redbolt._base import process
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.tokens import new_token
+from redbolt._engine import Engine, Renewal, Settings, Votes
+from redbolt._engine.drivers import LockSpec, Sender
+from redbolt._holders import blocks
+from redbolt._holders.blocks import Block, anchor_of_block, forget_block
+from redbolt._holders.callers import ANYBODY, Caller, calling_thread, lease_of, remove_lease, store_lease
+from redbolt._holders.labels import place_label
+from redbolt._holders.loss_notifier import OnLost, losses_of
+from redbolt._operations.fence import number_of
+from redbolt._operations.lock_object import RedisLock
+from redbolt._redis.commands import DELETE_RECEIPT
+from redbolt._redis.quorum import GRANTED
+from redbolt._waiting.queue import Queue
+from redbolt._waiting.waiter import Reader
+from redbolt.lease import Hold, Lease, RenewalGuard
+
+__all__ = [
+    "acquired_since", "after_attempt", "after_release", "begin_block", "begin_release", "end_lease",
+    "end_release", "end_usual_block", "first_attempt", "forget", "guard", "hold", "interrupt_release",
+    "is_busy", "keep_for_retry", "listen", "new_block", "new_lease", "note_release", "queue_of", "record",
+    "renew", "report_loss", "undo",
+]  # fmt: skip
+
+_MOST_EXPIRED_HOLDERS = 64
+
+
+# ---- taking ----
+
+
+def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool = False) -> Lease:
+    """The lease of an acquire that begins, by default for the calling thread. After any error or interrupt
+    from here on, `undo` has to follow.
+    """
+    profile, caller = lock._profile, caller or calling_thread()
+    lease = Lease(lock._key, 0, None, caller.owner, weakref.ref(lock))
+    lease._caller, lease._engine, lease.name_entry = caller, lock._engine, profile.table
+    lease._is_of_block = is_of_block
+    if profile.options.local_queue:
+        lease._place = lock._key, lock._engine
+    before = lease_of(lock, caller)
+    if before is not None:
+        lease._before, lease._holds_before = before, before.holds
+    return lease
+
+
+def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block, Lease]:
+    """The block of the ``with`` statement whose method calls this, and its `new_lease`."""
+    lease = new_lease(lock, caller, True)
+    return Block(anchor_of_block(3), lease._caller), lease
+
+
+def queue_of(lease: Lease) -> Queue | None:
+    """The waiters that the release of a lease serves; None if nobody has waited."""
+    listed = lease.name_entry.queues.get(lease._place)
+    return None if listed is None else listed()
+
+
+def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, reader: Reader | None = None) -> Any:
+    """The arguments of an attempt, which also reads the data of a transaction. None if the caller may hold
+    the lock already, or if others of this process go first.
+    """
+    key, profile, layout, queue = lease.key, lock._profile, lock._layout, queue_of(lease)
+    if lease._before is not None or not key or not layout.is_ready:
+        return None
+    if queue is not None and (queue.waiters or queue.hot_until_ns):
+        return None
+    if reader is not None:
+        if key not in profile.table.leases:  # the next ones wait for the reply, and can join its batch
+            lease.generation, lease._is_busy = process.generation, True
+            profile.table.leases[key] = weakref.ref(lease)
+        elif is_busy(lease):
+            return None
+    has_more = reader is not None or profile.options.fence or profile.options.replicas or layout.reads
+    lease._votes, token = votes_for(lock, sender, reader) if has_more else sender.votes(), None
+    if layout.labels_tokens:
+        token = new_token(lock._token_label or place_label(lease._caller.name))
+    elif layout.makes_tokens:
+        token = layout.new_token()
+    return lease._votes, key, token, profile.settings, layout.extra
+
+
+def votes_for(lock: RedisLock, sender: Sender, reader: Reader | None) -> Votes:
+    """The votes of an attempt that sends further commands along."""
+    spec = lock._lock_spec if lock._profile.options.fence or lock._layout.reads else lock._profile.spec
+    return spec.votes(sender) if reader is None else spec.votes(sender, reader.commands, reader.count)
+
+
+def is_busy(lease: Lease) -> bool:
+    """Whether another transaction of the process awaits a reply, and will wake the waiters afterwards."""
+    listed = lease.name_entry.leases.get(lease.key)
+    other = None if listed is None or lease._place is None else listed()
+    return other is not None and other._is_busy and other._place == lease._place and not other.inherited
+
+
+def after_attempt(lock: RedisLock, lease: Lease, reader: Reader | None = None) -> bool:
+    """Take the result of `first_attempt`. False if `redbolt._operations.acquire` has to go on."""
+    votes = lease._votes
+    if votes.verdict != GRANTED:
+        if lease._is_busy:
+            _end_wait_for(lease)
+        return False
+    hold(lock, lease, votes)
+    lease._is_busy = False
+    if reader is not None:
+        reader.receive(votes.token, votes)
+    return lease.fence_agreed
+
+
+def _end_wait_for(lease: Lease) -> None:
+    """Let the waiters go on that have relied on a first attempt."""
+    lease._is_busy = False
+    _unlist(lease)
+    if (queue := queue_of(lease)) is not None:
+        queue.wake_first()
+
+
+def hold(lock: RedisLock, lease: Lease, grant: Any) -> None:
+    """Make a lease its caller's, with the options of the lock. ``grant`` are the votes of its attempt, or the
+    lease that a holder has handed off.
+    """
+    terms = lock._lease_terms
+    lease._begin(grant, terms.lease_ms)
+    until_ns = NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns
+    if terms.renewed or lock._on_lost is not None:
+        renew(lease, lock._profile.settings, grant, until_ns)
+        lease.renewal_terms = terms
+    record(lock, lease)
+    apply_options(lock, lease, grant, until_ns)
+
+
+def apply_options(lock: RedisLock, lease: Lease, grant: Any, until_ns: int) -> None:
+    """The part of `hold` that only some types of locks and some options need."""
+    layout, options, terms = lock._layout, lock._profile.options, lock._lease_terms
+    if layout.is_reentrant:
+        lease.holds = [Hold(terms, until_ns)]
+    if options.fence:
+        lease.fence, lease.fence_agreed = number_of(grant, options.quorum)
+    if options.replicas and terms.renewed:  # the last renewal may not have reached the replicas yet
+        lease.note_unanswered(0, terms.lease_ms * 1_000_000 * 2 // 3 - terms.drift_ns)
+    if layout.note_grant is not None:
+        layout.note_grant(lease, grant)
+    if lock._on_lost is not None:
+        listen(lease, lock._on_lost)
+
+
+def renew(lease: Lease, settings: Settings, grant: Any, until_ns: int) -> Renewal:
+    """Let the agent renew a lease, or only monitor it."""
+    engine: Engine = lease._engine
+    wake_event = losses_of(engine).wake_event  # the next holder may have an on_lost callback
+    lease.renewal = engine.renew(lease.key, lease.value, settings, grant, until_ns, wake_event)
+    return lease.renewal
+
+
+def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
+    """Enter a lease where its caller finds it, and if it ``is_latest`` where other lock objects do."""
+    caller, table, layout = lease._caller, lease.name_entry, lock._layout
+    if not lock._is_per_caller:
+        _keep_expired(lock, lock._own_leases.get(ANYBODY), lease.owner)
+    store_lease(lock, caller, lease)
+    if is_latest and not layout.is_shared:
+        table.leases[lease.key] = weakref.ref(lease)
+        if len(table.leases) > table.room:
+            table.sweep()
+    if not lease._is_of_block:
+        guard(lock, lease)
+        if layout.is_reentrant:
+            caller.note_request(lease)
+
+
+def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
+    """Without ``thread_local``, keep the previous lease for its holder, who can still release it and must not
+    release the next one instead. ``owner`` is the next holder.
+    """
+    leases = lock._own_leases
+    leases.pop(owner, None)
+    if (
+        before is None
+        or before.owner == owner
+        or before.inherited
+        or (before.ended and not before.found_lost)
+    ):
+        return
+    if len(leases) > _MOST_EXPIRED_HOLDERS:
+        leases.pop(next(filter(None, leases.copy())), None)
+    before._slot = before.owner
+    leases[before.owner] = before
+
+
+def guard(lock: RedisLock, lease: Lease) -> None:
+    """Have a lease given up when nobody can release it any more: its lock object or its caller is gone."""
+    callback = partial(orphan, weakref.ref(lease))
+    of_lock = of_caller = None
+    if lock._reentry_name is None:
+        of_lock = weakref.ref(lock, callback)
+    if lock._is_per_caller:
+        life = lease._caller.life()
+        of_caller = callback() if life is None else weakref.ref(life, callback)
+    lease._guards = of_lock, of_caller
+
+
+def orphan(known: weakref.ref[Lease], gone: object = None) -> None:
+    """The callback of a `guard`."""
+    lease = known()
+    if lease is not None and not lease.blocks and not RenewalGuard.over:  # a block may go on in a generator
+        lease.abandon()
+        if lease.lock is not None or type(lease._slot) is not int:
+            forget(lease.lock, lease)
+
+
+def listen(lease: Lease, on_lost: OnLost) -> None:
+    """Have the ``on_lost`` of its lock called when a lease is lost."""
+    # The agent must not refer to the callback: the lock could then never be garbage-collected.
+    lease.on_lost = lease._caller.listener(on_lost)
+    report_loss(lease)
+
+
+def report_loss(lease: Lease) -> None:
+    """Have the listeners of a lease called when it is lost."""
+    losses_of(lease._engine).listen(lease, _notify)
+
+
+def _notify(lease: Lease, reason: str) -> None:
+    """Call the ``on_lost`` callbacks of a lease, all of them even if one fails."""
+    with ExitStack() as calls:
+        for on_lost in reversed(lease.listeners):
+            calls.callback(on_lost, lease, reason)
+
+
+def acquired_since(lock: RedisLock, lease: Lease) -> Lease:
+    """The lease that the caller of this one has acquired by another call since it began, or else this one."""
+    current: Lease | None = lease_of(lock, lease._caller)
+    return lease if current is None or current is lease._before or current.owner != lease.owner else current
+
+
+def undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None = None) -> None:
+    """Give up what an acquire has obtained, after an error or an interrupt at any point."""
+    spec = spec or lock._lock_spec
+    before, holds, votes = lease._before, lease._holds_before, lease._votes
+    if holds and before.count > len(holds):
+        before.count, before.holds = len(holds), holds
+    lease.end()  # first, so that it is not renewed during the undo
+    if lease._is_busy:
+        _end_wait_for(lease)
+    if lease.value:
+        spec.undo(sender, lease.value, lease.maybe_written)
+        forget(lock, lease)
+        note_release(lease)
+    elif votes is not None and votes.verdict == GRANTED:
+        spec.undo(sender, votes.token, votes.maybe_written)
+
+
+# ---- blocks ----
+
+
+def begin_block(lock: RedisLock, block: Block, lease: Lease | None) -> None:
+    """Begin a block with its lease, or with the caller's if another call has acquired that."""
+    blocks.begin_block(lock, block, lease if lease is None or lease.value else lease_of(lock, block.caller))
+
+
+def end_usual_block(lock: RedisLock, caller: Caller | None = None) -> Block | None:
+    """End and return the only block of a lock, if it is the caller's and still has its valid lease. None,
+    and nothing is changed, if the block has to be found by its anchor, or has more to release or to report.
+    The caller is by default the calling thread.
+    """
+    found, caller = lock._open_blocks[:2], caller or calling_thread()
+    lease = found[0].lease if len(found) == 1 and found[0].caller is caller else None
+    if lease is None or lease is not lease_of(lock, caller) or lease.owner != caller.owner:
+        return None
+    if lease.release_unknown or now_ns() >= lease.valid_until_ns:
+        return None
+    forget_block(lock, found[0])
+    return found[0]
+
+
+# ---- giving back ----
+
+
+def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> Any:
+    """Take a lease from its holder, and return the arguments of the round that deletes its token. None, and
+    nothing is changed, if there is more to do: for waiters, another engine, or see `Lease.begin_release`.
+    """
+    queue = queue_of(lease)
+    if queue is not None and (queue.waiters or queue.ticket):
+        return None
+    if lease._engine is not lock._engine or not lease.begin_release():
+        return None
+    forget(lock, lease)
+    command, arguments = lock._layout.release(lease)
+    settings = lock._profile.settings
+    written = lease.maybe_written
+    return sender.votes(), command, lease.key, arguments, settings.quorum, settings.node_timeout_ns, written
+
+
+def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Any) -> bool:
+    """Take the result of that round. False if `redbolt._operations.release` has to go on."""
+    if votes.verdict != GRANTED or not votes.deleted:
+        return False
+    note_release(lease)
+    end_release(lock, lease, sender)
+    return True
+
+
+def note_release(lease: Lease) -> None:
+    """Tell the waiters, if there are any, that the lock was released to the servers."""
+    queue = queue_of(lease)
+    if queue is not None and (queue.waiters or queue.ticket):
+        queue.note_release()
+
+
+def end_release(lock: RedisLock, lease: Lease, sender: Sender) -> None:
+    """End a lease whose token is absent on a quorum."""
+    if lease.receipt_key:
+        sender.post(DELETE_RECEIPT, lease.receipt_key, ())
+    if lock._layout.after_release is not None:
+        command, arguments = lock._layout.after_release
+        sender.post(command, lease.key, arguments)
+    end_lease(lease)
+
+
+def end_lease(lease: Lease, handed_off: bool = False) -> None:
+    """End a lease, its renewal, and the watch for its loss."""
+    lease.end(handed_off)
+    if lease.on_lost is not None:
+        losses_of(lease._engine).forget(lease)
+
+
+def forget(lock: RedisLock, lease: Lease) -> None:
+    """Undo `record`. It precedes the release, because another thread may acquire the lock with this object as
+    soon as it is free.
+    """
+    remove_lease(lock, lease)
+    lease._guards = None
+    if not lease._is_busy:
+        _unlist(lease)
+
+
+def _unlist(lease: Lease) -> None:
+    leases = lease.name_entry.leases
+    listed = leases.get(lease.key)
+    if listed is not None and listed() is lease:
+        leases.pop(lease.key, None)
+
+
+def interrupt_release(lock: RedisLock, lease: Lease) -> None:
+    """Restore the holder's lease if a release has begun and not ended, so that it can be retried."""
+    if lease.release_unknown and not lease.ended and not lease.in_transaction and not lease.inherited:
+        lease.abandon()
+        keep_for_retry(lock, lease)
+        note_release(lease)
+
+
+def keep_for_retry(lock: RedisLock, lease: Lease) -> None:
+    """Have the next release by the holder of this lease repeat the one that has failed."""
+    current = lease_of(lock, lease._caller)
+    if current is None:
+        store_lease(lock, lease._caller, lease)
+        guard(lock, lease)
+    elif not lock._is_per_caller:  # another thread has acquired the lock with this object
+        _keep_expired(lock, lease, current.owner)

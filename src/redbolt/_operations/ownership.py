@@ -1,0 +1,102 @@
+"""Who holds a lock in this process: the caller, or another thread or task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Any, TypeVar
+
+from redbolt._engine.drivers import Sender, Step, Through
+from redbolt._holders.callers import Caller, lease_of
+from redbolt._operations.lock_object import RedisLock
+from redbolt._waiting.table import listed_leases
+from redbolt.lease import Lease
+
+__all__ = [
+    "is_foreign",
+    "is_held_by",
+    "is_held_by_anybody",
+    "lease_of_caller",
+    "lease_of_others",
+    "required",
+    "through_engine_of",
+]
+
+T = TypeVar("T")
+
+
+def lease_of_caller(lock: RedisLock, caller: Caller) -> Lease | None:
+    """Return the lease of a caller. A lease of another request's ``with`` block in the same thread is
+    excluded. With thread_local=False, a caller that has not released its lost lease gets that lease, not the
+    lease of the next holder.
+    """
+    lease: Lease | None = lock._steps.lease_of(lock, caller)
+    if not lock._is_per_caller:
+        return lock._own_leases.get(caller.owner, lease)
+    return None if lease is not None and lease.blocks and not caller.is_inside(lease) else lease
+
+
+def is_held_by(caller: Caller, lease: Lease) -> bool:
+    """Whether a lease is valid and belongs to the caller."""
+    return lease.owner == caller.owner and lease.held and (not lease.blocks or caller.is_inside(lease))
+
+
+def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
+    """Return a lease that another thread or task has acquired with this object and not released, unless
+    several may hold the lock.
+    """
+    listed = listed_leases(lock._profile.servers, lock._layout.acquire, lock._key)
+    for lease in () if lock._layout.is_shared else (*listed, *lock._own_leases.copy().values()):
+        if lease.owner not in (caller.owner, 0) and lease.is_claimed() and lease.lock is lock:
+            return lease
+    return None
+
+
+def is_held_by_anybody(lock: RedisLock) -> bool:
+    """Whether this object has a lease that was not released."""
+    caller = lock._calling()
+    mine = lease_of(lock, caller)
+    return (mine is not None and mine.is_claimed()) or lease_of_others(lock, caller) is not None
+
+
+def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
+    """Return the lease, which the operation ``what`` requires.
+
+    Raises:
+        LockNotOwned: the caller has no lease, or a parent process holds it.
+    """
+    key, errors = lock._key, lock._errors
+    if lease is None:
+        raise errors.LockNotOwned(f"cannot {what} lock {key!r}: {_why_not_held(lock)}", key)
+    if lease.in_transaction and lease.count == 1 and what in ("release", "hand over"):
+        raise errors.LockError(f"cannot {what} lock {key!r}: its transaction does that at its end", key)
+    if lease.inherited:
+        raise errors.LockNotOwned(
+            f"cannot {what} lock {key!r}: it is held by the parent of this process", key
+        )
+    return lease
+
+
+def _why_not_held(lock: RedisLock) -> str:
+    caller = lock._calling()
+    if lease_of_others(lock, caller) is None:
+        return "it is not held by this caller"
+    return (
+        f"it is held by another {caller.noun}; to release it here, create the lock with thread_local=False,"
+        " or use lease.hand_over() and lock.adopt(lease)"
+    )
+
+
+def is_foreign(lock: RedisLock, lease: Lease, sender: Sender) -> bool:
+    """Whether the holder has acquired this reentrant lock through another engine for the same servers."""
+    return lease._engine is not lock._engine and sender is not lease._caller.sender(lease._engine)
+
+
+def through_engine_of(
+    lock: RedisLock, lease: Lease, operation: Callable[..., Generator[Step, Any, T]], *arguments: object
+) -> Generator[Step, Any, T]:
+    """Run ``operation(lock, sender, lease, *arguments)`` with the engine of a foreign lease. Only one engine
+    keeps the commands for a token in order, and the bits of a lease follow its order of nodes.
+    """
+    sender = lease._caller.sender(lease._engine)
+    result: T = yield Through(sender, operation(lock, sender, lease, *arguments))
+    return result

@@ -1,0 +1,121 @@
+"""The two steps of every acquisition: `take` a lease, and `give` it back.
+
+The first attempt and the delete are sent inline. Whatever follows a refusal or a fault is in the generators
+`acquire` and `release`, which go on with the same lease and the same votes. `redbolt._operations.in_task` has
+the same for tasks.
+
+A lock calls what this module exports through its ``_steps``: this module, or on the native engine its twin,
+``_core/steps.pxi``. Both work on the same objects, so any function may follow one of the other.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from redbolt._base import events
+from redbolt._base.clock import now_ns
+from redbolt._base.process import check_process
+from redbolt._engine import Votes
+from redbolt._engine.drivers import run
+from redbolt._holders.blocks import forget_block
+from redbolt._holders.callers import calling_thread, lease_of
+from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
+from redbolt._operations.acquire import acquire
+from redbolt._operations.leases import (
+    after_attempt,
+    after_release,
+    begin_block,
+    begin_release,
+    end_lease,
+    end_usual_block,
+    first_attempt,
+    forget,
+    hold,
+    interrupt_release,
+    new_block,
+    new_lease,
+    note_release,
+    queue_of,
+)  # fmt: skip
+from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.release import release
+from redbolt._profile.options import AcquireOptions
+from redbolt._waiting.waiter import Reader
+from redbolt.errors import LockError
+from redbolt.lease import Lease
+
+__all__ = [
+    "after_attempt", "after_release", "begin_block", "begin_release", "calling_thread", "check_process",
+    "delete", "end_lease", "end_usual_block", "first_attempt", "forget", "forget_block", "give", "hold",
+    "is_held", "lease_of", "new_block", "new_lease", "note_release", "queue_of", "take", "try_first",
+]  # fmt: skip
+
+is_held = attrgetter("held")
+
+
+def take(
+    lock: RedisLock, lease: Lease, options: AcquireOptions | None = None, reader: Reader | None = None
+) -> bool:
+    """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
+    began_ns = now_ns() if events.observers else 0
+    try:
+        acquired = (options is None or options.token is None) and lock._steps.try_first(lock, lease, reader)
+        acquired = acquired or go_on_taking(lock, lease, options, reader)
+    except LockError as error:
+        if began_ns:
+            report_failure(lock, error, began_ns)
+        raise
+    if began_ns:
+        report_acquire(lock, lease, acquired, began_ns)
+    return acquired
+
+
+def try_first(lock: RedisLock, lease: Lease, reader: Reader | None = None) -> bool:
+    """Acquire a lock that is free. False if `acquire` has to go on."""
+    arguments = first_attempt(lock, lease, lock._engine, reader)
+    if arguments is None:
+        return False
+    lock._engine.attempt(*arguments)
+    return after_attempt(lock, lease, reader)
+
+
+def go_on_taking(
+    lock: RedisLock, lease: Lease, options: AcquireOptions | None, reader: Reader | None
+) -> bool:
+    """The rest of `take`."""
+    return run(acquire(lock, lock._engine, lease, options, reader), lock._engine)
+
+
+def give(lock: RedisLock, lease: Lease | None) -> None:
+    """Release a lease, and tell the observers."""
+    report = ReleaseReport([(lock, lease)]) if events.observers else None
+    try:
+        if lease is None:
+            go_on_giving(lock, None, None)
+        else:
+            lock._steps.delete(lock, lease)
+    except LockError as error:
+        if report is not None:
+            report.ended(error)
+        raise
+    if report is not None:
+        report.ended()
+
+
+def delete(lock: RedisLock, lease: Lease) -> None:
+    """Release a lease."""
+    engine = lock._engine
+    try:
+        arguments = begin_release(lock, lease, engine)
+        if arguments is not None:
+            engine.round(*arguments)
+        if arguments is None or not after_release(lock, lease, engine, arguments[0]):
+            go_on_giving(lock, lease, arguments and arguments[0])
+    except BaseException:
+        interrupt_release(lock, lease)
+        raise
+
+
+def go_on_giving(lock: RedisLock, lease: Lease | None, votes: Votes | None) -> None:
+    """The rest of `give`."""
+    run(release(lock, lock._engine, lease, votes), lock._engine)

@@ -1,0 +1,27 @@
+"""The native constructor and steps. They are loaded with the first profile on the native engine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+
+from redbolt._profile.layout import Layout
+from redbolt._profile.profile import Profile
+
+__all__ = ["set_up_known", "steps_for"]
+
+
+def _not_known(*arguments: object) -> bool:
+    return False
+
+
+set_up_known: Callable[..., bool] = _not_known
+"""Sets up a lock whose profile is in the cache, or returns False; see ``_core/profiles.pxi``."""
+
+
+def steps_for(profile: Profile, layout: type[Layout]) -> object:
+    """The twin of `redbolt._operations.steps` for the locks of a profile."""
+    global set_up_known
+    core = import_module("redbolt._core")
+    set_up_known = core.set_up_known
+    return core.Steps(profile, layout)

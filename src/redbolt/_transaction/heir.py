@@ -1,0 +1,81 @@
+"""The waiter of this process to which a commit hands a lock off."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import Sender
+from redbolt._redis.quorum import validity_end_ns
+from redbolt._transaction.commands import Words
+from redbolt._waiting.queue import Queue
+from redbolt._waiting.waiter import Reader, Waiter
+from redbolt.lease import Lease
+
+__all__ = ["Heir"]
+
+
+class _Grant(NamedTuple):
+    """What a `Lease` takes from the votes of an attempt, for a token that a commit has written."""
+
+    token: bytes
+    started_ns: int
+    valid_until_ns: int
+    maybe_written: int = 1
+
+
+class Heir:
+    """Each step is recorded before it has an effect, so that `settle` can follow at any point.
+
+    Attributes:
+        waiter: the first one of the queue; None if it does not accept a hand-off.
+        token: the one that the commit gives to it; empty for none.
+        lease: its lease, once the server has confirmed that.
+    """
+
+    waiter: Waiter | None = None
+    token = b""
+    lease: Lease | None = None
+
+    def __init__(self, queue: Queue) -> None:
+        self._queue = queue
+        self._reserved: list[Waiter] = []
+
+    def reserve(self, engine: Sender) -> Words:
+        """Take the first waiter out of the queue. Returns its two words in the script."""
+        waiter = self.waiter = self._queue.reserve(self._reserved)
+        if waiter is None:
+            return b"", b""
+        self.token = waiter.new_token()
+        waiter.note_holder(engine)
+        return self.token, b"%d" % waiter.spec.lease_ms
+
+    def confirm(self, votes: Votes | None, reader: Reader | None) -> bool:
+        """The server has written the commit. False if the token has to be undone.
+
+        Args:
+            votes: of the request that has written it; None if only the receipt confirms that.
+            reader: the one whose data is among the replies, if any.
+        """
+        waiter = self.waiter
+        if waiter is None:
+            return True
+        if votes is not None:
+            until_ns = validity_end_ns(votes.started_ns, waiter.spec.lease_ms, waiter.spec.drift_ns)
+            if now_ns() < until_ns:
+                if reader is not None and reader is waiter.reader:
+                    reader.receive(self.token, votes)
+                grant = _Grant(self.token, votes.started_ns, until_ns)
+                self.lease = Lease(waiter.spec.key, waiter.spec.lease_ms, grant)
+        return self.lease is not None and waiter.generation == process.generation
+
+    def settle(self) -> None:
+        """Give the waiter its lease if it has one, and else its place back. May be called again."""
+        if self.lease is not None:
+            self._queue.give(self._reserved[0], self.lease)
+        else:
+            self.token = b""
+            self._queue.return_to_front(*self._reserved)
+            self._reserved.clear()

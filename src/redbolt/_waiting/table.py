@@ -1,0 +1,81 @@
+"""What this process holds or awaits, by server and key. An entry goes with its lease or its last waiter."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from typing import Final
+
+from redbolt._base import process
+from redbolt._clients.sameness import Servers, addresses_of, other_spellings
+from redbolt._engine import Engine
+from redbolt._redis.commands import Command
+from redbolt._waiting.queue import Queue
+from redbolt.lease import Lease
+
+__all__ = ["Table", "listed_leases", "table_for"]
+
+_FEW: Final = 64
+_lock = threading.RLock()  # a signal handler may create a lock while its thread creates one
+
+
+class Table:
+    """The keys of one type of lock on some servers, whatever the logins and settings of their clients.
+
+    Attributes:
+        leases: by key, the latest lease of a lock that only one can hold.
+        queues: by key and engine, the waiters; only one engine can hand a lock off to them.
+        room: with more leases than this, `sweep` is due.
+    """
+
+    __slots__ = ("__weakref__", "_queues", "leases", "queues", "room")
+
+    def __init__(self) -> None:
+        self.leases: dict[bytes, weakref.ref[Lease]] = {}
+        self._queues: weakref.WeakValueDictionary[tuple[bytes, Engine], Queue] = weakref.WeakValueDictionary()
+        # The plain dictionary behind it, for look-ups that run no Python code.
+        self.queues: dict[object, weakref.ref[Queue]] = self._queues.data  # type: ignore[attr-defined]
+        self.room = _FEW
+
+    def queue_for(self, key: bytes, engine: Engine, kind: type[Queue]) -> Queue:
+        """The one queue for a key on an engine; created if there is none."""
+        with _lock:
+            found = self._queues.get((key, engine))
+            return found or self._queues.setdefault((key, engine), kind(engine, key, self))
+
+    def sweep(self) -> None:
+        """Remove the leases that are gone without a release."""
+        for key, listed in self.leases.copy().items():
+            if listed() is None and self.leases.get(key) is listed:
+                self.leases.pop(key, None)
+        self.room = max(_FEW, 2 * len(self.leases))
+
+
+_tables: weakref.WeakValueDictionary[tuple[Servers, int], Table] = weakref.WeakValueDictionary()
+
+
+def table_for(servers: Servers, command: Command) -> Table:
+    """The table of the locks that are acquired by this command. Unlike the name of a reentrant lock, it also
+    covers clients whose own code opens the connections: a lease that is found here lets nobody in.
+    """
+    with _lock:
+        return _tables.setdefault((addresses_of(servers), command.index), Table())
+
+
+def listed_leases(servers: Servers, command: Command, key: bytes) -> list[Lease]:
+    """The leases that are listed for a key, also under other seeds of the same cluster."""
+    found = []
+    for each in (servers, *other_spellings(servers)):
+        table = _tables.get((addresses_of(each), command.index))
+        listed = None if table is None else table.leases.get(key)
+        if listed is not None and (lease := listed()) is not None:
+            found.append(lease)
+    return found
+
+
+def _after_fork() -> None:
+    global _lock
+    _lock = threading.RLock()
+
+
+process.on_fork(_after_fork)
