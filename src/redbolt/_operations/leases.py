@@ -70,7 +70,8 @@ def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, reader: Reader 
     """The arguments of an attempt, which also reads the data of a transaction. None if the caller may hold
     the lock already, or if others of this process go first.
     """
-    key, profile, layout, queue = lease.key, lock._profile, lock._layout, queue_of(lease)
+    key, profile, layout = lease.key, lock._profile, lock._layout
+    queue = queue_of(lease) if profile.table.queues else None
     if lease._before is not None or not key or not layout.is_ready:
         return None
     if queue is not None and (queue.waiters or queue.hot_until_ns):
@@ -81,7 +82,7 @@ def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, reader: Reader 
             profile.table.leases[key] = weakref.ref(lease)
         elif is_busy(lease):
             return None
-    has_more = reader is not None or profile.options.fence or profile.options.replicas or layout.reads
+    has_more = reader is not None or profile.has_options
     lease._votes, token = votes_for(lock, sender, reader) if has_more else sender.votes(), None
     if layout.labels_tokens:
         token = new_token(lock._token_label or place_label(lease._caller.name))
@@ -131,12 +132,14 @@ def hold(lock: RedisLock, lease: Lease, grant: Any) -> None:
     """
     terms = lock._lease_terms
     lease._begin(grant, terms.lease_ms)
+    lease._before = lease._holds_before = None  # or leases that are never released would form a chain
     until_ns = NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns
     if terms.renewed or lock._on_lost is not None:
         renew(lease, lock._profile.settings, grant, until_ns)
         lease.renewal_terms = terms
     record(lock, lease)
-    apply_options(lock, lease, grant, until_ns)
+    if lock._profile.has_options or lock._on_lost is not None:
+        apply_options(lock, lease, grant, until_ns)
 
 
 def apply_options(lock: RedisLock, lease: Lease, grant: Any, until_ns: int) -> None:
@@ -290,7 +293,7 @@ def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> Any:
     """Take a lease from its holder, and return the arguments of the round that deletes its token. None, and
     nothing is changed, if there is more to do: for waiters, another engine, or see `Lease.begin_release`.
     """
-    queue = queue_of(lease)
+    queue = queue_of(lease) if lease.name_entry.queues else None
     if queue is not None and (queue.waiters or queue.ticket):
         return None
     if lease._engine is not lock._engine or not lease.begin_release():
@@ -306,7 +309,8 @@ def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Any) -> 
     """Take the result of that round. False if `redbolt._operations.release` has to go on."""
     if votes.verdict != GRANTED or not votes.deleted:
         return False
-    note_release(lease)
+    if lease.name_entry.queues:
+        note_release(lease)
     end_release(lock, lease, sender)
     return True
 

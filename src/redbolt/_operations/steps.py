@@ -106,10 +106,10 @@ def delete(lock: RedisLock, lease: Lease) -> None:
     """Release a lease."""
     engine = lock._engine
     try:
-        arguments = begin_release(lock, lease, engine)
+        arguments = lock._steps.begin_release(lock, lease, engine)
         if arguments is not None:
             engine.round(*arguments)
-        if arguments is None or not after_release(lock, lease, engine, arguments[0]):
+        if arguments is None or not lock._steps.after_release(lock, lease, engine, arguments[0]):
             go_on_giving(lock, lease, arguments and arguments[0])
     except BaseException:
         interrupt_release(lock, lease)

@@ -51,6 +51,7 @@ class Profile:
         engine_kind: "native" or "pure".
         has_transactions, key_form: whether the locks have transactions, and how their client sends names.
         is_plain: whether the locks are plain string keys, and share their layout.
+        has_options: whether they are not plain, or have a fence or replicas.
         checks_names: whether a lock needs a check of its name against the client, or the engine of its slot.
         needs_name: whether a lock needs more than `attributes`: that, or a layout of its own.
         attributes: those with which each lock object begins.
@@ -79,6 +80,7 @@ class Profile:
         self.has_transactions = layout.has_transactions and "quorum" not in given
         self.key_form = nodes[0].key_form
         self.is_plain = layout is StringLayout
+        self.has_options = options.fence or options.replicas is not None or not self.is_plain
         self.needs_name = self.checks_names or not self.is_plain
         self.servers = servers_of(engine.nodes)
         self.table = table_for(self.servers, layout.acquire)
