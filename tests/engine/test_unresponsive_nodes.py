@@ -134,9 +134,8 @@ def test_a_node_becomes_unresponsive_even_if_no_request_waits_for_its_reply(engi
 )
 def test_any_late_reply_makes_an_unresponsive_node_available_again(engine_of, late: bytes) -> None:
     go, sent = threading.Event(), threading.Event()
-    with ScriptedNode(
-        [expect("SET"), expect("EVAL"), wait(go), send(late), tell(sent), serve(finish(late))]
-    ) as node:
+    script = [expect("SET"), expect("EVAL"), wait(go), send(late), tell(sent), serve(finish(late))]
+    with ScriptedNode(script, answer=by_name()) as node:  # a refused undo is repeated on another connection
         engine = engine_of(node.url)
         make_suspect(engine)
         assert causes(attempt(engine, token=b"early")) == [LEFT_OUT]
