@@ -59,7 +59,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             LockError, NodesUnavailable, SetupError: as by `Lock.acquire`. Nothing is held then.
         """
         limits = self._limits(blocking, blocking_timeout)
-        leases = [lock._steps.new_lease(lock) for lock in self.locks]
+        leases = [lock._lock_steps.new_lease(lock) for lock in self.locks]
         try:
             return self._take(leases, limits)
         except BaseException:
@@ -90,7 +90,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
                 problem. The others are released.
         """
         locks, engine = self.locks, self.locks[0]._engine
-        caller = locks[0]._steps.calling_thread()
+        caller = locks[0]._lock_steps.calling_thread()
         if not run(release_at_once(locks, engine, caller), engine):
             make_calls(self._releasing(caller, lambda index: locks[index].release()))
 
@@ -119,7 +119,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
     def __enter__(self) -> Self:
         blocks, leases = [], []
         for lock in self.locks:
-            block, lease = lock._steps.new_block(lock)
+            block, lease = lock._lock_steps.new_block(lock)
             blocks.append(block)
             leases.append(lease)
         try:
@@ -129,7 +129,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             ):
                 raise self._timeout()
             for lock, block, lease in zip(self.locks, blocks, leases, strict=True):
-                lock._steps.begin_block(lock, block, lease)
+                lock._lock_steps.begin_block(lock, block, lease)
             return self
         except BaseException:
             for lock, block in zip(self.locks, blocks, strict=True):
@@ -144,7 +144,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             end_blocks(
                 anchor_of_block(),
                 self.locks,
-                self.locks[0]._steps.calling_thread(),
+                self.locks[0]._lock_steps.calling_thread(),
                 error,
                 self.release,
                 SyncLock._end,

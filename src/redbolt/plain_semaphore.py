@@ -84,5 +84,7 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
     def __enter__(self) -> Self:
         if not self.acquire():
             lock = self._lock
-            raise lock._errors.LockTimeout(f"no permit of {self!r} was free in the time given", lock._key)
+            raise lock._lock_errors.LockTimeout(
+                f"no permit of {self!r} was free in the time given", lock._key
+            )
         return self

@@ -425,8 +425,8 @@ MUTANTS = (
         "a lock that everybody has forgotten is renewed for ever",
         Change(
             LEASE_RECORDS,
-            "    if lease is not None and not lease.blocks and",
-            "    if False and not lease.blocks and",
+            "    if lease is None or lease.blocks or",
+            "    if True or lease.blocks or",
         ),
         tests=(f"{RULES}::test_the_lease_of_a_thread_that_has_ended_is_not_renewed",),
     ),

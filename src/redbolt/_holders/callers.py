@@ -41,14 +41,14 @@ class Owned(Protocol):
         _open_blocks: in the order in which they began.
         _reentry_name: None unless the lock is reentrant.
         _is_per_caller: its ``thread_local``.
-        _steps: `redbolt._operations.steps`, or its native twin; None on other backends.
+        _lock_steps: `redbolt._operations.steps`, or its native twin; None on other backends.
     """
 
     _own_leases: dict[int, Any]
     _open_blocks: list[Block]
     _reentry_name: Name | None
     _is_per_caller: bool
-    _steps: Any
+    _lock_steps: Any
 
 
 class Caller:

@@ -43,7 +43,7 @@ def end_blocks(
     blocks: dict[int, Block | None] = {}
     is_whole = True
     for at, lock in reversed(list(enumerate(locks))):
-        blocks[at] = lock._steps and lock._steps.end_usual_block(lock, caller)
+        blocks[at] = lock._lock_steps and lock._lock_steps.end_usual_block(lock, caller)
         if blocks[at] is None:
             lease = lease_of(lock, caller)
             block = blocks[at] = find_block(lock, anchor, caller, lease is not None)

@@ -73,19 +73,20 @@ def caller_of(task: Any) -> Caller:
     """The caller for a task; for None, one that never has a lease."""
     if task is None:
         return _NOBODY
-    # An attribute of the task, since a table would keep alive the tasks of a closed loop that hold a lock.
-    life: Life | None = getattr(task, "_redbolt", None)
-    if life is None:
-        life = task._redbolt = Life(_TaskCaller, task)
+    # Attributes of the task, since a table would keep alive the tasks of a closed loop that hold a lock.
+    caller: Caller | None = getattr(task, "_redbolt_caller", None)
+    if caller is None:
+        life = task._redbolt_life = Life(_TaskCaller, task)
+        caller = task._redbolt_caller = life.caller
         task.add_done_callback(_end)
-    return life.caller
+    return caller
 
 
 def awaiting(lock: Any, task: object = None) -> tuple[Caller, LoopEngine]:
     """The caller for a task, by default the running one, and a lock's engine in the running loop. It
     also notices a fork, and that threads have become greenlets.
     """
-    lock._steps.check_process()
+    lock._lock_steps.check_process()
     running, sender = task_and_engine(lock._engine)
     if running is None:
         raise RuntimeError(NO_TASK)
@@ -93,7 +94,7 @@ def awaiting(lock: Any, task: object = None) -> tuple[Caller, LoopEngine]:
 
 
 def _end(task: Any) -> None:
-    task._redbolt = None
+    task._redbolt_life = None
 
 
 # ---- notification of a loss ----

@@ -111,7 +111,7 @@ class _Redirect:
                 new["_by_key"] = by_key = copy.copy(lock._by_key)
                 by_key._engine = engine
         if isinstance(lock, LockBase):
-            new |= {"_own_leases": {}, "_open_blocks": [], "_own_queue": _ABSENT, "_steps": steps}
+            new |= {"_own_leases": {}, "_open_blocks": [], "_own_queue": _ABSENT, "_lock_steps": steps}
             new["_profile"] = profile = copy.copy(lock._profile)
             profile.options = profile.options._replace(replicas=None)
             profile.spec = profile.spec._replace(confirmation=())

@@ -35,7 +35,7 @@ from redbolt._lock.transactions import AsyncTransactions
 from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.extend import extend, reacquire
 from redbolt._operations.in_task import give, take
-from redbolt._operations.leases import acquired_since, undo
+from redbolt._operations.leases import acquired_since, guard_remaining, undo
 from redbolt._operations.ownership import lease_of_caller
 from redbolt._operations.queries import find_holder, is_locked, is_owner
 from redbolt._operations.transfer import adopt
@@ -120,7 +120,7 @@ class AsyncLock(LockBase, AsyncTransactions):
             or unknown
         ):
             options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
-        lease = self._steps.new_lease(self, caller)
+        lease = self._lock_steps.new_lease(self, caller)
         try:
             return await take(self, engine, lease, options)
         except BaseException:
@@ -245,13 +245,13 @@ class AsyncLock(LockBase, AsyncTransactions):
 
     async def __aenter__(self) -> Self:
         caller, engine = awaiting(self)
-        block, lease = self._steps.new_block(self, caller)
+        block, lease = self._lock_steps.new_block(self, caller)
         is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
         try:
             if not await (take(self, engine, lease) if is_original else _result(self.acquire())):
                 self._refused_by_mock(self.acquire)
                 await run_async(raise_timeout(self, engine), engine)
-            self._steps.begin_block(self, block, lease)
+            self._lock_steps.begin_block(self, block, lease)
             return self
         except BaseException:
             forget_block(self, block)
@@ -262,13 +262,13 @@ class AsyncLock(LockBase, AsyncTransactions):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         task, engine = task_and_engine(self._engine)
-        block = self._steps.end_usual_block(self, caller_of(task))
+        block = self._lock_steps.end_usual_block(self, caller_of(task))
         if block is None:
             await self._exit(anchor_of_block(), error)
             return
         try:
             is_original = getattr(self.release, "__func__", None) is _RELEASE
-            await (give(self, engine, block.lease) if is_original else _result(self.release()))
+            await (give(self, engine, block.lease) if is_original else self._end(block))
         except LockError as problem:
             self._report_release_error(problem, error)
 
@@ -293,9 +293,12 @@ class AsyncLock(LockBase, AsyncTransactions):
             forget_block(self, block)
         if block is None or block.lease is None:
             await _result(self.release())
-        else:
+            return
+        try:
             current = lease_of(self, block.caller)
             await await_calls(release_block(block, current, self._release_of_block, self._lost_meanwhile))
+        finally:
+            guard_remaining(self, block.caller)
 
     async def _release_of_block(self, lease: Lease | None) -> None:
         """Release a lease, through `release` if that would find it: a derived class may extend the method."""

@@ -77,8 +77,8 @@ class LockBase(ABC):
     _key: bytes
     _engine: Engine
     _layout: Layout
-    _steps: Any
-    _errors: Errors
+    _lock_steps: Any
+    _lock_errors: Errors
     _lease_terms: Terms
     _is_per_caller: bool
     _own_leases: dict[int, Lease]
@@ -155,7 +155,9 @@ class LockBase(ABC):
         given = dict(zip(cls._option_names, options, strict=True))
         profile = Profile(cls._layout_type, nodes, given, key)
         is_native = profile.engine_kind == "native"
-        profile.attributes["_steps"] = native.steps_for(profile, cls._layout_type) if is_native else steps
+        profile.attributes["_lock_steps"] = (
+            native.steps_for(profile, cls._layout_type) if is_native else steps
+        )
         return profile
 
     def _apply_name(self) -> None:
@@ -302,7 +304,7 @@ class LockBase(ABC):
         caller = self._calling()
         lease = lease_of_caller(self, caller)
         if lease is None and lease_of_others(self, caller) is not None:
-            raise self._errors.LockNotOwned(
+            raise self._lock_errors.LockNotOwned(
                 f"lock {self._key!r} is held by another {caller.noun}: read lock.lost there, and pass it on",
                 self._key,
             )
@@ -358,11 +360,11 @@ class LockBase(ABC):
         """Raise LockTimeout if `acquire` is a mock, so that no server is asked for a reason."""
         if not getattr(acquire, "__qualname__", "").endswith(".acquire"):
             key = self._key
-            raise self._errors.LockTimeout(f"lock {key!r} was not acquired in the time given", key)
+            raise self._lock_errors.LockTimeout(f"lock {key!r} was not acquired in the time given", key)
 
     def _lost_meanwhile(self, reason: str) -> LockLost:
         key = self._key
-        return self._errors.LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
+        return self._lock_errors.LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
 
     def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
         """Report a failed release after a ``with`` block. ``error``, the exception of the block, is kept."""

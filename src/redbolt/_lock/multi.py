@@ -31,7 +31,7 @@ from redbolt._operations.leases import (
     keep_for_retry,
     undo,
 )
-from redbolt._operations.ownership import is_held_by
+from redbolt._operations.ownership import is_held_by, lease_of_caller
 from redbolt._operations.queries import is_owner
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.packing import pack_command
@@ -167,9 +167,9 @@ def take_at_once(
     first, spec, reads = locks[0]._engine, locks[0]._profile.spec, []
     if len(first.nodes) > 1 or not 1 < len(locks) <= MOST_AT_ONCE or weakref.ref(first) in _sharded:
         return False
-    leases = leases or [lock._steps.new_lease(lock, caller) for lock in locks]
+    leases = leases or [lock._lock_steps.new_lease(lock, caller) for lock in locks]
     for lock, lease in zip(locks, leases, strict=True):
-        queue, own = lock._steps.queue_of(lease), lock._profile.spec
+        queue, own = lock._lock_steps.queue_of(lease), lock._profile.spec
         if (
             lock._engine is not first
             or not lock._profile.is_plain
@@ -202,7 +202,7 @@ def take_at_once(
             )
             return False
         for lock, lease in zip(locks, leases, strict=True):
-            lock._steps.hold(lock, lease, votes)
+            lock._lock_steps.hold(lock, lease, votes)
         for lock, lease in zip(locks, leases, strict=True) if events.observers else ():
             report_acquire(lock, lease, True, votes.started_ns)
         return True
@@ -222,8 +222,8 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
     """
     leases: list[Lease] = []
     for lock in locks:
-        lease = lock._steps.lease_of(lock, caller)
-        if lease is None or lease.blocks or not lock._profile.is_plain or not lock._steps.is_held(lease):
+        lease = lease_of_caller(lock, caller)
+        if lease is None or lease.blocks or not lock._profile.is_plain or not lock._lock_steps.is_held(lease):
             return False
         leases.append(lease)
         if lease.value != leases[0].value or lease._engine is not leases[0]._engine:
@@ -235,7 +235,7 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
     begun: list[tuple[LockBase, Lease]] = []
     try:
         for lock, lease in pairs:
-            if lock._steps.begin_release(lock, lease, engine) is None:
+            if lock._lock_steps.begin_release(lock, lease, engine) is None:
                 for earlier in begun:  # nothing was sent
                     keep_for_retry(*earlier)
                     earlier[1].release_unknown = False
@@ -246,8 +246,8 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
     finally:
         for lock, lease in pairs:
             if votes.verdict == GRANTED:
-                lock._steps.note_release(lease)
-                lock._steps.end_lease(lease)
+                lock._lock_steps.note_release(lease)
+                lock._lock_steps.end_lease(lease)
             else:
                 interrupt_release(lock, lease)
     if votes.verdict != GRANTED:

@@ -23,7 +23,7 @@ from redbolt._lock.base import LockBase
 from redbolt._lock.transactions import SyncTransactions
 from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.extend import extend, reacquire
-from redbolt._operations.leases import acquired_since, undo
+from redbolt._operations.leases import acquired_since, guard_remaining, undo
 from redbolt._operations.ownership import lease_of_caller
 from redbolt._operations.queries import find_holder, is_locked, is_owner
 from redbolt._operations.transfer import adopt
@@ -39,7 +39,7 @@ class SyncLock(LockBase, SyncTransactions):
     _blocks_threads = True
 
     def _calling(self) -> Caller:
-        caller: Caller = self._steps.calling_thread()
+        caller: Caller = self._lock_steps.calling_thread()
         return caller
 
     def _loss_of(self, lease: Lease | None) -> Lost:
@@ -92,9 +92,9 @@ class SyncLock(LockBase, SyncTransactions):
             or unknown
         ):
             options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
-        lease = self._steps.new_lease(self)
+        lease = self._lock_steps.new_lease(self)
         try:
-            acquired: bool = self._steps.take(self, lease, options)
+            acquired: bool = self._lock_steps.take(self, lease, options)
             return acquired
         except BaseException:
             undo(self, lease, self._engine)
@@ -125,7 +125,7 @@ class SyncLock(LockBase, SyncTransactions):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time. It is safe to call `release`
                 again; otherwise the key expires with its lease.
         """
-        self._steps.give(self, lease_of_caller(self, self._steps.calling_thread()))
+        self._lock_steps.give(self, lease_of_caller(self, self._lock_steps.calling_thread()))
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease.
@@ -193,13 +193,13 @@ class SyncLock(LockBase, SyncTransactions):
         return run(is_owner(self, engine, calling_thread()), engine)
 
     def __enter__(self) -> Self:
-        block, lease = self._steps.new_block(self)
+        block, lease = self._lock_steps.new_block(self)
         try:
             is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
-            if not (self._steps.take(self, lease) if is_original else self.acquire()):
+            if not (self._lock_steps.take(self, lease) if is_original else self.acquire()):
                 self._refused_by_mock(self.acquire)
                 run(raise_timeout(self, self._engine), self._engine)
-            self._steps.begin_block(self, block, lease)
+            self._lock_steps.begin_block(self, block, lease)
             return self
         except BaseException:
             forget_block(self, block)
@@ -210,16 +210,19 @@ class SyncLock(LockBase, SyncTransactions):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            block = self._steps.end_usual_block(self)
+            block = self._lock_steps.end_usual_block(self)
             if block is None:
                 caller = calling_thread()
                 self._end(find_block(self, anchor_of_block(), caller, lease_of(self, caller) is not None))
             elif getattr(self.release, "__func__", None) is _RELEASE:
-                self._steps.give(self, block.lease)
+                self._lock_steps.give(self, block.lease)
             else:
-                self.release()
+                self._end(block)
         except LockError as problem:
             self._report_release_error(problem, error)
+        except BaseException:
+            guard_remaining(self, calling_thread())
+            raise
 
     __aenter__ = UnsupportedMethod(
         "this lock blocks its thread; for 'async with' take the one in redbolt.asyncio"
@@ -231,19 +234,19 @@ class SyncLock(LockBase, SyncTransactions):
             forget_block(self, block)
         if block is None or block.lease is None:
             self.release()
-        else:
-            make_calls(
-                release_block(
-                    block, lease_of(self, block.caller), self._release_of_block, self._lost_meanwhile
-                )
-            )
+            return
+        try:
+            current = lease_of(self, block.caller)
+            make_calls(release_block(block, current, self._release_of_block, self._lost_meanwhile))
+        finally:
+            guard_remaining(self, block.caller)
 
     def _release_of_block(self, lease: Lease | None) -> None:
         """Release a lease, through `release` if that would find it: a derived class may extend the method."""
         if lease is self.lease:
             self.release()
         else:
-            self._steps.give(self, lease)
+            self._lock_steps.give(self, lease)
 
 
 _ACQUIRE, _RELEASE = SyncLock.acquire, SyncLock.release

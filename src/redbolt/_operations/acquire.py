@@ -175,7 +175,9 @@ def raise_timeout(lock: RedisLock, engine: Sender) -> Generator[Step, Any, NoRet
             holder = None
         if holder is not None:
             why += f": {holder}"
-    raise lock._errors.LockTimeout(f"lock {lock._key!r} was not acquired in the time given: {why}", lock._key)
+    raise lock._lock_errors.LockTimeout(
+        f"lock {lock._key!r} was not acquired in the time given: {why}", lock._key
+    )
 
 
 def _refuse_holder(lock: RedisLock, options: AcquireOptions) -> bool:
@@ -187,12 +189,12 @@ def _refuse_holder(lock: RedisLock, options: AcquireOptions) -> bool:
     if not options.blocking or options.timeout == 0:
         return False
     if lock._layout.is_shared:
-        raise lock._errors.LockError(
+        raise lock._lock_errors.LockError(
             f"this caller holds a permit of {lock._key!r} through this object already: take another one"
             " through another object",
             lock._key,
         )
-    raise lock._errors.LockError(
+    raise lock._lock_errors.LockError(
         f"lock {lock._key!r} is held by this caller already, and is not reentrant: it would wait for itself",
         lock._key,
     )
@@ -210,7 +212,7 @@ def _refuse_wait_for_itself(lock: RedisLock, caller: Caller) -> None:
             continue
         other = lease.lock
         if other is not None and other.thread_local and (lease.renewed or lease.left() > _SOON):
-            raise lock._errors.LockError(
+            raise lock._lock_errors.LockError(
                 f"lock {lock._key!r} is held by this caller already, by another lock object: it would wait"
                 " for itself",
                 lock._key,
@@ -237,7 +239,7 @@ def _other_side(lock: RedisLock, caller: Caller, options: AcquireOptions) -> Lea
             caller.note_reentry(other)
             return cast("Lease", other)
         if options.blocking and options.timeout != 0:
-            raise lock._errors.LockError(
+            raise lock._lock_errors.LockError(
                 f"lock {lock._key!r} is held by this caller for reading: release that before writing, or it"
                 " would wait for itself",
                 lock._key,

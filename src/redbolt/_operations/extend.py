@@ -30,7 +30,9 @@ def extend(
 
     def length(now: int) -> int:
         if not lease.held:
-            raise lock._errors.LockLost(f"cannot extend lock {lock._key!r}: its lease has ended", lock._key)
+            raise lock._lock_errors.LockLost(
+                f"cannot extend lock {lock._key!r}: its lease has ended", lock._key
+            )
         wanted_ms = length_ms
         if not replace_ttl:
             wanted_ms += -(-(lease.started_ns + lease.length_ms * 1_000_000 - now) // 1_000_000)
@@ -49,7 +51,7 @@ def reacquire(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step
 
     def length(now: int) -> int:
         if not lease.held:
-            raise lock._errors.LockLost(
+            raise lock._lock_errors.LockLost(
                 f"cannot reacquire lock {lock._key!r}: its lease has ended", lock._key
             )
         return lock._lease_terms.lease_ms
@@ -97,7 +99,7 @@ def _set_ttl(
     if votes.verdict == REFUSED or (votes.verdict == GRANTED and not lease.held):
         lease.lose()
         lock._lock_spec.undo(engine, lease.value, lease.maybe_written)
-        raise lock._errors.LockLost(
+        raise lock._lock_errors.LockLost(
             f"lock {lock._key!r} is lost: its token is gone from the servers", lock._key
         )
     if votes.maybe_written:

@@ -23,7 +23,7 @@ __all__ = ["give", "take", "try_first"]
 
 async def try_first(lock: RedisLock, engine: LoopEngine, lease: Lease, reader: Reader | None = None) -> bool:
     """Acquire a lock that is free. False if `redbolt._operations.acquire` has to go on."""
-    arguments = lock._steps.first_attempt(lock, lease, engine, reader)
+    arguments = lock._lock_steps.first_attempt(lock, lease, engine, reader)
     if arguments is None:
         return False
     try:
@@ -31,7 +31,7 @@ async def try_first(lock: RedisLock, engine: LoopEngine, lease: Lease, reader: R
     except BaseException:
         engine.cancel(arguments[0])
         raise
-    return bool(lock._steps.after_attempt(lock, lease, reader))
+    return bool(lock._lock_steps.after_attempt(lock, lease, reader))
 
 
 async def take(
@@ -60,11 +60,11 @@ async def give(lock: RedisLock, engine: LoopEngine, lease: Lease | None) -> None
     votes = None
     report = ReleaseReport([(lock, lease)]) if events.observers else None
     try:
-        arguments = None if lease is None else lock._steps.begin_release(lock, lease, engine)
+        arguments = None if lease is None else lock._lock_steps.begin_release(lock, lease, engine)
         if lease is not None and arguments is not None:
             votes = arguments[0]
             await engine.round(*arguments)
-        if lease is None or votes is None or not lock._steps.after_release(lock, lease, engine, votes):
+        if lease is None or votes is None or not lock._lock_steps.after_release(lock, lease, engine, votes):
             await run_async(release(lock, engine, lease, votes), engine)
     except LockError as error:
         if report is not None:

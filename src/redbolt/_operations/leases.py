@@ -27,9 +27,9 @@ from redbolt.lease import Hold, Lease, RenewalGuard
 
 __all__ = [
     "acquired_since", "after_attempt", "after_release", "begin_block", "begin_release", "end_lease",
-    "end_release", "end_usual_block", "first_attempt", "forget", "guard", "hold", "interrupt_release",
-    "is_busy", "keep_for_retry", "listen", "new_block", "new_lease", "note_release", "queue_of", "record",
-    "renew", "report_loss", "undo",
+    "end_release", "end_usual_block", "first_attempt", "forget", "guard", "guard_remaining", "hold",
+    "interrupt_release", "is_busy", "keep_for_retry", "listen", "new_block", "new_lease", "note_release",
+    "queue_of", "record", "renew", "report_loss", "undo",
 ]  # fmt: skip
 
 _MOST_EXPIRED_HOLDERS = 64
@@ -201,7 +201,7 @@ def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
 
 
 def guard(lock: RedisLock, lease: Lease) -> None:
-    """Have a lease given up when nobody can release it any more: its lock object or its caller is gone."""
+    """Have the renewal of a lease end when its lock object or its caller is gone."""
     callback = partial(orphan, weakref.ref(lease))
     of_lock = of_caller = None
     if lock._reentry_name is None:
@@ -212,13 +212,23 @@ def guard(lock: RedisLock, lease: Lease) -> None:
     lease._guards = of_lock, of_caller
 
 
+def guard_remaining(lock: RedisLock, caller: Caller) -> None:
+    """`guard` what a caller still has after the end of a block."""
+    lease = lease_of(lock, caller)
+    if lease is not None and not lease.blocks:
+        guard(lock, lease)
+
+
 def orphan(known: weakref.ref[Lease], gone: object = None) -> None:
-    """The callback of a `guard`."""
+    """The callback of a `guard`. The lease stays in its lock: a release for an ended task may follow."""
     lease = known()
-    if lease is not None and not lease.blocks and not RenewalGuard.over:  # a block may go on in a generator
-        lease.abandon()
-        if lease.lock is not None or type(lease._slot) is not int:
-            forget(lease.lock, lease)
+    if lease is None or lease.blocks or RenewalGuard.over:  # a block may go on in a generator
+        return
+    lease.abandon()
+    leases = getattr(lease.lock, "_own_leases", {})
+    for other in leases.copy().values() if len(leases) > _MOST_EXPIRED_HOLDERS else ():
+        if other._caller.life() is None and not other.blocks and now_ns() >= other.valid_until_ns:
+            remove_lease(lease.lock, other)
 
 
 def listen(lease: Lease, on_lost: OnLost) -> None:
@@ -318,7 +328,7 @@ def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Any) -> 
 def note_release(lease: Lease) -> None:
     """Tell the waiters, if there are any, that the lock was released to the servers."""
     queue = queue_of(lease)
-    if queue is not None and (queue.waiters or queue.ticket):
+    if queue is not None and (queue.waiters or queue.ticket or queue.handoffs):
         queue.note_release()
 
 

@@ -32,7 +32,7 @@ class RedisLock(Owned, Protocol):
     _engine: Engine
     _profile: Profile
     _layout: Layout
-    _errors: Errors
+    _lock_errors: Errors
     _lease_terms: Terms
     _on_lost: OnLost | None
     _token_label: bytes

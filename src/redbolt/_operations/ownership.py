@@ -29,7 +29,7 @@ def lease_of_caller(lock: RedisLock, caller: Caller) -> Lease | None:
     excluded. With thread_local=False, a caller that has not released its lost lease gets that lease, not the
     lease of the next holder.
     """
-    lease: Lease | None = lock._steps.lease_of(lock, caller)
+    lease: Lease | None = lock._lock_steps.lease_of(lock, caller)
     if not lock._is_per_caller:
         return lock._own_leases.get(caller.owner, lease)
     return None if lease is not None and lease.blocks and not caller.is_inside(lease) else lease
@@ -64,7 +64,7 @@ def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
     Raises:
         LockNotOwned: the caller has no lease, or a parent process holds it.
     """
-    key, errors = lock._key, lock._errors
+    key, errors = lock._key, lock._lock_errors
     if lease is None:
         raise errors.LockNotOwned(f"cannot {what} lock {key!r}: {_why_not_held(lock)}", key)
     if lease.in_transaction and lease.count == 1 and what in ("release", "hand over"):

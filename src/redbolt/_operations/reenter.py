@@ -172,7 +172,7 @@ def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Generator[Ste
         if votes.verdict != REFUSED:
             return
     _lose(lock, engine, lease)
-    raise lock._errors.LockLost(f"lock {lock._key!r} was lost before it was released", lock._key)
+    raise lock._lock_errors.LockLost(f"lock {lock._key!r} was lost before it was released", lock._key)
 
 
 def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step, Any, bool]:

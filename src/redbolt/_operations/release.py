@@ -172,4 +172,6 @@ def release(
 
 
 def _lost(lock: RedisLock, reason: str) -> LockLost:
-    return lock._errors.LockLost(f"lock {lock._key!r} was lost before it was released: {reason}", lock._key)
+    return lock._lock_errors.LockLost(
+        f"lock {lock._key!r} was lost before it was released: {reason}", lock._key
+    )

@@ -4,8 +4,8 @@ The first attempt and the delete are sent inline. Whatever follows a refusal or 
 `acquire` and `release`, which go on with the same lease and the same votes. `redbolt._operations.in_task` has
 the same for tasks.
 
-A lock calls what this module exports through its ``_steps``: this module, or on the native engine its twin,
-``_core/steps.pxi``. Both work on the same objects, so any function may follow one of the other.
+A lock calls what this module exports through its ``_lock_steps``: this module, or on the native engine its
+twin, ``_core/steps.pxi``. Both work on the same objects, so any function may follow one of the other.
 """
 
 from __future__ import annotations
@@ -59,7 +59,9 @@ def take(
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
-        acquired = (options is None or options.token is None) and lock._steps.try_first(lock, lease, reader)
+        acquired = (options is None or options.token is None) and lock._lock_steps.try_first(
+            lock, lease, reader
+        )
         acquired = acquired or go_on_taking(lock, lease, options, reader)
     except LockError as error:
         if began_ns:
@@ -93,7 +95,7 @@ def give(lock: RedisLock, lease: Lease | None) -> None:
         if lease is None:
             go_on_giving(lock, None, None)
         else:
-            lock._steps.delete(lock, lease)
+            lock._lock_steps.delete(lock, lease)
     except LockError as error:
         if report is not None:
             report.ended(error)
@@ -106,10 +108,10 @@ def delete(lock: RedisLock, lease: Lease) -> None:
     """Release a lease."""
     engine = lock._engine
     try:
-        arguments = lock._steps.begin_release(lock, lease, engine)
+        arguments = lock._lock_steps.begin_release(lock, lease, engine)
         if arguments is not None:
             engine.round(*arguments)
-        if arguments is None or not lock._steps.after_release(lock, lease, engine, arguments[0]):
+        if arguments is None or not lock._lock_steps.after_release(lock, lease, engine, arguments[0]):
             go_on_giving(lock, lease, arguments and arguments[0])
     except BaseException:
         interrupt_release(lock, lease)

@@ -27,11 +27,11 @@ def hand_over(lock: RedisLock, lease: Lease) -> None:
     """Detach the caller's lease, so that another thread or task can adopt it; see `Lease.hand_over`."""
     key = lock._key
     if required(lock, lease_of_caller(lock, lock._calling()), "hand over") is not lease:
-        raise lock._errors.LockNotOwned(
+        raise lock._lock_errors.LockNotOwned(
             f"cannot hand over lock {key!r}: this lease is not held by this caller", key
         )
     if not lease.held:
-        raise lock._errors.LockLost(f"cannot hand over lock {key!r}: {lease.lost_reason}", key)
+        raise lock._lock_errors.LockLost(f"cannot hand over lock {key!r}: {lease.lost_reason}", key)
     try:
         _offer(lock, lease)
     except BaseException:  # an interrupt: complete the hand-over, so that the lease can be adopted
@@ -41,7 +41,7 @@ def hand_over(lock: RedisLock, lease: Lease) -> None:
 
 def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
     """The caller becomes the holder of a lease that was handed over."""
-    key, errors, before = lock._key, lock._errors, lease_of(lock, caller)
+    key, errors, before = lock._key, lock._lock_errors, lease_of(lock, caller)
     if lease.offered is None:
         raise errors.LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
     if lease.key != key or lease.offered not in (None, (lock._engine, lock._layout.acquire)):

@@ -95,7 +95,7 @@ class Profile:
             "retry": polling(sleep),
             "engine_choice": choice,
             "_engine": engine,
-            "_errors": options.errors,
+            "_lock_errors": options.errors,
             "_is_per_caller": options.thread_local,
             "_lease_terms": options.terms,
             "_layout": StringLayout(key, nodes),

@@ -37,7 +37,7 @@ class BlockTransaction(Transaction[Text_co]):
         """The locks as the calling thread or task is going to hold them."""
         if self._blocks is not None:
             raise RuntimeError("a transaction can be used once: call lock.transaction() again")
-        self._locks, self._blocks = HeldLocks(self._call.locks, caller), []
+        self._locks, self._blocks = HeldLocks(self._call, caller), []
         return self._locks
 
     def _begin(self, engine: Sender, reader: Reader) -> Generator[Step, Any, None]:
@@ -54,7 +54,7 @@ class BlockTransaction(Transaction[Text_co]):
         blocks = self._blocks = []
         for lock, lease in zip(locks.locks, locks.leases, strict=True):
             blocks.append((lock, Block(locks, lease._caller)))
-            lock._steps.begin_block(*blocks[-1], lease)
+            lock._lock_steps.begin_block(*blocks[-1], lease)
 
     def _fetch(self, engine: Sender, key: Key, more: Sequence[Key]) -> Generator[Step, Any, Any]:
         """Read further keys. Returns the value of the only one, or a list."""
@@ -71,7 +71,7 @@ class BlockTransaction(Transaction[Text_co]):
         """End the block, which has raised ``error`` or nothing."""
         locks, changes, data, self._data = self._locks, self._changes, self._data, None
         for lock, block in self._blocks or ():
-            lock._steps.forget_block(lock, block)
+            lock._lock_steps.forget_block(lock, block)
         try:
             if error is None:
                 locks.check_holder()
@@ -94,7 +94,7 @@ class BlockTransaction(Transaction[Text_co]):
         if self._commit is not None:
             self._commit.discard()
         for lock, block in self._blocks or ():
-            lock._steps.forget_block(lock, block)
+            lock._lock_steps.forget_block(lock, block)
         self._locks.abort(engine)
 
     def _was_written(self, engine: Sender) -> Generator[Step, Any, bool]:

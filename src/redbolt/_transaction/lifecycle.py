@@ -6,7 +6,7 @@ data, hands the lock to the next waiter of the process, and reads the data of th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator
 from functools import partial
 from typing import Any
 
@@ -17,7 +17,7 @@ from redbolt._engine import TOO_LONG, Votes
 from redbolt._engine.drivers import Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served, redirection
-from redbolt._holders.callers import Caller
+from redbolt._holders.callers import Caller, store_lease
 from redbolt._operations.leases import (
     acquired_since,
     report_loss,
@@ -29,6 +29,7 @@ from redbolt._operations.release import release
 from redbolt._redis.commands import COMMANDS
 from redbolt._redis.keys import related_key
 from redbolt._redis.quorum import GRANTED, REFUSED
+from redbolt._transaction.call import Call
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import MAX_BYTES, PTTL, Data, Item, Words
 from redbolt._transaction.commit import Commit
@@ -61,15 +62,16 @@ class HeldLocks:
     _commits = 0
     _receipt_name = b""
 
-    def __init__(self, locks: Sequence[RedisLock], caller: Caller) -> None:
-        self.locks = locks
+    def __init__(self, call: Call, caller: Caller) -> None:
+        locks = self.locks = call.locks
+        self._are_of_multi_lock = call.acquire_all is not None
         self.leases: list[Lease] = []
         self.heirs: dict[Lease, Heir] = {}
         self._over: list[Lease] = []
         for lock in locks:
-            lease = lock._steps.new_lease(lock, caller, True)
+            lease = lock._lock_steps.new_lease(lock, caller, True)
             if lease._before is not None and is_held_by(caller, lease._before):
-                raise lock._errors.LockError(
+                raise lock._lock_errors.LockError(
                     f"lock {lock._key!r} is held by this caller already: a transaction acquires it itself,"
                     " and cannot be inside another block of the lock",
                     lock._key,
@@ -108,14 +110,14 @@ class HeldLocks:
                 raise unavailable_error(engine, votes, spec, "cannot read the data of")
         # The reads follow the check of the token, and another holder may have come between.
         if votes is not lease._votes and not lease.held:
-            raise lock._errors.LockLost(f"lock {key!r} was lost before its data could be read", key)
-        return _data_of(key, items, votes, lock._errors)
+            raise lock._lock_errors.LockLost(f"lock {key!r} was lost before its data could be read", key)
+        return _data_of(key, items, votes, lock._lock_errors)
 
     def check_holder(self) -> None:
         """Raise LockError if the user's code has left the locks in a state that permits no commit."""
-        errors = self.lock._errors
+        errors = self.lock._lock_errors
         for lease in self.leases:
-            if not self.lock._steps.is_held(lease) and lease.inherited:
+            if not self.lock._lock_steps.is_held(lease) and lease.inherited:
                 raise errors.LockNotOwned(
                     f"the transaction on lock {lease.key!r} belongs to the parent of this process", lease.key
                 )
@@ -150,10 +152,10 @@ class HeldLocks:
         keys: list[bytes] = []
         holders: list[bytes] = []
         for lock, lease in zip(self.locks, self.leases, strict=True):
-            queue, is_held = lock._steps.queue_of(lease), lock._steps.is_held(lease)
+            queue, is_held = lock._lock_steps.queue_of(lease), lock._lock_steps.is_held(lease)
             next_holder: Words = b"", b""
             lease._is_busy, lease.release_unknown = True, is_held  # one that is lost stays so
-            lock._steps.forget(lock, lease)
+            lock._lock_steps.forget(lock, lease)
             if is_held and queue and queue.waiters and queue.handoffs < lock._profile.options.max_handoffs:
                 self.heirs[lease] = Heir(queue)
                 next_holder = self.heirs[lease].reserve(engine)
@@ -195,8 +197,9 @@ class HeldLocks:
 
     def _keep(self) -> None:
         """The commit was refused, and the locks are still held."""
-        for lease in self.leases:
+        for lock, lease in zip(self.locks, self.leases, strict=True):
             lease.release_unknown = lease._is_busy = False
+            store_lease(lock, lease._caller, lease)
             if lease.on_lost is not None:
                 report_loss(lease)
             if lease in self.heirs:
@@ -221,7 +224,8 @@ class HeldLocks:
 
     def abort(self, engine: Sender) -> None:
         """Let go of the locks without waiting for replies. May be called again, and at any point."""
-        self.take_over()
+        if self._are_of_multi_lock:
+            self.take_over()
         for lock, lease in zip(self.locks, self.leases, strict=True):
             self._abort(engine, lock, lease)
 
@@ -244,13 +248,13 @@ class HeldLocks:
         """End a lease, and let the next waiter of the process go on."""
         heir = self.heirs.get(lease)
         is_handed_off = heir is not None and heir.lease is not None
-        lock._steps.end_lease(lease, is_handed_off)
+        lock._lock_steps.end_lease(lease, is_handed_off)
         lease._is_busy = False
-        lock._steps.forget(lock, lease)
+        lock._lock_steps.forget(lock, lease)
         if heir is not None:
             heir.settle()
         if not is_handed_off:
-            lock._steps.note_release(lease)
+            lock._lock_steps.note_release(lease)
         self._over.append(lease)
 
 

@@ -49,7 +49,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
     def __enter__(self) -> Self:
         call, locks, reader = (
             self._call,
-            self._prepare(self._call.locks[0]._steps.calling_thread()),
+            self._prepare(self._call.locks[0]._lock_steps.calling_thread()),
             QueueEntry(self._call),
         )
         engine = locks.lock._engine
@@ -57,7 +57,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
             if call.acquire_all is not None:
                 call.acquire_all()
                 locks.take_over()
-            elif not locks.lock._steps.take(locks.lock, locks.lease, call.options, reader):
+            elif not locks.lock._lock_steps.take(locks.lock, locks.lease, call.options, reader):
                 run(raise_timeout(locks.lock, engine), engine)
             run(self._begin(engine, reader), engine)
             return self
@@ -86,12 +86,12 @@ class _Update(Update):
 def update(function: Callable[[Transaction], T], call: Call) -> T:
     """Run a function under the lock, and return its result; see `redbolt.Lock.update`."""
     pending, engine = _Update(function, call), call.locks[0]._engine
-    locks = pending.begin(call.locks[0]._steps.calling_thread())
+    locks = pending.begin(call.locks[0]._lock_steps.calling_thread())
     try:
         if call.acquire_all is not None:
             call.acquire_all()
             locks.take_over()
-        is_held = call.acquire_all is not None or locks.lock._steps.try_first(
+        is_held = call.acquire_all is not None or locks.lock._lock_steps.try_first(
             locks.lock, locks.lease, pending.entry
         )
         run(pending.steps(engine, is_held), engine)

@@ -93,7 +93,7 @@ class Update(ABC):
         if events.observers:
             self._started_ns = self._started_ns or now_ns()
         self.locks, self.entry, self._commit = (
-            HeldLocks(self.call.locks, caller),
+            HeldLocks(self.call, caller),
             QueueEntry(self.call, self),
             None,
         )
@@ -217,7 +217,7 @@ class Update(ABC):
             run._execute(data)
             run._expect_unchanged(data)
             run._is_in_batch, reader, changes = True, None, run._changes
-            queue = locks.lock._steps.queue_of(locks.lease)
+            queue = locks.lock._lock_steps.queue_of(locks.lease)
             if queue is not None and not run._asked and not self.is_alone and locks.lease.held:
                 batch = yield from self._serve_waiters(engine, queue, run)
                 changes = changes if batch is None else batch.changes

@@ -66,7 +66,7 @@ class ZooKeeperBase:
     _settings: Settings = ()
     _keeps_folder = False
     _token_label = b""
-    _steps: Any = None
+    _lock_steps: Any = None
     _thread_local = True
     _max_hold: float | None = None
     _on_lost: Callable[[Any, str], object] | None = None

@@ -85,5 +85,7 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
     async def __aenter__(self) -> Self:
         if not await self.acquire():
             lock = self._lock
-            raise lock._errors.LockTimeout(f"no permit of {self!r} was free in the time given", lock._key)
+            raise lock._lock_errors.LockTimeout(
+                f"no permit of {self!r} was free in the time given", lock._key
+            )
         return self
