@@ -45,7 +45,7 @@ cdef SourceLine place_of(frame):
     return place
 
 
-cdef bytes place_label(source):
+cdef bytes place_label(source, bint is_thread):
     """As `redbolt._holders.labels.place_label`, for a thread or a task."""
     frame = get_frame(0)
     cdef SourceLine place = place_of(frame)
@@ -57,7 +57,7 @@ cdef bytes place_label(source):
     if class_attribute(type(source), "name") == <void*>thread_name:
         caller = source._name  # without the Python call of the standard property
     else:
-        caller = "" if source is None else source.name if isinstance(source, threading.Thread) else source.get_name()
+        caller = "" if source is None else source.name if is_thread else source.get_name()
     if place.caller is not caller:
         from redbolt._holders.labels import label_for
 

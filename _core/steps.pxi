@@ -158,7 +158,6 @@ cdef class Steps:
     cdef object first_token(self, lock, lease, sender, reader):
         """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
         cdef dict attributes = vars_of(lock)
-        cdef Votes votes
         queue, key = self.queue_of(lease), get(lease, L.key)
         if get(lease, L._before) is not None or not key:
             return False
@@ -180,7 +179,8 @@ cdef class Steps:
         else:
             put(lease, L._votes, Votes.__new__(Votes))
         if layout is None or layout.labels_tokens:
-            return fresh_token(attributes.get("_token_label") or place_label(get(get(lease, L._caller), SOURCE)()))
+            caller, label = checked(get(lease, L._caller), Caller), attributes.get("_token_label")
+            return fresh_token(label or place_label(get(caller, SOURCE)(), type(caller) is Caller))
         return layout.new_token() if layout.makes_tokens else None
 
     def first_attempt(self, lock, lease, sender, reader=None):

@@ -532,4 +532,4 @@ def test_the_cost_of_a_block_does_not_grow_with_those_around_it(engine_kind: str
                 stack.enter_context(redbolt.Lock(valkey.url, f"n{number}", max_hold=600, engine=engine_kind))
         return len(calls)
 
-    assert calls_for(600) < 1.3 * 20 * calls_for(30)
+    assert calls_for(600) < 1.3 * 6 * calls_for(100)

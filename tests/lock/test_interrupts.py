@@ -233,7 +233,7 @@ def some(
             lock.release()
     inside = [place for place in nowhere.seen if "_pure" in place[0].co_filename]
     outside = [place for place in nowhere.seen if "_pure" not in place[0].co_filename]
-    assert len(outside) > (1 if verb is redbolt.Lock.__enter__ else 5)  # a block may begin by one native call
+    assert len(outside) > 1  # the native steps have no such places
     return outside + random.sample(inside, min(most, len(inside)))
 
 

@@ -8,7 +8,7 @@ two callers never wait for each other.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
+from redbolt._base.signatures import constructor_of
 from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine import Engine, Settings
 from redbolt._engine.drivers import Attempt, Round, Sender, Step
@@ -49,23 +50,30 @@ _sharded: set[weakref.ref[Engine]] = set()  # their server is a proxy that sprea
 
 
 class MultiBase(MultiLockBase[L]):
-    """Several locks on Redis or Valkey as one; see `MultiLockBase`."""
+    """Several locks on Redis or Valkey as one; see `MultiLockBase`.
 
-    __slots__ = ()
+    Attributes:
+        groups: the indexes of the locks, those of one server together.
+    """
+
+    __slots__ = ("groups",)
 
     _run: Callable[..., Any]  # `run` or `run_async`
     _acquire_or_raise: Callable[..., Any]
+
+    @constructor_of("MultiLock")
+    def __init__(
+        self, *locks: L | Iterable[L], blocking: bool = True, blocking_timeout: Seconds | None = None
+    ) -> None:
+        super().__init__(*locks, blocking=blocking, blocking_timeout=blocking_timeout)
+        engines = list(map(attrgetter("_engine"), self.locks))
+        self.groups = [tuple(indexes) for _, indexes in groupby(range(len(engines)), engines.__getitem__)]
 
     @staticmethod
     def _lock_id(lock: LockBase) -> tuple[str, int, bytes, int]:
         if not lock._key:
             lock._check_named()
         return lock._profile.rank, lock._engine.slot or 0, lock._key, lock._layout.acquire.index
-
-    def _groups(self) -> list[Group]:
-        """The indexes of the locks, those of one server together."""
-        by_engine = groupby(range(len(self.locks)), key=lambda index: self.locks[index]._engine)
-        return [tuple(indexes) for _, indexes in by_engine]
 
     def _at_once(self, steps: Callable[..., Any], caller: Caller, group: Group) -> Any:
         """Run `take_at_once` or `release_at_once` for the locks of one server."""
@@ -82,7 +90,7 @@ class MultiBase(MultiLockBase[L]):
         release: Callable[[int], Any],
     ) -> Calls:
         """Acquire locks that one command has not got; see `Operations`."""
-        locks, groups = self.locks, self._groups()
+        locks, groups = self.locks, self.groups
 
         def refreshed(index: int, age_ns: int) -> Any:
             engine = caller.sender(locks[index]._engine)
@@ -94,7 +102,7 @@ class MultiBase(MultiLockBase[L]):
 
     def _releasing(self, caller: Caller, release: Callable[[int], Any]) -> Calls:
         """Release locks that one command has not released."""
-        groups = self._groups()
+        groups = self.groups
         at_once = partial(self._at_once, release_at_once, caller) if len(groups) > 1 else None
         return release_all(groups, at_once, release)
 

@@ -40,8 +40,10 @@ class Table:
     def queue_for(self, key: bytes, engine: Engine, kind: type[Queue]) -> Queue:
         """The one queue for a key on an engine; created if there is none."""
         with _lock:
-            found = self._queues.get((key, engine))
-            return found or self._queues.setdefault((key, engine), kind(engine, key, self))
+            queue = self._queues.get((key, engine))
+            if queue is None:
+                queue = self._queues[key, engine] = kind(engine, key, self)
+        return queue
 
     def sweep(self) -> None:
         """Remove the leases that are gone without a release."""
@@ -59,7 +61,8 @@ def table_for(servers: Servers, command: Command) -> Table:
     covers clients whose own code opens the connections: a lease that is found here lets nobody in.
     """
     with _lock:
-        return _tables.setdefault((addresses_of(servers), command.index), Table())
+        table = _tables.setdefault((addresses_of(servers), command.index), Table())
+    return table
 
 
 def listed_leases(servers: Servers, command: Command, key: bytes) -> list[Lease]:
