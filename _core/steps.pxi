@@ -18,7 +18,7 @@ cdef struct LeaseSlots:
     Py_ssize_t key, value, owner, generation, count, blocks, holds, fence_agreed, acquired_ns, first_written
     Py_ssize_t max_validity_ns, renewal, renewal_terms, on_lost, receipt_key, in_transaction, release_unknown
     Py_ssize_t name_entry, _length_ms, _started_ns, _valid_until_ns, _lock, _engine, _place, _caller, _slot, _votes
-    Py_ssize_t _before, _holds_before, _is_of_block, _is_busy, _guards, _lost, _abandoned, _awaited
+    Py_ssize_t _before, _holds_before, _label, _is_of_block, _is_busy, _guards, _lost, _abandoned, _awaited
 
 cdef enum:
     FEW = 16  # as in `redbolt._holders.blocks`
@@ -67,6 +67,7 @@ cdef class Steps:
     """The steps of the locks of one profile."""
 
     cdef object table, terms, settings, thread_kind, of_thread, wake_event
+    cdef list first_hold    # of each reentrant lease, if it needs nothing else of `apply_options`
     cdef dict leases, queues
     cdef Settings limits
     cdef int renew_index, restore_index, generation
@@ -87,6 +88,8 @@ cdef class Steps:
         self.is_per_caller, self.has_queue = options.thread_local, options.local_queue
         self.has_options = options.fence or options.replicas is not None
         self.thread_kind, self.of_thread = lives.storage()
+        if self.is_reentrant and self.hold_ns == NEVER and not self.has_options:
+            self.first_hold = [python.Hold(self.terms, NEVER)]
 
     cdef inline bint is_same_process(self) except -1:
         """Whether there was no fork that Python has not noticed, and threads have not become greenlets."""
@@ -159,11 +162,14 @@ cdef class Steps:
         """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
         cdef dict attributes = vars_of(lock)
         queue, key = self.queue_of(lease), get(lease, L.key)
+        layout, caller = None if self.is_plain else attributes["_layout"], checked(get(lease, L._caller), Caller)
+        if layout is None or layout.labels_tokens:
+            label = attributes.get("_token_label") or place_label(get(caller, SOURCE)(), type(caller) is Caller)
+            put(lease, L._label, label)
         if get(lease, L._before) is not None or not key:
             return False
         if queue is not None and (queue.waiters or queue.hot_until_ns):
             return False
-        layout = None if self.is_plain else attributes["_layout"]
         if layout is not None and not layout.is_ready:
             return False
         if reader is not None and key not in self.leases:
@@ -178,9 +184,8 @@ cdef class Steps:
             put(lease, L._votes, sender.votes() if reader is None else sender.votes(reader.commands, reader.count))
         else:
             put(lease, L._votes, Votes.__new__(Votes))
-        if layout is None or layout.labels_tokens:
-            caller, label = checked(get(lease, L._caller), Caller), attributes.get("_token_label")
-            return fresh_token(label or place_label(get(caller, SOURCE)(), type(caller) is Caller))
+        if get(lease, L._label):
+            return fresh_token(get(lease, L._label))
         return layout.new_token() if layout.makes_tokens else None
 
     def first_attempt(self, lock, lease, sender, reader=None):
@@ -249,7 +254,9 @@ cdef class Steps:
                 put(lease, L.renewal, engine.renew(key, votes.token, self.settings, votes, until_ns, self.wake_event))
             put(lease, L.renewal_terms, attributes["_lease_terms"] if self.is_reentrant else self.terms)
         self.record(lock, lease)
-        if self.has_options or has_listener or not self.is_plain:
+        if self.first_hold is not None and not has_listener:
+            put(lease, L.holds, self.first_hold)
+        elif self.has_options or has_listener or not self.is_plain:
             python.apply_options(lock, lease, votes, until_ns)
 
     cdef int record(self, lock, lease) except -1:

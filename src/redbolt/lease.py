@@ -102,11 +102,11 @@ class Lease:
 
     __slots__ = (
         "__weakref__", "_abandoned", "_awaited", "_before", "_caller", "_engine", "_guards", "_handed",
-        "_holds_before", "_is_busy", "_is_handed_off", "_is_of_block", "_length_ms", "_lock", "_lost",
-        "_place", "_request", "_slot", "_started_ns", "_valid_until_ns", "_votes", "acquired_ns", "blocks",
-        "count", "fence", "fence_agreed", "first_written", "generation", "holds", "in_transaction", "key",
-        "max_validity_ns", "name_entry", "on_lost", "owner", "receipt_key", "release_unknown", "renewal",
-        "renewal_terms", "token_exposed", "value",
+        "_holds_before", "_is_busy", "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock",
+        "_lost", "_place", "_request", "_slot", "_started_ns", "_valid_until_ns", "_votes", "acquired_ns",
+        "blocks", "count", "fence", "fence_agreed", "first_written", "generation", "holds", "in_transaction",
+        "key", "max_validity_ns", "name_entry", "on_lost", "owner", "receipt_key", "release_unknown",
+        "renewal", "renewal_terms", "token_exposed", "value",
     )  # fmt: skip
 
     def __init__(
@@ -139,6 +139,7 @@ class Lease:
         self._place: object = None  # of the queue that its release serves, in the table
         self._caller: Any = None  # see `redbolt._holders.callers`, also for `_slot`
         self._slot: Any = 0
+        self._label = b""  # for the tokens of further attempts
         self._votes: Any = None  # of its first attempt
         self._before: Any = None  # the caller's lease when the acquire began, and its holds
         self._holds_before: list[Hold] | None = None

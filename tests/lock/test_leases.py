@@ -676,7 +676,7 @@ def test_a_waiter_that_is_interrupted_keeps_nothing(deployment: Deployment, cloc
         else:
             helpers.pop().result()
         eventually(lambda: not queue.waiters)
-    assert len(errors) > 1
+    assert len(errors) > 20
     nothing_left(deployment.servers)
     only_the_witness_is_renewed(deployment, clock)
 

@@ -19,8 +19,8 @@ T = TypeVar("T")
 
 def report_acquire(lock: Source, lease: Lease, acquired: bool, began_ns: int) -> None:
     """Report the result of an acquire."""
-    lease.acquired_ns = now_ns()
-    report("acquired" if acquired else "refused", lock, began_ns)
+    lease.acquired_ns = ended_ns = now_ns()
+    report("acquired" if acquired else "refused", lock, began_ns, ended_ns=ended_ns)
 
 
 def report_failure(lock: Source, error: LockError, began_ns: int) -> None:
@@ -34,15 +34,17 @@ def report_failure(lock: Source, error: LockError, began_ns: int) -> None:
 class ReleaseReport:
     """Reports the release of leases, except inner holds. It is created before they end."""
 
-    def __init__(self, held: Iterable[tuple[Source, Lease | None]]) -> None:
+    def __init__(self, held: Iterable[tuple[Any, Lease | None]]) -> None:
         self._holds: list[tuple[Source, int, Renewal | None, bool]] = []
         for lock, lease in held:
             if lease is not None and lease.count == 1:
-                self._holds.append((lock, lease.acquired_ns, lease.renewal, bool(lease.lost_reason)))
+                is_lost = not lock._lock_steps.is_held(lease) and bool(lease.lost_reason)
+                self._holds.append((lock, lease.acquired_ns, lease.renewal, is_lost))
 
     def ended(self, error: Exception | None = None) -> None:
         """Report the outcome."""
-        what, causes = outcome_of_release(error), getattr(error, "causes", None)
+        what: What = "released" if error is None else outcome_of_release(error)
+        causes = getattr(error, "causes", None)
         for lock, began_ns, renewal, is_lost in self._holds:
             report(
                 "lost" if is_lost else what, lock, began_ns, 0 if renewal is None else renewal.renewed, causes

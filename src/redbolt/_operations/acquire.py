@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, NoReturn, cast
 
@@ -12,8 +12,7 @@ from redbolt._clients.sameness import addresses_of, other_spellings
 from redbolt._engine import is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, Sender, Step
 from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
-from redbolt._holders.callers import Caller, lease_of
-from redbolt._holders.labels import place_label
+from redbolt._holders.callers import Caller
 from redbolt._operations import leases
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
@@ -24,7 +23,7 @@ from redbolt._operations.queries import find_holder
 from redbolt._operations.reenter import acquire_again
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import REFUSED
-from redbolt._waiting.table import listed_leases
+from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import wait_for_turn
 from redbolt._waiting.waiter import Reader, Waiter
 from redbolt.errors import LockError
@@ -60,15 +59,19 @@ def acquire(
     Returns:
         True if the lock was acquired, False if another client still holds it.
     """
-    if not lease.value:
-        once = partial(
-            _acquire, lock, engine, lease, options or lock._acquire_options(), reader, started_ns, spec
-        )
-        layout = lock._layout
-        if not (
-            yield from (acquire_run(lock, layout, engine, once) if isinstance(layout, OnceLayout) else once())
-        ):
-            return False
+    once = partial(
+        _acquire, lock, engine, lease, options or lock._acquire_options(), reader, started_ns, spec
+    )
+    if isinstance(lock._layout, OnceLayout):
+        return acquire_run(lock, lock._layout, engine, once)
+    return _with_fence(lock, engine, lease, once) if lock._profile.options.fence else once()
+
+
+def _with_fence(
+    lock: RedisLock, engine: Sender, lease: Lease, once: Callable[[], Generator[Step, Any, bool]]
+) -> Generator[Step, Any, bool]:
+    if not lease.value and not (yield from once()):
+        return False
     if not lease.fence_agreed and is_of_slot(lock._engine):
         yield from count_again(engine, lock._lock_spec, lease, lock._layout.is_owner(lease))
     if not lease.fence_agreed:
@@ -92,7 +95,8 @@ def _acquire(
     if first is not None and first.verdict == REFUSED and not blocking and beside is None:
         return False
     started_ns = started_ns or (now_ns() if first is None else first.started_ns)
-    spec, before = spec or lock._lock_spec, lease_of(lock, caller)
+    before, queue = lock._lock_steps.lease_of(lock, caller), lock._lock_steps.queue_of(lease)
+    spec = spec or _spec_of(lock, queue)
     if beside is not None:  # the others wait for this caller to stop writing
         spec, first = spec._replace(new_token=partial(layout.token_beside, beside.value)), None
     if first is None and before is not None and is_held_by(caller, before):
@@ -102,8 +106,8 @@ def _acquire(
             if not lease._is_of_block:
                 leases.guard(lock, before)
             return True
-    label = lock._token_label or place_label(caller.name) if layout.labels_tokens else b""
-    if first is None and (beside is not None or _may_try_at_once(lease, engine, options)):
+    label = lease._label or leases.label_of(lock, caller)
+    if first is None and (beside is not None or _may_try_at_once(lease, queue, engine, options)):
         reads = reader or Reader(b"", 0)
         first = lease._votes = spec.votes(engine, reads.commands, reads.count)
         if (yield Attempt(first, spec.arguments(new_token(label) if label and token is None else token))):
@@ -154,13 +158,23 @@ def _acquire(
         first = None
 
 
-def _may_try_at_once(lease: Lease, engine: Sender, options: AcquireOptions) -> bool:
+def _spec_of(lock: RedisLock, queue: Queue | None) -> LockSpec:
+    """The spec of a lock. The waiters for a hot key share one, if their profile is all that it depends on."""
+    if queue is None or not (lock._profile.is_plain or lock._layout.is_reentrant):
+        return lock._lock_spec
+    profile, spec = queue.last_spec
+    if profile is not lock._profile:
+        spec = lock._lock_spec
+        queue.last_spec = lock._profile, spec
+    return spec
+
+
+def _may_try_at_once(lease: Lease, queue: Queue | None, engine: Sender, options: AcquireOptions) -> bool:
     """Whether to try before waiting. Earlier waiters have priority, unless the caller does not wait."""
     _, blocking, timeout, token = options
-    if blocking and timeout != 0:
-        queue = leases.queue_of(lease)
-        if (queue is not None and (queue.waiters or queue.is_hot())) or leases.is_busy(lease):
-            return False
+    is_wanted = (queue is not None and (queue.waiters or queue.is_hot())) or leases.is_busy(lease)
+    if is_wanted and blocking and timeout != 0:
+        return False
     return token is None or not engine.pending(token)
 
 
@@ -207,7 +221,7 @@ def _refuse_wait_for_itself(lock: RedisLock, caller: Caller) -> None:
     Raises:
         LockError: the caller holds the lock, and would wait for itself.
     """
-    for lease in listed_leases(lock._profile.servers, lock._layout.acquire, lock._key):
+    for lease in lock._profile.table.leases_of(lock._key):
         if not is_held_by(caller, lease) or not caller.is_calling():  # a task may wait for another
             continue
         other = lease.lock

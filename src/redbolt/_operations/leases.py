@@ -28,8 +28,8 @@ from redbolt.lease import Hold, Lease, RenewalGuard
 __all__ = [
     "acquired_since", "after_attempt", "after_release", "begin_block", "begin_release", "end_lease",
     "end_release", "end_usual_block", "first_attempt", "forget", "guard", "guard_remaining", "hold",
-    "interrupt_release", "is_busy", "keep_for_retry", "listen", "new_block", "new_lease", "note_release",
-    "queue_of", "record", "renew", "report_loss", "undo",
+    "interrupt_release", "is_busy", "keep_for_retry", "label_of", "listen", "new_block", "new_lease",
+    "note_release", "queue_of", "record", "renew", "report_loss", "undo",
 ]  # fmt: skip
 
 _MOST_EXPIRED_HOLDERS = 64
@@ -72,6 +72,7 @@ def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, reader: Reader 
     """
     key, profile, layout = lease.key, lock._profile, lock._layout
     queue = queue_of(lease) if profile.table.queues else None
+    lease._label = label_of(lock, lease._caller)  # here, since few frames are in between
     if lease._before is not None or not key or not layout.is_ready:
         return None
     if queue is not None and (queue.waiters or queue.hot_until_ns):
@@ -84,11 +85,16 @@ def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, reader: Reader 
             return None
     has_more = reader is not None or profile.has_options
     lease._votes, token = votes_for(lock, sender, reader) if has_more else sender.votes(), None
-    if layout.labels_tokens:
-        token = new_token(lock._token_label or place_label(lease._caller.name))
+    if lease._label:
+        token = new_token(lease._label)
     elif layout.makes_tokens:
         token = layout.new_token()
     return lease._votes, key, token, profile.settings, layout.extra
+
+
+def label_of(lock: RedisLock, caller: Caller) -> bytes:
+    """The label for the tokens of a caller; empty if they have none."""
+    return lock._token_label or place_label(caller.name) if lock._layout.labels_tokens else b""
 
 
 def votes_for(lock: RedisLock, sender: Sender, reader: Reader | None) -> Votes:

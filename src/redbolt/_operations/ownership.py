@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 from redbolt._engine.drivers import Sender, Step, Through
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._operations.lock_object import RedisLock
-from redbolt._waiting.table import listed_leases
 from redbolt.lease import Lease
 
 __all__ = [
@@ -44,7 +43,7 @@ def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
     """Return a lease that another thread or task has acquired with this object and not released, unless
     several may hold the lock.
     """
-    listed = listed_leases(lock._profile.servers, lock._layout.acquire, lock._key)
+    listed = lock._profile.table.leases_of(lock._key)
     for lease in () if lock._layout.is_shared else (*listed, *lock._own_leases.copy().values()):
         if lease.owner not in (caller.owner, 0) and lease.is_claimed() and lease.lock is lock:
             return lease

@@ -10,7 +10,6 @@ from redbolt._operations import leases
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import lease_of_caller, required
 from redbolt._operations.reenter import renew_on
-from redbolt._waiting.table import listed_leases
 from redbolt.errors import quoted
 from redbolt.lease import NEVER, Hold, Lease
 
@@ -60,7 +59,7 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
         if lease.held:
             _apply_terms(lock, lease)
             # Somebody may have taken the key away, so that it has another holder.
-            others = listed_leases(lock._profile.servers, lock._layout.acquire, key)
+            others = lock._profile.table.leases_of(key)
             leases.record(lock, lease, not any(other.held for other in others))
             if lock._on_lost is not None:
                 leases.listen(lease, lock._on_lost)

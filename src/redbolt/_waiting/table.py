@@ -7,13 +7,13 @@ import weakref
 from typing import Final
 
 from redbolt._base import process
-from redbolt._clients.sameness import Servers, addresses_of, other_spellings
+from redbolt._clients.sameness import Servers, addresses_of, other_spellings, spellings
 from redbolt._engine import Engine
 from redbolt._redis.commands import Command
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease
 
-__all__ = ["Table", "listed_leases", "table_for"]
+__all__ = ["Table", "table_for"]
 
 _FEW: Final = 64
 _lock = threading.RLock()  # a signal handler may create a lock while its thread creates one
@@ -25,12 +25,14 @@ class Table:
     Attributes:
         leases: by key, the latest lease of a lock that only one can hold.
         queues: by key and engine, the waiters; only one engine can hand a lock off to them.
+        name: its servers, and the index of the command that acquires its locks.
         room: with more leases than this, `sweep` is due.
     """
 
-    __slots__ = ("__weakref__", "_queues", "leases", "queues", "room")
+    __slots__ = ("__weakref__", "_queues", "leases", "name", "queues", "room")
 
-    def __init__(self) -> None:
+    def __init__(self, servers: Servers, command: Command) -> None:
+        self.name = servers, command.index
         self.leases: dict[bytes, weakref.ref[Lease]] = {}
         self._queues: weakref.WeakValueDictionary[tuple[bytes, Engine], Queue] = weakref.WeakValueDictionary()
         # The plain dictionary behind it, for look-ups that run no Python code.
@@ -39,11 +41,25 @@ class Table:
 
     def queue_for(self, key: bytes, engine: Engine, kind: type[Queue]) -> Queue:
         """The one queue for a key on an engine; created if there is none."""
+        listed = self.queues.get((key, engine))
+        if listed is not None and (queue := listed()) is not None:
+            return queue
         with _lock:
             queue = self._queues.get((key, engine))
             if queue is None:
                 queue = self._queues[key, engine] = kind(engine, key, self)
         return queue
+
+    def leases_of(self, key: bytes) -> list[Lease]:
+        """The leases that are listed for a key, also under other seeds of the same cluster."""
+        (servers, command), tables, found = self.name, [self], []
+        for other in other_spellings(servers) if spellings else ():
+            tables.append(_tables.get((addresses_of(other), command), self))
+        for table in tables:
+            listed = table.leases.get(key)
+            if listed is not None and (lease := listed()) is not None:
+                found.append(lease)
+        return found
 
     def sweep(self) -> None:
         """Remove the leases that are gone without a release."""
@@ -61,19 +77,8 @@ def table_for(servers: Servers, command: Command) -> Table:
     covers clients whose own code opens the connections: a lease that is found here lets nobody in.
     """
     with _lock:
-        table = _tables.setdefault((addresses_of(servers), command.index), Table())
+        table = _tables.setdefault((addresses_of(servers), command.index), Table(servers, command))
     return table
-
-
-def listed_leases(servers: Servers, command: Command, key: bytes) -> list[Lease]:
-    """The leases that are listed for a key, also under other seeds of the same cluster."""
-    found = []
-    for each in (servers, *other_spellings(servers)):
-        table = _tables.get((addresses_of(each), command.index))
-        listed = None if table is None else table.leases.get(key)
-        if listed is not None and (lease := listed()) is not None:
-            found.append(lease)
-    return found
 
 
 def _after_fork() -> None:

@@ -36,7 +36,7 @@ class Steps:
         node = redbolt.Node.from_url(valkey.url)
         gate = redbolt.Lock(valkey.url, NAME, engine=engine_kind)._engine.wake_event
         self.engine: Any = Stub(nodes=(node,), wake_event=gate, undo=self._undo)
-        self.queue = Queue(self.engine, b"name", Table())
+        self.queue = Queue(self.engine, b"name", Table(frozenset(), RELEASE))
         self.spec = LockSpec(b"name", 10_000, 1, 0, 1_000_000_000)
 
     def _undo(self, key: bytes, token: bytes, maybe_written: int, command: object, extra: object) -> None:
