@@ -137,7 +137,10 @@ def _acquire(
         return (yield from in_turn)
     # Neither a fence nor the confirmation of replicas comes with a hand-off.
     accepts_handoff = token is None and not (settings.fence or settings.replicas or layout.reads)
-    queue = lock._queue if settings.local_queue and beside is None else lock._new_queue()
+    if not settings.local_queue or beside is not None:
+        queue = lock._new_queue()
+    else:
+        queue = vars(lock)["_own_queue"] = queue or lock._queue
     while True:
         waiter = Waiter(spec, engine, accepts_handoff, reader, label)
         acquired = yield from wait_for_turn(

@@ -139,7 +139,10 @@ class Update(ABC):
                 )
             except LockError as error:
                 problem = error
-            if entry.run is not None and (yield from self._was_served(engine, entry.run)):
+            run = entry.run
+            if run is not None and run._commit.written is None and run._commit.error is None:
+                yield from run._commit.resolve(engine)
+            if run is not None and _was_served(run):
                 if acquired or problem is not None:  # its own attempt was under way when it was served
                     locks.abort(engine)
                 return False
@@ -160,16 +163,6 @@ class Update(ABC):
         lock, ran_ns, error = self.call.locks[0], run._began_ns or now_ns(), run._commit.error
         events.report("acquired", lock, self._started_ns, ended_ns=ran_ns)
         events.report(outcome_of_release(error), lock, ran_ns, 0, getattr(error, "causes", None))
-
-    @staticmethod
-    def _was_served(engine: Sender, run: Run) -> Generator[Step, Any, bool]:
-        """Whether the function is part of a holder's commit that was written, or may be."""
-        commit = run._commit
-        if commit.written is None and commit.error is None:
-            yield from commit.resolve(engine)
-        return (
-            run._is_in_batch and commit.written is not False and (commit.error is None or bool(run._changes))
-        )
 
     def result(self) -> Any:
         """Return what the function has returned, or raise what it has raised."""
@@ -339,3 +332,9 @@ class Update(ABC):
             for waiter in served:
                 waiter.dismiss()
         served.clear()
+
+
+def _was_served(run: Run) -> bool:
+    """Whether a function is part of a holder's commit that was written, or may be."""
+    commit = run._commit
+    return run._is_in_batch and commit.written is not False and (commit.error is None or bool(run._changes))

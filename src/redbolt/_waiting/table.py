@@ -41,9 +41,6 @@ class Table:
 
     def queue_for(self, key: bytes, engine: Engine, kind: type[Queue]) -> Queue:
         """The one queue for a key on an engine; created if there is none."""
-        listed = self.queues.get((key, engine))
-        if listed is not None and (queue := listed()) is not None:
-            return queue
         with _lock:
             queue = self._queues.get((key, engine))
             if queue is None:
