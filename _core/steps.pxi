@@ -62,6 +62,11 @@ cdef inline bint is_as_granted(renewal) noexcept:
     return not rb_load64(&k.round_started_ns) and rb_now_ns() < rb_load64(&k.valid_until_ns)
 
 
+cdef bint has_method(lock, name, original) except -1:
+    """Whether neither a derived class nor a test has replaced a method."""
+    return class_attribute(type(lock), name) == <void*>original and name not in vars_of(lock)
+
+
 @final
 cdef class Steps:
     """The steps of the locks of one profile."""
@@ -144,7 +149,7 @@ cdef class Steps:
             put(lease, L._holds_before, before.holds)
         return lease
 
-    def new_block(self, lock, caller=None):
+    cpdef tuple new_block(self, lock, caller=None):
         lease, block, frame = self.new_lease(lock, caller, True), new_instance(Block), get_frame(0)
         frame = frame.f_back
         put(block, ANCHOR, python.anchor_of_block() if frame is None or place_of(frame).is_between else frame)
@@ -195,7 +200,7 @@ cdef class Steps:
         extra = () if self.is_plain else lock._layout.extra
         return get(lease, L._votes), get(lease, L.key), token, self.settings, extra
 
-    def take(self, lock, lease, options=None, reader=None):
+    cpdef take(self, lock, lease, options=None, reader=None):
         if of_events["observers"] or (options is not None and options.token is not None):
             return steps.take(lock, lease, options, reader)
         return self.try_first(lock, lease, reader) or steps.go_on_taking(lock, lease, options, reader)
@@ -278,7 +283,21 @@ cdef class Steps:
 
     # ---- blocks ----
 
-    def begin_block(self, lock, block, lease):
+    def enter(self, lock, list begun not None, original):
+        cdef tuple both = self.new_block(lock)
+        begun.append(both)
+        if not (self.take(lock, both[1]) if has_method(lock, "acquire", original) else lock.acquire()):
+            return False
+        self.begin_block(lock, both[0], both[1])
+        return True
+
+    def leave(self, lock, original):
+        block = self.end_usual_block(lock) if has_method(lock, "release", original) else None
+        if block is not None:
+            self.give(lock, get(block, BLOCK_LEASE))
+        return block is not None
+
+    cpdef begin_block(self, lock, block, lease):
         cdef tuple outer = get_value(enclosing)
         caller = get(checked(block, Block), BLOCK_CALLER)
         if lease is not None and not get(checked(lease, Lease), L.value):
@@ -312,7 +331,7 @@ cdef class Steps:
         if outer:
             PyContextVar_Set(enclosing, outer[: len(outer) - 1])
 
-    def end_usual_block(self, lock, caller=None):
+    cpdef end_usual_block(self, lock, caller=None):
         cdef list blocks = vars_of(lock)["_open_blocks"]
         caller = self.calling_thread() if caller is None else checked(caller, Caller)
         if len(blocks) != 1:
@@ -363,7 +382,7 @@ cdef class Steps:
         written = get(lease, L.first_written) if is_as_granted(get(lease, L.renewal)) else lease.maybe_written
         return sender.votes(), command, key, arguments, self.limits.quorum, self.limits.node_timeout_ns, written
 
-    def give(self, lock, lease):
+    cpdef give(self, lock, lease):
         return steps.give(lock, lease) if lease is None or of_events["observers"] else self.delete(lock, lease)
 
     cpdef delete(self, lock, lease):

@@ -193,31 +193,25 @@ class SyncLock(LockBase, SyncTransactions):
         return run(is_owner(self, engine, calling_thread()), engine)
 
     def __enter__(self) -> Self:
-        block, lease = self._lock_steps.new_block(self)
+        begun: list[tuple[Block, Lease]] = []
         try:
-            is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
-            if not (self._lock_steps.take(self, lease) if is_original else self.acquire()):
+            if not self._lock_steps.enter(self, begun, _ACQUIRE):
                 self._refused_by_mock(self.acquire)
                 run(raise_timeout(self, self._engine), self._engine)
-            self._lock_steps.begin_block(self, block, lease)
             return self
         except BaseException:
-            forget_block(self, block)
-            undo(self, acquired_since(self, lease), self._engine)
+            for block, lease in begun:
+                forget_block(self, block)
+                undo(self, acquired_since(self, lease), self._engine)
             raise
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            block = self._lock_steps.end_usual_block(self)
-            if block is None:
+            if not self._lock_steps.leave(self, _RELEASE):
                 caller = calling_thread()
                 self._end(find_block(self, anchor_of_block(), caller, lease_of(self, caller) is not None))
-            elif getattr(self.release, "__func__", None) is _RELEASE:
-                self._lock_steps.give(self, block.lease)
-            else:
-                self._end(block)
         except LockError as problem:
             self._report_release_error(problem, error)
         except BaseException:

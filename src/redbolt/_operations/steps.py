@@ -11,13 +11,14 @@ twin, ``_core/steps.pxi``. Both work on the same objects, so any function may fo
 from __future__ import annotations
 
 from operator import attrgetter
+from typing import Any
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._base.process import check_process
 from redbolt._engine import Votes
 from redbolt._engine.drivers import run
-from redbolt._holders.blocks import forget_block
+from redbolt._holders.blocks import Block, forget_block
 from redbolt._holders.callers import calling_thread, lease_of
 from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
 from redbolt._operations.acquire import acquire
@@ -46,11 +47,34 @@ from redbolt.lease import Lease
 
 __all__ = [
     "after_attempt", "after_release", "begin_block", "begin_release", "calling_thread", "check_process",
-    "delete", "end_lease", "end_usual_block", "first_attempt", "forget", "forget_block", "give", "hold",
-    "is_held", "lease_of", "new_block", "new_lease", "note_release", "queue_of", "take", "try_first",
+    "delete", "end_lease", "end_usual_block", "enter", "first_attempt", "forget", "forget_block", "give",
+    "hold", "is_held", "lease_of", "leave", "new_block", "new_lease", "note_release", "queue_of", "take",
+    "try_first",
 ]  # fmt: skip
 
 is_held = attrgetter("held")
+
+
+def enter(lock: Any, begun: list[tuple[Block, Lease]], original: object) -> bool:
+    """Acquire a lock for a ``with`` block, by its ``acquire`` if that is not the ``original`` method. The
+    block and its lease are added to ``begun`` before anything is sent, so that an interrupt can undo them.
+    """
+    block, lease = new_block(lock)
+    begun.append((block, lease))
+    if not (take(lock, lease) if getattr(lock.acquire, "__func__", None) is original else lock.acquire()):
+        return False
+    begin_block(lock, block, lease)
+    return True
+
+
+def leave(lock: Any, original: object) -> bool:
+    """End a ``with`` block and release its lease. False, and nothing is changed, if the lock has to do that:
+    its ``release`` is not the ``original`` method, or see `end_usual_block`.
+    """
+    block = end_usual_block(lock) if getattr(lock.release, "__func__", None) is original else None
+    if block is not None:
+        give(lock, block.lease)
+    return block is not None
 
 
 def take(
