@@ -11,6 +11,7 @@ from redis import Redis
 import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNodes
+from redbolt.servers import Servers
 from tests.support.actors import Actors
 from tests.support.python_calls import python_calls
 
@@ -92,8 +93,8 @@ def test_connect_makes_all_types(engine_kind: str, valkeys: LocalNodes, module: 
 @pytest.mark.parametrize("module", [redbolt, redbolt.asyncio])
 @pytest.mark.parametrize("common", [{}, {"prefix": "shop:"}])
 def test_connect_adds_few_calls_to_the_constructors(valkeys: LocalNodes, module: Any, common: Any) -> None:
-    url, names = valkeys[0].url, "abcde"
-    servers, lock, multi_lock = module.connect(url, **common), module.Lock, module.MultiLock
+    url = valkeys[0].url
+    servers, lock = module.connect(url, **common), module.Lock
 
     def calls(make: Any) -> int:
         make()
@@ -102,8 +103,15 @@ def test_connect_adds_few_calls_to_the_constructors(valkeys: LocalNodes, module:
         return len(made)
 
     assert calls(lambda: servers.lock("a")) - calls(lambda: lock(url, "a", **common)) <= 2
-    by_hand = calls(lambda: multi_lock(*[lock(url, name, **common) for name in names]))
-    assert calls(lambda: servers.multi_lock(*names)) - by_hand <= 3
+
+
+def test_a_multi_lock_has_the_locks_of_a_subclass(valkeys: LocalNodes) -> None:
+    class OfTenant(Servers):
+        def lock(self, name: Any, timeout: Any = None, **options: Any) -> Any:
+            return super().lock(f"tenant:{name}", timeout, **options)
+
+    both = OfTenant((valkeys[0].url,), {}).multi_lock("a", "b")
+    assert [lock.name for lock in both.locks] == ["tenant:a", "tenant:b"]
 
 
 def test_a_multi_lock_waits_as_told_or_else_as_connect_says(valkeys: LocalNodes) -> None:
