@@ -626,7 +626,7 @@ def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> 
         with program("waits", "crowd", urls=[valkey.url], engine_kind=engine_kind, **arguments) as process:
             assert process.stdout is not None
             line = process.stdout.readline()
-            assert line, process.communicate()
+            assert line, process.communicate()[1]
             descriptors, threads, any_granted, done = json.loads(line)
             assert clients() - before <= 20
             assert descriptors <= 20
