@@ -176,6 +176,11 @@ MUTANTS = (
         Change(
             "src/redbolt/_transaction/commit.py", "            raise copy(self.error)", "            pass"
         ),
+        Change(
+            "src/redbolt/_transaction/update.py",
+            "None)\n                    return True",
+            "None)\n                    break",
+        ),
         tests=(f"{UPDATES}::test_no_outcome_comes_from_data_that_the_server_refuses",),
     ),
     _both(
