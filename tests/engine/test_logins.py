@@ -31,28 +31,32 @@ def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
 
 @pytest.fixture
 def server(valkey: LocalNode) -> Iterator[LocalNode]:
-    """Its user ``shop`` may log in with any password."""
+    """Its user ``tenant`` may log in with any password. No other file has that user, or leaves its engines."""
     permit(valkey)
     yield valkey
-    raw(valkey, "ACL", "DELUSER", "shop")
+    raw(valkey, "ACL", "DELUSER", "tenant")
 
 
 def permit(*servers: LocalNode) -> None:
     for each in servers:
-        raw(each, "ACL", "SETUSER", "shop", "on", "nopass", "~*", "&*", "+@all")
+        raw(each, "ACL", "SETUSER", "tenant", "on", "nopass", "~*", "&*", "+@all")
 
 
 def login(url: str, password: object) -> str:
-    return url.replace("://", f"://shop:token{password}@")
+    return url.replace("://", f"://tenant:token{password}@")
 
 
 def connections(server: LocalNode) -> int:
-    return str(raw(server, "CLIENT", "LIST")).count("user=shop")
+    return str(raw(server, "CLIENT", "LIST")).count("user=tenant")
+
+
+def nodes_of_user() -> list[redbolt.Node]:
+    gc.collect()
+    return [engine.nodes[0] for engine in engines() if engine.nodes[0].username == "tenant"]
 
 
 def logins() -> int:
-    gc.collect()
-    return sum(engine.nodes[0].username == "shop" for engine in engines())
+    return len(nodes_of_user())
 
 
 def in_time(clock: Callable[[float], None], predicate: Callable[[], object]) -> None:
@@ -77,7 +81,7 @@ def test_a_provider_for_each_client_is_freed(server: LocalNode, clock) -> None:
     providers = weakref.WeakSet()
 
     def serve() -> None:
-        providers.add(provider := UsernamePasswordCredentialProvider("shop", "secret"))
+        providers.add(provider := UsernamePasswordCredentialProvider("tenant", "secret"))
         with redis.Redis(server.host, server.port, credential_provider=provider) as client:
             use(redbolt.ReentrantLock(client, "order"))
 
@@ -94,7 +98,7 @@ def test_a_flood_of_logins_is_bounded_at_once(make: Make, server: LocalNode) -> 
 
 def test_engines_for_different_servers_and_databases_stay(make: Make, server: LocalNode, clock) -> None:
     for db in range(1, 7):
-        use(make(f"redis://shop:secret@{server.host}:{server.port}/{db}"))
+        use(make(f"redis://tenant:secret@{server.host}:{server.port}/{db}"))
     crowd(make, server.url)
     in_time(clock, lambda: logins() <= 6 + FEW)
     assert logins() == 6 + FEW
@@ -146,10 +150,8 @@ def test_clusters_and_sentinels(make: Make, clock, kind: str) -> None:
         discoveries = weakref.WeakSet()
         for number in range(8):
             url = login(group.url, number)
-            use(make(url if is_cluster else f"{url}?sentinel_username=shop&sentinel_password={number}"))
-            discoveries.update(
-                engine.nodes[0].discovery for engine in engines() if is_cluster and engine.nodes[0].username
-            )
+            use(make(url if is_cluster else f"{url}?sentinel_username=tenant&sentinel_password={number}"))
+            discoveries.update(node.discovery for node in nodes_of_user() if is_cluster and node.discovery)
 
         def listeners() -> int:
             return sum(thread.name == "redbolt-sentinel" for thread in threading.enumerate())

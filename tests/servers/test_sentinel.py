@@ -33,13 +33,19 @@ def group() -> Iterator[LocalSentinels]:
 
 def follows(group: LocalSentinels) -> LocalNode:
     """The replica, once it follows the primary. The sentinels see to that, but take ten seconds."""
-    primary = group.primary
-    [replica] = [node for node in group.servers if node is not primary]
-    if raw(replica, "INFO", "replication")["role"] == "master":
-        raw(replica, "REPLICAOF", primary.host, primary.port)
-    eventually(lambda: raw(primary, "INFO", "replication")["connected_slaves"] == 1, 10)
-    eventually(lambda: raw(replica, "INFO", "replication")["master_link_status"] == "up", 10)
-    return replica
+
+    def settled() -> LocalNode | None:
+        """On a busy machine, the sentinels may promote the replica meanwhile."""
+        primary = group.primary
+        [replica] = [node for node in group.servers if node is not primary]
+        roles = [raw(node, "INFO", "replication") for node in (primary, replica)]
+        if roles[0]["role"] == roles[1]["role"] == "master":
+            raw(replica, "REPLICAOF", primary.host, primary.port)
+        return (
+            replica if roles[0]["role"] == "master" and roles[1].get("master_link_status") == "up" else None
+        )
+
+    return eventually(settled, 30)
 
 
 def test_a_lock_on_the_primary(engine_kind: str, group: LocalSentinels) -> None:
