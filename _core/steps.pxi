@@ -24,6 +24,7 @@ cdef enum:
     FEW = 16  # as in `redbolt._holders.blocks`
 
 cdef LeaseSlots L
+cdef int64_t run_turns, run_ns, most_runs
 cdef Py_ssize_t FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE
 
 
@@ -38,7 +39,7 @@ _process.on_fork(know_generation)
 
 cdef int load_steps() except -1:
     """Look up what the layers above the engine define."""
-    global python, steps, Lease, Block, Caller, new_one, enclosing, orphan, partial
+    global python, steps, Lease, Block, Caller, new_one, enclosing, orphan, partial, run_turns, run_ns, most_runs
     global L, FIRST_SLOT, LAST_SLOT, ANCHOR, BLOCK_CALLER, BLOCK_LEASE, OWNER, REENTRANT, SOURCE, LIFE
     from functools import partial
     from redbolt._holders.blocks import Block, enclosing
@@ -50,6 +51,7 @@ cdef int load_steps() except -1:
     L, FIRST_SLOT, LAST_SLOT = offsets, min(offsets.values()), max(offsets.values())
     ANCHOR, BLOCK_CALLER, BLOCK_LEASE = [offset_of(Block, name) for name in ("anchor", "caller", "lease")]
     OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
+    run_turns, run_ns, most_runs = leases.RUN_TURNS, leases.RUN_NS, leases.MOST_RUNS
     new_one, orphan, python = Lease(), leases.orphan, leases
     return 0
 
@@ -73,7 +75,7 @@ cdef class Steps:
 
     cdef object table, terms, settings, thread_kind, of_thread, wake_event
     cdef list first_hold    # of each reentrant lease, if it needs nothing else of `apply_options`
-    cdef dict leases, queues
+    cdef dict leases, queues, runs
     cdef Settings limits
     cdef int renew_index, restore_index, generation
     cdef int64_t hold_ns
@@ -86,6 +88,7 @@ cdef class Steps:
             load_steps()
         options, self.settings = profile.options, profile.settings
         self.table, self.leases, self.queues = profile.table, profile.table.leases, profile.table.queues
+        self.runs = profile.table.runs
         self.terms, self.is_renewed, self.hold_ns = options.terms, options.terms.renewed, options.terms.hold_ns
         self.limits = read_settings(self.settings)
         self.renew_index, self.restore_index = renew_index(self.settings.renew), restore_index(self.settings.restore)
@@ -156,6 +159,9 @@ cdef class Steps:
         put(block, BLOCK_CALLER, get(lease, L._caller))
         put(block, BLOCK_LEASE, lease)
         return block, lease
+
+    def new_token(self, bytes label not None):
+        return fresh_token(label)
 
     cpdef queue_of(self, lease):
         if get(checked(lease, Lease), L.name_entry) is not self.table:
@@ -247,6 +253,8 @@ cdef class Steps:
         put(lease, L.acquired_ns, started_ns)
         put(lease, L._valid_until_ns, votes.valid_until_ns)
         put(lease, L.value, votes.token)
+        put(lease, L._before, None)
+        put(lease, L._holds_before, None)
         if self.is_renewed or has_listener:
             if self.generation != rb_generation:
                 self.wake_event, self.generation = python.losses_of(engine).wake_event, rb_generation
@@ -358,7 +366,7 @@ cdef class Steps:
     cdef bint take_from_holder(self, lock, lease) except -1:
         """As `begin_release`, without its result."""
         queue, renewal = self.queue_of(lease), get(lease, L.renewal)
-        if queue is not None and (queue.waiters or queue.ticket):
+        if queue is not None and queue.waiters:
             return False
         if get(lease, L._engine) is not vars_of(lock)["_engine"]:
             return False
@@ -374,13 +382,22 @@ cdef class Steps:
         self.forget(lock, lease)
         return True
 
+    cdef object votes_of_release(self, lease, sender):
+        queue = self.queue_of(lease)
+        ticket = None if queue is None else queue.ticket
+        if ticket is None:
+            return Votes.__new__(Votes) if type(sender) is Engine and delegate is None else sender.votes()
+        votes = ticket.votes = sender.votes(ticket.commands, 1)
+        return votes
+
     def begin_release(self, lock, lease, sender):
         if not self.take_from_holder(lock, lease):
             return None
         key, value = get(lease, L.key), get(lease, L.value)
         command, arguments = (commands.RELEASE, (value,)) if self.is_plain else lock._layout.release(lease)
         written = get(lease, L.first_written) if is_as_granted(get(lease, L.renewal)) else lease.maybe_written
-        return sender.votes(), command, key, arguments, self.limits.quorum, self.limits.node_timeout_ns, written
+        votes = self.votes_of_release(lease, sender)
+        return votes, command, key, arguments, self.limits.quorum, self.limits.node_timeout_ns, written
 
     cpdef give(self, lock, lease):
         return steps.give(lock, lease) if lease is None or of_events["observers"] else self.delete(lock, lease)
@@ -402,7 +419,7 @@ cdef class Steps:
         cdef Votes votes
         cdef bint is_untouched = is_as_granted(get(lease, L.renewal))
         command, arguments = (None, (get(lease, L.value),)) if self.is_plain else lock._layout.release(lease)
-        votes, key = Votes.__new__(Votes), get(lease, L.key)
+        votes, key = self.votes_of_release(lease, engine), get(lease, L.key)
         memset(&r, 0, sizeof(r))
         prepare_ask(
             &r, votes, RELEASE if command is None else command.index, key, arguments, self.limits.quorum,
@@ -426,8 +443,20 @@ cdef class Steps:
         return True
 
     cpdef note_release(self, lease):
-        if self.queue_of(lease) is not None:
-            python.note_release(lease)
+        cdef int64_t turns = 0, held_ns = 0
+        queue = self.queue_of(lease)
+        if queue is not None and queue.ticket is not None:
+            return queue.note_release()
+        if queue is not None or get(lease, L.name_entry) is not self.table:
+            return python.note_release(lease)
+        key = get(lease, L.key)
+        turns, held_ns = self.runs.get(key, (0, 0))
+        turns, held_ns = turns + 1, held_ns + rb_now_ns() - <int64_t>get(lease, L.acquired_ns)
+        if turns >= run_turns and held_ns >= run_ns:
+            return python.note_release(lease)
+        self.runs[key] = turns, held_ns
+        if len(self.runs) > most_runs:
+            self.table.forget_runs()
 
     cpdef end_lease(self, lease, bint handed_off=False):
         renewal = get(checked(lease, Lease), L.renewal)

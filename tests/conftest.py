@@ -9,6 +9,7 @@ import shutil
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -207,25 +208,22 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """
     taken: list[float] = []
     skipped_ns = 0
-    perform = drivers._perform
 
     def now_ns() -> int:
         return _clock.now_ns() + skipped_ns
 
-    def skip(step: Any, engine: Engine) -> object:
+    def skip(until_ns: int) -> bool:
         nonlocal skipped_ns
-        if isinstance(step, drivers.Wait):
-            left_ns = step.until_ns - now_ns()
-            taken.append(left_ns / 1e9)
-            skipped_ns += max(0, left_ns)
-            return False
-        if isinstance(step, drivers.Sleep):
-            taken.append((step.until_ns - _clock.now_ns()) / 1e9)
-            return None
-        return perform(step, engine)
+        taken.append((until_ns - now_ns()) / 1e9)
+        skipped_ns = max(skipped_ns, until_ns - _clock.now_ns())
+        return False
 
+    monkeypatch.setattr(acquire, "SLICE_NS", _clock.NEVER)
     monkeypatch.setattr(acquire, "now_ns", now_ns)
-    monkeypatch.setattr(drivers, "_perform", skip)
+    monkeypatch.setattr(drivers.Wait, "wake_event", SimpleNamespace(wait=skip))
+    monkeypatch.setattr(
+        drivers, "sleep_until", lambda until_ns: taken.append((until_ns - _clock.now_ns()) / 1e9)
+    )
     return taken
 
 

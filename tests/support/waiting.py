@@ -111,9 +111,9 @@ def calls(server: HasAddress, *names: str) -> int:
 
 
 def ttl_queries(server: HasAddress) -> int:
-    """The PTTL commands that track a key. Joining the queue runs one too, together with a ZADD."""
+    """The PTTL commands that track a key. The script of the queue runs one too, together with a TIME."""
     stats = raw(server, "INFO", "commandstats")
-    queries, joins = (int(stats.get(f"cmdstat_{name}", {"calls": 0})["calls"]) for name in ("pttl", "zadd"))
+    queries, joins = (int(stats.get(f"cmdstat_{name}", {"calls": 0})["calls"]) for name in ("pttl", "time"))
     return queries - joins
 
 
@@ -268,7 +268,7 @@ class Limited:
     def _answer(self, argv: Argv) -> bytes | Step:
         name = argv[0].upper()
         if any(word.startswith(b"redbolt_queue:") for word in argv):
-            return b"+0 1 20000 first\r\n" if b"join" in argv else b":0\r\n"
+            return b"+watch 0 1\r\n" if b"join" in argv else b":0\r\n"
         if name in (b"SET", b"EVALSHA", b"EVAL"):
             if b"NX" not in argv and not any(b"hset" in word for word in argv) and name != b"EVALSHA":
                 self.taken = False

@@ -9,22 +9,20 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from redbolt._base.clock import sleep_until
 from redbolt._clients.valkey_errors import PLAIN, Errors
-from redbolt._engine.contract import AttemptArguments, Engine, Event, Votes
+from redbolt._engine.contract import Engine, Votes
 from redbolt._engine.settings import AttemptSettings
 from redbolt._redis.commands import ACQUIRE, COMMANDS, HAND_OFF, RELEASE, Command
 from redbolt.node import Node
 
 __all__ = [
     "FENCE_COMMANDS",
+    "SLICE_NS",
     "Attempt",
-    "Listen",
     "LockSpec",
-    "OpenTracker",
     "Round",
     "Sender",
     "Sleep",
     "Step", "Through",
-    "Tracker",
     "Wait",
     "WakeEvent",
     "run",
@@ -33,6 +31,9 @@ __all__ = [
 
 FENCE_COMMANDS: Final = 4
 """How many commands `LockSpec.counting` packs."""
+
+SLICE_NS: Final = 1_000_000_000
+"""A thread waits no longer at a time: an exception that another thread raises in it arrives only then."""
 
 T = TypeVar("T")
 Arguments: TypeAlias = tuple[bytes, bytes | None, AttemptSettings, tuple[bytes, ...]]
@@ -86,10 +87,10 @@ class LockSpec(NamedTuple):
     ``redis_type`` is the server's name for the type of the key. ``new_token`` creates the token of each
     attempt, if the engine does not. ``hand_off`` exchanges the token of the key for the next one. ``channel``
     is the pub/sub channel on which a release is published, or empty. ``fence`` is the key of the fence
-    counter, or empty, and ``counting`` packs the commands that increment it. ``announce`` tells the servers
-    that somebody waits. ``retry_ns``: a waiter tries at least that often, although no change was reported; 0:
-    it does not. ``methods`` are the ways of waiting, best first; empty for the usual ones. ``confirmation``
-    is the packed command that waits for replicas, and how many have to confirm a write; empty for none.
+    counter, or empty, and ``counting`` packs the commands that increment it. ``retry_ns``: a waiter tries
+    that often, since the key does not tell whether the lock is free; 0: it does tell. ``methods`` are the
+    ways of waiting, best first; empty for the usual ones. ``confirmation`` is the packed command that waits
+    for replicas, and how many have to confirm a write; empty for none.
     ``has_queue``: its waiters join the queue on the server. ``errors`` are the classes that the lock raises.
     ``reads`` is a packed command that goes along with each attempt, or empty.
     """
@@ -107,7 +108,6 @@ class LockSpec(NamedTuple):
     channel: bytes = b""
     fence: bytes = b""
     counting: Callable[[], bytes] | None = None
-    announce: tuple[Command, tuple[bytes, ...]] | None = None
     retry_ns: int = 0
     methods: tuple[str, ...] = ()
     confirmation: tuple[bytes, int] | tuple[()] = ()
@@ -143,39 +143,12 @@ class LockSpec(NamedTuple):
         engine.undo(self.key, token, maybe_written, COMMANDS[self.command.undo], self.extra)
 
 
-class Tracker(Protocol):
-    """What a waiter receives notifications with; see `redbolt._engine.KeyTracker`. Where a thread blocks, a
-    task has to await.
-    """
-
-    @property
-    def may_rest(self) -> bool:
-        """Whether it can stay open without a waiter: no thread runs for it."""
-
-    @property
-    def attempt(self) -> Callable[..., bool | Awaitable[bool]]: ...
-    def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None: ...
-    def wait(
-        self, until_ns: int, attempt: AttemptArguments | None = None
-    ) -> list[Event] | Awaitable[list[Event]]: ...
-    def wake(self) -> None: ...
-    def close(self) -> None: ...
-
-
-OpenTracker: TypeAlias = Callable[[bool, Any], Tracker]
-"""Opens a key tracker, by CLIENT TRACKING (True) or pub/sub channels (False), for the waiter at a wake event.
-"""
-
-
 class Attempt(NamedTuple):
-    """Try once to acquire the lock; the result is in ``votes``. ``nodes`` is a bit mask of the nodes to ask.
-    With ``tracker`` they also report changes of the key.
-    """
+    """Try once to acquire the lock; the result is in ``votes``. ``nodes`` has a bit for each node to ask."""
 
     votes: Votes
     arguments: Arguments
     nodes: int = -1
-    tracker: Tracker | None = None
 
 
 class Round(NamedTuple):
@@ -197,16 +170,6 @@ class Wait(NamedTuple):
     until_ns: int
 
 
-class Listen(NamedTuple):
-    """Wait for events until the clock reads ``until_ns`` or the tracker is woken; the result is a list of
-    events. With ``attempt``, the tracker may make that attempt as soon as the key has changed.
-    """
-
-    tracker: Tracker
-    until_ns: int
-    attempt: AttemptArguments | None = None
-
-
 class Sleep(NamedTuple):
     """Sleep until the clock reads ``until_ns``."""
 
@@ -220,7 +183,7 @@ class Through(NamedTuple):
     steps: Generator[Step, Any, Any]
 
 
-Step: TypeAlias = Attempt | Round | Wait | Listen | Sleep | Through
+Step: TypeAlias = Attempt | Round | Wait | Sleep | Through
 
 
 def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
@@ -233,10 +196,16 @@ def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
         while True:
             try:
                 outcome: object = None
-                if isinstance(step, Round):
+                if isinstance(step, Attempt):
+                    outcome = engine.attempt(step.votes, *step.arguments, step.nodes)
+                elif isinstance(step, Round):
                     engine.round(*step)
+                elif isinstance(step, Wait):
+                    step.wake_event.wait(step.until_ns)
+                elif isinstance(step, Through):
+                    outcome = run(step.steps, step.sender)
                 else:
-                    outcome = _perform(step, engine)
+                    sleep_until(step.until_ns)
             except BaseException as error:
                 step = steps.throw(error)
             else:
@@ -247,19 +216,6 @@ def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
     except BaseException:
         steps.close()
         raise
-
-
-def _perform(step: Attempt | Wait | Listen | Sleep | Through, engine: Engine) -> object:
-    if isinstance(step, Wait):
-        return step.wake_event.wait(step.until_ns)
-    if isinstance(step, Attempt):
-        tracker = step.tracker or engine
-        return tracker.attempt(step.votes, *step.arguments, step.nodes)
-    if isinstance(step, Listen):
-        return step.tracker.wait(step.until_ns, step.attempt)
-    if isinstance(step, Through):
-        return run(step.steps, step.sender)
-    return sleep_until(step.until_ns)  # type: ignore[func-returns-value]
 
 
 async def run_async(steps: Generator[Step, Any, T], engine: AsyncSender) -> T:
@@ -275,22 +231,16 @@ async def run_async(steps: Generator[Step, Any, T], engine: AsyncSender) -> T:
                 if isinstance(step, Round):
                     await engine.round(*step)
                 elif isinstance(step, Attempt):
-                    tracker: Any = step.tracker or engine
-                    outcome = await tracker.attempt(step.votes, *step.arguments, step.nodes)
+                    outcome = await engine.attempt(step.votes, *step.arguments, step.nodes)
                 elif isinstance(step, Wait):
-                    outcome = await step.wake_event.wait(step.until_ns)
-                elif isinstance(step, Listen):
-                    listening: Any = step.tracker.wait(step.until_ns, step.attempt)
-                    outcome = await listening
+                    await step.wake_event.wait(step.until_ns)
                 elif isinstance(step, Through):
                     outcome = await run_async(step.steps, step.sender)
                 else:
                     await engine.sleep_until(step.until_ns)
             except BaseException as error:
-                if isinstance(step, Round):
+                if isinstance(step, Round | Attempt):
                     engine.cancel(step.votes)
-                elif isinstance(step, Attempt):
-                    tracker.cancel(step.votes)
                 step = steps.throw(error)
             else:
                 step = steps.send(outcome)

@@ -8,11 +8,29 @@ from redbolt._engine import (
     Engine,
     LoopConnections,
 )
+from redbolt._engine.listener import Board
 from redbolt._engine.loop_adapter import LoopAdapter
 from redbolt._engine.loop_state import Loop, WakeEvent
-from redbolt._engine.loop_tracker import Board, Tracker
 
 __all__ = ["LoopEngine"]
+
+
+class _LoopBoard(Board):
+    """A board whose connections the event loop reads."""
+
+    def __init__(self, engine: Engine, method: str, boards: dict[str, Board], loop: Loop) -> None:
+        self._adapter = LoopAdapter(loop, self.notify)
+        self._connections = engine.loop_connections(self._adapter, method != "channel")
+        self._adapter.serve(self._connections)
+        super().__init__(engine, method, boards)
+
+    def ask(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes) -> None:
+        self._connections.track(key, nodes, node_timeout_ns, channel)
+
+    def retire(self) -> None:
+        super().retire()
+        self._connections.close()
+        self._adapter.end()
 
 
 class LoopEngine:
@@ -45,7 +63,7 @@ class LoopEngine:
         self.loop = loop
         self.engine = engine
         self.nodes = engine.nodes
-        self._boards: dict[bool, Board] = {}
+        self._boards: dict[str, Board] = {}
         self._begin()
         self.votes = engine.votes
         self.pending = engine.pending
@@ -69,12 +87,12 @@ class LoopEngine:
         """A new wake event for a task."""
         return WakeEvent(self.loop)
 
-    def tracker(self, tracking: bool, wake_event: WakeEvent) -> Tracker:
-        """A key tracker for a task that waits at ``wake_event``."""
-        board = self._boards.get(tracking)
-        if board is None:
-            board = self._boards[tracking] = Board(self.loop, self.engine, tracking)
-        return Tracker(board, wake_event)
+    def board(self, method: str) -> Board:
+        """The board of the loop's waiters for a way of waiting."""
+        boards = self._boards
+        return boards.get(method) or boards.setdefault(
+            method, _LoopBoard(self.engine, method, boards, self.loop)
+        )
 
     def close(self) -> None:
         """Retire the connections; later requests open new ones."""
@@ -83,8 +101,8 @@ class LoopEngine:
         end()
 
 
-def _retire(connections: LoopConnections, adapter: LoopAdapter, boards: dict[bool, Board]) -> None:
+def _retire(connections: LoopConnections, adapter: LoopAdapter, boards: dict[str, Board]) -> None:
     connections.close()
     adapter.end()
-    for board in boards.values():
-        board.close()
+    for board in list(boards.values()):
+        board.retire()

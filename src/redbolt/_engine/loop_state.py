@@ -48,7 +48,7 @@ class Loop:
 
     __slots__ = (
         "__weakref__", "_alarms", "_cancelled", "_context", "_generator", "_numbers", "_rings", "_rings_ns",
-        "_sleepers", "engines", "generation", "idle_mailboxes", "ref", "waiting",
+        "_sleepers", "engines", "generation", "ref", "waiting",
     )  # fmt: skip
 
     def __init__(self, loop: AbstractEventLoop) -> None:
@@ -61,7 +61,6 @@ class Loop:
         self._rings: TimerHandle | None = None
         self._rings_ns = NEVER
         self._sleepers: dict[Future[None], Callable[[], bool] | None] = {}
-        self.idle_mailboxes: list[Any] = []  # see `redbolt._waiting.mailbox`
         self.engines: dict[Engine, Any] = {}
         self.waiting: set[Future[Any]] = set()  # keeps futures and tasks that nothing else may refer to
 
@@ -193,16 +192,11 @@ class Loop:
         """Retire the loop's connections; later requests open new ones. Only in the loop's thread, or while
         the loop does not run.
         """
-        while self.idle_mailboxes:
-            self.idle_mailboxes.pop().close()
         for engine in list(self.engines.values()):
             engine.close()
 
     def drop(self, is_surplus: Callable[[Engine], bool]) -> None:
         """Retire the connections to surplus engines that no task uses. Only in the loop's thread."""
-        for at in reversed(range(len(self.idle_mailboxes))):
-            if is_surplus(self.idle_mailboxes[at].engine.engine):
-                self.idle_mailboxes.pop(at).close()
         for engine in list(filter(is_surplus, self.engines)):
             end = self.engines[engine].end
             survivor = weakref.ref(self.engines.pop(engine))()
@@ -227,7 +221,6 @@ class Loop:
         """Retire the connections for good: the loop does not run any more."""
         engines = list(self.engines.values())
         self.engines.clear()
-        self.idle_mailboxes.clear()
         for engine in engines:
             engine.end()
 

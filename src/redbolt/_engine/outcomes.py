@@ -1,19 +1,20 @@
-"""What the votes of nodes come to: as an error, and as one result of two requests."""
+"""What the votes of nodes come to: as an error, or as the type of a key."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Generator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from redbolt._engine.contract import Votes
 from redbolt._engine.drivers import LockSpec, Round, Sender, Step
 from redbolt._redis.commands import TYPE
-from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, YES
+from redbolt._redis.packing import pack_command
+from redbolt._redis.quorum import FAULT, YES
 from redbolt._redis.server_errors import REDIRECTION
 from redbolt.errors import NodesUnavailable, SetupError, is_setup_fault, quoted
 
-__all__ = ["CombinedVotes", "causes", "combined", "foreign_type", "other_kind", "unavailable_error"]
+__all__ = ["causes", "foreign_key", "unavailable_error"]
 
 
 def causes(engine: Sender, votes: Votes) -> dict[str, str]:
@@ -48,70 +49,37 @@ def _is_passed_on(engine: Sender, faults: dict[str, str]) -> bool:
     return in_cluster and any(re.search(REDIRECTION, text) for text in faults.values())
 
 
-class CombinedVotes(NamedTuple):
-    """The votes of a first node and those of the others, as one result."""
-
-    verdict: int
-    yes: int
-    no: int
-    deleted: int
-    token: bytes
-    started_ns: int
-    ended_ns: int
-    valid_until_ns: int
-    maybe_written: int
-    by_node: list[tuple[int, str]]
-    replies_by_node: list[list[bytes | int | str | None]]
-
-    def replies(self) -> list[list[bytes | int | str | None]]:
-        """Per node, the replies to further commands."""
-        return self.replies_by_node
-
-    def outcomes(self) -> list[tuple[int, str]]:
-        """Per node, what it said."""
-        return self.by_node
-
-
-def combined(first: Votes, others: Votes) -> CombinedVotes:
-    """A granted try on one node, and the try on all others that followed it."""
-    pairs = zip(first.outcomes(), others.outcomes(), strict=True)
-    by_node = [mine if mine[0] else other for mine, other in pairs]
-    verdict = others.verdict
-    if verdict == GRANTED and others.ended_ns >= first.valid_until_ns:
-        verdict = UNDECIDED
-    replies = zip(first.replies(), others.replies(), strict=True)
-    return CombinedVotes(
-        verdict=verdict,
-        yes=first.yes + others.yes,
-        no=others.no,
-        deleted=0,
-        token=first.token,
-        started_ns=first.started_ns,
-        ended_ns=others.ended_ns,
-        valid_until_ns=min(first.valid_until_ns, others.valid_until_ns),
-        maybe_written=first.maybe_written | others.maybe_written,
-        by_node=by_node,
-        replies_by_node=[mine or other for mine, other in replies],
-    )
-
-
 # ---- keys that are not locks of this kind ----
 
+_SHOWN: Final = 24  # bytes of a value
+_TOKEN: Final = rb"[0-9a-f-]{20}"  # the lock of redis-py never expires by default
 _KINDS: Final = {
     "hash": "a ReentrantLock, or Redisson's, has this name",
     "string": "a Lock or RedLock, or that of another library, has this name",
 }
 
 
-def other_kind(found: str) -> str:
-    """What else has the name of a lock, by the type of its key."""
-    kind = _KINDS.get(found)
-    return f"its key holds a {found}" + (", which no lock put there" if kind is None else f": {kind}")
-
-
-def foreign_type(engine: Sender, spec: LockSpec) -> Generator[Step, Any, str]:
-    """Ask for the type of the key. Returns its name if it is not this lock's type, else an empty string."""
-    votes = engine.votes()
+def foreign_key(engine: Sender, spec: LockSpec, expires: bool) -> Generator[Step, Any, str]:
+    """Say what the key of a lock holds, if no lock of this kind has put it there; else an empty string.
+    ``expires``: whether their keys have a time to live.
+    """
+    reads = (b"PTTL", spec.key), (b"GETRANGE", spec.key, b"0", b"%d" % _SHOWN)
+    count = 1 + (spec.redis_type == "string") if expires else 0
+    votes = engine.votes(pack_command(*reads[:count]), count)
     yield Round(votes, TYPE, spec.key, (), spec.quorum, spec.node_timeout_ns)
-    types = {text for vote, text in votes.outcomes() if vote == YES}
-    return ", ".join(sorted(types - {spec.redis_type, "none", ""}))
+    answers = zip(votes.outcomes(), votes.replies(), strict=True)
+    known = [(text, replies) for (vote, text), replies in answers if vote == YES]
+    if found := ", ".join(sorted({text for text, _ in known} - {spec.redis_type, "none", ""})):
+        kind = _KINDS.get(found)
+        return f"its key holds a {found}" + (", which no lock put there" if kind is None else f": {kind}")
+    for _, replies in known:
+        value = replies[-1] if replies[:1] == [-1] else None
+        if value is not None and not (isinstance(value, bytes) and re.match(_TOKEN, value)):
+            shown = (
+                quoted(value[:_SHOWN] + b"..." * (len(value) > _SHOWN)) if isinstance(value, bytes) else ""
+            )
+            return (
+                f"its key holds {shown or f'a {spec.redis_type}'} and never expires. If that is data, give"
+                " the lock a name of its own"
+            )
+    return ""

@@ -6,39 +6,17 @@ from collections.abc import Callable
 from typing import Any
 
 from redbolt._base.clock import now_ns
-from redbolt._engine.contract import AttemptArguments, Engine, Event, Votes
-from redbolt._engine.drivers import Round, Tracker, WakeEvent
+from redbolt._engine.contract import Engine, Votes
+from redbolt._engine.drivers import Round
+from redbolt._engine.listener import Board
 from redbolt._engine.loop_engine import LoopEngine
 from redbolt._engine.loop_state import Loop
 from redbolt._engine.slot_engine import UNDO_PAUSE_NS, SlotEngine, awaits_undo, patience_ns
 from redbolt._engine.slot_parts import needs_parts, parts_of
-from redbolt._engine.slot_tracker import SlotTracker
 from redbolt._redis.commands import IN_CLUSTER, RELEASE, Command
 from redbolt._redis.server_errors import MOVE_NS
 
 __all__ = ["SlotLoopEngine"]
-
-
-class _LoopTracker(SlotTracker):
-    """The same for a task: `attempt` and `wait` are awaited."""
-
-    __slots__ = ("_loop_engine",)
-
-    def __init__(self, engine: SlotLoopEngine, open_tracker: Callable[[Engine], Tracker]) -> None:
-        super().__init__(engine.engine, open_tracker)
-        self._loop_engine = engine
-
-    async def attempt(self, votes: Votes, *arguments: Any) -> bool:
-        return bool(
-            await self._loop_engine.run(self._follow(), "attempt", votes, arguments, patience_ns(arguments))
-        )
-
-    def cancel(self, votes: Votes) -> None:
-        """Do nothing: a request that is cancelled ends by itself."""
-
-    async def wait(self, until_ns: int, attempt: AttemptArguments | None = None) -> list[Event]:
-        tracker = self._follow()
-        return self._changes() or await tracker.wait(until_ns, attempt)
 
 
 class SlotLoopEngine:
@@ -131,9 +109,9 @@ class SlotLoopEngine:
         """A new wake event for a task."""
         return self._there().wake_event()
 
-    def tracker(self, tracking: bool, wake_event: WakeEvent) -> Tracker:
-        """A key tracker for a task that waits at ``wake_event``."""
-        return _LoopTracker(self, lambda engine: self._of_loop(engine).tracker(tracking, wake_event))  # type: ignore[arg-type]
+    def board(self, method: str) -> Board:
+        """As `LoopEngine.board`, on the server that has the slot now."""
+        return self._there().board(method)
 
     @staticmethod
     def close() -> None:

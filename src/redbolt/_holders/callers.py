@@ -10,14 +10,11 @@ import threading
 import weakref
 from asyncio import _get_running_loop
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
 from redbolt._base import process
 from redbolt._clients.sameness import other_spellings
 from redbolt._engine import Engine
-from redbolt._engine.drivers import OpenTracker
-from redbolt._engine.shared_tracker import tracker_for
 from redbolt._holders.blocks import Block, is_inside
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._holders.requests import current_request, warn_if_shared
@@ -96,10 +93,6 @@ class Caller:
     def sender(self, engine: Engine) -> Any:
         """What sends its commands through an engine."""
         return engine
-
-    def tracker(self, sender: Any) -> OpenTracker:
-        """What opens its key trackers."""
-        return partial(tracker_for, sender)
 
     def listener(self, on_lost: OnLost) -> OnLost:
         """A callback for the thread that detects a loss. It calls ``on_lost``."""

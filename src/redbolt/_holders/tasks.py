@@ -13,7 +13,6 @@ from typing import Any, Final
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import wake_sleepers
 from redbolt._engine import Engine
-from redbolt._engine.drivers import OpenTracker
 from redbolt._engine.event_loop import Loop, LoopEngine, current, loop_engine, task_and_engine
 from redbolt._holders.callers import Caller, Life
 from redbolt._holders.loss_notifier import OnLost, losses_of
@@ -58,9 +57,6 @@ class _TaskCaller(Caller):
 
     def sender(self, engine: Engine) -> LoopEngine:
         return loop_engine(engine)
-
-    def tracker(self, sender: LoopEngine) -> OpenTracker:
-        return sender.tracker
 
     def listener(self, on_lost: OnLost) -> OnLost:
         return partial(_call_in_loop, weakref.ref(current()), on_lost)

@@ -35,7 +35,7 @@ from redbolt._profile.options import (
 from redbolt._profile.profile import Profile, known, profile_for
 from redbolt._redis.keys import check_braces, related_key
 from redbolt._waiting.queue import Queue, SharedQueue, Waiting
-from redbolt._waiting.readers import ReaderQueue
+from redbolt._waiting.readers import ReaderQueue, WriterQueue
 from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease, Loss, Terms
 from redbolt.node import Node, NodeLike, _as_own, as_node, check_key
@@ -221,7 +221,8 @@ class LockBase(ABC):
     def _new_queue(self, is_shared: bool = False) -> Queue:
         """The queue of its name, or one for a single waiter."""
         layout, engine = self._layout, self._engine
-        kind = Queue if not layout.is_shared else ReaderQueue if layout.side else SharedQueue
+        kinds = (WriterQueue, ReaderQueue) if layout.side else (Queue, SharedQueue)
+        kind = kinds[layout.is_shared]
         queue = self._profile.table.queue_for(self._key, engine, kind) if is_shared else kind(engine)
         if layout.patience_ms and self._profile.options.waiting is None and queue.method == "tracking":
             queue.method = Waiting("channel", "not waited yet")

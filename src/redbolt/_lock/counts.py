@@ -11,7 +11,7 @@ from redbolt._engine.drivers import Sender, Step
 from redbolt._lock.base import LockBase
 from redbolt._lock.permits import check_permits
 from redbolt._operations.acquire import acquire
-from redbolt._operations.leases import forget, new_lease, undo
+from redbolt._operations.leases import RUN_NS, RUN_TURNS, count_turns, forget, new_lease, undo
 from redbolt._operations.queries import ask_number
 from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import related_key
@@ -121,6 +121,7 @@ def set_permits(semaphore: LockBase, engine: Sender, permits: int) -> Generator[
 def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Generator[Step, Any, int]:
     """Give permits back, or add new ones. Returns how many are free."""
     number = b"%d" % check_permits(count)
+    count_turns(semaphore, 1, RUN_NS // RUN_TURNS)  # nobody knows for how long they were held
     return (yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number))
 
 

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
+from redbolt._base.clock import now_ns
 from redbolt._base.signatures import constructor_of
 from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine import Engine, Settings
@@ -184,7 +185,7 @@ def take_at_once(
             or own[1:5] != spec[1:5]
             or own.confirmation != spec.confirmation
             or lock._profile.options.fence
-            or (queue is not None and queue.waiters)
+            or (queue is not None and (queue.waiters or queue.is_hot(now_ns())))
             or lease._before is not None
         ):
             return False

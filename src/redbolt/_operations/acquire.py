@@ -7,11 +7,10 @@ from functools import partial
 from typing import Any, NoReturn, cast
 
 from redbolt._base.clock import now_ns
-from redbolt._base.tokens import new_token
-from redbolt._clients.sameness import addresses_of, other_spellings
+from redbolt._clients.sameness import addresses_of, other_spellings, spellings
 from redbolt._engine import is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, Sender, Step
-from redbolt._engine.outcomes import foreign_type, other_kind, unavailable_error
+from redbolt._engine.outcomes import foreign_key, unavailable_error
 from redbolt._holders.callers import Caller
 from redbolt._operations import leases
 from redbolt._operations.fair import wait_in_server_queue
@@ -24,13 +23,14 @@ from redbolt._operations.reenter import acquire_again
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.turn import Turn
 from redbolt._waiting.waiter import Reader, Waiter
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
 __all__ = ["acquire", "raise_timeout"]
 
+_LEAST_WAIT = 0.01  # with less time, a caller tries before it looks for a queue on the server
 _SOON = 0.5  # a holder may wait for its own lease if it ends within this many seconds
 
 
@@ -88,7 +88,7 @@ def _acquire(
     started_ns: int,
     spec: LockSpec | None,
 ) -> Generator[Step, Any, bool]:
-    caller, layout, take = lease._caller, lock._layout, partial(leases.hold, lock, lease)
+    caller, layout, take = lease._caller, lock._layout, partial(lock._lock_steps.hold, lock, lease)
     first, lease._votes = lease._votes, None
     retry, blocking, timeout, token = options
     beside = None if not layout.side else _other_side(lock, caller, options)
@@ -107,10 +107,11 @@ def _acquire(
                 leases.guard(lock, before)
             return True
     label = lease._label or leases.label_of(lock, caller)
-    if first is None and (beside is not None or _may_try_at_once(lease, queue, engine, options)):
+    new_token = partial(lock._lock_steps.new_token, label) if label else None
+    if first is None and (beside is not None or _may_try_at_once(lease, queue, engine, options, started_ns)):
         reads = reader or Reader(b"", 0)
         first = lease._votes = spec.votes(engine, reads.commands, reads.count)
-        if (yield Attempt(first, spec.arguments(new_token(label) if label and token is None else token))):
+        if (yield Attempt(first, spec.arguments(new_token() if new_token and token is None else token))):
             take(first)
             reads.receive(first.token, first)
             return True
@@ -119,15 +120,14 @@ def _acquire(
         if first is not None and first.verdict == REFUSED:
             return False
         raise unavailable_error(engine, first, spec, "cannot acquire")
-    if timeout is None and retry.count is None:
+    if timeout is None and retry.count is None and (spellings or lock._key in lease.name_entry.leases):
         _refuse_wait_for_itself(lock, caller)
     deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
-    open_tracker, settings = caller.tracker(engine), lock._profile.options
+    settings = lock._profile.options
     if layout.patience_ms:
         in_turn = wait_in_server_queue(
             lock,
             engine,
-            open_tracker,
             options,
             first,
             started_ns=started_ns,
@@ -142,20 +142,19 @@ def _acquire(
     else:
         queue = vars(lock)["_own_queue"] = queue or lock._queue
     while True:
-        waiter = Waiter(spec, engine, accepts_handoff, reader, label)
-        acquired = yield from wait_for_turn(
+        waiter = Waiter(spec, engine, accepts_handoff, reader, new_token)
+        turn = Turn(
             engine,
             queue,
             waiter,
             retry,
             take,
-            open_tracker,
             started_ns=started_ns,
             deadline_ns=deadline_ns,
-            first=first,
             token=token,
             waiting=settings.waiting,
         )
+        acquired = yield from turn.wait(first)
         if acquired or not waiter.dismissed or (reader is not None and reader.run is not None):
             return acquired
         first = None
@@ -172,10 +171,15 @@ def _spec_of(lock: RedisLock, queue: Queue | None) -> LockSpec:
     return spec
 
 
-def _may_try_at_once(lease: Lease, queue: Queue | None, engine: Sender, options: AcquireOptions) -> bool:
+def _may_try_at_once(
+    lease: Lease, queue: Queue | None, engine: Sender, options: AcquireOptions, now: int
+) -> bool:
     """Whether to try before waiting. Earlier waiters have priority, unless the caller does not wait."""
-    _, blocking, timeout, token = options
-    is_wanted = (queue is not None and (queue.waiters or queue.is_hot())) or leases.is_busy(lease)
+    retry, blocking, timeout, token = options
+    may_join = retry.count is None and (timeout is None or timeout > _LEAST_WAIT)
+    is_wanted = (queue is not None and (queue.waiters or (queue.is_hot(now) and may_join))) or leases.is_busy(
+        lease
+    )
     if is_wanted and blocking and timeout != 0:
         return False
     return token is None or not engine.pending(token)
@@ -183,8 +187,8 @@ def _may_try_at_once(lease: Lease, queue: Queue | None, engine: Sender, options:
 
 def raise_timeout(lock: RedisLock, engine: Sender) -> Generator[Step, Any, NoReturn]:
     """Raise the LockTimeout of a ``with`` statement that did not acquire the lock, with the reason."""
-    found = yield from foreign_type(engine, lock._lock_spec)
-    why = other_kind(found) if found else "somebody else holds it"
+    found = yield from foreign_key(engine, lock._lock_spec, not lock._layout.is_shared)
+    why = found or "somebody else holds it"
     if not found and lock._layout.holder_query is not None:
         try:
             holder = yield from find_holder(lock, engine)

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from functools import partial
 from typing import Any, TypeVar
 
 from redbolt._base.clock import now_ns
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, Votes
-from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, run
+from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step, run
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._engine.shared_tracker import tracker_for
 from redbolt._operations.release import repeat_delete
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.turn import Turn
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 from redbolt.retry import Retry
@@ -61,7 +59,7 @@ class ByKey:
         """
         mine: list[Votes] = []
         try:
-            got = run(self.taking(engine, partial(tracker_for, engine), key, lease_ms, retry, mine), engine)
+            got = run(self.taking(engine, key, lease_ms, retry, mine), engine)
             return result(mine[-1] if got else None)
         except BaseException:
             self.undo(engine, key, mine)
@@ -70,7 +68,6 @@ class ByKey:
     def taking(
         self,
         sender: Sender,
-        open_tracker: OpenTracker,
         key: bytes,
         lease_ms: int,
         retry: Retry,
@@ -90,20 +87,11 @@ class ByKey:
             mine.append(votes)
 
         waiter = Waiter(spec, sender, accepts_handoff=False)
-        return (
-            yield from wait_for_turn(
-                sender,
-                Queue(self._engine),
-                waiter,
-                retry,
-                granted,
-                open_tracker,
-                started_ns=votes.started_ns,
-                deadline_ns=None,
-                first=votes,
-                waiting="polling",
-            )
+        queue, started_ns = Queue(self._engine), votes.started_ns
+        turn = Turn(
+            sender, queue, waiter, retry, granted, started_ns=started_ns, deadline_ns=None, waiting="polling"
         )
+        return (yield from turn.wait(votes))
 
     def undo(self, sender: Sender, key: bytes, mine: list[Votes]) -> None:
         """Undo the attempts that were granted. Safe to call after an interrupt at any point."""

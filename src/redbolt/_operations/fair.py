@@ -18,22 +18,36 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import MAX_KEY, Engine, Votes
-from redbolt._engine.drivers import Attempt, LockSpec, OpenTracker, Round, Sender, Step, Wait
+from redbolt._engine.drivers import SLICE_NS, Attempt, LockSpec, Round, Sender, Step, Wait
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import FAIR_KEEP
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.schedule import Schedule
-from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.turn import Turn
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
+from redbolt.retry import Retry
 
 __all__ = ["wait_in_server_queue"]
 
 _AWAKE: Final = 2  # the second one listens already when its turn comes
 _MOST_KEPT: Final = 2000  # places in one request; Lua limits the arguments of a call
 _ARRIVAL_NS: Final = 1_000_000_000  # the longest that a thread waits for earlier ones to take their places
+
+
+class _Tries:
+    """The tries of a sleeper, if they are counted: each pause counts as one."""
+
+    def __init__(self, retry: Retry) -> None:
+        self._retry, self.count, self.pause_end_ns = retry, 0, NEVER if retry.count is None else 0
+
+    def are_used_up(self, now: int) -> bool:
+        """Count a pause that is over. Returns whether no try is left."""
+        if now >= self.pause_end_ns:
+            self.count += 1
+            self.pause_end_ns = now + int(self._retry.pause(self.count) * 1e9)
+        return self._retry.count is not None and self.count >= self._retry.count
 
 
 class _Crowd:
@@ -69,20 +83,18 @@ class _Crowd:
             yield Wait(waiter.wake_event, until_ns)
 
     def sleep(
-        self, engine: Sender, waiter: Waiter, token: bytes, schedule: Schedule, until_ns: int
+        self, engine: Sender, waiter: Waiter, token: bytes, tries: _Tries, until_ns: int
     ) -> Generator[Step, Any, bool | None]:
         """Sleep until few are ahead, the time is over, or no try is left. Returns whether it has slept, or
         None if it has lost its place.
         """
         has_slept, checked_ns = False, self.kept_ns
+        slice_ns = SLICE_NS if engine is self.sleeping.engine else NEVER
         found: list[str] = []
         while (now := now_ns()) < until_ns and self._generation == process.generation:
-            if now >= schedule.pause_until_ns:  # a pause counts as a try
-                schedule.tries += 1
-                schedule.pause(now)
             is_first = self.sleeping.is_first(waiter)
             keep_ns = self.kept_ns + waiter.spec.retry_ns if is_first else NEVER
-            may_wake = schedule.tries_used_up or (is_first and len(self.awake) < self.most_awake)
+            may_wake = tries.are_used_up(now) or (is_first and len(self.awake) < self.most_awake)
             if is_first and self.has_lost and checked_ns != self.kept_ns and now < keep_ns:
                 checked_ns = self.kept_ns
                 own = yield from self._keep(engine, waiter.spec, [token])
@@ -98,7 +110,7 @@ class _Crowd:
             elif may_wake:
                 break
             else:
-                yield Wait(waiter.wake_event, min(until_ns, keep_ns, schedule.pause_until_ns))
+                yield Wait(waiter.wake_event, min(until_ns, keep_ns, tries.pause_end_ns, now + slice_ns))
             has_slept = True
         return has_slept
 
@@ -141,7 +153,6 @@ process.on_fork(_crowds.clear)
 def wait_in_server_queue(
     lock: RedisLock,
     engine: Sender,
-    open_tracker: OpenTracker,
     options: AcquireOptions,
     first: Votes | None,
     *,
@@ -165,10 +176,7 @@ def wait_in_server_queue(
     crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock._engine))
     retry, until_ns = options.retry, NEVER if deadline_ns is None else deadline_ns
     votes: Votes | None = None
-    schedule = Schedule(retry)
-    if schedule.counts_tries:
-        schedule.tries = 1
-        schedule.pause(now_ns())
+    tries = _Tries(retry)
     acquired = may_have_place = False
     try:
         while True:
@@ -184,15 +192,15 @@ def wait_in_server_queue(
                     acquired = True
                     return True
             crowd.arriving.leave(member)
-            has_slept = yield from crowd.sleep(engine, member, token, schedule, until_ns)
+            has_slept = yield from crowd.sleep(engine, member, token, tries, until_ns)
             if has_slept is not None:
                 break
             crowd.leave(member, token)
-        if has_slept or schedule.tries > 1:
+        if has_slept or tries.count > 1:
             votes, queue.last_votes = None, crowd.fault or queue.last_votes
             if retry.count is not None:
                 retry, votes = (
-                    replace(retry, count=max(1, retry.count - schedule.tries + 1)),
+                    replace(retry, count=max(1, retry.count - tries.count + 1)),
                     queue.last_votes,
                 )
         if now_ns() >= until_ns and queue.last_votes is not None and queue.last_votes.verdict == REFUSED:
@@ -200,19 +208,18 @@ def wait_in_server_queue(
         crowd.awake.add(member)
         crowd.tokens.discard(token)
         crowd.sleeping.leave(member)
-        acquired = yield from wait_for_turn(
+        turn = Turn(
             engine,
             queue,
             Waiter(spec, engine, accepts_handoff=False),
             retry,
             got,
-            open_tracker,
             started_ns=started_ns,
             deadline_ns=deadline_ns,
-            first=votes,
             token=token,
             waiting=lock._profile.options.waiting,
         )
+        acquired = yield from turn.wait(votes)
         return acquired
     finally:
         try:

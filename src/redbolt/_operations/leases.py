@@ -22,17 +22,19 @@ from redbolt._operations.lock_object import RedisLock
 from redbolt._redis.commands import DELETE_RECEIPT
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
+from redbolt._waiting.table import MOST_RUNS
 from redbolt._waiting.waiter import Reader
 from redbolt.lease import Hold, Lease, RenewalGuard
 
 __all__ = [
-    "acquired_since", "after_attempt", "after_release", "begin_block", "begin_release", "end_lease",
-    "end_release", "end_usual_block", "first_attempt", "forget", "guard", "guard_remaining", "hold",
-    "interrupt_release", "is_busy", "keep_for_retry", "label_of", "listen", "new_block", "new_lease",
-    "note_release", "queue_of", "record", "renew", "report_loss", "undo",
+    "acquired_since", "after_attempt", "after_release", "begin_block", "begin_release", "count_turns",
+    "end_lease", "end_release", "end_usual_block", "first_attempt", "forget", "guard", "guard_remaining",
+    "hold", "interrupt_release", "is_busy", "keep_for_retry", "label_of", "listen", "new_block", "new_lease",
+    "note_release", "queue_of", "record", "renew", "report_loss", "undo", "votes_of_release",
 ]  # fmt: skip
 
 _MOST_EXPIRED_HOLDERS = 64
+RUN_TURNS, RUN_NS = 16, 16_000_000  # a process yields when it has held a lock so often and so long
 
 
 # ---- taking ----
@@ -310,32 +312,59 @@ def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> Any:
     nothing is changed, if there is more to do: for waiters, another engine, or see `Lease.begin_release`.
     """
     queue = queue_of(lease) if lease.name_entry.queues else None
-    if queue is not None and (queue.waiters or queue.ticket):
+    if queue is not None and queue.waiters:
         return None
     if lease._engine is not lock._engine or not lease.begin_release():
         return None
     forget(lock, lease)
     command, arguments = lock._layout.release(lease)
     settings = lock._profile.settings
-    written = lease.maybe_written
-    return sender.votes(), command, lease.key, arguments, settings.quorum, settings.node_timeout_ns, written
+    votes, written = votes_of_release(queue, sender), lease.maybe_written
+    return votes, command, lease.key, arguments, settings.quorum, settings.node_timeout_ns, written
+
+
+def votes_of_release(queue: Queue | None, sender: Sender) -> Votes:
+    """The votes of a release, which also gives up the place in the queue on the server."""
+    ticket = None if queue is None else queue.ticket
+    if ticket is None:
+        return sender.votes()
+    votes = ticket.votes = sender.votes(ticket.commands, 1)
+    return votes
 
 
 def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Any) -> bool:
     """Take the result of that round. False if `redbolt._operations.release` has to go on."""
     if votes.verdict != GRANTED or not votes.deleted:
         return False
-    if lease.name_entry.queues:
-        note_release(lease)
+    note_release(lease)
     end_release(lock, lease, sender)
     return True
 
 
 def note_release(lease: Lease) -> None:
-    """Tell the waiters, if there are any, that the lock was released to the servers."""
-    queue = queue_of(lease)
+    """Count the turn, and tell the waiters, if there are any, that the lock was released to the servers."""
+    queue = queue_of(lease) if lease.name_entry.queues else None
+    if queue is None or queue.ticket is None:  # else the queue on the server sees to the turns of others
+        turns = 1 if queue is None else 1 + queue.handoffs
+        count_turns(lease.lock, turns, turns * (now_ns() - lease.acquired_ns))
     if queue is not None and (queue.waiters or queue.ticket or queue.handoffs):
         queue.note_release()
+
+
+def count_turns(lock: Any, turns: int, held_ns: int) -> None:
+    """Add to the run of this process on a lock. After a long one, it yields."""
+    if lock is None:
+        return
+    table, key = lock._profile.table, lock._key
+    run = table.runs.pop(key, (0, 0))
+    turns, held_ns = run[0] + turns, run[1] + held_ns
+    if turns >= RUN_TURNS and held_ns >= RUN_NS:
+        if lock._layout.has_queue:  # others are shared, or have an order of their own
+            lock._queue.yield_turn(held_ns)
+        return
+    table.runs[key] = turns, held_ns
+    if len(table.runs) > MOST_RUNS:
+        table.forget_runs()
 
 
 def end_release(lock: RedisLock, lease: Lease, sender: Sender) -> None:

@@ -110,7 +110,7 @@ def release(
     queue = leases.queue_of(lease)
     if lease.ended and lease.found_lost:
         if queue is not None and queue.ticket and queue.lease is lease:
-            queue.ticket.leave(engine, queue)
+            queue.ticket.leave(queue)
         if not lock._is_per_caller and lease._slot != ANYBODY:
             leases.forget(lock, lease)
         raise _lost(lock, lease.found_lost)
@@ -139,12 +139,8 @@ def release(
                 begun_ns = begun_ns or now_ns()
                 yield from wait_for_renewal(lease, begun_ns + longest_ns(options.node_timeout_ns))
                 node_timeout_ns = shortened_ns(options.node_timeout_ns, now_ns() - begun_ns)
-            ticket = None if queue is None else queue.ticket
-            leaving = None if ticket is None else ticket.leaving()
-            votes = engine.votes() if leaving is None else engine.votes(leaving.commands, 1)
+            votes = leases.votes_of_release(queue, engine)
             yield Round(votes, call[0], key, call[1], options.quorum, node_timeout_ns, lease.maybe_written)
-            if ticket is not None:
-                ticket.leave(engine, queue, votes)
         if votes.verdict != GRANTED:
             leases.note_release(lease)
             begun_ns = begun_ns or votes.started_ns

@@ -16,6 +16,7 @@ from typing import Any
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._base.process import check_process
+from redbolt._base.tokens import new_token
 from redbolt._engine import Votes
 from redbolt._engine.drivers import run
 from redbolt._holders.blocks import Block, forget_block
@@ -48,8 +49,8 @@ from redbolt.lease import Lease
 __all__ = [
     "after_attempt", "after_release", "begin_block", "begin_release", "calling_thread", "check_process",
     "delete", "end_lease", "end_usual_block", "enter", "first_attempt", "forget", "forget_block", "give",
-    "hold", "is_held", "lease_of", "leave", "new_block", "new_lease", "note_release", "queue_of", "take",
-    "try_first",
+    "hold", "is_held", "lease_of", "leave", "new_block", "new_lease", "new_token", "note_release",
+    "queue_of", "take", "try_first",
 ]  # fmt: skip
 
 is_held = attrgetter("held")

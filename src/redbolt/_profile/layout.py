@@ -45,7 +45,6 @@ class Layout:
         has_transactions: whether data can be changed together with the release.
         fence: the purpose of the fence counter in its name.
         has_fence: whether the lock always counts its holders.
-        announce: tells the servers that somebody waits; None if nothing does.
         is_locked: what asks whether an attempt to acquire the lock would fail.
         holder_query: the command whose reply is the holder's token, with None for the key; None if the
             servers do not know the holder.
@@ -72,7 +71,6 @@ class Layout:
     has_transactions: ClassVar[bool] = False
     fence: ClassVar[str] = "redbolt_fence"
     has_fence: ClassVar[bool] = False
-    announce: ClassVar[CommandCall | None] = None
     is_locked: ClassVar[CommandCall] = (EXISTS, ())
     holder_query: ClassVar[tuple[bytes | None, ...] | None] = None
 

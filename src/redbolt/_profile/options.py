@@ -22,7 +22,7 @@ from redbolt._holders.loss_notifier import OnLost
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import drift_ns
 from redbolt._redis.timeouts import adaptive_ns
-from redbolt._waiting.notifications import METHODS
+from redbolt._waiting.watch import METHODS
 from redbolt.lease import NEVER, Terms
 from redbolt.node import Node
 from redbolt.retry import Retry

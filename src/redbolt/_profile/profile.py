@@ -115,10 +115,8 @@ def _for_layout(options: LockOptions, layout: type[Layout]) -> LockOptions:
         raise ValueError("fence=True is for Lock and RedLock; a reentrant lock with a fence is FencedLock")
     if options.waiting == "channel" and issubclass(layout, StringLayout):
         raise ValueError("waiting must not be 'channel': nothing is published when this lock is released")
-    if options.waiting == "queue" and not (layout.has_queue and options.local_queue):
-        raise ValueError(
-            "waiting='queue' is for plain and reentrant locks and semaphores, with local_queue=True"
-        )
+    if options.waiting == "queue" and not ((layout.has_queue or layout.side) and options.local_queue):
+        raise ValueError("waiting='queue' needs local_queue=True, and is not for fair locks or latches")
     if layout.has_fence or layout.hand_off is None:
         return options._replace(fence=layout.has_fence, max_handoffs=0)
     return options
@@ -134,7 +132,6 @@ def _spec_for(options: LockOptions, layout: type[Layout]) -> LockSpec:
         command=layout.acquire,
         redis_type=layout.redis_type,
         hand_off=layout.hand_off,
-        announce=layout.announce,
         retry_ns=layout.retry_ms * 1_000_000,
         confirmation=options.replicas.command() if options.replicas else (),
         has_queue=layout.has_queue and options.local_queue and options.waiting in (None, "queue"),

@@ -35,7 +35,6 @@ from redbolt._redis.commands import (
     WRITE_ACQUIRE,
     WRITE_RELEASE,
     WRITE_RENEW,
-    WRITER_WAITS,
     Command,
 )
 from redbolt.lease import Lease
@@ -53,7 +52,7 @@ __all__ = [
 ]
 
 _RECEIPT_MS: Final = b"20000"  # longer than a release is repeated; Redisson itself uses 16 to 20 s
-_LEAD_MS: Final = b"1000"  # each try of a waiting writer makes later readers wait for so long
+_RETRY_MS: Final = 750
 
 
 _FIRST_OWNER: Final = b"""
@@ -150,7 +149,7 @@ class FairLayout(RedissonLayout):
     restore = None
     has_queue = False  # it has Redisson's
     has_transactions = False  # they would not tell the next one
-    retry_ms = 1000
+    retry_ms = 1500
     patience_ms = 3000
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
@@ -173,7 +172,7 @@ class _ReadWriteLayout(_OwnersLayout):
 
     delete: ClassVar[Command]
     hand_off = None
-    retry_ms = 400
+    retry_ms = _RETRY_MS
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:
         self._nodes = nodes
@@ -214,7 +213,8 @@ class WriteLayout(_ReadWriteLayout):
     delete = WRITE_RELEASE
     renew = WRITE_RENEW
     side = b"write"
-    announce = WRITER_WAITS, (_LEAD_MS,)
+    extra = (b"",)  # it does not wait
+    has_queue = True
 
     def new_token(self) -> bytes:
         return b"%b:%d:write" % (client_id(self._nodes), process.number())
@@ -230,7 +230,7 @@ class PermitLayout(Layout):
     hand_off = None
     redis_type = "string"
     is_shared = True
-    retry_ms = 400  # a permit whose holder is gone ends without a change
+    retry_ms = _RETRY_MS  # a permit whose holder is gone ends without a change
     has_queue = True
     is_locked = PERMIT_NONE_FREE, ()
 
@@ -256,7 +256,7 @@ class CountLayout(Layout):
     hand_off = None
     redis_type = "string"
     is_shared = True
-    retry_ms = 400  # a change between an attempt and the request for news is not reported
+    retry_ms = _RETRY_MS
     has_queue = True
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...]) -> None:

@@ -51,7 +51,6 @@ __all__ = [
     "PERMIT_RELEASE",
     "PERMIT_RENEW",
     "PERMIT_SET_END",
-    "QUEUE_CALL",
     "QUEUE_JOIN",
     "QUEUE_LEAVE",
     "QUEUE_QUIT",
@@ -78,7 +77,6 @@ __all__ = [
     "TTL",
     "TYPE",
     "UNDO_HAND_OFF",
-    "WRITER_WAITS",
     "WRITE_ACQUIRE",
     "WRITE_RELEASE",
     "WRITE_RENEW",
@@ -260,12 +258,12 @@ READ_RELEASE = Command(
 )
 # Arguments: 1 owner, 2 TTL in ms.
 READ_RENEW = Command(27, "read renew", Decoder.FLAG, script("read_renew", 1, 2), native=0, writes=True)
-# Arguments: 1 owner, 2 TTL in ms.
+# Arguments: 1 owner, 2 for how many ms a refusal makes later readers wait, or empty, 3 TTL in ms.
 WRITE_ACQUIRE = Command(
     28,
     "write acquire",
     Decoder.FLAG,
-    script("write_acquire", 1, 2),
+    script("write_acquire", 1, 3, 2),
     native=0,
     writes=True,
     tries=True,
@@ -284,8 +282,6 @@ WRITE_RELEASE = Command(
 )
 # Arguments: 1 owner, 2 TTL in ms.
 WRITE_RENEW = Command(30, "write renew", Decoder.FLAG, script("write_renew", 1, 2), native=0, writes=True)
-# Readers that come later let a waiting writer go first. Arguments: 1 for how long, in ms.
-WRITER_WAITS = Command(31, "writer waits", Decoder.FLAG, script("writer_waits", 1), native=0)
 # Arguments: 1 "read" or "write", the mode that is asked about.
 READ_WRITE_MODE = Command(32, "read-write mode", Decoder.SAME, ((b"HGET", KEY, b"mode"),))
 # Arguments: 1 "read" or "write", the mode in which the lock is released.
@@ -359,7 +355,7 @@ FAIR_RELEASE = Command(
 # Arguments: 1 empty.
 FAIR_FORCE_UNLOCK = Command(43, "fair force unlock", Decoder.FLAG, script("fair_release", 1, b"0"), native=0)
 # Arguments: 1 owners, a line each, 2 for how many ms they keep their places.
-FAIR_KEEP = Command(57, "fair keep", Decoder.TEXT, script("fair_keep", 1, 2), native=0)
+FAIR_KEEP = Command(31, "fair keep", Decoder.TEXT, script("fair_keep", 1, 2), native=0)
 
 # ---- several plain keys at once ----
 
@@ -460,19 +456,20 @@ REENTRANT_RESTORE = Command(
 
 # ---- the queue of waiting processes ----
 
-# Arguments: 1 ticket, 2 and 3 the keys of the queue, 4 arrival, 5 how to wake it, 6 TTL in ms.
+# Arguments: 1 ticket, 2 and 3 the keys of the queue, 4 arrival, 5 place, 6 whether to check rights,
+# 7 TTL in ms.
 QUEUE_JOIN = Command(
     53,
     "queue join",
     Decoder.TEXT,
-    script("queue", b"join", 1, 4, 5, 6, keys=(2, 3)),
+    script("queue", b"join", 1, 4, 5, 6, 7, keys=(2, 3)),
     native=0,
     writes=True,
     tries=True,
     undo=54,
 )
 # Arguments: 1 ticket, 2 and 3 the keys of the queue. Like deletes, they do no harm at any time.
-QUEUE_QUIT, QUEUE_LEAVE, QUEUE_CALL = (
+QUEUE_QUIT, QUEUE_LEAVE = (
     Command(
         index,
         f"queue {action}",
@@ -483,7 +480,7 @@ QUEUE_QUIT, QUEUE_LEAVE, QUEUE_CALL = (
         deletes=True,
         undo=index,
     )
-    for index, action in ((54, "quit"), (55, "leave"), (56, "call"))
+    for index, action in ((54, "quit"), (55, "leave"))
 )
 
 # ---- the clock of the server, in ms since 1970 ----
@@ -497,9 +494,9 @@ EXPIRE = Command(59, "expire", Decoder.FLAG, ((b"PEXPIRE", KEY, 1),))
 # The key has the ends of a semaphore's permits. Arguments: 1 and 2 as those of PERMIT_RENEW.
 PERMIT_SET_END = Command(60, "permit set end", Decoder.FLAG, script("permit_end", 1, 2), native=0)
 # The same key. Arguments: 1 id, 2 channel.
-PERMIT_END = Command(61, "permit end", Decoder.GONE, script("permit_end", 1, b"-1", 2), native=0)
+PERMIT_END = Command(57, "permit end", Decoder.GONE, script("permit_end", 1, b"-1", 2), native=0)
 # The key is the second one of ONCE_RELEASE, and the arguments are its others.
-ONCE_RECORD = Command(62, "once record", Decoder.GONE, script("once_release", 1, 2, 3, 4, 5, 6), native=0)
+ONCE_RECORD = Command(56, "once record", Decoder.GONE, script("once_release", 1, 2, 3, 4, 5, 6), native=0)
 
 _COMMANDS: tuple[Command, ...] = (
     ACQUIRE,
@@ -533,7 +530,7 @@ _COMMANDS: tuple[Command, ...] = (
     WRITE_ACQUIRE,
     WRITE_RELEASE,
     WRITE_RENEW,
-    WRITER_WAITS,
+    FAIR_KEEP,
     READ_WRITE_MODE,
     READ_WRITE_FORCE_UNLOCK,
     PERMIT_ACQUIRE,
@@ -558,13 +555,11 @@ _COMMANDS: tuple[Command, ...] = (
     QUEUE_JOIN,
     QUEUE_QUIT,
     QUEUE_LEAVE,
-    QUEUE_CALL,
-    FAIR_KEEP,
+    ONCE_RECORD,
+    PERMIT_END,
     SERVER_TIME,
     EXPIRE,
     PERMIT_SET_END,
-    PERMIT_END,
-    ONCE_RECORD,
 )
 
 IN_CLUSTER: Final = in_cluster(_COMMANDS)

@@ -171,12 +171,12 @@ class HeldLocks:
         waiter = None if heir is None else heir.waiter
         ticket = queue.ticket if queue and waiter is None and len(keys) == 1 else None
         # The request also reads the data of the next holder, or serves the next process on the server.
-        reader = waiter.reader if waiter is not None else None if ticket is None else ticket.leaving()
+        reader = waiter.reader if waiter is not None else ticket
         votes = yield from commit.resolve(engine, reader)
         if len(commit.copies) > 1:
             votes = None
-        if ticket is not None:
-            ticket.leave(engine, queue, None if commit.reader is None else votes)
+        if reader is ticket and commit.reader is not None and commit.written:
+            commit.reader.votes = votes
         if commit.written:
             _receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
             if on_written is not None:

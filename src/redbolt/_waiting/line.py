@@ -15,6 +15,7 @@ class _Line(OrderedDict[Any, None]):
     """The methods of a deque that a queue needs. `remove` raises KeyError for an item that is absent."""
 
     __slots__ = ()
+    append = OrderedDict.setdefault
     remove = OrderedDict.__delitem__
 
     def __repr__(self) -> str:
@@ -31,9 +32,6 @@ class _Line(OrderedDict[Any, None]):
                 raise
             except RuntimeError:
                 pass  # another thread has changed the line
-
-    def append(self, item: Any) -> None:
-        self[item] = None
 
     def extendleft(self, items: Iterable[Any]) -> None:
         for item in items:

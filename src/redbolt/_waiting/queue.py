@@ -21,22 +21,15 @@ from redbolt._waiting.outage import Outage
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 
-__all__ = [
-    "JUST_NS",
-    "PATIENCE_NS",
-    "RACE_NS",
-    "Queue",
-    "SharedQueue",
-    "Waiting",
-]
+__all__ = ["PATIENCE_NS", "Queue", "SharedQueue", "Waiting"]
 
-JUST_NS: Final = 2_000_000
-"""A process that released the lock less than this long ago has "just" had it."""
-RACE_NS: Final = 1_000_000_000
-"""After another process was faster, competitors are assumed for this long."""
+HOT_NS: Final = 1_000_000_000
+"""After other processes have waited for a lock, an acquire joins their queue for this long."""
 PATIENCE_NS: Final = 20_000_000
 """How long the first waiter relies on a holder in this process to hand off the lock."""
 _SWEEP_NS: Final = 50_000_000
+_YIELDS_ONE_IN: Final = 32
+_LONGEST_YIELD_NS: Final = 110_000_000  # redis-py polls every 100 ms
 
 
 class Waiting(str):
@@ -67,12 +60,10 @@ class Queue:
         ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
         arrival: when a waiter that has given up arrived there; the next one takes that place.
         hot_until_ns: see `is_hot`; 0 if it is not.
+        yields_until_ns: until when this process leaves the lock to others; see `yield_turn`.
         handoffs: how often the lock was handed off since it was last acquired from the servers.
         last_batch: how many waiting updates the last holder has committed with its own.
         releases: how often the lock was released to the servers.
-        released_ns: when it was last released to the servers.
-        usual_wait_ns: how long it usually takes to acquire the lock again when other processes have it in
-            between.
         handed_off_ns: when the lock was last handed off, or was about to be, if it was not released since.
         known_first: the waiter that knows that it is the first.
         stall_checker: a waiter that wakes the first one if nothing has moved for long, since the first one
@@ -80,13 +71,10 @@ class Queue:
             that is not needed.
         last_votes: the votes of the first waiter's last request.
         outage: the outage of the servers, if no quorum answered the first waiter's last attempt.
-        renewing_ns: when a change of the key last was not a release.
-        raced_ns: when another process last acquired the lock first after a release.
         missed_handoffs: by node, how many hand-offs in a row it answered too late.
-        stuck_until_ns: nodes that keep a token which no process holds, and until when.
-        type_ns: when the type of the key was last queried.
+        mention_ns: when the first waiter may ask again what the key holds.
         method: how the first waiter waits, or would wait.
-        tries, grants: how many attempts the waiters have made, and how many were granted.
+        tries: how many attempts the waiters have made.
     """
 
     __slots__ = (
@@ -95,7 +83,6 @@ class Queue:
         "_swept_ns",
         "arrival",
         "engine",
-        "grants",
         "handed_off_ns",
         "handoffs",
         "hot_until_ns",
@@ -104,24 +91,21 @@ class Queue:
         "last_read",
         "last_spec",
         "last_votes",
+        "mention_ns",
         "method",
         "missed_handoffs",
         "outage",
         "place",
-        "raced_ns",
-        "released_ns",
         "releases",
-        "renewing_ns",
         "stall_checker",
-        "stuck_until_ns",
         "table",
         "ticket",
         "tries",
-        "type_ns",
-        "usual_wait_ns",
         "waiters",
+        "yields_until_ns",
     )  # fmt: skip
     registers = False  # whether attempts tell the server who waits; see `for_attempt`
+    is_shared = False  # whether several may hold the lock at once
 
     def __init__(self, engine: Engine, key: bytes = b"", table: Any = None) -> None:
         self.engine, self.table, self.place = engine, table, (key, engine)
@@ -137,17 +121,15 @@ class Queue:
         self.waiters: deque[Waiter] = new_line()
         self.ticket: Any = None
         self.arrival = b""
-        self.hot_until_ns = 0
-        self.handoffs = self.last_batch = self.releases = self.tries = self.grants = 0
-        self.released_ns = self.handed_off_ns = self.renewing_ns = self.raced_ns = self.type_ns = -(1 << 62)
+        self.hot_until_ns = self.yields_until_ns = self.mention_ns = 0
+        self.handoffs = self.last_batch = self.releases = self.tries = 0
+        self.handed_off_ns = -(1 << 62)
         self.known_first: Waiter | None = None
         self.stall_checker: Waiter | None = None
         self.last_votes: Votes | None = None
         self.outage: Outage | None = None
         self._swept_ns = -(1 << 62)
-        self.usual_wait_ns = 15_000_000
         self.missed_handoffs = [0] * len(self.engine.nodes)
-        self.stuck_until_ns: dict[int, int] = {}
 
     @property
     def order(self) -> tuple[int, ...]:
@@ -155,22 +137,29 @@ class Queue:
         self._order = self._order or common_order(self.engine.nodes)
         return self._order
 
-    def note_rivals(self) -> None:
+    def note_rivals(self, now: int) -> None:
         """Note that other processes wait in the queue on the server."""
-        self.hot_until_ns = now_ns() + RACE_NS
+        self.hot_until_ns = now + HOT_NS
         if self not in _hot:
             if len(_hot) >= _MOST_HOT:
                 _hot.clear()
             _hot.add(self)
+
+    def yield_turn(self, held_ns: int) -> None:
+        """This process has held the lock for many turns, so long in all. Leave it free for a moment, and then
+        look for a queue on the server: a waiter that is farther away never wins a race against a loop.
+        """
+        self.yields_until_ns = now_ns() + min(held_ns // _YIELDS_ONE_IN, _LONGEST_YIELD_NS)
+        self.note_rivals(self.yields_until_ns)
 
     def forget_rivals(self) -> None:
         """Note that the lock is not contended any more."""
         self.hot_until_ns = 0
         _hot.discard(self)
 
-    def is_hot(self) -> bool:
+    def is_hot(self, now: int) -> bool:
         """Whether other processes have just waited for the lock, so an attempt would jump their queue."""
-        if self.hot_until_ns and now_ns() >= self.hot_until_ns:
+        if self.hot_until_ns and now >= self.hot_until_ns:
             self.forget_rivals()
         return self.hot_until_ns != 0
 
@@ -181,13 +170,12 @@ class Queue:
         lease: Lease | None = listed and listed()
         return lease if lease is not None and lease._place == self.place else None
 
-    @property
-    def is_busy(self) -> bool:
-        """Whether a transaction waits for the reply to its first attempt or its commit. It wakes the first
-        waiter afterwards, so others need not ask the servers meanwhile.
+    def has_holder(self) -> bool:
+        """Whether the lock is held here, or a transaction waits for the reply to its first attempt or its
+        commit. It wakes the first waiter afterwards, so others need not ask the servers meanwhile.
         """
-        lease = self.lease
-        return lease is not None and lease._is_busy and lease.generation == process.generation
+        lease = self.lease if self.table is not None and self.place[0] in self.table.leases else None
+        return lease is not None and ((lease._is_busy and not lease.inherited) or lease.held)
 
     def is_held_here(self) -> bool:
         """Whether a valid lease is held in this process."""
@@ -202,6 +190,8 @@ class Queue:
 
     def is_first(self, waiter: Waiter) -> bool:
         """Whether the waiter is the first one."""
+        if len(self.waiters) == 1:
+            return waiter in self.waiters
         try:
             return self.waiters[0] is waiter
         except IndexError:
@@ -241,7 +231,7 @@ class Queue:
         A lease that was handed to it and not accepted is released to the servers.
         """
         waiter.gone = True  # first: a holder that is about to hand off sees this, or is seen here
-        first = self.is_first(waiter)
+        first = self.known_first is waiter or self.is_first(waiter)
         # One that a holder has served is not in the queue.
         if waiter.claim() or not (waiter.accepted or waiter.dismissed):
             self._remove(waiter)
@@ -267,20 +257,16 @@ class Queue:
 
     def note_grant(self) -> None:
         """Note that a waiter acquired the lock from the servers."""
-        self.grants += 1
-        age_ns = now_ns() - self.released_ns
-        if JUST_NS < age_ns < RACE_NS:
-            self.usual_wait_ns += (age_ns - self.usual_wait_ns) // 4
 
     def note_release(self) -> None:
         """Note that the lock was released to the servers."""
         if (ticket := self.ticket) is not None:
-            ticket.leave(self.engine, self)
+            ticket.leave(self)
         self.handoffs = 0
         self.handed_off_ns = -(1 << 62)
         self.releases += 1
-        self.released_ns = now_ns()
-        self.wake_first()
+        if self.waiters:
+            self.wake_first()
 
     def wake_first(self) -> None:
         """Wake the first waiter."""
@@ -364,12 +350,11 @@ class Queue:
 
 class SharedQueue(Queue):
     """The queue of a lock that several may hold at once. So no lease stands for the lock, and none is
-    handed off. Each change of the key is worth an attempt, since the key also stays while more may enter.
+    handed off.
     """
 
     __slots__ = ()
-
-    renewing_ns = property(lambda self: -(1 << 62), lambda self, when_ns: None)
+    is_shared = True
 
 
 _MOST_HOT: Final = 64

@@ -9,10 +9,22 @@ from __future__ import annotations
 
 from redbolt._base.tokens import fresh_token
 from redbolt._engine.drivers import LockSpec
-from redbolt._waiting.queue import SharedQueue
+from redbolt._waiting.queue import Queue, SharedQueue
 from redbolt._waiting.waiter import Waiter
 
-__all__ = ["ReaderQueue"]
+__all__ = ["ReaderQueue", "WriterQueue"]
+
+_LEAD_MS = b"1200"  # longer than the pause between two tries of a writer
+
+
+class WriterQueue(Queue):
+    """Each try of a waiting writer makes later readers wait."""
+
+    __slots__ = ()
+    registers = True
+
+    def for_attempt(self, spec: LockSpec) -> LockSpec:
+        return spec._replace(extra=(_LEAD_MS,))
 
 
 class ReaderQueue(SharedQueue):
@@ -34,7 +46,6 @@ class ReaderQueue(SharedQueue):
         return spec._replace(extra=((b"+" if self._behind else b"-") + group,))
 
     def note_grant(self) -> None:
-        super().note_grant()
         self._left = self._behind
         if not self._left:
             self._group = b""

@@ -13,8 +13,9 @@ from redbolt._redis.commands import Command
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease
 
-__all__ = ["Table", "table_for"]
+__all__ = ["MOST_RUNS", "Table", "table_for"]
 
+MOST_RUNS: Final = 256
 _FEW: Final = 64
 _lock = threading.RLock()  # a signal handler may create a lock while its thread creates one
 
@@ -26,10 +27,11 @@ class Table:
         leases: by key, the latest lease of a lock that only one can hold.
         queues: by key and engine, the waiters; only one engine can hand a lock off to them.
         name: its servers, and the index of the command that acquires its locks.
+        runs: by key, for how many turns and nanoseconds the process has held it since it last yielded.
         room: with more leases than this, `sweep` is due.
     """
 
-    __slots__ = ("__weakref__", "_queues", "leases", "name", "queues", "room")
+    __slots__ = ("__weakref__", "_queues", "leases", "name", "queues", "room", "runs")
 
     def __init__(self, servers: Servers, command: Command) -> None:
         self.name = servers, command.index
@@ -38,6 +40,7 @@ class Table:
         # The plain dictionary behind it, for look-ups that run no Python code.
         self.queues: dict[object, weakref.ref[Queue]] = self._queues.data  # type: ignore[attr-defined]
         self.room = _FEW
+        self.runs: dict[bytes, tuple[int, int]] = {}
 
     def queue_for(self, key: bytes, engine: Engine, kind: type[Queue]) -> Queue:
         """The one queue for a key on an engine; created if there is none."""
@@ -57,6 +60,12 @@ class Table:
             if listed is not None and (lease := listed()) is not None:
                 found.append(lease)
         return found
+
+    def forget_runs(self) -> None:
+        """Make room in `runs`. Those of the locks that are held stay, since they may enclose all others."""
+        held = {key: run for key in self.leases.copy() if (run := self.runs.get(key))}
+        self.runs.clear()
+        self.runs.update(held if len(held) < MOST_RUNS // 2 else {})
 
     def sweep(self) -> None:
         """Remove the leases that are gone without a release."""

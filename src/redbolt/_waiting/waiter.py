@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER
-from redbolt._base.tokens import fresh_token, new_token
+from redbolt._base.tokens import fresh_token
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Sender, Tracker, WakeEvent
-from redbolt._waiting.schedule import State
+from redbolt._engine.drivers import LockSpec, Sender, WakeEvent
 from redbolt.lease import Lease
 
 __all__ = ["Reader", "Waiter"]
@@ -49,13 +49,13 @@ class Waiter:
         wake_event: where it waits.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
         reader: what it reads with the lock, if it is a transaction.
-        label: identifies it in its tokens; empty if they have no label.
+        new_token: returns a token for one attempt or hand-off.
         dismissed: whether it has to leave the queue, although its time is not over.
         handed: the lease that was handed to it, if any.
         accepted: whether it has accepted that lease.
         gone: whether it has left the queue; a lease handed to it after that is undone.
-        tracker: the key tracker that it uses at the moment.
-        state: its current state.
+        listener: where it waits for the servers at the moment.
+        reserved_ns: when it has noticed that it is `reserved`.
         endless_ns: when its acquire began, if only an outage of the servers ends it.
 
     It refers weakly to objects of an event loop, which may end while it waits.
@@ -64,7 +64,6 @@ class Waiter:
     __slots__ = (
         "_engine",
         "_open",
-        "_tracker",
         "accepted",
         "accepts_handoff",
         "dismissed",
@@ -72,10 +71,11 @@ class Waiter:
         "generation",
         "gone",
         "handed",
-        "label",
+        "listener",
+        "new_token",
         "reader",
+        "reserved_ns",
         "spec",
-        "state",
         "wake_event",
     )  # fmt: skip
 
@@ -85,7 +85,7 @@ class Waiter:
         engine: Sender,
         accepts_handoff: bool = True,
         reader: Reader | None = None,
-        label: bytes = b"",
+        new_token: Callable[[], bytes] | None = None,
     ) -> None:
         self.spec = spec
         self._engine = weakref.ref(engine)
@@ -93,33 +93,20 @@ class Waiter:
         self.wake_event: WakeEvent = engine.wake_event()
         self.accepts_handoff = accepts_handoff
         self.reader = reader
-        self.label = label
+        self.new_token = new_token or spec.new_token or fresh_token
         self.dismissed = False
         self.handed: list[Lease] = []
         self.accepted = False
         self.gone = False
         self.endless_ns: int | None = None
-        self.state = State.IN_LINE
-        self._tracker: weakref.ref[Tracker] | None = None
+        self.listener: weakref.ref[WakeEvent] | None = None
+        self.reserved_ns = 0
         self._open = [True]
 
     @property
     def engine(self) -> Sender | None:
         """See the class."""
         return self._engine()
-
-    @property
-    def tracker(self) -> Tracker | None:
-        """See the class."""
-        return None if self._tracker is None else self._tracker()
-
-    @tracker.setter
-    def tracker(self, tracker: Tracker | None) -> None:
-        self._tracker = None if tracker is None else weakref.ref(tracker)
-
-    def new_token(self) -> bytes:
-        """A token for one attempt or hand-off."""
-        return new_token(self.label) if self.label else (self.spec.new_token or fresh_token)()
 
     def gives_up_ns(self, since_ns: int) -> int:
         """When it gives up on servers that have been unavailable since ``since_ns``: after one lease length
@@ -148,6 +135,7 @@ class Waiter:
 
     def reopen(self) -> None:
         """Return the right that `claim` took."""
+        self.reserved_ns = 0
         if not self._open:
             self._open.append(True)
 
@@ -170,7 +158,5 @@ class Waiter:
 
     def wake(self) -> None:
         """Wake it, so that it checks the state of the queue and the lock."""
-        self.wake_event.wake()
-        tracker = self.tracker
-        if tracker is not None:
-            tracker.wake()
+        listener = None if self.listener is None else self.listener()
+        (listener or self.wake_event).wake()

@@ -27,7 +27,7 @@ async def acquire_by_key(
     """As `ByKey.acquire`, in the running task."""
     mine: list[Votes] = []
     try:
-        got = await run_async(by_key.taking(engine, engine.tracker, key, lease_ms, retry, mine), engine)
+        got = await run_async(by_key.taking(engine, key, lease_ms, retry, mine), engine)
         return result(mine[-1] if got else None)
     except BaseException:
         by_key.undo(engine, key, mine)

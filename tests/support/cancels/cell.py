@@ -14,7 +14,6 @@ from unittest import mock
 import redbolt.asyncio
 from redbolt._engine import Votes, event_loop
 from redbolt._engine.loop_adapter import LoopAdapter
-from redbolt._engine.loop_tracker import Board
 from redbolt._waiting import queue as queues
 from redbolt.asyncio import Lock, Locker, RedLock, ReentrantLock
 from tests.support.cancels.moments import Aim, aimed_future
@@ -270,12 +269,10 @@ class Cell:
         waiting = {
             type(getattr(alarm.callback, "__self__", None)) for _, _, alarm in loop._alarms if alarm.callback
         }
-        assert waiting <= {LoopAdapter, Board}, f"alarms that are left: {waiting}"
+        assert waiting <= {LoopAdapter}, f"alarms that are left: {waiting}"
         assert asyncio.all_tasks() == {asyncio.current_task()}
-        while loop.idle_mailboxes:  # a split vote sends a waiter to the queue on the server
-            loop.idle_mailboxes.pop().close()
         boards = [board for each in loop.engines.values() for board in each._boards.values()]
-        assert not [board for board in boards if board._members], "somebody still listens"
+        assert not [board for board in boards if board.listeners or board.by_key], "somebody still listens"
         for queue in list(queues._queues):
             assert all(waiter in self._earlier_waiters for waiter in queue.waiters)
         tokens = {votes.token for votes in self._votes if votes.token}

@@ -1,9 +1,14 @@
 -- Let an owner write, if nobody reads or writes, and no readers are about to enter.
--- KEYS[1] the lock's key   ARGV[1] the owner   ARGV[2] milliseconds   reply: 1 acquired, 0 somebody holds the lock
+-- KEYS[1] the lock's key   ARGV[1] the owner   ARGV[2] milliseconds   ARGV[3] for how many a refusal makes readers
+-- wait that come later, or nothing   reply: 1 acquired, 0 somebody holds the lock
 local key = KEYS[1]
 -- include reader_groups.lua
 if is_moving then return MOVING end
-if redis.call('exists', key) == 1 or redis.call('exists', admitted) == 1 then
+local is_admitted = redis.call('exists', admitted) == 1
+if is_admitted or redis.call('exists', key) == 1 then
+  if ARGV[3] ~= '' and (is_admitted or redis.pcall('hget', key, 'mode') == 'read') then
+    redis.pcall('set', 'redbolt_writer_waits:' .. name, 1, 'PX', ARGV[3])
+  end
   return 0
 end
 redis.call('hset', key, 'mode', 'write', ARGV[1], 1)

@@ -1,0 +1,246 @@
+"""How waiters hear from the servers. All threads share one connection to each node for a way of waiting, and
+so do the tasks of an event loop. So a thousand waiters need no more connections than one.
+"""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import fresh_token
+from redbolt._engine import (
+    MAILBOX,
+    MESSAGE,
+    TRACKING_LOST,
+    TTL_REPORTED,
+    Engine,
+    Event,
+    on_close,
+    on_idle,
+)
+from redbolt._engine.drivers import WakeEvent
+
+__all__ = ["Board", "Listener", "board_for"]
+
+_MOST_CHANNELS: Final = 256  # a connection never unsubscribes, so it is replaced after so many
+
+
+class Listener:
+    """One waiter's share of a board. It is a `WakeEvent` whose wait also ends with an event.
+
+    Attributes:
+        events: those that the waiter has not taken yet.
+        ticket: the word that its messages begin with; empty if it gets none.
+    """
+
+    __slots__ = ("__weakref__", "board", "events", "key_ids", "ticket", "wake_event")
+
+    def __init__(self, board: Board, wake_event: WakeEvent, ticket: bytes = b"") -> None:
+        self.board, self.wake_event, self.ticket = board, wake_event, ticket
+        self.events: deque[Event] = deque()
+        self.key_ids: set[int] = set()
+        board.listeners[ticket or self] = self
+
+    def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
+        """As `KeyTracker.track`. From now on it gets the events of the key and of the channel."""
+        board = self.board
+        with board.lock:
+            for key_id in map(board.engine.key_id, filter(None, (key, channel))):
+                self.key_ids.add(key_id)
+                board.by_key.setdefault(key_id, set()).add(self)
+        if channel:
+            board.channels.add(channel)
+        board.ask(key, nodes, node_timeout_ns, channel or board.mailbox)
+
+    def wait(self, until_ns: int) -> Any:
+        """Wait for an event, a `wake` or that time. A task has to await this."""
+        return self.wake_event.wait(until_ns)
+
+    def wake(self) -> None:
+        """End the current wait, or else the next one."""
+        self.wake_event.wake()
+
+    def close(self) -> None:
+        """Stop receiving events. May be called again."""
+        self.board.listeners.pop(self.ticket or self, None)
+        if self.key_ids:
+            self._untrack()
+
+    def _untrack(self) -> None:
+        board = self.board
+        if board.generation != process.generation:
+            return
+        with board.lock:
+            for key_id in self.key_ids:
+                others = board.by_key.get(key_id, set())
+                others.discard(self)
+                if not others:
+                    board.by_key.pop(key_id, None)
+        if board.channels and (not board.listeners or len(board.channels) > _MOST_CHANNELS):
+            board.retire()
+
+
+class Board(ABC):
+    """The connections for one way of waiting, and who gets which of their events.
+
+    Attributes:
+        listeners: all of them, by their tickets if they have one.
+        by_key: those that track a key, by its id.
+        channels: those that waiters have subscribed to, except the mailbox.
+        mailbox: the channel on which the queue on the server wakes these waiters; empty for other ways.
+        heard_ns: for each node, when it has last answered on the connection that is in use; 0: it has not.
+    """
+
+    listener_type = Listener
+
+    def __init__(self, engine: Engine, method: str, boards: dict[str, Board]) -> None:
+        self.engine, self._method, self._boards = engine, method, boards
+        self.generation = process.generation
+        self.lock = threading.RLock()
+        self.listeners: dict[object, Listener] = {}
+        self.by_key: dict[int, set[Listener]] = {}
+        self.channels: set[bytes] = set()
+        self.mailbox = MAILBOX + fresh_token()[:20] if method == "queue" else b""
+        self.heard_ns = [0] * len(engine.nodes)
+
+    @abstractmethod
+    def ask(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes) -> None:
+        """As `KeyTracker.track`."""
+
+    def notify(self, *event: Any) -> None:
+        """Pass an event to the listeners that it concerns."""
+        what, index, key_id, value = event
+        if what in (MESSAGE, TTL_REPORTED, TRACKING_LOST):
+            self.heard_ns[index] = 0 if what == TRACKING_LOST else now_ns()
+        if what == MESSAGE:
+            concerned: Any = filter(None, [self.listeners.get(value.partition(b" ")[0])])
+        else:
+            concerned = list(self.by_key.get(key_id, ()) if key_id else self.listeners.values())
+        for listener in concerned:
+            listener.events.append(event)
+            listener.wake_event.wake()
+
+    def retire(self) -> None:
+        """Have the listeners move to a new board."""
+        if self._boards.get(self._method) is self:
+            self._boards.pop(self._method, None)
+        for index in range(len(self.heard_ns)):
+            self.notify(TRACKING_LOST, index, 0, 0)
+        for listener in list(self.listeners.values()):
+            listener.wake()
+
+
+class _ThreadListener(Listener):
+    """One of the waiting threads reads the connections for all, so a single one is woken by its socket."""
+
+    __slots__ = ()
+    board: _ThreadBoard
+
+    def wake(self) -> None:
+        self.wake_event.wake()
+        if self.board.reader.get(None) is self:
+            self.board.tracker.wake()
+
+    def wait(self, until_ns: int) -> bool:
+        board = self.board
+        try:
+            board.sleepers[self] = None
+            if board.reader.setdefault(None, self) is not self:
+                return bool(self.wake_event.wait(until_ns))
+            while not self.wake_event.wait(0):
+                while board.to_track:
+                    board.tracker.track(*board.to_track.popleft())
+                for event in board.tracker.wait(until_ns):
+                    board.notify(*event)
+                if not self.events and now_ns() >= until_ns:
+                    return False
+            return True
+        except RuntimeError:
+            if board.generation == process.generation:
+                raise
+            return True  # a signal handler has forked, and the tracker is the parent's
+        finally:
+            if board.reader.get(None) is self:
+                board.reader.clear()
+            board.sleepers.pop(self, None)
+            if board.sleepers:
+                board.pass_on()
+
+    def close(self) -> None:
+        board = self.board
+        board.listeners.pop(self.ticket or self, None)
+        if self in board.sleepers or board.reader.get(None) is self:  # an interrupt has hit the end of a wait
+            self.wake_event.wake()
+            self.wait(0)
+        if self.key_ids:
+            self._untrack()
+
+
+class _ThreadBoard(Board):
+    """A board for threads. Its connections are closed when nothing refers to it any more.
+
+    Attributes:
+        tracker: has the connections. Only the reader uses it.
+        to_track: what the reader has to ask for.
+        reader: the listener that reads, if there is one; ``setdefault`` elects one of several threads.
+        sleepers: those that wait.
+    """
+
+    listener_type = _ThreadListener
+
+    def __init__(self, engine: Engine, method: str, boards: dict[str, Board]) -> None:
+        super().__init__(engine, method, boards)
+        self.to_track: deque[tuple[bytes, int, int, bytes]] = deque()
+        self.reader: dict[None, Listener] = {}
+        self.sleepers: dict[Listener, None] = {}
+        self.tracker = engine.key_tracker(method != "channel")
+
+    def __del__(self) -> None:
+        if hasattr(self, "tracker"):
+            self.tracker.close()
+
+    def ask(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes) -> None:
+        self.to_track.append((key, nodes, node_timeout_ns, channel))
+        if self.reader:
+            self.tracker.wake()
+
+    def pass_on(self) -> None:
+        """If nobody reads, wake a thread that waits: it does from now on."""
+        if not self.reader:
+            with suppress(KeyError):
+                self.sleepers.popitem()[0].wake_event.wake()
+
+
+_boards: dict[Engine, dict[str, Board]] = {}
+
+
+def board_for(sender: Any, method: str) -> Board:
+    """The board of an engine, or of an engine in an event loop. In a cluster it changes with the server.
+
+    Args:
+        sender: that engine.
+        method: "queue", "tracking" or "channel".
+    """
+    if hasattr(sender, "board"):
+        return sender.board(method)  # type: ignore[no-any-return]
+    engine = sender if sender.slot is None else sender.inner
+    boards = _boards.setdefault(engine, {})
+    return boards.get(method) or boards.setdefault(method, _ThreadBoard(engine, method, boards))
+
+
+def _retire(is_surplus: Callable[[Engine], bool] = lambda engine: True) -> None:
+    for engine in filter(is_surplus, list(_boards)):
+        for board in list(_boards.pop(engine, {}).values()):
+            board.retire()
+
+
+on_close(_retire)
+on_idle(_retire)
+process.on_fork(_boards.clear)
+process.on_patch(_boards.clear)
