@@ -290,32 +290,22 @@ cdef int service_idle_sets(
     cdef ConnectionSet* cs
     cdef bint first = True
     cdef bint others
-    cdef int i, kind
+    cdef int i
     cdef int64_t now = rb_now_ns()
     for i in range(e.nodes):
         node_repeat_undos(e.node[i], now, due)
     pthread_mutex_lock(&e.mutex)
-    others = (
-        e.watches or e.idle_trackers[0] != NULL or e.idle_trackers[1] != NULL or rb_load(&e.lease_count)
-        or (now - e.closed_ns < AFTERMATH_NS and has_pending_undos(e))
-    )  # fmt: skip
+    others = e.loops or rb_load(&e.lease_count) or (now - e.closed_ns < AFTERMATH_NS and has_pending_undos(e))
     if e.idle == NULL and (others or e.used_at == e.closings):
         have_an_idle_set(e, now)
     elif not others and e.used_at != e.closings:
-        close_stack(e, &e.idle)  # opened after the engine was closed, and not needed any more
+        close_idle_sets(e)  # opened after the engine was closed, and not needed any more
     cs = e.idle
     while cs != NULL:
         n = service_set(e, cs, first, fds, n, room, now, due)
         first = False
         cs = cs.next_idle
-    if e.idle != NULL:
-        close_surplus(e, &e.idle.next_idle, now, IDLE_NS, idle_due)
-    for kind in range(2):
-        cs = e.idle_trackers[kind]
-        while cs != NULL:
-            n = service_set(e, cs, False, fds, n, room, now, due)
-            cs = cs.next_idle
-        close_surplus(e, &e.idle_trackers[kind], now, IDLE_NS, idle_due)
+    close_surplus(e, now, IDLE_NS, idle_due)
     pthread_mutex_unlock(&e.mutex)
     return n
 
@@ -351,7 +341,7 @@ cdef void have_an_idle_set(Engine_* e, int64_t now) noexcept nogil:
 
 cdef inline bint is_cared_for(Engine_* e, int64_t now) noexcept nogil:
     """Whether the engine still needs to know when an unresponsive node replies again."""
-    return e.watches or rb_load(&e.lease_count) or now - e.used_ns < CARES_NS
+    return e.loops or rb_load(&e.lease_count) or now - e.used_ns < CARES_NS
 
 
 cdef int service_set(
@@ -491,27 +481,20 @@ cdef void tidy() noexcept nogil:
     cdef Engine_* e = agent_engines
     cdef int64_t now = rb_now_ns()
     cdef int64_t due
-    cdef int kind
     while e != NULL:
         pthread_mutex_lock(&renewal_mutex)
         if e.renewal_set != NULL and not e.lease_count:
             close_renewal_set(e)
         pthread_mutex_unlock(&renewal_mutex)
         pthread_mutex_lock(&e.mutex)
-        if e.idle != NULL:
-            close_surplus(e, &e.idle.next_idle, now, REST_NS, &due)
-        for kind in range(2):
-            close_surplus(e, &e.idle_trackers[kind], now, REST_NS, &due)
+        close_surplus(e, now, REST_NS, &due)
         pthread_mutex_unlock(&e.mutex)
         e = e.next
 
 
-cdef void close_surplus(
-    Engine_* e, ConnectionSet** link, int64_t now, int64_t idle_ns, int64_t* due
-) noexcept nogil:
-    """Close the connection sets of an idle stack, from ``link`` on, that were not used for ``idle_ns``. The engine's
-    mutex is held.
-    """
+cdef void close_surplus(Engine_* e, int64_t now, int64_t idle_ns, int64_t* due) noexcept nogil:
+    """Close the idle connection sets but the first that were not used for ``idle_ns``. The engine's mutex is held."""
+    cdef ConnectionSet** link = &e.idle if e.idle == NULL else &e.idle.next_idle
     cdef ConnectionSet* cs
     while link[0] != NULL:
         cs = link[0]

@@ -545,21 +545,22 @@ cdef int8_t handshake_step(const NodeState* node, const Connection* conn, int i)
 
 
 cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Mark the connection as ready, and send the node its pending undos first."""
+    """Mark the connection as ready, and send the node its pending undos first, unless it is a key tracker's."""
     cdef NodeState* node = e.node[conn.node]
     cdef int64_t now = rb_now_ns()
-    cdef PackedCommand** pending_undo
-    cdef int i, pending_undos
+    cdef PackedCommand** pending_undo = NULL
+    cdef int i, pending_undos = 0
     conn.state = READY
     node.has_tls = conn.tls != NULL
     conn.is_probed = 0
     conn.step_ns = 0
     pthread_mutex_lock(&node.mutex)
-    node_expire_undos(node, now)
-    pending_undo = node.pending_undo
-    pending_undos = node.pending_undos
-    node.pending_undo = NULL
-    node.pending_undos = node.pending_undo_room = 0
+    if not conn.kind:
+        node_expire_undos(node, now)
+        pending_undo = node.pending_undo
+        pending_undos = node.pending_undos
+        node.pending_undo = NULL
+        node.pending_undos = node.pending_undo_room = 0
     node.unresponsive = 0
     if conn.has_replied:  # else it counts as reachable after its first reply
         node_is_there(node)

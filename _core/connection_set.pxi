@@ -140,7 +140,7 @@ cdef void conn_set_catch_up(Engine_* e, ConnectionSet* cs) noexcept nogil:
 
 
 cdef ConnectionSet* check_out(Request* r) noexcept nogil:
-    """Take an idle connection set for a request, or make one. A request of a key tracker uses the tracker's set.
+    """Take an idle connection set for a request, or make one.
 
     A later write of a token must follow the earlier ones on the same connection, and so must a write that replaces
     the token. So a set with an unanswered write of the token is preferred. On sets that other threads use, the
@@ -148,11 +148,11 @@ cdef ConnectionSet* check_out(Request* r) noexcept nogil:
     """
     cdef Engine_* e = r.engine
     cdef ConnectionSet* cs
-    cdef ConnectionSet* best = r.conn_set
+    cdef ConnectionSet* best = NULL
     cdef ConnectionSet** link
     set_follows(r)
     pthread_mutex_lock(&e.mutex)
-    if best == NULL and r.follows:
+    if r.follows:
         cs = e.idle
         while cs != NULL and best == NULL:
             if conn_set_has_tag(e, cs, r.follows):
@@ -160,9 +160,7 @@ cdef ConnectionSet* check_out(Request* r) noexcept nogil:
             cs = cs.next_idle
     if best == NULL:
         best = e.idle
-    if best != NULL and best.kind:
-        pass
-    elif best != NULL:
+    if best != NULL:
         link = &e.idle
         while link[0] != best:
             link = &link[0].next_idle
@@ -175,8 +173,7 @@ cdef ConnectionSet* check_out(Request* r) noexcept nogil:
         best.next = e.all
         e.all = best
     best.next_idle = NULL
-    if not best.kind:
-        e.used_at = e.closings
+    e.used_at = e.closings
     request_begin(r, best)
     follow_writes(r)
     pthread_mutex_unlock(&e.mutex)
@@ -236,13 +233,11 @@ cdef void queue_behind(Request* r, ConnectionSet* other) noexcept nogil:
             reply_slot.variant = <uint8_t>variant
             reply_slot.undo = r.undo
             if request_pack(r, variant) and conn_put(
-                conn, r.conn_set.packed[variant].bytes, r.conn_set.packed_length[variant], &reply_slot
+                conn, r.conn_set.packed[variant].bytes, r.conn_set.packed[variant].length, &reply_slot
             ):  # fmt: skip
                 r.sent |= bit_of(i)
             set_fault(r, i, b"queued behind an unanswered write")
-            if other.kind:
-                wake_waiter(other, CHECK_AGAIN)
-            elif other == e.renewal_set and conn.out.length:
+            if other == e.renewal_set and conn.out.length:
                 agent_wake()
         pthread_mutex_unlock(&conn.mutex)
 
@@ -264,27 +259,23 @@ cdef void put_back(Request* r) noexcept nogil:
     cdef uint64_t late
     cs.running = NULL
     cs.used_ns = r.ended_ns
-    due = next_service_ns(e, cs, cs.kind != ORDINARY, r.ended_ns, r.node_timeout_ns, &late)
+    due = next_service_ns(e, cs, r.ended_ns, r.node_timeout_ns, &late)
     pthread_mutex_lock(&e.mutex)
     e.used_ns = r.ended_ns
     cs.late = late | cs.late_since  # another thread may have queued a write since `next_service_ns`
     cs.late_since = 0
-    if not cs.kind:
-        e.used_at = e.closings
-        cs.next_idle = e.idle
-        e.idle = cs
+    e.used_at = e.closings
+    cs.next_idle = e.idle
+    e.idle = cs
     pthread_mutex_unlock(&e.mutex)
     if due != MAX_NS:
         agent_due(due)
 
 
 cdef int64_t next_service_ns(
-    Engine_* e, ConnectionSet* cs, bint in_use, int64_t now, int64_t node_timeout_ns, uint64_t* late
+    Engine_* e, ConnectionSet* cs, int64_t now, int64_t node_timeout_ns, uint64_t* late
 ) noexcept nogil:
-    """When the agent has to service a connection set, and in ``late`` the tokens with unanswered writes.
-
-    If the set is in use, its owner reads the replies; the agent still handles unresponsive nodes and pending undos.
-    """
+    """When the agent has to service a connection set, and in ``late`` the tokens with unanswered writes."""
     cdef Connection* conn
     cdef NodeState* node
     cdef int64_t soon = now + min(node_timeout_ns, 50 * MS)
@@ -294,12 +285,6 @@ cdef int64_t next_service_ns(
     for i in range(e.nodes):
         conn = &cs.conn[i]
         node = e.node[i]
-        if conn.slots and in_use:
-            pthread_mutex_lock(&conn.mutex)
-            late[0] |= late_tags(conn)
-            pthread_mutex_unlock(&conn.mutex)
-        if in_use:
-            continue
         if conn.held_ns:
             due = min(due, conn.held_ns)
         elif conn.out.length or CLOSED < conn.state < READY:

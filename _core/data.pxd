@@ -1,5 +1,5 @@
 # Declares the data structures of the core. What protects what:
-#   Engine_.mutex    the idle connection sets, the list of all sets, and the counts `watches` and `closings` (taken
+#   Engine_.mutex    the idle connection sets, the list of all sets, and the counts `loops` and `closings` (taken
 #                    before the mutex of a Connection or NodeState)
 #   Connection.mutex its output and its pending replies; only the owner reads from the socket (taken before the
 #                    mutex of a NodeState)
@@ -269,7 +269,6 @@ cdef struct Event:              # an event of a key tracker
 
 cdef struct ConnectionSet:
     int kind                    # ORDINARY, PLAIN_WATCH or TRACKING_WATCH
-    int subscribed              # some connection has a subscription
     int taken_at                # `closings` of the engine when it came into use
     int flags                   # for the thread that waits on it: WOKEN, CHECK_AGAIN (atomic)
     int sleeps                  # a thread sleeps on it (atomic)
@@ -287,7 +286,6 @@ cdef struct ConnectionSet:
     uint64_t late_since         # the bits that other threads added since its user last checked (Engine_.mutex)
     int64_t used_ns
     Text packed[MOST_VARIANTS]
-    size_t packed_length[MOST_VARIANTS]  # of the command alone, without the TTL query that may follow it
     uint64_t packed_for[MOST_VARIANTS]  # number of the request that it was packed for
     int of_loop                 # it belongs to an event loop; the fields below are for the loop's requests
     LoopRequest* requests       # the running requests, oldest first
@@ -309,8 +307,7 @@ cdef struct Engine_:
     int64_t round_ns            # how long recent rounds with an adaptive timeout took, 0: there was none (atomic)
     int[MOST_NODES] order       # the order in which nodes are written to
     ConnectionSet* idle
-    ConnectionSet* idle_trackers[2]  # for key trackers: without and with CLIENT TRACKING
-    int watches                 # key trackers and loop connections in use
+    int loops                   # loop connections in use, without key trackers
     int closings                # how often the engine was closed
     int64_t closed_ns           # when it was last closed
     uint64_t undos_at_close     # a bit per node that had pending undos at that time
@@ -347,8 +344,7 @@ cdef struct Request:
     uint64_t number
     LoopRequest* loop_request   # the loop request that contains it, or NULL
     int measured                # its timeout was adaptive, so its duration counts for later ones
-    ConnectionSet* conn_set     # if set beforehand, the request must use this set
-    uint64_t key_id             # if not 0, a TTL query for the key is sent along, and its event has this id
+    ConnectionSet* conn_set
     int command
     int args
     Bytes arg[MOST_ARGS]        # 0: the key, 1: the token or first argument

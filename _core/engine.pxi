@@ -159,9 +159,7 @@ cdef class Engine:
             with nogil:
                 pthread_mutex_lock(&self.e.mutex)
                 if idle_since(self.e) != MAX_NS:
-                    close_stack(self.e, &self.e.idle)
-                    close_stack(self.e, &self.e.idle_trackers[0])
-                    close_stack(self.e, &self.e.idle_trackers[1])
+                    close_idle_sets(self.e)
                 pthread_mutex_unlock(&self.e.mutex)
 
     def votes(self, bytes commands=None, int count=0, int least=0):
@@ -354,8 +352,8 @@ cdef class Engine:
         return new_loop_connections(self, host, ORDINARY if tracking is None else TRACKING_WATCH if tracking else PLAIN_WATCH)
 
     def close(self):
-        """End all renewals, and retire the connections of all idle connection sets, including those that key trackers
-        have returned. The agent ends when the pending undos are sent.
+        """End all renewals, and retire the connections of all idle connection sets. The agent ends when the pending
+        undos are sent.
         """
         cdef int i
         if self.generation == rb_generation:
@@ -508,7 +506,7 @@ cdef int64_t idle_since(Engine_* e) noexcept nogil:
     while cs != NULL:
         since_ns = max(since_ns, cs.used_ns)
         for i in range(e.nodes):
-            if cs.conn[i].slots:
+            if cs.conn[i].slots and not cs.kind:  # a key tracker may never read its reply
                 return MAX_NS
         cs = cs.next
     for i in range(e.nodes):  # a retired connection refers to its node, until that has its undos
@@ -528,20 +526,18 @@ cdef void close_idle(Engine_* e) noexcept nogil:
     for i in range(e.nodes):
         node_repeat_undos(e.node[i], MAX_NS, &due)
         e.undos_at_close |= (<uint64_t>(e.node[i].pending_undos != 0)) << i
-    close_stack(e, &e.idle)
-    for i in range(2):
-        close_stack(e, &e.idle_trackers[i])
+    close_idle_sets(e)
     keeps = e.renewal_set != NULL or has_pending_undos(e)
     pthread_mutex_unlock(&e.mutex)
     if keeps:  # the agent closes its own connections, and sends the pending undos
         agent_wake()
 
 
-cdef void close_stack(Engine_* e, ConnectionSet** stack) noexcept nogil:
+cdef void close_idle_sets(Engine_* e) noexcept nogil:
     cdef ConnectionSet* cs
-    while stack[0] != NULL:
-        cs = stack[0]
-        stack[0] = cs.next_idle
+    while e.idle != NULL:
+        cs = e.idle
+        e.idle = cs.next_idle
         forget_conn_set(e, cs)
         conn_set_close(e, cs)
 
@@ -552,9 +548,7 @@ cdef bint is_pending(Engine_* e, uint64_t tag) noexcept nogil:
     cdef bint found = False
     cdef int i
     pthread_mutex_lock(&e.mutex)
-    look_for_answers(e, e.idle, tag)
-    for i in range(2):
-        look_for_answers(e, e.idle_trackers[i], tag)
+    look_for_answers(e, tag)
     cs = e.all
     while cs != NULL and not found:
         found = conn_set_has_tag(e, cs, tag)
@@ -565,8 +559,9 @@ cdef bint is_pending(Engine_* e, uint64_t tag) noexcept nogil:
     return found
 
 
-cdef void look_for_answers(Engine_* e, ConnectionSet* cs, uint64_t tag) noexcept nogil:
-    """Read replies that may have arrived on these idle connection sets. The engine's mutex is held."""
+cdef void look_for_answers(Engine_* e, uint64_t tag) noexcept nogil:
+    """Read replies that may have arrived on the idle connection sets. The engine's mutex is held."""
+    cdef ConnectionSet* cs = e.idle
     while cs != NULL:
         if conn_set_has_tag(e, cs, tag):
             conn_set_catch_up(e, cs)

@@ -97,10 +97,6 @@ cdef void merge_events(ConnectionSet* cs) noexcept nogil:
             notify(cs, KEY_CHANGED, i, 0, 0)
 
 
-cdef inline void forget_events(ConnectionSet* cs) noexcept nogil:
-    cs.first_event = cs.event_count = 0
-
-
 cdef inline int lacks_tracking(NodeState* node, int kind) noexcept nogil:
     """Whether the node does not support or permit connections of this kind, as the value of TRACKING_LOST."""
     cdef bint has_hung_up = rb_load64(&node.track_again_ns) != 0

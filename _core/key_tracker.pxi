@@ -1,5 +1,6 @@
-# Key trackers: each is a separate connection set for a thread that waits; see `redbolt._engine.KeyTracker`. Its
-# connections speak RESP3, so that nodes can send notifications. The waiting thread reads them without the GIL.
+# Key trackers: each is a separate connection set for the threads that wait; see `redbolt._engine.KeyTracker`. Its
+# connections speak RESP3, so that nodes can send notifications, and carry no writes. A waiting thread reads them
+# without the GIL.
 
 from cpython.exc cimport PyErr_SetFromErrno
 from cython cimport no_gc
@@ -9,7 +10,6 @@ cdef struct Sleep:              # one call of `KeyTracker.wait`
     Engine_* engine
     ConnectionSet* conn_set
     int64_t until_ns
-    uint64_t key_id             # of the key whose change starts the attempt
     int on_main                 # this is the main thread, which has to check for signals
     int64_t checked_ns          # when it last checked for them
     int64_t next_ns             # when the thread has to run again without an event
@@ -21,11 +21,14 @@ cdef struct Sleep:              # one call of `KeyTracker.wait`
 cdef KeyTracker new_key_tracker(Engine engine, int kind):
     cdef KeyTracker tracker = KeyTracker.__new__(KeyTracker)
     cdef Engine_* e = engine.e
-    cdef ConnectionSet* cs
-    with nogil:
-        cs = take_key_tracker(e, kind)
+    cdef ConnectionSet* cs = conn_set_new(e, kind)
     if cs == NULL:
         raise MemoryError()
+    with nogil:
+        pthread_mutex_lock(&e.mutex)
+        cs.next = e.all
+        e.all = cs
+        pthread_mutex_unlock(&e.mutex)
     tracker.engine = engine
     tracker.e = e
     tracker.cs = cs
@@ -33,81 +36,32 @@ cdef KeyTracker new_key_tracker(Engine engine, int kind):
     return tracker
 
 
-cdef ConnectionSet* take_key_tracker(Engine_* e, int kind) noexcept nogil:
-    """Take an idle connection set of this kind and drop its old events, or create one."""
-    cdef ConnectionSet** stack = &e.idle_trackers[kind - 1]
-    cdef ConnectionSet* cs
-    cdef int64_t now = rb_now_ns()
-    pthread_mutex_lock(&e.mutex)
-    cs = stack[0]
-    if cs != NULL:
-        stack[0] = cs.next_idle
-        cs.next_idle = NULL
-    else:
-        cs = conn_set_new(e, kind)
-        if cs != NULL:
-            cs.next = e.all
-            e.all = cs
-    if cs != NULL:
-        e.watches += 1
-        cs.taken_at = e.closings
-    pthread_mutex_unlock(&e.mutex)
-    if cs != NULL:
-        if now - cs.used_ns > STALE_NS:
-            conn_set_catch_up(e, cs)
-            cs.used_ns = now
-            if cs.waker[0] >= 0 and not (rb_is_ours(cs.waker[0]) and rb_is_ours(cs.waker[1])):
-                rb_close_waker(cs.waker)
-        forget_events(cs)
-        rb_take_flags(&cs.flags)
-    return cs
-
-
-cdef void leave_key_tracker(Engine_* e, ConnectionSet* cs) noexcept nogil:
-    """Keep the connection set for the next key tracker. Close it if the engine was closed, or if it has
-    subscriptions: the next key tracker would get notifications that it did not subscribe to.
+cdef void resume_tracker(Engine_* e, ConnectionSet* cs) noexcept nogil:
+    """Catch up on the time in which nobody has read the connections. One that was still being made is given up: its
+    time is over, but the node is not to blame.
     """
-    cdef int64_t due
-    cdef uint64_t late
-    cdef int i, taken_at = cs.taken_at
-    cdef bint is_open = False
-    for i in range(e.nodes):
-        ask_for_nothing(&cs.conn[i])
-        is_open = is_open or cs.conn[i].state != CLOSED
-    due = next_service_ns(e, cs, False, rb_now_ns(), SILENT_NS, &late)
-    pthread_mutex_lock(&e.mutex)
-    e.watches -= 1
-    e.used_ns = cs.used_ns = rb_now_ns()
-    if cs.subscribed or taken_at != e.closings or not is_open:
-        forget_conn_set(e, cs)
-        conn_set_close(e, cs)
-        if taken_at != e.closings and not e.watches and e.used_at != e.closings:
-            close_stack(e, &e.idle)  # the agent has opened it meanwhile
-    else:
-        cs.late |= late
-        cs.next_idle = e.idle_trackers[cs.kind - 1]
-        e.idle_trackers[cs.kind - 1] = cs
-        due = min(due, cs.used_ns + REST_NS)  # the agent closes it before it ends
-    pthread_mutex_unlock(&e.mutex)
-    if due != MAX_NS:
-        agent_due(due)
-
-
-cdef void ask_for_nothing(Connection* conn) noexcept nogil:
-    """Make sure that pending replies do not become events of the next key tracker."""
-    cdef uint32_t i
-    pthread_mutex_lock(&conn.mutex)
-    conn.wanted = 0
-    for i in range(conn.slots):
-        slot_at(conn, i).key_id = 0
-    pthread_mutex_unlock(&conn.mutex)
+    cdef int64_t now = rb_now_ns()
+    cdef Connection* conn
+    cdef int i
+    rb_store64(&e.used_ns, now)
+    if now - cs.used_ns > STALE_NS:
+        for i in range(e.nodes):
+            conn = &cs.conn[i]
+            pthread_mutex_lock(&conn.mutex)
+            conn_check_descriptor(e, cs, conn)
+            if CLOSED < conn.state < READY and now - cs.used_ns > conn.node_timeout_ns:
+                conn_close(e, conn)
+                notify(cs, TRACKING_LOST, i, 0, 0)
+            conn_read(e, cs, conn)
+            pthread_mutex_unlock(&conn.mutex)
+        if cs.waker[0] >= 0 and not (rb_is_ours(cs.waker[0]) and rb_is_ours(cs.waker[1])):
+            rb_close_waker(cs.waker)
+    cs.used_ns = now
 
 
 # ---- tracking ----
 
 cdef char* SUBSCRIBE = b"*2\r\n$9\r\nSUBSCRIBE\r\n"
-cdef Bytes NO_TOPIC
-memset(&NO_TOPIC, 0, sizeof(NO_TOPIC))
 
 
 cdef bint put_ttl(
@@ -168,8 +122,6 @@ cdef void track_on(
     elif node.unresponsive or (conn.silent and conn.state == READY):  # the loss of a silent one is reported once
         notify(cs, TRACKING_LOST, i, 0, 0)
     elif conn.state == READY:
-        if channel.length:
-            cs.subscribed = 1
         if not put_ttl(conn, key, key_id, channel, node_timeout_ns):
             notify(cs, TRACKING_LOST, i, 0, 0)
     elif conn.state == CLOSED and is_backing_off(node, rb_now_ns()):
@@ -182,6 +134,29 @@ cdef void track_on(
     pthread_mutex_unlock(&conn.mutex)
 
 
+cdef void track_key(
+    Engine_* e, ConnectionSet* cs, Bytes key, uint64_t nodes, Bytes channel, int64_t node_timeout_ns
+) noexcept nogil:
+    """Track a key on some nodes. This is a use of the engine, so the agent checks its unresponsive nodes."""
+    cdef uint64_t key_id = rb_hash(key.bytes, key.length)
+    cdef int i
+    pthread_mutex_lock(&e.mutex)
+    e.used_at = e.closings
+    e.used_ns = rb_now_ns()
+    pthread_mutex_unlock(&e.mutex)
+    for i in range(e.nodes):
+        if nodes >> i & 1:
+            track_on(e, cs, i, &key, key_id, &channel, node_timeout_ns)
+    wake_agent_for(e)
+
+
+cdef Bytes read_name(bytes name) except *:
+    """Borrow the bytes of a key or a channel."""
+    if len(name) > longest:
+        raise ValueError(f"a key or channel has at most {longest} bytes")
+    return Bytes(bytes=PyBytes_AS_STRING(name), length=len(name))
+
+
 # ---- waiting ----
 
 cdef void sleep_on(Sleep* s) noexcept nogil:
@@ -192,7 +167,6 @@ cdef void sleep_on(Sleep* s) noexcept nogil:
     cdef int[MOST_NODES] place
     cdef int64_t[MOST_NODES] quiet_ns  # since when a node has sent nothing more
     cdef int64_t now
-    cdef uint64_t late = 0
     cdef bint polled = False
     cdef int i, n, got
     cdef short events
@@ -235,32 +209,15 @@ cdef void sleep_on(Sleep* s) noexcept nogil:
             events = fds[place[i]].revents if place[i] and got > 0 else 0
             quiet_ns[i] = 0 if events or got < 0 else now
             if events or CLOSED < cs.conn[i].state < HANDSHAKE or cs.conn[i].step_ns:
-                late |= advance_one(e, cs, &cs.conn[i], events)
+                pthread_mutex_lock(&cs.conn[i].mutex)
+                conn_advance(e, cs, &cs.conn[i], events)
+                conn_next_step(e, cs, &cs.conn[i])
+                pthread_mutex_unlock(&cs.conn[i].mutex)
         cs.used_ns = rb_now_ns()
         if s.on_main and (got < 0 or cs.used_ns - s.checked_ns >= SLICE_NS):
             look_for_signals_asleep(s)
             if s.interrupted or s.forked:
                 break
-    if s.forked:  # this is the child, and the connection set belongs to the parent
-        return
-    rb_store64(&e.used_ns, rb_now_ns())
-    if late:
-        pthread_mutex_lock(&e.mutex)
-        cs.late |= late
-        pthread_mutex_unlock(&e.mutex)
-
-
-cdef uint64_t advance_one(Engine_* e, ConnectionSet* cs, Connection* conn, short events) noexcept nogil:
-    """Advance one connection. Returns the tokens of the undos that it took over if it became ready."""
-    cdef uint64_t late = 0
-    cdef int before = conn.state
-    pthread_mutex_lock(&conn.mutex)
-    conn_advance(e, cs, conn, events)
-    conn_next_step(e, cs, conn)
-    if before < READY and conn.state == READY:
-        late = late_tags(conn)
-    pthread_mutex_unlock(&conn.mutex)
-    return late
 
 
 cdef inline int64_t most_connecting_ns(const ConnectionSet* cs, const Connection* conn) noexcept nogil:
@@ -342,7 +299,7 @@ cdef void look_for_signals_asleep(Sleep* s) noexcept nogil:
 
 @no_gc  # it is part of no reference cycle, and __dealloc__ needs the engine
 cdef class KeyTracker:
-    """A separate connection set for a thread that waits; see `redbolt._engine.KeyTracker`."""
+    """A separate connection set for the threads that wait; see `redbolt._engine.KeyTracker`."""
 
     cdef Engine engine
     cdef Engine_* e
@@ -362,6 +319,8 @@ cdef class KeyTracker:
         if self.busy:
             raise RuntimeError("another thread uses the key tracker")
         self.busy = True
+        with nogil:
+            resume_tracker(self.e, self.cs)
         return 0
 
     cdef void finish(self) noexcept:
@@ -375,67 +334,26 @@ cdef class KeyTracker:
         self.cs = NULL
         if cs != NULL and self.generation == rb_generation:
             with nogil:
-                leave_key_tracker(e, cs)
-
-    def attempt(
-        self, Votes votes not None, bytes key not None, bytes token, settings, tuple extra not None=(), int64_t nodes=-1
-    ):
-        """As `Engine.attempt`, on this connection set; each node is also asked for the TTL of the key."""
-        cdef Request r
-        self.begin()
-        try:
-            memset(&r, 0, sizeof(r))
-            r.engine = self.e
-            r.conn_set = self.cs
-            r.key_id = rb_hash(key, len(key))
-            r.asked = <uint64_t>nodes
-            run_try(&r, votes, key, token, read_settings(settings), extra)
-        finally:
-            self.finish()
-        return votes.verdict == GRANTED
+                pthread_mutex_lock(&e.mutex)
+                forget_conn_set(e, cs)
+                conn_set_close(e, cs)
+                pthread_mutex_unlock(&e.mutex)
 
     def track(self, bytes key not None, int64_t nodes, int64_t node_timeout_ns, bytes channel not None=b""):
         """Ask nodes for the TTL of a key, without waiting for the replies."""
-        cdef Bytes key_bytes, topic_bytes
-        cdef uint64_t key_id
-        cdef int i
-        if len(key) > longest or len(channel) > longest:
-            raise ValueError(f"a key or channel has at most {longest} bytes")
+        cdef Bytes key_bytes = read_name(key), channel_bytes = read_name(channel)
         self.begin()
-        key_bytes.bytes = key
-        key_bytes.length = len(key)
-        topic_bytes.bytes = channel
-        topic_bytes.length = len(channel)
         with nogil:
-            key_id = rb_hash(key_bytes.bytes, key_bytes.length)
-            for i in range(self.e.nodes):
-                if <uint64_t>nodes >> i & 1:
-                    track_on(self.e, self.cs, i, &key_bytes, key_id, &topic_bytes, node_timeout_ns)
+            track_key(self.e, self.cs, key_bytes, <uint64_t>nodes, channel_bytes, node_timeout_ns)
         self.finish()
 
-    def wait(self, int64_t until_ns, tuple attempt=None):
-        """Wait for events, for `wake`, or until the clock reads ``until_ns``. With an ``attempt``, make it as soon as
-        its key has changed.
-        """
+    def wait(self, int64_t until_ns):
+        """Wait for events, for `wake`, or until the clock reads ``until_ns``."""
         cdef Sleep s
-        cdef Request r
-        cdef char[24] digits
-        cdef Votes votes = None
-        cdef bint tried = False
         cdef list events
         self.begin()
         try:
             memset(&s, 0, sizeof(s))
-            if attempt is not None:
-                memset(&r, 0, sizeof(r))
-                votes, key, token, settings, extra, nodes = attempt
-                r.engine = self.e
-                s.key_id = rb_hash(<bytes?>key, len(key))
-                if self.e.nodes == 1:
-                    r.conn_set = self.cs
-                    r.key_id = s.key_id
-                r.asked = <uint64_t><int64_t>nodes
-                prepare_try(&r, digits, votes, key, token, read_settings(settings), extra)
             s.engine = self.e
             s.conn_set = self.cs
             s.until_ns = until_ns
@@ -450,12 +368,6 @@ cdef class KeyTracker:
             else:
                 with nogil:
                     sleep_on(&s)
-                    if not (s.interrupted or s.forked) and votes is not None and has_changed(&s, r.asked):
-                        tried = True
-                        run_request(&r)
-            if tried:
-                votes.valid_until_ns = r.started_ns + r.valid_ns
-                votes.fill(&r)
             if s.interrupted:
                 rb_raise()
             if s.forked:
@@ -477,18 +389,6 @@ cdef class KeyTracker:
             self.wake()
         else:
             self.end()
-
-
-cdef bint has_changed(Sleep* s, uint64_t asked) noexcept nogil:
-    """Whether a node that the attempt will ask has reported that the key has changed."""
-    cdef ConnectionSet* cs = s.conn_set
-    cdef Event* event
-    cdef int i
-    for i in range(cs.event_count):
-        event = &cs.events[(cs.first_event + i) % cs.event_room]
-        if event.what == KEY_CHANGED and asked >> event.node & 1 and (event.key_id == 0 or event.key_id == s.key_id):
-            return True
-    return False
 
 
 cdef list take_events(ConnectionSet* cs):

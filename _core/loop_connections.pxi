@@ -30,7 +30,7 @@ cdef LoopConnections new_loop_connections(Engine engine, adapter, int kind):
     cs.used_ns = rb_now_ns()
     pthread_mutex_lock(&e.mutex)
     cs.taken_at = e.closings
-    e.watches += 1
+    e.loops += kind == ORDINARY
     cs.next = e.all
     e.all = cs
     pthread_mutex_unlock(&e.mutex)
@@ -112,8 +112,6 @@ cdef class LoopConnections:
             c.request.asked = <uint64_t>nodes
             try:
                 prepare_try(&c.request, digits, votes, key, token, parsed, extra)
-                if self.cs.kind:
-                    c.request.key_id = rb_hash(c.request.arg[0].bytes, c.request.arg[0].length)
                 own_arguments(c)
             except:
                 loop_request_free(c)
@@ -233,6 +231,7 @@ cdef class LoopConnections:
         cdef Request r
         self.begin()
         try:
+            check_ordinary(self.cs)
             memset(&r, 0, sizeof(r))
             prepare_queued(&r, command, key, args, maybe_written, held)
             r.engine = self.e
@@ -247,18 +246,14 @@ cdef class LoopConnections:
 
     def track(self, bytes key not None, int64_t nodes, int64_t node_timeout_ns, bytes channel not None=b""):
         """Ask nodes for the TTL of a key, without waiting for replies."""
-        cdef Bytes key_bytes, topic_bytes
-        if len(key) > longest or len(channel) > longest:
-            raise ValueError(f"a key or channel has at most {longest} bytes")
+        cdef Bytes key_bytes = read_name(key), channel_bytes = read_name(channel)
         self.begin()
         try:
             if not self.cs.kind:
                 raise ValueError("the connections of the loop are not a key tracker")
-            key_bytes.bytes = key
-            key_bytes.length = len(key)
-            topic_bytes.bytes = channel
-            topic_bytes.length = len(channel)
-            loop_track(self.e, self.cs, &key_bytes, <uint64_t>nodes, &topic_bytes, node_timeout_ns)
+            if not self.cs.gathered:
+                self.cs.gathered_ns = rb_now_ns()
+            track_key(self.e, self.cs, key_bytes, <uint64_t>nodes, channel_bytes, node_timeout_ns)
             self.wants_ns = min(self.wants_ns, rb_now_ns() + node_timeout_ns)
             self.deliver_all()
         finally:

@@ -10,11 +10,18 @@ cdef LoopRequest* free_requests = NULL
 cdef int free_request_count = 0
 
 
+cdef inline int check_ordinary(const ConnectionSet* cs) except -1:
+    if cs.kind:
+        raise ValueError("the connections of the loop are a key tracker, which sends no commands")
+    return 0
+
+
 cdef LoopRequest* loop_request_new(Engine_* e, ConnectionSet* cs) except NULL:
     """An empty loop request, with one reference."""
     global free_requests, free_request_count
     cdef LoopRequest* c = free_requests
     cdef Text arguments
+    check_ordinary(cs)
     if c != NULL:
         free_requests = c.next
         free_request_count -= 1
@@ -166,7 +173,7 @@ cdef void undo_loop_request(LoopRequest* c) noexcept nogil:
 
 
 cdef void wake_agent_for(Engine_* e) noexcept nogil:
-    """Wake the agent for what loop connections do not do: checking unresponsive nodes and sending pending undos."""
+    """Wake the agent for what loops and key trackers do not do: checking unresponsive nodes, sending pending undos."""
     cdef int64_t now = rb_now_ns()
     cdef int64_t due = next_node_service_ns(e, now, now + 50 * MS)
     if due != MAX_NS:
@@ -231,9 +238,7 @@ cdef void loop_begin(Request* r) noexcept nogil:
     e.used_at = e.closings
     request_begin(r, cs)
     if r.follows:  # the reply may have arrived already on an idle set
-        look_for_answers(e, e.idle, r.follows)
-        for i in range(2):
-            look_for_answers(e, e.idle_trackers[i], r.follows)
+        look_for_answers(e, r.follows)
     follow_writes(r)
     pthread_mutex_unlock(&e.mutex)
 
@@ -248,15 +253,10 @@ cdef void loop_ask(Request* r, int i) noexcept nogil:
         return
     pthread_mutex_lock(&r.engine.mutex)
     begin_node(r, i)
-    note_late(r.conn_set, conn)
-    pthread_mutex_unlock(&r.engine.mutex)
-
-
-cdef void note_late(ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Record the tokens with unanswered writes on a connection. The engine's mutex is held."""
     pthread_mutex_lock(&conn.mutex)
-    cs.late |= late_tags(conn)
+    r.conn_set.late |= late_tags(conn)
     pthread_mutex_unlock(&conn.mutex)
+    pthread_mutex_unlock(&r.engine.mutex)
 
 
 cdef void loop_advance(Engine_* e, ConnectionSet* cs, int i, short events) noexcept nogil:
@@ -487,21 +487,6 @@ cdef void loop_queue(Request* r) noexcept nogil:
     r.conn_set.finished = 1
 
 
-cdef void loop_track(
-    Engine_* e, ConnectionSet* cs, const Bytes* key, uint64_t nodes, const Bytes* channel, int64_t node_timeout_ns
-) noexcept nogil:
-    cdef uint64_t key_id = rb_hash(key.bytes, key.length)
-    cdef int i
-    if not cs.gathered:
-        cs.gathered_ns = rb_now_ns()
-    pthread_mutex_lock(&e.mutex)
-    for i in range(e.nodes):
-        if nodes >> i & 1:
-            track_on(e, cs, i, key, key_id, channel, node_timeout_ns)
-            note_late(cs, &cs.conn[i])
-    pthread_mutex_unlock(&e.mutex)
-
-
 cdef void loop_close(Engine_* e, ConnectionSet* cs) noexcept nogil:
     """End the running requests without a verdict, and close the connections."""
     cdef LoopRequest* c
@@ -523,9 +508,9 @@ cdef void loop_close(Engine_* e, ConnectionSet* cs) noexcept nogil:
         pthread_mutex_lock(&conn.mutex)
         conn_close(e, conn)
         pthread_mutex_unlock(&conn.mutex)
-    e.watches -= 1
+    e.loops -= cs.kind == ORDINARY
     e.used_ns = rb_now_ns()
-    if cs.taken_at != e.closings and not e.watches and e.used_at != e.closings:
-        close_stack(e, &e.idle)  # the agent created it after the engine was closed
+    if cs.taken_at != e.closings and not e.loops and e.used_at != e.closings:
+        close_idle_sets(e)  # the agent created it after the engine was closed
     pthread_mutex_unlock(&e.mutex)
     wake_agent_for(e)

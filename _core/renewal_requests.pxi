@@ -82,7 +82,7 @@ cdef uint64_t writes_elsewhere(Engine_* e, RenewedLease* k, bint follow) noexcep
     cdef int i
     pthread_mutex_lock(&e.mutex)
     e.renewal_set.late |= bit
-    look_for_answers(e, e.idle, k.tag)
+    look_for_answers(e, k.tag)
     cs = e.all
     while cs != NULL:
         for i in range(e.nodes if cs != e.renewal_set and cs.late & bit else 0):
@@ -107,8 +107,6 @@ cdef void renew_behind(RenewedLease* k, ConnectionSet* cs, Connection* conn) noe
         return
     k.sent |= bit_of(conn.node)
     cs.late_since |= late_bit(k.tag)
-    if cs.kind:
-        wake_waiter(cs, CHECK_AGAIN)
 
 
 cdef void begin_renewal(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil:

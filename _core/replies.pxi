@@ -69,7 +69,7 @@ cdef int decode(const rb_reply* reply, int decoder, const Bytes* token, int* del
 
 
 cdef void on_push(ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """Process a push message on a connection of a key tracker; ``cs`` is NULL in the agent."""
+    """Process a push message on a connection of a key tracker."""
     cdef rb_reply* reply = &conn.reply
     if reply.kind == RB_SUBSCRIBED and conn.slots and slot_at(conn, 0).command == SUBSCRIPTION:
         conn.backlog -= slot_at(conn, 0).size
@@ -78,9 +78,9 @@ cdef void on_push(ConnectionSet* cs, Connection* conn) noexcept nogil:
         conn.has_replied = 1
         conn.silent = 0
     conn.replied_ns = rb_now_ns()
-    if cs != NULL and reply.kind == RB_LETTER:
+    if reply.kind == RB_LETTER:
         notify_message(cs, conn.node, reply)
-    elif cs != NULL and (reply.kind == RB_INVALIDATE or reply.kind == RB_MESSAGE):
+    elif reply.kind == RB_INVALIDATE or reply.kind == RB_MESSAGE:
         notify(cs, KEY_CHANGED, conn.node, reply.key_id, 0)
 
 
@@ -92,7 +92,7 @@ cdef void on_refused_subscription(Engine_* e, ConnectionSet* cs, Connection* con
     elif is_passing(error_meaning(&conn.reply)):
         conn.alone = 1
         conn_fail(e, cs, conn, text, False)
-    elif cs != NULL:
+    else:
         notify(cs, TRACKING_LOST, conn.node, 0, 1)
 
 
@@ -375,7 +375,7 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
     packed_free(reply_slot.undo)
     if reply_slot.lease != NULL:
         take_vote(e, conn.node, &reply_slot, vote)
-    if reply_slot.key_id and cs != NULL:
+    if reply_slot.key_id:
         if vote == FAULT:  # the value is 1 if the node does not know or permit the query
             notify(cs, TRACKING_LOST, conn.node, 0, lacks)
         else:

@@ -55,7 +55,7 @@ cdef void request_begin(Request* r, ConnectionSet* cs) noexcept nogil:
 
 
 cdef bint request_pack(Request* r, int variant) noexcept nogil:
-    """Pack this variant of the command, and the TTL query that follows it, into the connection set."""
+    """Pack this variant of the command, and its companions, into the connection set."""
     cdef ConnectionSet* cs = r.conn_set
     if cs.packed_for[variant] != r.number:
         cs.packed_for[variant] = 0
@@ -63,9 +63,6 @@ cdef bint request_pack(Request* r, int variant) noexcept nogil:
         if not pack(&cs.packed[variant], r.command, variant, r.arg):
             return False
         if r.companion_count and not text_add(&cs.packed[variant], r.companions.bytes, r.companions.length):
-            return False
-        cs.packed_length[variant] = cs.packed[variant].length
-        if r.key_id and not pack(&cs.packed[variant], ASK_TTL, 0, r.arg):
             return False
         cs.packed_for[variant] = r.number
     return True
@@ -103,11 +100,9 @@ cdef void request_send(Request* r, Connection* conn, int variant) noexcept nogil
     if done and r.companion_count:
         done = put_with_companions(r, conn, variant, &reply_slot)
     elif done and r.held:
-        done = conn_hold(conn, cs.packed[variant].bytes, cs.packed_length[variant], &reply_slot)
-    elif done and r.key_id:
-        done = put_with_ttl(r, conn, variant, &reply_slot)
+        done = conn_hold(conn, cs.packed[variant].bytes, cs.packed[variant].length, &reply_slot)
     elif done:
-        done = conn_put(conn, cs.packed[variant].bytes, cs.packed_length[variant], &reply_slot)
+        done = conn_put(conn, cs.packed[variant].bytes, cs.packed[variant].length, &reply_slot)
     if done:
         r.sent |= bit_of(conn.node)
         if r.loop_request != NULL:
@@ -152,52 +147,14 @@ cdef bint expect_companions(Request* r, Connection* conn, const PendingReply* re
 
 
 cdef bint put_with_companions(Request* r, Connection* conn, int variant, PendingReply* reply_slot) noexcept nogil:
-    """Queue the command, its companions and the TTL query of a key tracker, in one packet. The mutex is held."""
-    cdef ConnectionSet* cs = r.conn_set
-    cdef size_t length = cs.packed_length[variant]
-    cdef PendingReply life
-    if not conn_add(conn, length, reply_slot):
+    """Queue the command and its companions, in one packet. The mutex is held."""
+    cdef Text* packed = &r.conn_set.packed[variant]
+    if not conn_add(conn, packed.length, reply_slot):
         return False
-    if not expect_companions(r, conn, reply_slot):
-        conn_fail(r.engine, cs, conn, b"out of memory", False)
-        return True
-    if r.key_id:
-        life = ttl_slot(r, reply_slot)
-        if conn_add(conn, cs.packed[variant].length - length, &life):
-            length = cs.packed[variant].length
-        else:
-            notify(cs, TRACKING_LOST, conn.node, 0, 0)
-    conn_write(conn, cs.packed[variant].bytes, length)
-    return True
-
-
-cdef PendingReply ttl_slot(const Request* r, const PendingReply* reply_slot) noexcept nogil:
-    """The pending reply of the TTL query that follows a command."""
-    cdef PendingReply life
-    memset(&life, 0, sizeof(life))
-    life.key_id = r.key_id
-    life.sent_ns = reply_slot.sent_ns
-    life.due_ns = reply_slot.due_ns
-    life.command = <int8_t>ASK_TTL
-    return life
-
-
-cdef bint put_with_ttl(Request* r, Connection* conn, int variant, PendingReply* reply_slot) noexcept nogil:
-    """Queue the command and a TTL query for its key behind it, in one packet. The mutex is held.
-
-    Each variant that is sent has its own query, since the write of a later variant would end the tracking that
-    an earlier query began.
-    """
-    cdef ConnectionSet* cs = r.conn_set
-    cdef size_t length = cs.packed_length[variant]
-    cdef size_t all_length = cs.packed[variant].length
-    cdef PendingReply life = ttl_slot(r, reply_slot)
-    if not conn_add(conn, length, reply_slot):
-        return False
-    if not conn_add(conn, all_length - length, &life):
-        all_length = length
-        notify(cs, TRACKING_LOST, conn.node, 0, 0)
-    conn_write(conn, cs.packed[variant].bytes, all_length)
+    if expect_companions(r, conn, reply_slot):
+        conn_write(conn, packed.bytes, packed.length)
+    else:
+        conn_fail(r.engine, r.conn_set, conn, b"out of memory", False)
     return True
 
 
@@ -268,7 +225,7 @@ cdef bint is_calm(const Request* r, const Connection* conn) noexcept nogil:
         return False
     if conn.slots > 1 or conn.slots != (conn.held_ns != 0) or (conn.slots == 0 and conn.out.length):
         return False
-    if r.asking or not r.waits or r.key_id or r.behind or r.companion_count or not r.asked & r.maybe_written & 1 or r.node_timeout_ns < SLICE_NS:
+    if r.asking or not r.waits or r.behind or r.companion_count or not r.asked & r.maybe_written & 1 or r.node_timeout_ns < SLICE_NS:
         return False
     forget_lacks(node, r.started_ns)
     if node.unresponsive or node.unconfirmed or conn.grants_ns or is_doubtful(node, conn):
@@ -362,16 +319,12 @@ cdef void begin_node(Request* r, int i) noexcept nogil:
         return
     forget_lacks(node, r.started_ns)
     if r.vote[i] != OPEN:  # queued behind an unanswered write on another connection set
-        if r.key_id:
-            track_on(e, cs, i, &r.arg[0], r.key_id, &NO_TOPIC, r.node_timeout_ns)
         return
     if not r.maybe_written >> i & 1:  # the node does not have the token, so the reply to a delete is known
         set_vote(r, i, YES)
         return
     if node.unresponsive and not prepared[r.command].deletes:
         set_fault_of(r, i, node, b"left out until it answers again: ")
-        if r.key_id:
-            notify(cs, TRACKING_LOST, i, 0, 0)
         return
     pthread_mutex_lock(&conn.mutex)
     conn.gathers = cs.of_loop and r.waits
@@ -380,16 +333,8 @@ cdef void begin_node(Request* r, int i) noexcept nogil:
     ):  # fmt: skip
         conn_probe(e, cs, conn, r.started_ns, r.node_timeout_ns)
     if conn.state == CLOSED and r.waits:
-        if lacks_tracking(node, cs.kind):
-            set_fault(
-                r, i, b"it does not know or permit HELLO 3" if node.no_push
-                else b"it does not know or permit CLIENT TRACKING",
-            )  # fmt: skip
-            notify(cs, TRACKING_LOST, i, 0, lacks_tracking(node, cs.kind))
-        elif is_backing_off(node, r.started_ns):
+        if is_backing_off(node, r.started_ns):
             set_fault_of(r, i, node, b"")
-            if r.key_id:
-                notify(cs, TRACKING_LOST, i, 0, 0)
         else:
             conn_open(e, cs, conn, r.node_timeout_ns)
     if prepared[r.command].tries and conn.state == READY and conn.has_unproven:
@@ -570,8 +515,6 @@ cdef void finish_request(Request* r) noexcept nogil:
     if r.verdict == WAITING:
         r.verdict = UNDECIDED
     for i in range(e.nodes):
-        if r.key_id and r.asked >> i & 1 and not r.sent >> i & 1 and CLOSED < cs.conn[i].state < READY:
-            cs.conn[i].wanted = 1  # the request did not wait for it, but the key can be tracked when it is ready
         if r.sent >> i & 1 and (r.vote[i] != NO or r.doubted >> i & 1):
             r.reached |= bit_of(i)
     if prepared[r.command].tries and r.waits:  # a queued write belongs to a lock that is held: it stays

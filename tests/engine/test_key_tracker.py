@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
 
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import KEY_CHANGED, MAX_KEY, MAX_REPLY, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event
-from redbolt._redis.commands import HAND_OFF, RELEASE, TTL
-from redbolt._redis.quorum import FAULT, NO, OPEN, YES
+from redbolt._engine import (
+    KEY_CHANGED,
+    MAX_KEY,
+    MAX_REPLY,
+    NODE_READY,
+    TRACKING_LOST,
+    TTL_REPORTED,
+    Event,
+    KeyTracker,
+)
+from redbolt._redis.commands import RELEASE, TTL
+from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import eventually, fd_count, raw
 from tests.support.event_loops import names, on_linux, packets
@@ -28,7 +35,6 @@ from tests.support.key_trackers import (
     life,
     listening,
     quiet,
-    take,
     watchers,
 )
 from tests.support.requests import KEY, TOKEN, ask, attempt, by_name, causes, said
@@ -40,11 +46,9 @@ from tests.support.steps import (
     bytewise,
     expect,
     handshake,
-    hang_up,
     ignore_rest,
     send,
     split,
-    wait,
 )
 
 # ---- key ids and TTLs ----
@@ -183,20 +187,6 @@ def test_a_change_is_reported_once_until_the_key_is_tracked_again(watching, node
     armed(watch)
     raw(node, "SET", KEY, "x")
     assert heard(watch) == [changed(engine)]
-
-
-def test_writes_on_the_tracking_connection_are_not_reported(watching, node: LocalNode) -> None:
-    engine, watch = watching(node.url)
-    assert said(take(engine, watch)) == [YES]
-    (told,) = heard(watch)
-    assert told[:3] == life(engine, 0)[:3]
-    assert 0 < told[3] <= 10_000
-    assert said(take(engine, watch, token=b"second", extra=(TOKEN,), command=HAND_OFF)) == [YES]
-    assert {event[0] for event in heard(watch)} == {TTL_REPORTED}  # one after each variant
-    assert {event[0] for event in watch.wait(now_ns() + S // 50)} <= {TTL_REPORTED}
-    assert quiet(watch)
-    raw(node, "DEL", KEY)
-    assert changed(engine) in heard(watch)
 
 
 def test_one_tracker_reports_changes_of_several_keys(watching, node: LocalNode) -> None:
@@ -350,11 +340,10 @@ def test_a_push_is_read_alike_wherever_it_is_cut(
         assert len(node.peers) == 1
 
 
-@pytest.mark.parametrize("verb", ["attempt", "track"])
-def test_pushes_between_the_replies(watching, verb: str) -> None:
-    """Pushes come before, between and after the replies to an attempt and its TTL query, cut at any byte."""
+def test_pushes_between_the_replies(watching) -> None:
+    """Pushes come before and after the reply to a TTL query, cut at any byte."""
     one, two = push("invalidate", [b"one"]), push("invalidate", [b"two"])
-    replies = {"attempt": one + NIL + two + b":9\r\n" + one, "track": one + b":9\r\n" + two + one}[verb]
+    replies = one + b":9\r\n" + two + one
     cuts = [(), *((at,) for at in range(1, len(replies))), tuple(range(1, len(replies)))]
     pieces = iter([split(replies, *cut, pause=0.0003) for cut in cuts])
 
@@ -366,10 +355,7 @@ def test_pushes_between_the_replies(watching, verb: str) -> None:
         watch.track(KEY, 1, LIMIT)
         assert heard(watch) == [(NODE_READY, 0, 0, 0)]
         for cut in cuts:
-            if verb == "attempt":
-                assert said(take(engine, watch)) == [NO]
-            else:
-                watch.track(KEY, 1, LIMIT)
+            watch.track(KEY, 1, LIMIT)
             events = heard(watch, 4)
             assert sorted(events) == sorted(
                 [changed(engine, b"one"), changed(engine, b"two"), changed(engine, b"one"), life(engine, 9)]
@@ -385,52 +371,34 @@ def test_pushes_that_arrive_between_two_calls_are_reported(watching, valkey: Loc
     armed(watch, b"one")
     armed(watch, b"two")
     raw(valkey, "SET", "one", "x")
-    time.sleep(0.01)
-    assert said(take(engine, watch)) == [YES]  # this reads the push
     raw(valkey, "SET", "two", "x")
-    events = heard(watch, 3)
-    assert events[0] == changed(engine, b"one")
-    assert {event[:3] for event in events[1:]} == {changed(engine, b"two")[:3], life(engine, 0)[:3]}
+    raw(valkey, "PING")  # the server sends the notifications before it reads another request
+    watch.track(KEY, 1, LIMIT)
+    assert heard(watch, 3) == [changed(engine, b"one"), changed(engine, b"two"), life(engine, -2)]
 
 
-def test_far_too_many_pushes_are_one(watching) -> None:
-    with listening(SET=send(b"".join(push("invalidate", [b"%d" % i]) for i in range(3000)), NIL)) as node:
-        engine, watch = watching(node.url)
-        armed(watch, b"first")
-        assert said(take(engine, watch)) == [NO]
-        events: list[Event] = []
-        while life(engine, -2) not in events and (KEY_CHANGED, 0, 0, 0) not in events[-2:]:
-            events += heard(watch)
-        assert len(events) <= 600
-        assert (KEY_CHANGED, 0, 0, 0) in events
-        assert {event[0] for event in events} <= {KEY_CHANGED, TTL_REPORTED}
-        while watch.wait(now_ns() + S // 50):
-            pass
-        assert armed(watch)[0] == TTL_REPORTED
+def read_without_waiting(watch: KeyTracker, clock: Callable[[float], None]) -> None:
+    """Have a tracker read what has arrived, and keep the events."""
+    for _ in range(10):
+        clock(0.01)
+        watch.track(KEY, 0, LIMIT)
 
 
-def test_tracking_lost_is_reported_despite_many_pushes(watching) -> None:
-    many = b"".join(push("invalidate", [b"%d" % i]) for i in range(300))
-    with ExitStack() as stack:
-        go = threading.Event()
-        first = stack.enter_context(
-            ScriptedNode([expect("PTTL"), send(b":1\r\n"), wait(go), hang_up()], background=handshake)
-        )
-        second = stack.enter_context(listening(SET=send(many, many, many, NIL)))
-        engine, watch = watching(first.url, second.url)
+@pytest.mark.parametrize("ends", [False, True], ids=["open", "closed"])
+def test_far_too_many_pushes_are_one_and_hide_no_loss(watching, clock, ends: bool) -> None:
+    with listening() as first, listening() as second:
+        _, watch = watching(first.url, second.url)
         armed(watch, nodes=0b01)
         armed(watch, nodes=0b10)
-        go.set()
-        first.check()
-        for _ in range(3):
-            assert said(take(engine, watch, nodes=0b10, quorum=1)) == [OPEN, NO]
-        watch.track(KEY, 0b10, LIMIT)
-        events: list[Event] = []
-        until = now_ns() + 3 * S
-        while (TRACKING_LOST, 0, 0, 0) not in events:
-            assert now_ns() < until
-            events += watch.wait(until)
-        assert len(events) < 600
+        if ends:
+            first.peers[0].hang_up()
+            read_without_waiting(watch, clock)
+        second.peers[0].send(b"".join(push("invalidate", [b"%d" % i]) for i in range(900)))
+        read_without_waiting(watch, clock)
+        events = heard(watch)
+        assert len(events) <= 256
+        assert (KEY_CHANGED, 1, 0, 0) in events
+        assert [event for event in events if event[0] != KEY_CHANGED] == [(TRACKING_LOST, 0, 0, 0)] * ends
 
 
 # ---- hostile servers ----

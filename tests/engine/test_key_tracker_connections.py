@@ -1,4 +1,4 @@
-"""How a key tracker connects to nodes, reports their loss and return, and reuses and closes connections."""
+"""How a key tracker connects to nodes, reports their loss and return, lies unread, and is closed."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._engine import HUNG_UP, KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event, engine_for
 from redbolt._redis.commands import TTL
-from redbolt._redis.quorum import FAULT, NO, UNDECIDED, YES
+from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
+from tests.renewal.test_agent_ends import agents, only_linux
 from tests.support.clients import SLACK, eventually, fd_count, raw
+from tests.support.faults import paused
 from tests.support.key_trackers import (
     LIMIT,
     SHORT,
@@ -31,10 +33,9 @@ from tests.support.key_trackers import (
     life,
     listening,
     quiet,
-    take,
     watchers,
 )
-from tests.support.requests import KEY, InBackground, ask, attempt, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
 from tests.support.resp import OK, error, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, handshake, hang_up, ignore_rest, send, unknown_command
@@ -60,15 +61,14 @@ def test_a_key_can_be_tracked_again_after_the_server_closes_the_connection(watch
         assert engine.unavailable() == 0
 
 
-def test_a_connection_that_ends_between_two_tries(watching, valkey: LocalNode) -> None:
+def test_a_connection_that_ends_while_nobody_reads(watching, valkey: LocalNode, clock) -> None:
     engine, watch = watching(valkey.url)
     armed(watch, b"other")
     raw(valkey, "CLIENT", "KILL", "ID", watchers(valkey)[0]["id"])
-    time.sleep(0.01)
-    assert said(take(engine, watch)) == [YES]  # on a new connection
-    events = heard(watch, 2)
-    assert events[0] == (TRACKING_LOST, 0, 0, 0)
-    assert events[1][:3] == life(engine, 0)[:3]
+    clock(600)
+    watch.track(KEY, 1, LIMIT)
+    assert heard(watch, 2) == [(TRACKING_LOST, 0, 0, 0), (NODE_READY, 0, 0, 0)]
+    assert armed(watch) == life(engine, -2)
 
 
 @pytest.mark.timing
@@ -86,7 +86,7 @@ def test_an_unresponsive_node_is_reported_as_tracking_lost(watching, valkeys: Lo
     assert engine.unavailable() == 0b10
     watch.track(KEY, 0b10, SHORT)
     assert watch.wait(now_ns()) == [(TRACKING_LOST, 1, 0, 0)]  # at once
-    votes = take(engine, watch, quorum=2)
+    votes = attempt(engine, quorum=2)
     assert said(votes) == [YES, FAULT]
     assert causes(votes)[1].startswith("left out until it answers again: no answer within")
     valkeys[1].resume()
@@ -210,8 +210,6 @@ def test_a_killed_server_and_its_return(watching, node: LocalNode) -> None:
         watch.track(KEY, 1, LIMIT)
         assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]  # connection refused, or backing off
     assert engine.unavailable() == 1
-    votes = take(engine, watch)
-    assert said(votes) == [FAULT]
     node.start(empty=True)
     assert eventually(lambda: arms(engine, watch, 1))
     assert engine.unavailable() == 0
@@ -304,10 +302,6 @@ def test_a_server_without_tracking_support_is_asked_only_once(watching, without:
         for _ in range(3):
             watch.track(KEY, 1, LIMIT)
             assert watch.wait(now_ns()) == [lost]  # at once
-        votes = take(engine, watch)
-        assert (said(votes), votes.verdict) == ([FAULT], UNDECIDED)
-        assert "does not know or permit" in causes(votes)[0]
-        assert heard(watch) == [lost]
         assert len(node.peers) == peers == 1
         assert engine.unavailable() == 0
         assert said(attempt(engine)) == [YES]
@@ -374,63 +368,88 @@ def test_credentials_database_and_name(watching, node: LocalNode) -> None:
     assert heard(watch) == [changed(engine)]
 
 
-# ---- closing, and reuse of connections ----
+# ---- a tracker that nobody reads ----
 
 
-def test_a_new_tracker_reuses_the_connections_of_a_closed_one(watching) -> None:
-    with listening() as node:
-        engine, watch = watching(node.url)
-        armed(watch)
-        for _ in range(5):
-            watch.close()
-            watch.close()
-            watch = engine.key_tracker()
-            watch.track(KEY, 1, LIMIT)
-            assert heard(watch) == [life(engine, -2)]
-        other = engine.key_tracker()
-        armed(other)
-        assert len(node.peers) == 2
-        other.close()
-        watch.close()
-        plain = engine.key_tracker(tracking=False)
-        armed(plain)
-        assert len(node.peers) == 3  # one without tracking
-        plain.close()
-        assert said(attempt(engine)) == [YES]
-        assert len(node.peers) == 4  # the engine uses connections of its own
-
-
-def test_a_new_tracker_never_reports_ttls_requested_by_a_closed_one(watching, valkey: LocalNode) -> None:
+@only_linux
+def test_an_unread_tracker_lets_the_agent_end(watching, valkey: LocalNode, clock, engine_kind: str) -> None:
+    """Its node stays silent, and a reply is pending. The next use has the node checked again."""
     engine, watch = watching(valkey.url)
-    armed(watch, b"old")
-    watch.track(b"late", 1, LIMIT)
-    watch.close()
-    raw(valkey, "SET", "old", "x")
-    time.sleep(0.01)
-    again = engine.key_tracker()
-    try:
-        again.track(KEY, 1, LIMIT)
-        events = heard(again)
-        while life(engine, -2) not in events:
-            events += heard(again)
-        assert set(events) <= {life(engine, -2), changed(engine, b"old")}
-    finally:
-        again.close()
+    armed(watch)
+    with paused(valkey):
+        watch.track(KEY, 1, SHORT)
+        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+        eventually(lambda: agents(engine_kind))
+        eventually(lambda: clock(10) or not agents(engine_kind))
+        assert engine.idle_since_ns() is not None
+        watch.track(KEY, 1, LIMIT)
+        eventually(lambda: agents(engine_kind))
+    eventually(lambda: engine.unavailable() == 0)
+    eventually(lambda: arms(engine, watch, 1))
 
 
-def test_one_that_has_subscribed_is_not_used_again(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url, tracking=False)
+@pytest.mark.parametrize("first_call", ["track", "wait"])
+def test_a_connect_that_nobody_went_on_with_blames_no_node(watching, clock, first_call: str) -> None:
+    with ScriptedNode(answer=lambda argv: None, background=lambda argv: None) as node:
+        engine, watch = watching(node.url)
+        watch.track(KEY, 1, LIMIT)
+        clock(600)
+        if first_call == "track":
+            watch.track(KEY, 0, LIMIT)
+        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+        assert engine.unavailable() == 0
+
+
+@pytest.mark.parametrize("verb", ["close", "disconnect"])
+def test_a_tracker_outlives_the_connections_of_its_engine(watching, valkey: LocalNode, verb: str) -> None:
+    engine, watch = watching(valkey.url)
+    armed(watch)
+    getattr(engine, verb)()
+    raw(valkey, "SET", KEY, "x")
+    assert heard(watch) == [changed(engine)]
+    assert armed(watch) == life(engine, -1)
+
+
+def test_a_tracker_takes_over_no_undo(watching) -> None:
+    """Nobody might read the reply. The agent's connection gets no reply to its handshake."""
+    attempted = [expect("SELECT"), send(OK), expect("SET"), hang_up()]
+    answer = by_name(PTTL=b":-2\r\n")
+    with ScriptedNode(attempted, [ignore_rest()], answer=lambda one: handshake(one) or answer(one)) as node:
+        engine, watch = watching(node.url + "/1")
+        assert said(attempt(engine)) == [FAULT]
+        eventually(lambda: len(node.peers) > 1)
+        eventually(lambda: arms(engine, watch, 1))
+        tracking = {one.connection for one in node.received("PTTL")}
+        assert [one for one in node.received("EVAL") if one.connection in tracking] == []
+        redbolt.close()
+
+
+def test_an_undo_is_sent_even_if_the_tracker_is_not_reading(watching, node: LocalNode) -> None:
+    """The tracker has the only connection, and does not read the reply that is pending there."""
+    engine, watch = watching(node.url)
+    armed(watch, b"other")
+    raw(node, "SET", KEY, TOKEN)
+    watch.track(b"other", 1, LIMIT)
+    engine.undo(KEY, TOKEN)
+    eventually(lambda: raw(node, "EXISTS", KEY) == 0)
+    eventually(lambda: not engine.pending(TOKEN))
+    assert heard(watch)[0][0] == TTL_REPORTED
+
+
+# ---- closing ----
+
+
+@pytest.mark.parametrize("tracking", [True, False])
+def test_closing_a_tracker_ends_its_connections(watching, valkey: LocalNode, tracking: bool) -> None:
+    _, watch = watching(valkey.url, tracking=tracking)
     armed(watch, channel=TOPIC)
     watch.close()
     eventually(lambda: raw(valkey, "PUBSUB", "NUMSUB", TOPIC)[1] == 0)
-    again = engine.key_tracker(tracking=False)
-    again.track(KEY, 1, LIMIT)
-    assert heard(again) == [(NODE_READY, 0, 0, 0)]
-    again.close()
+    assert watchers(valkey) == []
 
 
 def test_a_closed_tracker_raises_runtime_error(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url)
+    _, watch = watching(valkey.url)
     armed(watch)
     watch.close()
     watch.close()
@@ -438,28 +457,9 @@ def test_a_closed_tracker_raises_runtime_error(watching, valkey: LocalNode) -> N
     for call in (
         lambda: watch.wait(now_ns() + S),
         lambda: watch.track(KEY, 1, LIMIT),
-        lambda: take(engine, watch),
     ):
         with pytest.raises(RuntimeError):
             call()
-    assert raw(valkey, "EXISTS", KEY) == 0
-
-
-def test_connections_of_no_use_are_closed_after_a_while(watching, valkey: LocalNode, clock) -> None:
-    engine, watch = watching(valkey.url)
-    others = [engine.key_tracker() for _ in range(3)]
-    for one in (watch, *others):
-        armed(one)
-    assert len(watchers(valkey)) == 4
-    for one in others:
-        one.close()
-    time.sleep(0.05)
-    assert len(watchers(valkey)) == 4
-    clock(31)
-    eventually(lambda: len(watchers(valkey)) == 1)
-    watch.close()
-    clock(31)
-    eventually(lambda: watchers(valkey) == [])
 
 
 def test_no_descriptor_is_left_when_the_engine_is_closed(engine_of, valkeys: LocalNodes) -> None:
@@ -488,8 +488,6 @@ def test_a_tracker_is_closed_when_it_is_garbage_collected(engine_of, valkey: Loc
     before = fd_count()
     engine = engine_of(valkey.url)
     armed(engine.key_tracker())
-    assert len(watchers(valkey)) == 1
-    engine.close()
     eventually(lambda: watchers(valkey) == [])
     eventually(lambda: fd_count() <= before)
 
@@ -524,7 +522,7 @@ def test_a_dialled_connection(valkey: LocalNode, protocol: int) -> None:
         assert (client["resp"], client["name"], client["db"]) == ("3", "mine", "2")
         raw(valkey.url + "/2", "SET", KEY, "x")
         assert heard(watch) == [changed(engine)]
-        assert said(take(engine, watch, b"free")) == [YES]
+        assert said(attempt(engine, b"free")) == [YES]
         raw(valkey, "CLIENT", "KILL", "ID", client["id"])
         while (TRACKING_LOST, 0, 0, 0) not in heard(watch):
             pass
@@ -594,8 +592,6 @@ def test_a_tls_connection(tmp_path: Path, valkey: LocalNode) -> None:
                 raw(valkey, "SET", KEY, "x")
                 assert heard(watch) == [changed(engine)]
                 assert armed(watch) == life(engine, -1)
-            assert said(take(engine, watch)) == [NO]
-            assert heard(watch) == [life(engine, -1)]
         finally:
             watch.close()
             engine.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import itertools
 import os
 import signal
 import threading
@@ -16,13 +15,12 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, KeyTracker, Settings, engine_for
-from redbolt._redis.commands import RELEASE
-from redbolt._redis.quorum import FAULT, YES
+from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, KeyTracker, engine_for
+from redbolt._redis.quorum import YES
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, said
-from tests.support.resp import NIL, OK, error, push
+from tests.support.requests import KEY, InBackground, attempt, by_name, said
+from tests.support.resp import OK, error, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, handshake, hang_up, ignore_rest, send, serve
 
@@ -53,14 +51,6 @@ def armed(watch: KeyTracker, node_timeout_ns: int = LIMIT) -> None:
     if heard(watch)[0][0] == NODE_READY:
         watch.track(KEY, 1, node_timeout_ns)
         assert heard(watch)[0][0] == TTL_REPORTED
-
-
-def take(
-    engine: Engine, watch: KeyTracker, node_timeout_ns: int = LIMIT, token: bytes | None = TOKEN
-) -> list[int]:
-    votes = engine.votes()
-    watch.attempt(votes, KEY, token, Settings(10_000, 1, 0, node_timeout_ns))
-    return said(votes)
 
 
 # ---- wake events ----
@@ -206,42 +196,20 @@ def test_a_wake_event_works_in_a_forked_child() -> None:
 # ---- one thread at a time ----
 
 
-def test_closing_a_tracker_ends_its_wait_in_another_thread(valkey: LocalNode) -> None:
+def test_a_second_thread_cannot_use_a_tracker(valkey: LocalNode) -> None:
     engine = engine_of(valkey.url)
     watch = engine.key_tracker()
     armed(watch)
     waiter = InBackground(lambda: watch.wait(FAR))
     time.sleep(0.05)
-    for use in (lambda: watch.wait(0), lambda: watch.track(KEY, 1, LIMIT), lambda: take(engine, watch)):
+    for use in (lambda: watch.wait(0), lambda: watch.track(KEY, 1, LIMIT)):
         with pytest.raises(RuntimeError, match="another thread"):
             use()
     watch.close()
     assert waiter.result() == []
-    with pytest.raises(RuntimeError, match="closed"):
-        watch.wait(0)
-    watch.wake()
-    watch.close()
-    again = engine.key_tracker()
-    again.track(KEY, 1, LIMIT)
-    assert heard(again)[0][0] == TTL_REPORTED, "its connection was not used again"
-    again.close()
 
 
 # ---- an engine that only key trackers use ----
-
-
-def test_the_agent_sends_the_pending_undo_of_a_tracker() -> None:
-    """The connection of the tracker has ended, and there is no other connection set."""
-    script = [expect("SET"), expect("PTTL"), hang_up()]
-    with ScriptedNode(script, answer=by_name(), background=handshake) as node:
-        engine = engine_of(node.url)
-        watch = engine.key_tracker()
-        assert take(engine, watch) == [FAULT]
-        eventually(lambda: node.received("EVAL"))
-        assert TOKEN in node.received("EVAL")[0].argv
-        eventually(lambda: not engine.pending(TOKEN))
-        watch.close()
-        engine.close()
 
 
 @pytest.mark.parametrize("others", [False, True], ids=["no other channel", "an idle channel"])
@@ -264,26 +232,6 @@ def test_a_node_unresponsive_to_a_tracker_is_probed_on_another_connection(others
         watch.track(KEY, 1, SHORT)
         assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
         eventually(lambda: not engine.unavailable())
-        watch.close()
-        redbolt.close()
-
-
-def test_late_data_for_a_closed_tracker_is_discarded() -> None:
-    """The agent waits there for the reply to the undo. The other data is no event for the next tracker."""
-    late = [push("invalidate", [KEY]), NIL, push("invalidate", None), b":5\r\n", push("message", "a", "b")]
-    script = [
-        expect("SET"), expect("PTTL"), expect("EVAL"), send(*late, b":0\r\n"),
-        expect("PTTL"), send(b":-2\r\n"), ignore_rest(),
-    ]  # fmt: skip
-    with ScriptedNode(script, answer=by_name(), background=handshake) as node:
-        engine = engine_of(node.url)
-        watch = engine.key_tracker()
-        assert take(engine, watch, SHORT) == [FAULT]
-        watch.close()
-        eventually(lambda: not engine.pending(TOKEN) and not engine.unavailable())
-        watch = engine.key_tracker()
-        watch.track(KEY, 1, LIMIT)
-        assert heard(watch) == [(TTL_REPORTED, 0, engine.key_id(KEY), -2)]
         watch.close()
         redbolt.close()
 
@@ -313,28 +261,3 @@ def test_the_first_element_of_a_push_determines_its_type() -> None:
         assert told[-1] == (TTL_REPORTED, 0, mark, 7)
         watch.close()
         redbolt.close()
-
-
-@pytest.mark.slow
-def test_tries_on_watches_and_rounds_at_once(valkey: LocalNode) -> None:
-    """Several threads at once acquire through key trackers, and release through the engine."""
-    engine = engine_of(valkey.url)
-    stop = now_ns() + S
-    counter = itertools.count()
-
-    def run() -> int:
-        watch = engine.key_tracker()
-        held = 0
-        while now_ns() < stop:
-            token = b"t%d" % next(counter)
-            if take(engine, watch, token=token) == [YES]:
-                held += 1
-                ask(engine, RELEASE, token)
-            else:
-                watch.wait(now_ns() + S // 10)
-        watch.close()
-        return held
-
-    threads = [InBackground(run) for _ in range(6)]
-    assert sum(thread.result() for thread in threads) > 10
-    engine.close()

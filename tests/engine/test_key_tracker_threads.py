@@ -13,14 +13,22 @@ import pytest
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import TRACKING_LOST, Event, Settings
-from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw
-from tests.support.key_trackers import LIMIT, E, S, armed, arms, changed, heard, life, listening, quiet, take
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said
-from tests.support.resp import OK
-from tests.support.steps import split
+from tests.support.key_trackers import (
+    LIMIT,
+    E,
+    S,
+    armed,
+    arms,
+    changed,
+    heard,
+    life,
+    quiet,
+    watchers,
+)
+from tests.support.requests import KEY, InBackground, attempt, said
 
 # ---- waiting and waking ----
 
@@ -118,31 +126,17 @@ def test_no_wake_is_lost(watching, valkey: LocalNode) -> None:
 
 
 def test_pokes_of_many_threads(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url)
+    _, watch = watching(valkey.url)
     armed(watch)
     threads = [InBackground(lambda: [watch.wake() for _ in range(1000)]) for _ in range(4)]
     while any(thread.is_alive() for thread in threads):
         assert watch.wait(now_ns() + S // 100) == []
-        assert said(take(engine, watch, token=None, quorum=1))
-        ask(engine, RELEASE, b"none")
-        watch.wait(0)
+        armed(watch)
     for thread in threads:
         thread.result()
     while watch.wait(0):
         pass
     assert [event for event in watch.wait(0) if event[0] == TRACKING_LOST] == []
-
-
-@pytest.mark.timing
-def test_pokes_do_not_disturb_a_try(watching) -> None:
-    with listening(SET=split(OK, 1, pause=0.03)) as node:
-        engine, watch = watching(node.url)
-        assert quiet(watch, 0.01)
-        before = time.thread_time()
-        for _ in range(5):
-            watch.wake()
-            assert said(take(engine, watch)) == [YES]
-        assert time.thread_time() - before < 0.05 * SLACK
 
 
 @pytest.mark.timing
@@ -166,6 +160,30 @@ def test_a_moved_clock_ends_the_wait_if_it_is_over(
         assert waiting.is_alive()
         watch.wake()
         assert waiting.result()[0] == []
+
+
+def test_closing_a_tracker_ends_its_wait_in_another_thread(watching, valkey: LocalNode) -> None:
+    _, watch = watching(valkey.url)
+    armed(watch)
+
+    def read() -> None:
+        with pytest.raises(RuntimeError, match="closed"):
+            while True:
+                assert watch.wait(1 << 62) == []
+
+    reader = InBackground(read)
+    assert len(watchers(valkey)) == 1
+    watch.close()
+    reader.result()
+    eventually(lambda: watchers(valkey) == [])
+
+
+def test_threads_take_turns(watching, valkey: LocalNode) -> None:
+    engine, watch = watching(valkey.url)
+    for _ in range(3):
+        InBackground(lambda: armed(watch)).result()
+        raw(valkey, "SET", KEY, "x")
+        assert InBackground(lambda: heard(watch)).result() == [changed(engine)]
 
 
 # ---- forks ----
@@ -192,12 +210,8 @@ def in_child(body: Callable[[], object]) -> None:
 def test_a_forked_child_cannot_use_the_trackers_of_its_parent(watching, valkey: LocalNode) -> None:
     before = fd_count()
     engine, watch = watching(valkey.url)
-    idle = engine.key_tracker()
-    armed(idle)
     armed(watch)
     assert quiet(watch, 0.01)
-    assert quiet(idle, 0.01)
-    idle.close()
     watch.wake()
 
     def child() -> None:
@@ -205,7 +219,6 @@ def test_a_forked_child_cannot_use_the_trackers_of_its_parent(watching, valkey: 
         for call in (
             lambda: watch.wait(now_ns() + S),
             lambda: watch.track(KEY, 1, LIMIT),
-            lambda: take(engine, watch),
         ):
             with pytest.raises(RuntimeError):
                 call()
@@ -316,21 +329,6 @@ def test_a_handler_that_pokes_ends_a_wait(watching, valkey: LocalNode) -> None:
         signal.signal(signal.SIGALRM, before)
 
 
-def test_an_interrupted_try_is_undone(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url)
-    armed(watch, b"other")
-    valkey.pause()
-    with alarm() as interrupt_after:
-        interrupt_after(0.03)
-        with pytest.raises(Interrupt):
-            take(engine, watch)
-    assert engine.pending(TOKEN)
-    valkey.resume()
-    eventually(lambda: watch.wait(now_ns() + S // 100) is not None and not engine.pending(TOKEN))
-    assert raw(valkey, "EXISTS", KEY) == 0
-    assert eventually(lambda: arms(engine, watch, 1))
-
-
 @pytest.mark.parametrize("count", [1, 3])
 def test_interrupts_at_random_moments_leave_nothing(watching, valkeys: LocalNodes, count: int) -> None:
     nodes = list(valkeys)[:count]
@@ -348,7 +346,7 @@ def test_interrupts_at_random_moments_leave_nothing(watching, valkeys: LocalNode
                 for turn in range(1000):
                     watch.track(b"another", everybody, LIMIT)
                     votes = engine.votes()
-                    watch.attempt(votes, key, None, Settings(10_000, count // 2 + 1, 0, LIMIT))
+                    engine.attempt(votes, key, None, Settings(10_000, count // 2 + 1, 0, LIMIT))
                     watch.wait(now_ns() + S // 1000 * (turn % 3))
                     engine.undo(key, votes.token)
             except Interrupt:

@@ -17,7 +17,7 @@ from redbolt._redis.commands import EXISTS, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt.local import LocalNode
 from tests.support.clients import raw
-from tests.support.event_loops import Asked, Asker, gone, names, on_loop, soon, turns
+from tests.support.event_loops import Asker, gone, names, on_loop, soon, turns
 from tests.support.requests import KEY, TOKEN, by_name
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
@@ -49,7 +49,7 @@ async def test_it_needs_no_more_memory_after_many_rounds(valkey: LocalNode) -> N
         for number in range(times):
             held = await asker.attempt(token=None, limit=LONG)
             assert held.verdict == GRANTED
-            assert (await watch.attempt(token=None, limit=LONG)).verdict == REFUSED
+            assert (await asker.attempt(token=None, limit=LONG)).verdict == REFUSED
             assert (await asker.ask(RELEASE, held.token, limit=LONG)).deleted == 1
             for key in (b"a", b"b"):
                 asked = asker.attempt(key + b"%d" % (number % 7), token=None, limit=LONG)
@@ -152,32 +152,6 @@ async def test_the_undo_of_a_granted_try_is_found_by_others() -> None:
         await soon(lambda: not asker.engine.pending(TOKEN))
         asker.close()
         asker.engine.close()
-
-
-@on_loop
-async def test_an_event_callback_may_use_the_loop_connections(valkey: LocalNode) -> None:
-    """The callback of an event may track keys, make and cancel attempts, and close the connections."""
-    watch = Asker(engine_of(valkey.url), True)
-    begun: list[Asked] = []
-
-    def use(event: object) -> None:
-        begun.append(watch.attempt(b"other %d" % len(begun), token=None, limit=LONG))
-        if len(begun) > 1:
-            watch.cancel(begun[-2])
-        if len(begun) == 4:
-            watch.line.close()
-            watch.host.on_event = lambda _: None
-        else:
-            watch.track(b"%d" % len(begun), limit=LONG)
-
-    watch.host.on_event = use
-    await watch.attempt(token=None, limit=LONG)
-    await soon(lambda: len(begun) == 4)
-    assert not (await begun[-1]).yes
-    with pytest.raises(RuntimeError, match="closed"):
-        watch.track()
-    watch.host.on_event = lambda _: None
-    await gone([valkey], b"other 0", b"other 1", b"other 2", b"other 3")
 
 
 async def _leave(engine: Engine, left: list[object]) -> None:

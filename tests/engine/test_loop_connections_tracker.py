@@ -21,15 +21,13 @@ from redbolt._engine import (
     Engine,
     Event,
     Settings,
-    Votes,
 )
-from redbolt._redis.commands import ACQUIRE, DELETE_RECEIPT, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, RELEASE
-from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, YES, drift_ns
-from redbolt.local import LocalNode, LocalNodes
+from redbolt._redis.commands import DELETE_RECEIPT, EXISTS, RELEASE
+from redbolt._redis.quorum import GRANTED, OPEN, YES
+from redbolt.local import LocalNode
 from tests.support.clients import SLACK, raw
 from tests.support.event_loops import (
     Asker,
-    gone,
     names,
     nanos,
     on_linux,
@@ -39,22 +37,20 @@ from tests.support.event_loops import (
     turns,
 )
 from tests.support.faults import paused
+from tests.support.key_trackers import TOPIC, changed, life
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, LIMIT, TOKEN, by_name, said
-from tests.support.resp import NIL, OK, PONG, command, error, push
+from tests.support.resp import OK, PONG, error, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
     Argv,
     bytewise,
-    expect,
     handshake,
-    ignore_rest,
     send,
 )
 from tests.support.waiting import LIMITS
 
 SHORT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
-TOPIC = b"channel"
 
 
 def listening(**replies: Any) -> ScriptedNode:
@@ -62,14 +58,6 @@ def listening(**replies: Any) -> ScriptedNode:
     subscribed = {"SUBSCRIBE": lambda argv: push("subscribe", argv[1], 1)}
     answer = by_name(**{"PTTL": b":-2\r\n", "SET": OK, "PING": PONG, **subscribed, **replies})
     return ScriptedNode(answer=answer, background=handshake)
-
-
-def changed(engine: Engine, key: bytes = KEY, node: int = 0) -> Event:
-    return KEY_CHANGED, node, engine.key_id(key), 0
-
-
-def life(engine: Engine, value: int, key: bytes = KEY, node: int = 0) -> Event:
-    return TTL_REPORTED, node, engine.key_id(key), value
 
 
 async def armed(asker: Asker, key: bytes = KEY, node: int = 0, channel: bytes = b"") -> Event:
@@ -97,17 +85,6 @@ class Threaded:
         self.engine = engine
         self.watch = engine.key_tracker(tracking)
 
-    async def attempt(
-        self, key: bytes = KEY, token: bytes = TOKEN, *, limit: float = LIMIT, **more: Any
-    ) -> Votes:
-        votes = self.engine.votes()
-        quorum = more.pop("quorum", len(self.engine.nodes) // 2 + 1)
-        settings = Settings(
-            10_000, quorum, drift_ns(10_000, 0.01), nanos(limit), more.pop("command", ACQUIRE)
-        )
-        await asyncio.to_thread(self.watch.attempt, votes, key, token, settings, **more)
-        return votes
-
     def track(self, key: bytes = KEY, nodes: int = 1, limit: float = LIMIT, channel: bytes = b"") -> None:
         self.watch.track(key, nodes, nanos(limit), channel)
 
@@ -131,9 +108,6 @@ class Lined:
         self.asker = Asker(engine, tracking)
         self.track, self.told = self.asker.track, self.asker.host.told
 
-    async def attempt(self, limit: float = LIMIT) -> Votes:
-        return await self.asker.attempt(limit=limit)
-
     def close(self) -> None:
         self.asker.close()
 
@@ -156,14 +130,6 @@ async def arms_several(watcher: Watcher, node: ScriptedNode) -> list[Event]:
     for key in (b"a", b"b", KEY, b"a"):
         watcher.track(key)
     return found + await watcher.told(4)
-
-
-async def tries(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    found = []
-    for _ in range(3):
-        assert (await watcher.attempt()).verdict == GRANTED
-        found += await watcher.told()
-    return found
 
 
 async def pushes(watcher: Watcher, node: ScriptedNode) -> list[Event]:
@@ -243,27 +209,12 @@ async def asks_in_vain(watcher: Watcher, node: ScriptedNode) -> list[Event]:
     return found
 
 
-async def tries_in_vain(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    found = []
-    for _ in range(2):
-        assert said(await watcher.attempt()) == [FAULT]
-        found += await watcher.told()
-    return found
-
-
 async def meets_silence(watcher: Watcher, node: ScriptedNode) -> list[Event]:
     watcher.track()
     found = await watcher.told()
     watcher.track(limit=SHORT)
     found += await watcher.told()
     watcher.track()
-    return found + await watcher.told()
-
-
-async def tries_in_silence(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    assert said(await watcher.attempt(limit=SHORT)) == [FAULT]
-    found = await watcher.told()
-    assert said(await watcher.attempt()) == [FAULT]
     return found + await watcher.told()
 
 
@@ -291,7 +242,6 @@ COURSES: dict[str, tuple[Course, Callable[[], ScriptedNode], bool]] = {
     "arms several": (arms_several, listening, True),
     "a life": (arms, lambda: listening(PTTL=b":77\r\n"), True),
     "a life without end": (arms, lambda: listening(PTTL=b":-1\r\n"), True),
-    "tries": (tries, listening, True),
     "pushes": (pushes, listening, True),
     "odd pushes": (odd_pushes, listening, True),
     "pushes in pieces": (pushes_in_pieces, listening, True),
@@ -304,14 +254,8 @@ COURSES: dict[str, tuple[Course, Callable[[], ScriptedNode], bool]] = {
     "an error": (arms, lambda: listening(PTTL=error("LOADING server is loading")), True),
     "no life": (asks_in_vain, lambda: listening(PTTL=b":-3\r\n"), True),
     "silence": (meets_silence, silence, True),
-    "silent tries": (tries_in_silence, silence, True),
     "a full server": (asks_in_vain, lambda: ScriptedNode(answer=by_name(), background=refusing), True),
-    **{
-        f"{what}, {verb}": (course, lacking(what), True)
-        for what in LIMITS
-        if not what.startswith("hangs")
-        for verb, course in (("arms", asks_in_vain), ("tries", tries_in_vain))
-    },
+    **{what: (asks_in_vain, lacking(what), True) for what in LIMITS if not what.startswith("hangs")},
 }
 
 
@@ -337,134 +281,34 @@ async def test_loop_connections_report_the_same_events_as_a_key_tracker(engine_o
     assert found[0][0]  # type: ignore[index]
 
 
-# ---- attempts and TTL queries ----
+# ---- turns of the loop ----
 
 
 @on_linux
 @on_loop
-async def test_an_attempt_and_its_ttl_query_are_sent_in_one_packet(engine_of, loop_kind: str) -> None:
-    """Also for several attempts, and a key that is tracked in the same iteration of the loop."""
+async def test_the_ttl_queries_of_one_turn_are_sent_in_one_packet(engine_of, loop_kind: str) -> None:
     with listening() as node:
         engine = engine_of(node.url)
         asker = Asker(engine, True)
-        await asker.attempt()
-        await asker.host.told()
-        for _ in range(5):
-            before, seen = packets(node.peers[0]), len(node.received())
-            flushes = asker.host.flushes
-            asked = [asker.attempt(b"%d" % number) for number in range(5)]
-            asker.track(b"other")
-            for one in asked:
-                await one
-            events = await asker.host.told(6)
-            assert packets(node.peers[0]) == before + 1
-            assert asker.host.flushes == flushes + 1
-            assert names(node)[seen:] == ["SET", "PTTL"] * 5 + ["PTTL"]
-            assert events == [life(engine, -2, key) for key in (b"0", b"1", b"2", b"3", b"4", b"other")]
+        await armed(asker)
+        before, keys = packets(node.peers[0]), (b"a", b"b", b"c")
+        for key in keys:
+            asker.track(key)
+        assert await asker.host.told(3) == [life(engine, -2, key) for key in keys]
+        assert packets(node.peers[0]) == before + 1
 
 
 @on_loop
-async def test_an_attempt_and_its_ttl_query_send_the_expected_bytes(engine_of) -> None:
-    both = command(b"SET", KEY, TOKEN, b"NX", b"PX", b"10000") + command(b"PTTL", KEY)
-    script = [expect(both), send(NIL, b":77\r\n"), ignore_rest()]
-    with ScriptedNode(script, background=handshake) as node:
-        engine = engine_of(node.url)
-        asker = Asker(engine, True)
-        votes = await asker.attempt()
-        assert (said(votes), votes.verdict) == ([NO], REFUSED)
-        assert await asker.host.told() == [life(engine, 77)]
-        hello, tracking = node.received()[:2]
-        assert hello.argv == (b"HELLO", b"3")
-        assert tracking.argv == (b"CLIENT", b"TRACKING", b"ON", b"NOLOOP")
-        asker.close()
-        engine.close()
-
-
-@on_loop
-async def test_a_refused_attempt_is_notified_of_the_release(
-    engine_of, node: LocalNode, loop_kind: str
-) -> None:
-    raw(node, "SET", KEY, "other", "PX", 5000)
-    engine = engine_of(node.url)
-    asker = Asker(engine, True)
-    assert said(await asker.attempt()) == [NO]
-    (told,) = await asker.host.told()
-    assert told[:3] == life(engine, 0)[:3]
-    assert 0 < told[3] <= 5000
-    raw(node, "DEL", KEY)
-    assert await asker.host.told() == [changed(engine)]
-    assert (await asker.attempt()).verdict == GRANTED
-    assert raw(node, "GET", KEY) == TOKEN
-
-
-@on_loop
-async def test_a_try_may_be_made_in_the_middle_of_an_event(engine_of, valkey) -> None:
-    """A waiter does this when it is notified of a release. The callback may also close the connections."""
-    raw(valkey, "SET", KEY, "other", "PX", 50_000)
+async def test_an_event_may_be_answered_by_tracking_or_closing(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
     asker = Asker(engine, True)
-    tried: list[Any] = []
-
-    def answer(event: Event) -> None:
-        if event == changed(engine):
-            tried.append(asker.attempt())
-            asker.track(b"second")
-            asker.line.undo(b"third", TOKEN)
-            asker.line.post(DELETE_RECEIPT, b"latch", ())
-
-    asker.host.on_event = answer
-    assert said(await asker.attempt(token=b"first")) == [NO]
-    await asker.host.told()
-    raw(valkey, "DEL", KEY)
-    await soon(lambda: tried)
-    assert (await tried[0]).verdict == GRANTED
-    assert raw(valkey, "GET", KEY) == TOKEN
-    await asker.host.told(3)
+    await armed(asker)
+    asker.host.on_event = lambda event: asker.track(b"second") if event == changed(engine) else None
+    raw(valkey, "SET", KEY, "x")
+    assert await asker.host.told(2) == [changed(engine), life(engine, -2, b"second")]
     asker.host.on_event = lambda event: asker.line.close()
     raw(valkey, "SET", "second", "x")
     await soon(lambda: not asker.host.heard)
-
-
-@on_loop
-async def test_writes_on_the_tracking_connection_are_not_reported(engine_of, valkey) -> None:
-    engine = engine_of(valkey.url)
-    asker = Asker(engine, True)
-    for _ in range(3):
-        assert (await asker.attempt()).verdict == GRANTED
-        assert (await asker.attempt(b"other", command=HAND_OFF, extra=(b"none",))).verdict == REFUSED
-        assert (await asker.ask(RELEASE, TOKEN)).deleted == 1
-    await asker.host.told(6)
-    await asker.ask(EXISTS)
-    assert asker.host.events == []
-
-
-@on_loop
-async def test_a_try_by_a_script_that_the_server_does_not_know_yet(engine_of, node: LocalNode) -> None:
-    engine = engine_of(node.url)
-    asker = Asker(engine, True)
-    votes = await asker.attempt(command=REENTRANT_ACQUIRE, extra=(b"channel",))
-    assert said(votes) == [YES]
-    lives = [event[3] for event in await asker.host.told(2)]
-    assert lives[0] == -2
-    assert 0 < lives[1] <= 10_000
-    raw(node, "DEL", KEY)
-    assert await asker.host.told() == [changed(engine)]
-
-
-@on_loop
-async def test_a_cancelled_attempt_on_a_tracking_connection_is_undone(engine_of, valkeys: LocalNodes) -> None:
-    servers = list(valkeys)[:3]
-    engine = engine_of(*urls(servers))
-    asker = Asker(engine, True)
-    await asker.attempt(b"warm up", quorum=3)
-    await asker.ask(RELEASE, TOKEN, key=b"warm up", quorum=3)
-    for count in range(4):
-        asked = asker.attempt(token=b"%d" % count, quorum=3)
-        await turns(count)
-        asker.cancel(asked)
-        assert (await asker.attempt(token=b"next", quorum=3)).verdict == GRANTED
-        assert (await asker.ask(RELEASE, b"next", quorum=3)).deleted == 3
-    await gone(servers)
 
 
 @on_loop
@@ -472,15 +316,14 @@ async def test_only_the_nodes_of_the_mask_are_asked(engine_of) -> None:
     with ExitStack() as stack:
         nodes = [stack.enter_context(listening()) for _ in range(5)]
         engine = engine_of(*urls(nodes))
-        asker = Asker(engine, True)
-        votes = await asker.attempt(nodes=0b01010, quorum=2)
+        votes = await Asker(engine).attempt(nodes=0b01010, quorum=2)
         assert said(votes) == [OPEN, YES, OPEN, YES, OPEN]
         assert (votes.verdict, votes.maybe_written) == (GRANTED, 0b01010)
-        assert sorted(await asker.host.told(2)) == [life(engine, -2, node=index) for index in (1, 3)]
+        asker = Asker(engine, True)
         asker.track(nodes=0b10100)
         assert sorted(await asker.host.told(2)) == [(NODE_READY, index, 0, 0) for index in (2, 4)]
-        asker.track(nodes=0b11110)
-        assert sorted(await asker.host.told(4)) == [life(engine, -2, node=index) for index in (1, 2, 3, 4)]
+        asker.track(nodes=0b10100)
+        assert sorted(await asker.host.told(2)) == [life(engine, -2, node=index) for index in (2, 4)]
         assert [len(node.peers) for node in nodes] == [0, 1, 1, 1, 1]
         assert engine.unavailable() == 0
 
@@ -510,16 +353,17 @@ async def test_loop_connections_report_changes_of_many_keys(engine_of, valkey, l
 @on_loop
 async def test_no_change_is_lost_when_thousands_of_keys_change(engine_of) -> None:
     flood = b"".join(push("invalidate", [b"%d" % number]) for number in range(3000))
-    with listening(SET=send(flood, NIL)) as node:
+    with listening(PTTL=lambda argv: send(flood, b":-2\r\n") if argv[1] == KEY else b":1\r\n") as node:
         engine = engine_of(node.url)
         asker = Asker(engine, True)
-        assert said(await asker.attempt()) == [NO]
+        await armed(asker, b"other")
+        asker.track()
         await soon(lambda: life(engine, -2) in asker.host.events)
         told = {event[2] for event in asker.host.events if event[0] == KEY_CHANGED}
         marks = {engine.key_id(b"%d" % number) for number in range(3000)}
         assert told == marks or 0 in told
         asker.host.events.clear()
-        assert (await armed(asker))[0] == TTL_REPORTED
+        assert (await armed(asker, b"other"))[0] == TTL_REPORTED
 
 
 @on_loop
@@ -557,29 +401,6 @@ async def test_a_published_message_is_reported_as_a_change_of_its_channel(
     assert await asker.host.told(2) == [changed(engine, TOPIC), changed(engine, b"second")]
     asker.close()
     await soon(lambda: raw(node, "PUBLISH", TOPIC, "0") == 0)
-
-
-@on_loop
-async def test_each_connection_subscribes_to_a_channel_only_once(engine_of) -> None:
-    with listening() as node:
-        engine = engine_of(node.url)
-        asker = Asker(engine, False)
-        asker.track(channel=TOPIC)
-        await asker.host.told()
-        for _ in range(3):
-            asker.track(b"a", channel=TOPIC)
-            asker.track(b"b", channel=TOPIC)
-            await asker.host.told(2)
-        assert [name for name in names(node) if name != "HELLO"] == ["SUBSCRIBE"] + ["PTTL"] * 6
-        node.peers[0].hang_up()
-        assert await asker.host.told() == [(TRACKING_LOST, 0, 0, 0)]
-        asker.track(channel=TOPIC)
-        while await asker.host.told() == [(TRACKING_LOST, 0, 0, 0)]:
-            await asyncio.sleep(0.02)
-            asker.track(channel=TOPIC)
-        asker.track(channel=TOPIC)
-        await asker.host.told()
-        assert names(node, 1) == ["HELLO", "SUBSCRIBE", "PTTL"]
 
 
 # ---- nodes that fail and recover ----
@@ -628,13 +449,9 @@ async def test_an_unresponsive_node_is_skipped_until_it_replies(engine_of, valke
         assert engine.unavailable() == 0b010
         asker.track(nodes=0b010)
         assert await asker.host.told() == [(TRACKING_LOST, 1, 0, 0)]
-        votes = await asker.attempt(quorum=3)
-        assert said(votes) == [YES, FAULT, YES]
-        assert sorted(await asker.host.told(3))[-1] == (TRACKING_LOST, 1, 0, 0)
     await soon(lambda: engine.unavailable() == 0)
     asker.track(nodes=0b010)
     await soon(lambda: life(engine, -2, node=1) in asker.host.events)
-    await gone(servers)
 
 
 @on_loop
@@ -680,6 +497,23 @@ async def test_track_raises_an_error_on_connections_without_a_key_tracker(engine
         asker.track()
     assert (await asker.attempt()).verdict == GRANTED
     assert asker.host.events == []
+
+
+@on_loop
+async def test_a_tracker_sends_no_commands(engine_of) -> None:
+    with listening() as node:
+        asker = Asker(engine_of(node.url), True)
+        await armed(asker)
+        for call in (
+            asker.attempt,
+            lambda: asker.ask(EXISTS),
+            lambda: asker.line.undo(KEY, TOKEN),
+            lambda: asker.line.post(DELETE_RECEIPT, KEY, ()),
+        ):
+            with pytest.raises(ValueError, match="sends no commands"):
+                call()
+        await armed(asker)
+        assert set(names(node)) <= {"HELLO", "CLIENT", "PTTL"}
 
 
 @pytest.mark.parametrize("names_", [(b"k" * (MAX_KEY + 1), b""), (KEY, b"t" * (MAX_KEY + 1))])

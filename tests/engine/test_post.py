@@ -12,8 +12,9 @@ from contextlib import ExitStack
 import pytest
 
 from redbolt._engine import MAX_KEY, Engine
-from redbolt._redis.commands import DELETE_RECEIPT, EXISTS, RELEASE
+from redbolt._redis.commands import ACQUIRE, DELETE_RECEIPT, EXISTS, RELEASE, TTL
 from redbolt._redis.quorum import FAULT, NO, YES
+from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
@@ -335,3 +336,121 @@ def test_a_pause_before_it_is_sent_does_not_count_against_the_node(engine_of, cl
         post(engine)
         clock(1.1)
         assert said(attempt(engine, limit=5)) == [YES]
+
+
+# ---- posted writes ----
+
+
+def test_a_posted_write_is_executed(engine_of, node: LocalNode) -> None:
+    engine = engine_of(node.url)
+    attempt(engine, b"first")
+    engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
+    eventually(lambda: raw(node, "GET", KEY) == TOKEN)
+    assert 0 < raw(node, "PTTL", KEY) <= 5000
+    eventually(lambda: not engine.pending(TOKEN))
+    assert raw(node, "GET", KEY) == TOKEN  # it is not undone
+
+
+def test_a_posted_acquire_does_not_overwrite_another_holder(engine_of, node: LocalNode) -> None:
+    engine = engine_of(node.url)
+    attempt(engine, b"first")
+    raw(node, "SET", KEY, "other")
+    engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
+    ask(engine, TTL)
+    eventually(lambda: not engine.pending(TOKEN))
+    assert raw(node, "GET", KEY) == b"other"
+
+
+def test_a_delete_follows_a_posted_write(engine_of) -> None:
+    with ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":1\r\n", EVAL=b":1\r\n")) as node:
+        engine = engine_of(node.url)
+        attempt(engine, b"first", b"first")
+        engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
+        assert engine.pending(TOKEN)
+        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+        sent = [one for one in node.received() if TOKEN in one.argv]
+        assert [one.name for one in sent] == ["SET", "DELIFEQ"]
+        assert sent[0].argv == (b"SET", KEY, TOKEN, b"NX", b"PX", b"5000")
+        assert {one.connection for one in sent} == {0}
+        eventually(lambda: not engine.pending(TOKEN))
+
+
+def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
+    """With several connection sets, the delete goes on that of the write, also if no thread waits for it."""
+    held_back = threading.Event()
+
+    def answer_late(peer: Peer) -> None:
+        held_back.wait(5)
+        peer.send(OK)
+
+    def slow(argv: Argv) -> bytes | Step | None:
+        return Step("answer late", answer_late) if b"slow" in argv else OK
+
+    with ScriptedNode(answer=by_name(SET=slow, DELIFEQ=b":1\r\n", EVAL=b":1\r\n")) as node:
+        engine = engine_of(node.url)
+        first = InBackground(lambda: attempt(engine, b"slow", b"slow"))
+        eventually(lambda: node.received("SET"))
+        attempt(engine, b"second", b"second")  # on a second connection set
+        engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
+        held_back.set()
+        first.result()  # the first connection set is idle, and the next to be used
+        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+        sent = [one for one in node.received() if TOKEN in one.argv]
+        assert sent[0].name == "SET"
+        assert len({one.connection for one in sent}) == 1
+        engine.undo(KEY, TOKEN)
+        eventually(lambda: not engine.pending(TOKEN))
+
+
+def test_a_posted_write_follows_an_earlier_one_of_its_token(engine_of) -> None:
+    """The earlier write is unanswered, on a connection that another thread uses."""
+    go = threading.Event()
+    script = [expect("SET"), wait(go), send(OK), expect("SET"), send(NIL), serve(by_name())]
+    with ScriptedNode(script, answer=by_name(SET=OK)) as node:
+        engine = engine_of(node.url)
+        first = InBackground(lambda: attempt(engine))
+        eventually(lambda: node.received("SET"))
+        attempt(engine, b"second", b"second")  # on another connection set
+        engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
+        go.set()
+        assert said(first.result()) == [YES]
+        eventually(lambda: not engine.pending(TOKEN))
+        assert {one.connection for one in node.received("SET") if TOKEN in one.argv} == {0}
+        engine.close()
+
+
+def test_a_posted_write_goes_only_to_the_nodes_of_the_mask(engine_of) -> None:
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(3)]
+        engine = engine_of(*[node.url for node in nodes])
+        attempt(engine, b"first", b"first", quorum=3)
+        engine.post(ACQUIRE, KEY, (TOKEN, b"5000"), 0b101)
+        attempt(engine, b"second", b"second", quorum=3)
+        assert [len([one for one in node.received() if TOKEN in one.argv]) for node in nodes] == [1, 0, 1]
+
+
+@pytest.mark.slow
+def test_a_posted_write_that_was_not_answered_is_undone_on_the_next_connection(engine_of) -> None:
+    script = [expect("SET"), send(OK), expect("SET"), hang_up()]
+    with ScriptedNode(script, answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
+        engine = engine_of(node.url)
+        attempt(engine, b"first", b"first")
+        engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
+        node.check()
+        eventually(lambda: [one for one in node.received("EVAL") if TOKEN in one.argv])
+        eventually(lambda: not engine.pending(TOKEN))
+        (undo,) = [one for one in node.received("EVAL") if TOKEN in one.argv]
+        assert undo.argv[2:] == (b"1", KEY, TOKEN)
+
+
+def test_a_posted_write_is_not_sent_to_an_unresponsive_node(engine_of, valkey: LocalNode) -> None:
+    engine = engine_of(valkey.url)
+    attempt(engine, b"first", b"first")
+    valkey.pause()
+    assert said(attempt(engine, b"second", b"second", limit=0.05)) == [FAULT]
+    engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
+    time.sleep(0.1)
+    valkey.resume()
+    eventually(lambda: said(attempt(engine, b"third", None)) == [YES])
+    assert raw(valkey, "EXISTS", KEY) == 0
+    assert not engine.pending(TOKEN)

@@ -1,4 +1,4 @@
-"""Helpers for key trackers: track a key, wait for events, and make attempts on a tracker's connections."""
+"""Helpers for key trackers: track a key, wait for events, and make attempts."""
 
 from __future__ import annotations
 
@@ -68,7 +68,6 @@ def arms(engine: Engine, watch: KeyTracker, nodes: int) -> bool:
 
 def take(
     engine: Engine,
-    watch: KeyTracker | None,
     key: bytes = KEY,
     token: bytes | None = TOKEN,
     *,
@@ -79,11 +78,11 @@ def take(
     extra: tuple[bytes, ...] = (),
     nodes: int = -1,
 ) -> Votes:
-    """Make one attempt on the connections of the tracker, or of the engine if ``watch`` is None."""
+    """Make one attempt, on the nodes of the mask."""
     votes = engine.votes()
     needed = len(engine.nodes) // 2 + 1 if quorum is None else quorum
     drift = drift_ns(lease_ms, 0.01)
-    (watch or engine).attempt(
+    engine.attempt(
         votes, key, token, Settings(lease_ms, needed, drift, node_timeout_ns, command), extra, nodes
     )
     return votes

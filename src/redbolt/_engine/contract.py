@@ -156,8 +156,8 @@ TOO_LONG: Final = "the value is too long"
 KEY_CHANGED: Final = 0
 """A key has changed or has ended. The key id is that of the key, or 0: any key."""
 TTL_REPORTED: Final = 1
-"""The reply to `KeyTracker.track`, or to the query that goes with an attempt. The value is the TTL of the key
-in ms: -1 if it never expires, -2 if there is no such key.
+"""The reply to `KeyTracker.track`. The value is the TTL of the key in ms: -1 if it never expires, -2 if
+there is no such key.
 """
 TRACKING_LOST: Final = 2
 """The node reports nothing more. Value 0: the connection has ended, or could not be made. Value 1: the node
@@ -169,7 +169,9 @@ HUNG_UP: Final = 2
 The engine connects again after 1, 2, 4, 8 and 16 seconds at the earliest. If all that fails, the value is 1.
 """
 NODE_READY: Final = 3
-"""The node is connected now, so that keys can be tracked there."""
+"""The node is connected now, so that keys can be tracked there. The connection may have replaced another
+one, so keys that were tracked there before have to be tracked again.
+"""
 MESSAGE: Final = 4
 """A message on a channel whose name begins with `MAILBOX`. The key id is that of the channel, and the value
 is the message as bytes. One of more than `MAX_KEY` bytes, or one that finds no room, is a KEY_CHANGED.
@@ -486,7 +488,7 @@ class Engine(Protocol):
 
     def loop_connections(self, adapter: LoopAdapter, tracking: bool | None = None) -> LoopConnections:
         """New connections for an event loop; they are opened when first used. With ``tracking`` True or False
-        they are also a tracker, as `key_tracker` gives it; its events go to `LoopAdapter.notify`.
+        they only track keys, as a `key_tracker` does; their events go to `LoopAdapter.notify`.
         """
 
     def idle_since_ns(self) -> int | None:
@@ -496,32 +498,23 @@ class Engine(Protocol):
         """If it is idle, retire the connections that no thread, tracker or event loop has in use."""
 
     def close(self) -> None:
-        """Retire all connections, also those that trackers have left. The engine may be used again
+        """Retire the connections, except those of open trackers and event loops. The engine may be used again
         afterwards, with new ones.
         """
 
 
 class KeyTracker(Protocol):
-    """Connections on which nodes report changes of keys: RESP3, with CLIENT TRACKING ON NOLOOP unless told
-    otherwise. Only one thread at a time may use a tracker; `wake` is for all.
+    """Connections on which nodes report changes of keys: RESP3, with CLIENT TRACKING ON unless told
+    otherwise. They carry no writes, and no undos. Only one thread at a time may call `track` or `wait`, not
+    always the same one; `wake` and `close` are for all.
 
     Connections are opened when first needed, to the nodes that are asked for. Events are kept until `wait`
-    returns them, also those that come during an attempt. If too many come, one KEY_CHANGED with key id 0
-    stands for them.
-    """
+    returns them. If too many come, one KEY_CHANGED with key id 0 stands for them.
 
-    def attempt(
-        self,
-        votes: Votes,
-        key: bytes,
-        token: bytes | None,
-        settings: AttemptSettings,
-        extra: tuple[bytes, ...] = (),
-        nodes: int = -1,
-    ) -> bool:
-        """As `Engine.attempt`, on these connections. Each node also gets a query for the TTL of the key, in
-        the same write, which makes it report the next change. The reply becomes an event.
-        """
+    A tracker may lie unread for any time, and gives the agent no work meanwhile. The next call reports
+    TRACKING_LOST for a connection that has ended, or that was still being made.
+    `test_an_unread_tracker_lets_the_agent_end`, `test_a_connect_that_nobody_went_on_with_blames_no_node`
+    """
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
         """Ask nodes for the TTL of a key, which makes them report its next change. Does not wait for replies.
@@ -537,27 +530,14 @@ class KeyTracker(Protocol):
                 there is a KEY_CHANGED with the id of the channel.
         """
 
-    def wait(self, until_ns: int, attempt: AttemptArguments | None = None) -> list[Event]:
-        """Wait for events.
-
-        Args:
-            until_ns: until when.
-            attempt: the arguments of an `attempt` that is made at once, without a detour through Python, if a
-                node that it asks reports a change of its key. The votes tell whether it was made:
-                ``started_ns``. With several nodes it is made as by `Engine.attempt`: a tracker is connected
-                to few of them.
-
-        Returns:
-            The events in their order. None at ``until_ns``, or after `wake`.
-        """
+    def wait(self, until_ns: int) -> list[Event]:
+        """Wait for events, and return them in their order. None at ``until_ns``, or after `wake`."""
 
     def wake(self) -> None:
         """Make the `wait` that is under way, or else the next one, return at once."""
 
     def close(self) -> None:
-        """End the use of the tracker. Its connections are kept for the next one for a while, or retired if
-        they have subscribed to a channel. May be called again.
-        """
+        """Retire the connections, and end a `wait`. May be called again, and by a finalizer."""
 
 
 class LoopAdapter(Protocol):
@@ -592,7 +572,7 @@ class LoopConnections(Protocol):
 
     Only the loop's thread calls the methods, except for `cancel`, `undo` and `close`, which a finalizer may
     call in any thread. In a forked child they raise RuntimeError, or do nothing where nobody could handle an
-    error.
+    error. Connections that are a tracker raise ValueError for `attempt`, `round`, `undo` and `post`.
     """
 
     def attempt(
@@ -605,8 +585,7 @@ class LoopConnections(Protocol):
         nodes: int = -1,
     ) -> Future[bool]:
         """As `Engine.attempt`. The result of the future says whether it was granted; ``votes`` are filled
-        then. On connections that are a tracker, each node is also asked for the TTL of the key, as by
-        `KeyTracker.attempt`.
+        then.
         """
 
     def round(

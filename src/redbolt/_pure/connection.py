@@ -261,8 +261,8 @@ class Connection(Opening):
 
     # ---- sending; the lock is held ----
 
-    def put(self, request: Request, variant: int, data: bytes, ttl_query: TtlQuery | None = None) -> None:
-        """Queue a command and its pending reply, maybe followed by a TTL query. Send what the socket takes.
+    def put(self, request: Request, variant: int, data: bytes) -> None:
+        """Queue a command and its pending reply. Send what the socket takes.
 
         A socket error is left to the reader, which gets the same error, and possibly a last message of the
         server.
@@ -276,11 +276,6 @@ class Connection(Opening):
         if request.companions is not None:
             data += self.expect_companions(request, request.companions)
             size = len(data)
-        if ttl_query is not None:
-            data += ttl_query.data
-            self.unanswered.append((ttl_query, 0, len(ttl_query.data)))
-            size = len(data)
-            self.lost = False
         self.backlog += size
         if self.out:
             self.out += data
@@ -372,9 +367,9 @@ class Connection(Opening):
         self.put(request, variant, request.command.packers[variant](request.arguments))
 
     def send_pending_undos(self, now: int) -> None:
-        """Send the node its pending undos."""
+        """Send the node its pending undos. A key tracker carries none."""
         node = self.node
-        if not node.pending_undos:
+        if not node.pending_undos or self.conn_set.tracking is not None:
             return
         node.expire_undos(now)
         for pending_undo, expires_ns in list(node.pending_undos.items()):
@@ -551,7 +546,6 @@ class Connection(Opening):
             node.lacks_something()
         with self.lock:
             if request is current or request.kept:
-                # The TTL query is repeated too: the write ends the tracking that the earlier one began.
                 request.repeat(self, variant + 1)
             elif prepared.after:  # another token may have replaced it by now
                 self._void_votes(request.pending_undo(), current)
@@ -567,7 +561,7 @@ class Connection(Opening):
         conn_set = self.conn_set
         if isinstance(value, bytes) and isinstance(request, Subscription):
             self.channels.discard(request.key)
-        if not self.is_used() or request.events is None or request.events is not conn_set.events:
+        if not self.is_used():
             return
         if isinstance(value, bytes):
             conn_set.notify(_engine.TRACKING_LOST, self.node.index, 0, int(not passes(meaning_of(value))))

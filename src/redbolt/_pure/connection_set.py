@@ -51,7 +51,7 @@ class ConnectionSet:
         self.owner = owner
         self.tracking = tracking  # for a key tracker: whether it uses CLIENT TRACKING; None: for requests
         self._wake_fd = -1  # the pipe's descriptor in the poll; -1: none
-        self.events: deque[Event] | None = None  # events that the key tracker has not fetched yet
+        self.events: deque[Event] = deque()  # events that the key tracker has not fetched yet
         self.loop_connections: weakref.ref[LoopConnections] | None = (
             None  # the event loop's connections that it belongs to, if any
         )
@@ -110,15 +110,10 @@ class ConnectionSet:
 
     # ---- for key trackers ----
 
-    @property
-    def is_tracking(self) -> bool:
-        """Whether a key tracker uses it. That use has no time limit."""
-        return self.tracking is not None and self.owner is not None
-
     def notify(self, what: int, index: int, key_id: int = 0, value: int | bytes = 0) -> None:
-        """Add an event for the key tracker that uses the set, if there is one."""
+        """Add an event, if the set is a key tracker's."""
         events = self.events
-        if events is None:
+        if self.tracking is None:
             return
         if len(events) >= _MOST_EVENTS and self.loop_connections is None:  # loops fetch them after each read
             self._condense(events)
@@ -139,8 +134,10 @@ class ConnectionSet:
         events.extend(changes.values())
 
     def listen_for_wake(self) -> int:
-        """Make `wake_tracker` end the next poll, too. Return the descriptor that it makes readable."""
+        """Make `wake_tracker` end the polls, too. Return the descriptor that it makes readable."""
         reader = self._pipe.open()
+        if self._wake_fd not in (-1, reader, *self.by_fd):  # the program has closed the last pipe
+            self._forget(self._wake_fd)
         self.poll.register(reader, select.POLLIN)
         self._wake_fd = reader
         return reader
@@ -148,12 +145,6 @@ class ConnectionSet:
     def drain(self) -> None:
         """Empty the pipe, so that the next poll waits again."""
         self._pipe.drain()
-
-    def stop_listening(self) -> None:
-        """Remove the pipe from the poll."""
-        if self._wake_fd != -1:
-            self._forget(self._wake_fd)
-            self._wake_fd = -1
 
     def wake_tracker(self) -> None:
         """Wake the thread or event loop that waits on the set. Any thread may call this."""

@@ -17,7 +17,6 @@ from redbolt._engine.settings import AttemptSettings, Grant, Settings
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
-    CLOSED_BY_PROGRAM,
     HANDSHAKE,
     IDLE_NS,
     READY,
@@ -105,12 +104,8 @@ class Engine:
         settings: AttemptSettings,
         extra: tuple[bytes, ...] = (),
         nodes: int = -1,
-        tracker: KeyTracker | None = None,
     ) -> bool:
-        """Try once to acquire a lock. If it is not granted, undo the writes that may have been executed.
-
-        With ``tracker``, the command uses that key tracker's connection set, and a TTL query follows it.
-        """
+        """Try once to acquire a lock. If it is not granted, undo the writes that may have been executed."""
         if TYPE_CHECKING:
             assert isinstance(votes, Votes)  # it was created by `votes`
         process.check_process()
@@ -129,9 +124,7 @@ class Engine:
         if nodes != -1:
             self.ask_only(request, nodes)
         try:
-            conn_set = (
-                self._pool.check_out(request, fresh) if tracker is None else tracker.lend(request, fresh)
-            )
+            conn_set = self._pool.check_out(request, fresh)
             self.start(votes, conn_set, request, lease_ms * 1_000_000 or ENDLESS_NS)
             self._finish(votes, conn_set, request, settings.quorum)
             votes.valid_until_ns = (
@@ -144,15 +137,10 @@ class Engine:
                 self.undo_request(conn_set, request)
                 if late:
                     self.report_late(request)
-            if tracker is None:
-                self._pool.put_back(conn_set, votes.ended_ns, node_timeout_ns)
-            else:
-                tracker.take_back(conn_set, votes.ended_ns, node_timeout_ns)
+            self._pool.put_back(conn_set, votes.ended_ns, node_timeout_ns)
             return votes.verdict == GRANTED
         except BaseException:
             self._give_up(votes, request)
-            if tracker is not None:
-                tracker.give_up()
             raise
 
     def round(
@@ -371,10 +359,7 @@ class Engine:
             request.node_timeout_ns = self.timeout_for(conn_set, request.node_timeout_ns, now)
         request.due_ns = now + request.node_timeout_ns
         request.expires_ns = now + life_ns
-        prepared, ttl_query = request.command, request.ttl_query
-        if ttl_query is not None:
-            ttl_query.due_ns = request.due_ns
-            ttl_query.node_timeout_ns = request.node_timeout_ns
+        prepared = request.command
         variant = -1
         rest: tuple[int, ...] = ()
         conn_set.lock.acquire()
@@ -402,7 +387,7 @@ class Engine:
                 request.written[at] = conn
                 conn.busy = True
                 conn.fresh_until_ns = now + IDLE_NS
-                conn.put(request, variant, data, ttl_query)
+                conn.put(request, variant, data)
                 conn.busy = False
         finally:
             conn_set.lock.release()
@@ -416,20 +401,13 @@ class Engine:
             return
         if node.unresponsive and not request.command.deletes:
             request.count_vote(index, (FAULT, 0, f"left out until it answers again: {node.cause}"))
-            conn_set.notify(TRACKING_LOST, index)
         else:
             request.waiting |= 1 << index
         conn = conn_set.conns[index]
         if conn is None:
-            if lacking := node.lacks(conn_set.tracking, now):
-                request.waiting &= ~(1 << index)
-                request.count_vote(index, (FAULT, 0, f"it does not know or permit {lacking}"))
-                conn_set.notify(TRACKING_LOST, index, 0, node.loss_value())
-                return
             if node.is_backing_off(now):
                 request.waiting &= ~(1 << index)
                 request.count_vote(index, (FAULT, 0, node.cause))
-                conn_set.notify(TRACKING_LOST, index)
                 return
             # An unresponsive node may answer again.
             conn = self._pool.open(conn_set, node, now, request.node_timeout_ns)
@@ -448,11 +426,7 @@ class Engine:
         requests = conn_set.requests() if is_shared else (request,)
         if conn.state > READY:
             self._pool.clean_up_after(conn)
-            again = (
-                conn.degraded
-                and not conn.useless
-                and any(request.waiting >> index & 1 for request in requests)
-            )
+            again = conn.degraded and any(request.waiting >> index & 1 for request in requests)
             for request in requests:
                 if request.written[index] is conn or (request.waiting >> index & 1 and not again):
                     request.waiting &= ~(1 << index)
@@ -498,7 +472,7 @@ class Engine:
                 request.maybe_written |= 1 << node.index
                 request.written[node.index] = conn
                 conn.fresh_until_ns = now + IDLE_NS
-                conn.put(request, variant, data, request.ttl_query)
+                conn.put(request, variant, data)
             conn.busy = False
         request.waiting &= ~(1 << node.index)
 
@@ -541,7 +515,22 @@ class Engine:
                 conn.room_ns = now_ns()
         self.follow_up(conn_set, conn, request)
 
-    def track_on(
+    def track(
+        self, conn_set: ConnectionSet, owner: Request, key: bytes, nodes: int, timeout_ns: int, channel: bytes
+    ) -> int:
+        """Have nodes report the next change of a key to a key tracker. Return when their replies are due."""
+        now = self._pool.used_ns = now_ns()
+        self._pool.closed_ns = 0
+        ttl_query = TtlQuery(key, self.timeout_for(conn_set, timeout_ns, now))
+        ttl_query.due_ns = now + ttl_query.node_timeout_ns
+        for node in self._nodes:
+            if node.unresponsive:
+                self._pool.wake()  # the agent stops checking the nodes of an engine that is not used
+            if nodes >> node.index & 1:
+                self._track_on(conn_set, node, ttl_query, channel, owner, now)
+        return ttl_query.due_ns
+
+    def _track_on(
         self,
         conn_set: ConnectionSet,
         node: NodeState,
@@ -552,7 +541,7 @@ class Engine:
     ) -> None:
         """Have a node report the next change of a key to the key tracker. Connect first if necessary."""
         conn = conn_set.conns[node.index]
-        if conn is None and node.lacks(conn_set.tracking, now):
+        if conn is None and node.lacks(bool(conn_set.tracking), now):
             conn_set.notify(TRACKING_LOST, node.index, 0, node.loss_value())
         elif node.unresponsive or (conn is None and node.is_backing_off(now)):
             conn_set.notify(TRACKING_LOST, node.index)
@@ -573,7 +562,6 @@ class Engine:
         else:
             with conn_set.lock:
                 conn.busy = True
-                conn.send_pending_undos(now)
                 if conn.backlog <= conn.most_backlog:
                     conn.fresh_until_ns = now + IDLE_NS
                     conn.ask_ttl(ttl_query, channel)
@@ -644,10 +632,7 @@ class Engine:
 
     def catch_up(self, conn_set: ConnectionSet, now: int) -> None:
         """Read what arrived since the last use, so that this request replaces closed connections."""
-        for conn in list(conn_set.conns):
-            if conn is not None and conn.has_lost_its_socket():
-                conn.end(CLOSED_BY_PROGRAM)
-                self._pool.clean_up_after(conn)
+        self._pool.drop_stolen(conn_set)
         connections = None if conn_set.loop_connections is None else conn_set.loop_connections()
         if connections is not None:
             connections.catch_up()

@@ -6,7 +6,7 @@ import select
 from typing import TYPE_CHECKING
 
 from redbolt._pure.connection import HANDSHAKE, NO_SIGNAL, READY, Connection
-from redbolt._pure.request import Request, TtlQuery
+from redbolt._pure.request import Request
 
 if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
@@ -36,8 +36,8 @@ class LoopConnection(Connection):
             return select.POLLIN | select.POLLOUT if self.stuck else select.POLLIN
         return Connection.interest(self)
 
-    def put(self, request: Request, variant: int, data: bytes, ttl_query: TtlQuery | None = None) -> None:
-        """Queue a command and its pending reply, maybe followed by a TTL query."""
+    def put(self, request: Request, variant: int, data: bytes) -> None:
+        """Queue a command and its pending reply."""
         size = len(data) + _REQUEST_WEIGHT if request.kept else len(data)
         if request.asking:
             self.ask_first(request)
@@ -49,11 +49,6 @@ class LoopConnection(Connection):
             weight = len(request.companions.data) + _REPLY_WEIGHT
             self.out += self.expect_companions(request, request.companions, weight)
             size += weight
-        if ttl_query is not None:
-            self.unanswered.append((ttl_query, 0, len(ttl_query.data)))
-            self.out += ttl_query.data
-            size += len(ttl_query.data)
-            self.lost = False
         self.backlog += size
         if self.state > READY:  # the agent reads it until it ends
             self.flush()

@@ -10,14 +10,13 @@ from __future__ import annotations
 import select
 import weakref
 from asyncio import Future
-from collections import deque
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token
-from redbolt._engine import MAX_KEY, READABLE, TRACKING_LOST, WRITABLE, LoopAdapter
+from redbolt._engine import READABLE, WRITABLE, LoopAdapter
 from redbolt._engine.settings import AttemptSettings
 from redbolt._pure.connection import HANDSHAKE, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
@@ -29,8 +28,8 @@ from redbolt._pure.request import (
     LoopRequest,
     Placeholder,
     Request,
-    TtlQuery,
     check,
+    check_names,
     undo_for,
 )
 from redbolt._pure.resp import PREPARED
@@ -50,6 +49,8 @@ _POLLOUT: Final = select.POLLOUT
 _HELD_UP_NS = 10_000_000  # if a loop iteration takes longer, the delay is not the nodes' fault
 _AFTER_NS = 50_000_000  # the additional time that connections get then
 _MOST_CATCH_UPS = 128  # reads before time limits are checked, so that a whole reply is among them
+_NO_TRACKER = "the connections of the loop are not a key tracker"
+_ONLY_TRACKS = "the connections of the loop are a key tracker, which sends no commands"
 
 
 class LoopConnections:
@@ -133,8 +134,6 @@ class LoopConnections:
         request.drift_ns = settings.drift_ns
         if nodes != -1:
             self._engine.ask_only(request, nodes)
-        if conn_set.tracking is not None:
-            request.ttl_query = TtlQuery(key, node_timeout_ns, conn_set.events)
         return self._begin(
             conn_set, request, votes, fresh and not prepared.after, lease_ms * 1_000_000 or ENDLESS_NS
         )
@@ -204,19 +203,12 @@ class LoopConnections:
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
         """Have nodes report the next change of a key."""
-        conn_set = self._use()
-        if conn_set.tracking is None:
-            raise ValueError("the connections of the loop are not a key tracker")
-        _check_name(key, channel)
+        conn_set = self._use(tracks=True)
+        check_names(key, channel)
         try:
-            now = now_ns()
-            node_timeout_ns = self._engine.timeout_for(conn_set, node_timeout_ns, now)
-            ttl_query = TtlQuery(key, node_timeout_ns, conn_set.events)
-            ttl_query.due_ns = now + node_timeout_ns
-            for node in self._pool.nodes:
-                if nodes >> node.index & 1:
-                    self._engine.track_on(conn_set, node, ttl_query, channel, self._placeholder, now)
-            self._run_by(ttl_query.due_ns)
+            self._run_by(
+                self._engine.track(conn_set, self._placeholder, key, nodes, node_timeout_ns, channel)
+            )
             self._expect_connections()
             self._finish_decided(conn_set)
         except BaseException:
@@ -289,6 +281,8 @@ class LoopConnections:
         """Send a token-checked delete to the ``maybe_written`` nodes, without waiting for replies."""
         if self._is_foreign():
             return
+        if self.tracking is not None:
+            raise ValueError(_ONLY_TRACKS)
         prepared, arguments = PREPARED[command.index], (key, token, *extra)
         check(prepared, arguments)
         pool, conn_set = self._pool, self._conn_set
@@ -467,8 +461,10 @@ class LoopConnections:
 
     # ---- internal ----
 
-    def _use(self) -> ConnectionSet:
+    def _use(self, tracks: bool = False) -> ConnectionSet:
         conn_set = self._same()
+        if tracks == (self.tracking is None):
+            raise ValueError(_NO_TRACKER if tracks else _ONLY_TRACKS)
         return self._open() if conn_set is None else conn_set
 
     def _same(self) -> ConnectionSet | None:
@@ -482,15 +478,8 @@ class LoopConnections:
         """Create a connection set, for the first use or after an interrupt."""
         if self._closed:
             raise RuntimeError("the connections of the loop are closed")
-        conn_set = ConnectionSet(self._size, self._placeholder, now_ns(), self.tracking)
+        conn_set = self._pool.add_set(self._placeholder, self.tracking, self._interrupted)
         conn_set.loop_connections = weakref.ref(self)
-        with self._pool.lock:
-            self._pool.conn_sets.add(conn_set)
-        if self.tracking is not None:
-            conn_set.events = deque()
-            if self._interrupted:
-                for node in self._pool.nodes:
-                    conn_set.notify(TRACKING_LOST, node.index)
         self._interrupted = False
         self._conn_set = conn_set
         return conn_set
@@ -534,8 +523,6 @@ class LoopConnections:
                 requests: list[Request] = [each for each in self._requests if each.answers[index] is None]
                 for request in requests + [request for request, _, _ in conn.unanswered.copy()]:
                     request.due_ns = max(request.due_ns, conn.room_ns + request.node_timeout_ns)
-                    if request.ttl_query is not None:
-                        request.ttl_query.due_ns = request.due_ns
                 conn.room_ns = 0
 
     def _wait_for_connections(self, conn_set: ConnectionSet) -> None:
@@ -674,7 +661,6 @@ class LoopConnections:
             request for request, (_, future) in list(self._requests.items()) if not _is_granted(future)
         ]
         conn_set.loop_connections = None
-        conn_set.events = None
         conn_set.unfinished = True
         interrupted = self._pool.maintenance.interrupted
         if placeholder not in interrupted:
@@ -715,12 +701,6 @@ class LoopConnections:
                 return
             except BaseException:  # a second interrupt; the first one is already being raised
                 continue
-
-
-def _check_name(*names: bytes) -> None:
-    for name in names:
-        if len(name) > MAX_KEY:
-            raise ValueError(f"a key or channel has at most {MAX_KEY} bytes, not {len(name)}")
 
 
 def _is_granted(future: Future[Any]) -> bool:

@@ -131,7 +131,7 @@ class Maintenance:
                     self.send_outbox(conn_set, now)
             for conn in list(pool.retired):
                 self._drain_retired(conn, now)
-            for conn_set in [*pool.idle, *pool.idle_trackers[0], *pool.idle_trackers[1]]:
+            for conn_set in list(pool.idle):
                 if conn_set.owner is None:
                     self._service_set(conn_set, now)
             for node in pool.nodes:
@@ -166,9 +166,6 @@ class Maintenance:
                 self._put_in_order(conn_set, now)
                 if isinstance(request, Placeholder):
                     left.append(conn_set)
-                    continue
-                if conn_set.tracking is not None:
-                    pool.put_back_tracker(conn_set, now, _LIMIT_NS)
                     continue
                 if conn_set in pool.idle:
                     pool.idle.remove(conn_set)
@@ -290,7 +287,7 @@ class Maintenance:
                     conn.put_safely(request)
                     if conn_set.owner is None:
                         conn.busy = False
-                if conn_set.is_tracking or conn_set.loop_connections is not None:
+                if conn_set.loop_connections is not None:
                     conn_set.wake_tracker()  # so that it checks when the reply is due
                 elif conn_set is self._pool.renewals.conn_set:
                     self._pool.renewals.wake()
@@ -381,10 +378,7 @@ class Maintenance:
                     self._check_silence(idle_conn, now)
         if pool.closed_ns and now >= pool.closed_ns + _AFTERMATH_NS:
             return  # pending undos are sent when the engine is used again
-        used = now - pool.used_ns < _CARES_NS or any(
-            conn_set.is_tracking for conn_set in list(pool.conn_sets)
-        )
-        used = used or pool.renewals.keeps()
+        used = now - pool.used_ns < _CARES_NS or pool.renewals.keeps()
         cares = node.unresponsive and not pool.closed_ns and used
         if not node.pending_undos and not cares:
             return
@@ -450,11 +444,7 @@ class Maintenance:
         """
         pool = self._pool
         closed = pool.closed_ns
-        for conn_set in [
-            *(pool.idle if closed else pool.idle[:-1]),
-            *pool.idle_trackers[0],
-            *pool.idle_trackers[1],
-        ]:
+        for conn_set in list(pool.idle) if closed else pool.idle[:-1]:
             if conn_set.owner is not None:
                 continue
             end = closed + _AFTERMATH_NS if closed else conn_set.used_ns + _SURPLUS_NS
@@ -475,10 +465,12 @@ class Maintenance:
 
 def _is_read(conn: Connection, now: int) -> bool:
     """Whether the agent, a request, or an event loop that is not blocked will read the connection's reply."""
+    if conn.conn_set.tracking is not None:
+        return False
     if conn.conn_set.loop_connections is None:
-        return not conn.conn_set.is_tracking
+        return True
     try:
-        return not conn.conn_set.is_tracking and now < conn.replace_ns()
+        return now < conn.replace_ns()
     except IndexError:  # the last reply was just read
         return True
 

@@ -252,14 +252,10 @@ class NodeState:
             self.unreachable = False
             self.forget()
 
-    def lacks(self, tracking: bool | None, now: int) -> str:
-        """Return what a key tracker needs and the node does not support or permit; empty if nothing."""
-        if tracking is None:
-            return ""
+    def lacks(self, tracking: bool, now: int) -> bool:
+        """Whether the node does not support or permit what a key tracker needs."""
         self.forget_old(now)
-        if self.no_push:
-            return "HELLO 3"
-        return "CLIENT TRACKING" if tracking and self.no_tracking else ""
+        return self.no_push or (tracking and self.no_tracking)
 
     def is_absent(self, now: int) -> bool:
         """Whether the node is unresponsive or backing off."""

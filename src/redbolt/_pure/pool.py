@@ -12,7 +12,6 @@ import socket
 import threading
 import time
 import weakref
-from collections import deque
 from functools import partial
 
 from redbolt import _engine
@@ -21,6 +20,7 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
+    CLOSED_BY_PROGRAM,
     DEAD,
     HANDSHAKE,
     RETIRED,
@@ -66,8 +66,6 @@ class Pool:
         self.idle: list[
             ConnectionSet
         ] = []  # a stack; after an interrupt, it may contain one that has an owner
-        self.idle_trackers: tuple[list[ConnectionSet], list[ConnectionSet]] = ([], [])
-        """Idle connection sets of key trackers, without and with CLIENT TRACKING."""
         self.conn_sets: set[ConnectionSet] = set()
         self.connections: set[Connection] = set()  # all that may have a socket
         self.retired: list[Connection] = []
@@ -205,7 +203,17 @@ class Pool:
         elif least_used_ns:
             self.maintenance.expect_surplus(least_used_ns)
 
-    # ---- for event loops ----
+    # ---- for event loops and key trackers ----
+
+    def add_set(self, placeholder: Request, tracking: bool | None, interrupted: bool) -> ConnectionSet:
+        """Create a connection set that is never idle. ``interrupted``: it replaces one that was given up."""
+        conn_set = ConnectionSet(len(self.nodes), placeholder, now_ns(), tracking)
+        with self.lock:
+            self.conn_sets.add(conn_set)
+        if interrupted:
+            for node in self.nodes:
+                conn_set.notify(_engine.TRACKING_LOST, node.index)
+        return conn_set
 
     def follow(self, request: Request, conn_set: ConnectionSet, fresh: bool) -> None:
         """Keep a request of an event loop in the order of its token, as `check_out` does."""
@@ -216,57 +224,7 @@ class Pool:
                 if not fresh:
                     self._queue_behind(request, conn_set)
 
-    # ---- for key trackers ----
-
-    def take(self, tracking: bool, placeholder: Request) -> ConnectionSet:
-        """Give a key tracker an idle connection set of its kind, or a new one. It belongs to the key tracker
-        until `put_back_tracker`.
-        """
-        now = now_ns()
-        with self.lock:
-            self.closed_ns = 0
-            idle = self.idle_trackers[tracking]
-            while idle and idle[-1].owner is not None:  # after an interrupt
-                idle.pop()
-            if idle:
-                conn_set = idle[-1]
-                if conn_set.outbox:
-                    self.maintenance.send_outbox(conn_set, now)
-                conn_set.owner = placeholder
-                idle.pop()
-                conn_set.used_ns = 0  # so that it is read before its next use
-            else:
-                conn_set = ConnectionSet(len(self.nodes), placeholder, now, tracking)
-                self.conn_sets.add(conn_set)
-            conn_set.events = deque()
-        return conn_set
-
-    def use_tracker(self, conn_set: ConnectionSet, request: Request, fresh: bool) -> None:
-        """Let a request use the connection set of a key tracker, in the order that `check_out` describes."""
-        with self.lock:
-            conn_set.owner = request
-            if not fresh and len(self.conn_sets) > 1:
-                self._queue_behind(request, conn_set)
-
-    def put_back_tracker(self, conn_set: ConnectionSet, now: int, node_timeout_ns: int) -> None:
-        """Keep a closed key tracker's connection set for the next one, unless it has subscriptions."""
-        with self.lock:
-            conn_set.events = None
-            conn_set.stop_listening()
-            if self.closed_ns or any(conn is not None and conn.channels for conn in conn_set.conns):
-                self.dismiss(conn_set)
-                self.wake()
-                return
-            conn_set.unfinished = conn_set.is_unfinished()
-            conn_set.used_ns = now
-            idle = self.idle_trackers[bool(conn_set.tracking)]
-            if conn_set not in idle:
-                idle.append(conn_set)
-            conn_set.owner = None
-        if conn_set.unfinished:
-            AGENT.due(self.maintenance, now if conn_set.may_fall_back() else now + node_timeout_ns)
-        else:
-            self.maintenance.expect_surplus(now)
+    # ---- connections ----
 
     def open(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> Connection:
         """Begin to open a connection to a node."""
@@ -307,6 +265,13 @@ class Pool:
                 self.retire(conn, now)
             elif conn.state == DEAD:
                 self.close_for_good(conn)
+
+    def drop_stolen(self, conn_set: ConnectionSet) -> None:
+        """Drop the connections of a set whose descriptors the program has closed."""
+        for conn in list(conn_set.conns):
+            if conn is not None and conn.has_lost_its_socket():
+                conn.end(CLOSED_BY_PROGRAM)
+                self.clean_up_after(conn)
 
     def add_unsent_undos(self, request: Request) -> None:
         """Add a delete to the pending undos of each node that it could not be sent to."""
@@ -375,10 +340,12 @@ class Pool:
     def idle_since_ns(self) -> int | None:
         """Return when it was last used; None while it has a lease, a pending reply or an undo."""
         conn_sets = self.conn_sets.copy()
+        # A key tracker may never read its replies.
+        connections = [conn for conn in self.connections.copy() if conn.conn_set.tracking is None]
         if (
             self.renewals.keeps()
             or self.maintenance.owes()
-            or any(conn.unanswered or conn.carried for conn in self.connections.copy())
+            or any(conn.unanswered or conn.carried for conn in connections)
             or any(node.pending_undos or node.failed_undos for node in self.nodes)
         ):
             return None
@@ -391,7 +358,7 @@ class Pool:
                 self._dismiss_idle()
 
     def _dismiss_idle(self) -> None:
-        for conn_set in [*self.idle, *self.idle_trackers[0], *self.idle_trackers[1]]:
+        for conn_set in list(self.idle):
             if conn_set.owner is None:
                 self.dismiss(conn_set)
 
@@ -498,9 +465,8 @@ class Pool:
             if conn.conn_set is conn_set and conn not in self.retired:
                 self.retire(conn, now)
         self.maintenance.send_outbox(conn_set, now)
-        for conn_sets in (self.idle, *self.idle_trackers):
-            if conn_set in conn_sets:
-                conn_sets.remove(conn_set)
+        if conn_set in self.idle:
+            self.idle.remove(conn_set)
         if conn_set.disable_waker():
             self.maintenance.piped.append(conn_set)
         self.conn_sets.discard(conn_set)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections import deque
 from typing import TYPE_CHECKING, TypeAlias
 
 from redbolt._base import process
-from redbolt._engine import MAX_KEY, Event
+from redbolt._engine import MAX_KEY
 from redbolt._pure.resp import BULK, ERROR, INTEGER, PREPARED, STATUS, Answer, PreparedCommand, Reply, text_of
 from redbolt._redis.commands import TTL
 from redbolt._redis.packing import MAX_PACKED, pack_command
@@ -32,6 +31,7 @@ __all__ = [
     "Subscription",
     "TtlQuery",
     "check",
+    "check_names",
     "delete_request",
     "key_id_of",
     "undo_for",
@@ -72,7 +72,6 @@ class Request:
         "queued_elsewhere",
         "rejected",
         "token",
-        "ttl_query",
         "waiting",
         "written",
         "yes",
@@ -99,7 +98,6 @@ class Request:
         self.rejected = 0  # a bit for each node whose error proves that it was not executed
         self.doubted = 0  # a bit for each node that may have executed it in spite of an error
         self.open = self.asked = nodes
-        self.ttl_query: TtlQuery | None = None  # is sent behind the command
         self.companions: Companions | None = None  # are sent behind the command
         self.asking = False  # it follows an ASKING: the node gets its slot, but does not have it yet
         self.answers: list[Answer | None] = [None] * nodes
@@ -140,7 +138,7 @@ class Request:
 
     def repeat(self, conn: Connection, variant: int) -> None:
         """Send it again as ``variant``: the node does not support the last one. The lock is held."""
-        conn.put(self, variant, self.command.packers[variant](self.arguments), self.ttl_query)
+        conn.put(self, variant, self.command.packers[variant](self.arguments))
 
     def ask_again(self, conn: Connection) -> None:
         """The wrong server has replied: send it on the next connection to the node."""
@@ -264,7 +262,7 @@ class Ignored(Request):
 
 
 class Placeholder(Request):
-    """Owns the connection set of an event loop. ``requests`` are those that ran when it was given up."""
+    """Owns the connection set of an event loop or a key tracker. ``requests`` ran when it was given up."""
 
     __slots__ = ("requests",)
 
@@ -276,24 +274,22 @@ class Placeholder(Request):
 class TtlQuery(Request):
     """A query for a key's TTL, for a key tracker. Nothing waits for the reply, which becomes an event."""
 
-    __slots__ = ("data", "events", "key_id")
+    __slots__ = ("data", "key_id")
 
-    def __init__(self, key: bytes, node_timeout_ns: int, events: deque[Event] | None) -> None:
+    def __init__(self, key: bytes, node_timeout_ns: int) -> None:
         super().__init__(PREPARED[TTL.index], (key,), node_timeout_ns, 0, 0)
         self.data = self.command.packers[0](self.arguments)
         self.key_id = key_id_of(key)
-        self.events = events  # of the key tracker that has asked
 
 
 class Subscription(Request):
     """Subscribes a key tracker to a pub/sub channel. The reply is a push message or an error."""
 
-    __slots__ = ("data", "events")
+    __slots__ = ("data",)
 
     def __init__(self, channel: bytes, ttl_query: TtlQuery) -> None:
         super().__init__(ttl_query.command, (channel,), ttl_query.node_timeout_ns, 0, 0)
         self.data = pack_command((b"SUBSCRIBE", channel))
-        self.events = ttl_query.events
         self.due_ns = ttl_query.due_ns
 
 
@@ -327,3 +323,10 @@ def check(prepared: PreparedCommand, arguments: tuple[bytes, ...]) -> None:
             raise ValueError(f"a key or token has at most {MAX_KEY} bytes, not {len(word)}")
     if packed and len(arguments[packed]) > MAX_PACKED:
         raise ValueError(f"a command has at most {MAX_PACKED} bytes, not {len(arguments[packed])}")
+
+
+def check_names(*names: bytes) -> None:
+    """Raise ValueError for a key or a channel that is too long."""
+    for name in names:
+        if len(name) > MAX_KEY:
+            raise ValueError(f"a key or channel has at most {MAX_KEY} bytes, not {len(name)}")

@@ -160,14 +160,14 @@ async def test_giving_up_while_the_server_stands_still(engine_of, valkeys) -> No
     assert (await asker.attempt(b"1", quorum=3)).verdict == GRANTED
 
 
-@pytest.mark.parametrize("tracking", [None, True], ids=["connecting", "in the handshake"])
+@pytest.mark.parametrize("query", ["", "?protocol=3"], ids=["connecting", "in the handshake"])
 @on_loop
-async def test_giving_up_before_there_is_a_connection(engine_of, valkey, tracking: bool | None) -> None:
+async def test_giving_up_before_there_is_a_connection(engine_of, valkey, query: str) -> None:
     """The proxy holds back all traffic for a while."""
     with FaultProxy(valkey) as proxy:
         proxy.hold()
-        engine = engine_of(proxy.url)
-        asker = Asker(engine, tracking)
+        engine = engine_of(proxy.url + query)
+        asker = Asker(engine)
         given_up = [asker.attempt(b"%d" % number, b"%d" % number, limit=10.0) for number in range(3)]
         await turns()
         kept = asker.attempt(limit=10.0)

@@ -1,0 +1,72 @@
+"""An attempt asks only the nodes of its mask."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack
+
+from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
+from tests.support.clients import eventually
+from tests.support.key_trackers import SHORT, listening, take
+from tests.support.requests import TOKEN, InBackground, attempt, causes, said
+from tests.support.resp import NIL, OK, error
+
+
+def test_only_the_nodes_of_the_mask_are_asked(engine_of) -> None:
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(listening()) for _ in range(5)]
+        engine = engine_of(*[node.url for node in nodes])
+        votes = take(engine, nodes=0b01010, quorum=2)
+        assert said(votes) == [OPEN, YES, OPEN, YES, OPEN]
+        assert causes(votes) == [""] * 5
+        assert (votes.verdict, votes.yes, votes.no) == (GRANTED, 2, 0)
+        assert votes.maybe_written == 0b01010
+        assert [node.received("SET") != [] for node in nodes] == [False, True, False, True, False]
+        assert [len(node.peers) for node in nodes] == [0, 1, 0, 1, 0]
+        assert engine.unavailable() == 0
+
+
+def test_the_verdict_is_over_those_asked(engine_of) -> None:
+    with ExitStack() as stack:
+        replies = [OK, NIL, error("OOM no room"), OK]
+        nodes = [stack.enter_context(listening(SET=told)) for told in replies]
+        engine = engine_of(*[node.url for node in nodes])
+        for mask, quorum, verdict, votes_of in (
+            (0b0001, 1, GRANTED, [YES, OPEN, OPEN, OPEN]),
+            (0b0010, 1, REFUSED, [OPEN, NO, OPEN, OPEN]),
+            (0b0100, 1, UNDECIDED, [OPEN, OPEN, FAULT, OPEN]),
+            (0b1011, 2, GRANTED, None),
+            (0b0110, 2, REFUSED, None),  # one no, and both would have to say yes
+        ):
+            votes = take(engine, nodes=mask, quorum=quorum)
+            assert votes.verdict == verdict, bin(mask)
+            assert votes_of is None or said(votes) == votes_of
+            assert [vote == OPEN for vote in said(votes)][1] or mask & 2
+
+
+def test_only_those_asked_are_undone_and_suspected(engine_of) -> None:
+    with ExitStack() as stack:
+        good = stack.enter_context(listening(EVAL=b":1\r\n"))
+        silent = [stack.enter_context(listening(SET=None, EVAL=None)) for _ in range(2)]
+        engine = engine_of(good.url, *[node.url for node in silent])
+        attempt(engine, b"first", b"first", quorum=1)
+        votes = take(engine, nodes=0b011, quorum=2, node_timeout_ns=SHORT)
+        assert said(votes) == [YES, FAULT, OPEN]
+        assert votes.verdict == UNDECIDED
+        assert engine.unavailable() & 0b101 == 0 or silent[1].received("SET")  # from the first request
+        eventually(lambda: [one for one in good.received("EVAL") if TOKEN in one.argv])
+        eventually(lambda: [one for one in silent[0].received("EVAL") if TOKEN in one.argv])
+        assert [one for one in silent[1].received() if TOKEN in one.argv] == []
+
+
+def test_a_node_that_is_not_asked_does_not_get_it_behind_an_earlier_write(engine_of) -> None:
+    with ExitStack() as stack:
+        good = stack.enter_context(listening(EVAL=b":1\r\n"))
+        silent = stack.enter_context(listening(SET=None))
+        engine = engine_of(good.url, silent.url)
+        first = InBackground(lambda: attempt(engine, quorum=2, limit=0.5))
+        eventually(lambda: silent.received("SET"))
+        take(engine, nodes=0b01, quorum=1)
+        assert said(first.result()) == [YES, FAULT]
+        time.sleep(0.05)
+        assert len(silent.received("SET")) == 1
