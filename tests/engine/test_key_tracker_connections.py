@@ -380,10 +380,11 @@ def test_an_unread_tracker_lets_the_agent_end(watching, valkey: LocalNode, clock
         watch.track(KEY, 1, SHORT)
         assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
         eventually(lambda: agents(engine_kind))
-        eventually(lambda: clock(10) or not agents(engine_kind))
-        assert engine.idle_since_ns() is not None
-        watch.track(KEY, 1, LIMIT)
-        eventually(lambda: agents(engine_kind))
+        for _ in range(2):  # the second time, the tracker has no connection
+            eventually(lambda: clock(10) or not agents(engine_kind))
+            assert engine.idle_since_ns() is not None
+            watch.track(KEY, 1, LIMIT)
+            eventually(lambda: agents(engine_kind))
     eventually(lambda: engine.unavailable() == 0)
     eventually(lambda: arms(engine, watch, 1))
 

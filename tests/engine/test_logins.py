@@ -31,7 +31,7 @@ def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
 
 @pytest.fixture
 def server(valkey: LocalNode) -> Iterator[LocalNode]:
-    """Its user ``tenant`` may log in with any password. No other file has that user, or leaves its engines."""
+    """Its user ``tenant`` may log in with any password. No other file has that user, nor its engines."""
     permit(valkey)
     yield valkey
     raw(valkey, "ACL", "DELUSER", "tenant")
