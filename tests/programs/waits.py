@@ -170,7 +170,7 @@ def contend(
     for worker in workers:
         worker.join()
     client.close()
-    return {"served": served, "tries": queue.tries, "grants": queue.grants}
+    return {"served": served, "tries": queue.tries}
 
 
 def crowd(

@@ -132,7 +132,6 @@ __all__ = [
     "TTL_REPORTED",
     "UNANSWERED",
     "WRITABLE",
-    "AttemptArguments",
     "Engine",
     "Event",
     "KeyTracker",
@@ -196,10 +195,6 @@ RAN_OUT: Final = 4
 
 Event: TypeAlias = tuple[int, int, int, Any]
 """The kind of event, the index of the node, the id of the key, and a value."""
-
-
-AttemptArguments: TypeAlias = "tuple[Votes, bytes, bytes | None, AttemptSettings, tuple[bytes, ...], int]"
-"""The arguments of an attempt."""
 
 
 class Votes(Protocol):

@@ -17,8 +17,8 @@ from redbolt._base.tokens import fresh_token
 from redbolt._engine import (
     MAILBOX,
     MESSAGE,
+    NODE_READY,
     TRACKING_LOST,
-    TTL_REPORTED,
     Engine,
     Event,
     on_close,
@@ -116,8 +116,7 @@ class Board(ABC):
     def notify(self, *event: Any) -> None:
         """Pass an event to the listeners that it concerns."""
         what, index, key_id, value = event
-        if what in (MESSAGE, TTL_REPORTED, TRACKING_LOST):
-            self.heard_ns[index] = 0 if what == TRACKING_LOST else now_ns()
+        self.heard_ns[index] = 0 if what in (TRACKING_LOST, NODE_READY) else now_ns()
         if what == MESSAGE:
             concerned: Any = filter(None, [self.listeners.get(value.partition(b" ")[0])])
         else:

@@ -187,6 +187,7 @@ class Watch:
             self._untracked &= ~bit
             self._losses[index] = 0
         elif what == NODE_READY:
+            self._untracked |= bit
             self._ask_ns[index] = 0
         elif not value:
             self._untracked |= bit
