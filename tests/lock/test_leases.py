@@ -30,7 +30,6 @@ from redbolt._redis.commands import (
     REENTRANT_UNDO,
     RELEASE,
 )
-from redbolt._waiting.schedule import State
 from redbolt.lease import Lease
 from redbolt.local import LocalNodes
 from tests.lock.test_interrupts import Interrupt, some
@@ -464,7 +463,6 @@ def test_a_waiter_gets_a_lock_that_others_have_freed(deployment: Deployment) -> 
     holder, line = Holder(renewed(deployment)), Waiters(lambda: renewed(deployment))
     thread = line.join(0)
     line.listens()
-    eventually(lambda: line.queue.waiters[0].state is State.LISTENS)
     for server in deployment.servers:
         raw(server, "DEL", NAME)
     eventually(lambda: not thread.is_alive(), 5)

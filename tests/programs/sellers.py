@@ -16,6 +16,8 @@ def _new_lock(lock_type, urls, client):
         return client.lock("name", 30, sleep=0.005)
     if lock_type == "RedLock":
         return redbolt.RedLock(urls, "name", node_timeout=2)
+    if lock_type == "WriteLock":
+        return redbolt.ReadWriteLock(urls[0], "name").write
     if lock_type == "Semaphore":
         return redbolt.Semaphore(urls[0], "name", permits=1)
     if lock_type == "PlainSemaphore":

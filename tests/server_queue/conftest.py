@@ -2,7 +2,7 @@
 
 import pytest
 
-from redbolt._waiting import server_queue
+from redbolt._waiting import server_queue, turn
 from tests.support.actors import WAYS
 from tests.support.rivals import Rivals
 
@@ -13,13 +13,17 @@ def rivals(request, engine_kind, nodes):
         yield made
 
 
+def confirm_every(monkeypatch, ms):
+    for module in server_queue, turn:
+        monkeypatch.setattr(module, "BEHIND_MS", (ms, ms + 2000))
+
+
 @pytest.fixture
 def only_messages(monkeypatch):
-    """Nothing but a message wakes a sleeper, and no release leaves the lock free for other clients."""
-    monkeypatch.setattr(server_queue, "_CHECK_NS", 60 * 10**9)
-    monkeypatch.setattr(server_queue, "_FREE_SHARE", 0)
+    """Nothing but a message wakes a sleeper beside a lock that is held."""
+    confirm_every(monkeypatch, 60_000)
 
 
 @pytest.fixture
 def quick_checks(monkeypatch):
-    monkeypatch.setattr(server_queue, "_CHECK_NS", 40_000_000)
+    confirm_every(monkeypatch, 40)

@@ -77,7 +77,8 @@ def test_fair_shares_at_few_requests(shop, lock_type):
 @pytest.mark.timing
 @pytest.mark.parametrize("death", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 @pytest.mark.parametrize(
-    ("lock_type", "dead", "limit"), [("Lock", 1, 1), ("Lock", 30, 3), ("RedLock", 3, 1), ("Semaphore", 3, 1)]
+    ("lock_type", "dead", "limit"),
+    [("Lock", 1, 1), ("Lock", 30, 3), ("RedLock", 1, 1), ("WriteLock", 1, 1), ("Semaphore", 1, 1)],
 )
 def test_what_dead_waiters_cost(shop, lock_type, death, dead, limit):
     shop.lock_type = lock_type

@@ -5,9 +5,7 @@ import gc
 
 import pytest
 
-import redbolt
-from redbolt._redis.commands import QUEUE_CALL
-from redbolt._waiting.mailbox import Mailbox
+from redbolt._waiting.turn import Turn
 from tests.support.clients import eventually
 from tests.support.rivals import LIMIT, SLEEPERS, TICKETS
 
@@ -33,14 +31,13 @@ def test_a_cancelled_waiter_leaves(rivals, only_messages, is_first):
 
 
 def on_first_reservation(monkeypatch, action):
-    """``action`` returns the events that its waiter gets instead."""
-    listen, actions = Mailbox.listen, [action]
+    """Call ``action`` in place of taking that message."""
+    hear, actions = Turn._hear, [action]
 
-    def changed(self, until_ns):
-        events = yield from listen(self, until_ns)
-        return actions.pop()() if actions and " reserved " in repr(events) else events
+    def changed(self, ticket, word, *more):
+        return actions.pop()() if actions and word == b"reserved" else hear(self, ticket, word, *more)
 
-    monkeypatch.setattr(Mailbox, "listen", changed)
+    monkeypatch.setattr(Turn, "_hear", changed)
     return actions
 
 
@@ -57,17 +54,14 @@ def test_an_interrupted_waiter_passes_its_reservation_on(rivals, only_messages, 
 
 def test_a_lost_message(rivals, only_messages, quick_checks, monkeypatch):
     pending = on_first_reservation(monkeypatch, list)
-    for _ in range(10):  # a check may find the reservation before its message is read
-        if pending:
-            rivals.serve(rivals.holder(), rivals.waiter())
+    rivals.serve(rivals.holder(), rivals.waiter())
     assert not pending
 
 
 def test_a_sleeper_keeps_its_place_when_it_reconnects(rivals, only_messages):
     line = [rivals.holder(), rivals.waiter(), rivals.waiter()]
-    before = set(rivals.ask("HVALS", SLEEPERS))
     assert rivals.ask("CLIENT", "KILL", "TYPE", "pubsub") >= 2
-    eventually(lambda: not before & set(rivals.ask("HVALS", SLEEPERS)))
+    eventually(lambda: len(rivals.ask("PUBSUB", "CHANNELS")) >= 2)
     rivals.serve(*line)
 
 
@@ -86,32 +80,24 @@ def test_a_holder_that_never_releases(rivals, quick_checks):
     rivals.serve(waiter)
 
 
-@pytest.mark.timing
-def test_waiters_with_little_time_remove_a_dead_first(rivals, only_messages):
-    holder = rivals.new().acquire().holds()
-    rivals.ask("ZADD", TICKETS, 1, "dead")
-    rivals.serve(holder, rivals.waiter(blocking_timeout=0.2))
-
-
 @pytest.mark.parametrize("dead", [1, 30])
-def test_a_dead_first_does_not_leave_a_busy_lock_to_other_clients(rivals, quick_checks, dead):
-    """No check finds the lock free, so the sleeper has to watch the key."""
+def test_places_that_have_expired_are_skipped(rivals, only_messages, dead):
+    """Also while other clients keep the lock busy, so that nobody sees it free."""
     rivals.ask("SET", "name", "other", "PX", 30_000)
-    rivals.ask("ZADD", TICKETS, *(word for number in range(dead) for word in (1, number)))
+    for number in range(dead):
+        rivals.ask("ZADD", TICKETS, 1, number)
+        rivals.ask("HSET", SLEEPERS, number, f"redbolt_mailbox:0 {10**15} 600 ")
     waiter = rivals.new().acquire()
-    for way in ("queue", "tracking"):
-        eventually(
-            lambda way=way: rivals.ask("SET", "name", "other", "PX", 30_000) and waiter.lock.waiting == way, 5
-        )
+    rivals.listed(1)
     rivals.ask("DEL", "name")
     rivals.serve(waiter)
 
 
-def test_a_roll_call_that_arrives_after_the_release_leaves_no_ticket(rivals):
+def test_a_dead_first_of_an_earlier_release_is_skipped(rivals):
+    """It has no place with a deadline."""
+    holder = rivals.new().acquire().holds()
     rivals.ask("ZADD", TICKETS, 1, "dead")
-    lock = redbolt.Lock(rivals.url, "name", engine=rivals.engine_kind)
-    lock._engine.undo(b"name", b"has left", 1, QUEUE_CALL, (TICKETS, SLEEPERS))
-    rivals.listed(0)
+    rivals.serve(holder, rivals.waiter())
 
 
 @pytest.mark.parametrize(("rivals", "engine_kind"), [("threads", "pure")], indirect=["rivals"])

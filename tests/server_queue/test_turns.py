@@ -1,12 +1,10 @@
 """A release serves one waiting process, in the order of arrival."""
 
-from unittest.mock import Mock
-
 import pytest
 from redis.crc import key_slot
 
 from redbolt import LockLost
-from redbolt._waiting import server_queue, turn
+from redbolt._waiting import server_queue
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.servers.test_cluster import Move
 from tests.support.clients import eventually, raw
@@ -22,12 +20,11 @@ def test_a_release_wakes_only_the_next(rivals, lock_type):
     rivals.lock_type = lock_type
     line = [rivals.holder(), *(rivals.waiter() for _ in range(3))]
     assert all(0 < rivals.ask("TTL", key) <= 90 for key in (TICKETS, SLEEPERS))
-    sleepers = rivals.ask("HLEN", SLEEPERS)
     with Monitor(rivals.server) as monitor:
         rivals.serve(*line)
         seen = monitor.seen()
-    assert sum(words[0] == ".PUBLISH" and "mailbox" in words[1] for words in seen) == sleepers
-    assert not any("join" in words for words in seen)
+    messages = [words[2].split()[1] for words in seen if words[0] == ".PUBLISH" and "mailbox" in words[1]]
+    assert len(messages) - messages.count("watch") <= 3
 
 
 @pytest.mark.parametrize("lock_type", TYPES)
@@ -35,7 +32,6 @@ def test_a_holder_that_comes_again_goes_to_the_end(rivals, lock_type):
     rivals.lock_type = lock_type
     holder, *others = rivals.holder(), rivals.waiter(), rivals.waiter()
     holder.release()
-    assert getattr(holder.lock, "_lock", holder.lock)._queue.is_hot()
     others[0].holds()
     rivals.listed(1 if "Semaphore" in lock_type else 2)
     holder.acquire()
@@ -43,44 +39,23 @@ def test_a_holder_that_comes_again_goes_to_the_end(rivals, lock_type):
     rivals.serve(*others, holder)
 
 
-@pytest.fixture
-def always_pauses(monkeypatch, only_messages):
-    """Each release of a hot lock leaves it free for a moment."""
-    monkeypatch.setattr(server_queue, "jitter", lambda bound: 0.0)
-    monkeypatch.setattr(server_queue, "_FREE_SHARE", 0.06)
-    monkeypatch.setattr("redbolt._waiting.queue.RACE_NS", 60 * 10**9)
+def test_a_waiter_with_its_own_token_has_a_place(rivals):
+    holder, own = rivals.holder(), rivals.new()
+    own.got = own.start(lambda: own.lock.acquire(token="mine"))
+    rivals.listed(2)
+    last = rivals.waiter()
+    holder.release()
+    own.holds()
+    assert rivals.ask("GET", "name") == b"mine"
+    rivals.serve(own, last)
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
-@pytest.mark.parametrize("is_overtaken", [False, True])
-def test_a_waiter_without_a_reservation_watches_the_key_only_if_it_is_refused(
-    rivals, always_pauses, monkeypatch, lock_type, is_overtaken
-):
+def test_nothing_stays_in_the_tracking_table(rivals, lock_type):
     rivals.lock_type = lock_type
-    holder, other = rivals.holder(), rivals.waiter()
-    holder.release()
-    other.holds()
-    holder.acquire()  # now it knows that the lock is hot
-    rivals.listed(2)
-    other.release()
-    holder.holds()
-    waiter, stranger = rivals.waiter(), rivals.new()
-    follow, followed = server_queue.Ticket._follow, []
-
-    def follow_late(*arguments):
-        followed.append(is_overtaken and stranger.acquire().holds())
-        return follow(*arguments)
-
-    monkeypatch.setattr(server_queue.Ticket, "_follow", follow_late)
-    monkeypatch.setattr(turn, "Notifications", watching := Mock(wraps=turn.Notifications))
-    holder.release()
-    if is_overtaken:
-        eventually(lambda: watching.called)
-        assert not waiter.got.done()
-        stranger.release()
-    rivals.serve(waiter)
-    assert followed
-    assert watching.called == is_overtaken
+    rivals.ask("FLUSHALL")
+    rivals.serve(rivals.holder(), rivals.waiter(), rivals.waiter())
+    eventually(lambda: rivals.ask("INFO", "stats")["tracking_total_keys"] == 0)
 
 
 def test_a_semaphore_serves_as_many_as_it_has_permits(rivals):
@@ -164,7 +139,7 @@ def test_a_transaction_begins_with_a_full_lease(rivals, sellers):
 def test_a_message_carries_no_data(rivals, sellers):
     """Not even to a waiter of an earlier release, which asks for it by a digest."""
     first, second = sellers
-    [ticket] = rivals.ask("HKEYS", SLEEPERS)
+    [ticket] = rivals.ask("ZRANGE", TICKETS, 1, 1)
     assert rivals.ask("HGET", SLEEPERS, ticket).split(b" ")[-1] == b""
     rivals.ask("HSET", SLEEPERS, ticket, rivals.ask("HGET", SLEEPERS, ticket) + b"a" * 40)
     first.got.result()[STOCK] = "secret"
@@ -173,7 +148,7 @@ def test_a_message_carries_no_data(rivals, sellers):
         assert second.got.result(LIMIT)[STOCK] == b"secret"
         messages = [words[2] for words in monitor.seen() if words[0] == ".PUBLISH"]
     second.commit()
-    assert [message.split(" ", 1)[1] for message in messages] == ["reserved "]
+    assert [message.split(" ", 1)[1] for message in messages] == ["reserved 0"]
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.rivals import LIMIT
 from tests.support.twemproxy import sharding_proxy
 
-LOCK_TYPES = ["Lock", "ReentrantLock", "Semaphore", "PlainSemaphore"]
+LOCK_TYPES = ["Lock", "ReentrantLock", "WriteLock", "Semaphore", "PlainSemaphore"]
 
 
 @pytest.fixture
@@ -27,6 +27,7 @@ def permit(rivals):
 
 
 def least(lock_type):
+    lock_type = lock_type.replace("Write", "ReadWrite")
     return [*LOGIN, *(f"+{name}" for name in COMMANDS[lock_type]), *PLACES[lock_type]]
 
 
@@ -105,10 +106,10 @@ def test_the_queue_can_be_demanded(rivals, permit):
 
 @pytest.mark.parametrize(
     ("lock_type", "options"),
-    [("ReadWriteLock", {}), ("Lock", {"local_queue": False})],
+    [("FairLock", {}), ("Lock", {"local_queue": False})],
 )
 def test_the_queue_cannot_be_demanded_of_a_lock_without_one(valkey, lock_type, options):
-    with pytest.raises(ValueError, match="waiting='queue' is for"):
+    with pytest.raises(ValueError, match="waiting='queue' needs"):
         getattr(redbolt, lock_type)(valkey.url, "name", waiting="queue", **options)
 
 

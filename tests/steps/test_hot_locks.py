@@ -6,6 +6,7 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, LockTimeout
+from redbolt._base.clock import now_ns
 from redbolt._redis.commands import QUEUE_QUIT
 from redbolt._waiting.server_queue import keys_of_queue
 from tests.support.clients import eventually, raw
@@ -19,11 +20,16 @@ class Rival:
         self.server, self.name, self.keys = server, name, keys_of_queue(name.encode())
         raw(server, "SET", name, "rival", "PX", 60_000)
         raw(server, "ZADD", self.keys[0], 1, "rival")
-        redbolt.Lock(server.url, name)._queue.note_rivals()
+        redbolt.Lock(server.url, name)._queue.note_rivals(now_ns())
 
     def release_when_waited_for(self):
         def release():
-            eventually(lambda: raw(self.server, "HLEN", self.keys[1]), 20)
+            eventually(
+                lambda: (
+                    raw(self.server, "PUBSUB", "CHANNELS") and raw(self.server, "ZCARD", self.keys[0]) > 1
+                ),
+                20,
+            )
             raw(self.server, "EVAL", QUEUE_QUIT.variants[1][1], 3, self.name, *self.keys, "quit", "rival")
 
         return InBackground(release)
@@ -34,7 +40,7 @@ class Rival:
 
 @pytest.fixture
 def rival(valkey, request, monkeypatch):
-    monkeypatch.setattr("redbolt._waiting.queue.RACE_NS", 60_000_000_000)  # it stays hot on a slow machine
+    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)  # it stays hot on a slow machine
     return Rival(valkey, request.node.name)
 
 

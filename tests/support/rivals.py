@@ -9,7 +9,7 @@ from .actors import Actor
 from .clients import SLACK, eventually, raw
 from .owners import TaskOwner, ThreadOwner
 
-TYPES = ("Lock", "RedLock", "ReentrantLock", "Semaphore", "PlainSemaphore")
+TYPES = ("Lock", "RedLock", "ReentrantLock", "WriteLock", "Semaphore", "PlainSemaphore")
 TICKETS, SLEEPERS = keys_of_queue(b"name")
 LIMIT = 5 * SLACK
 
@@ -52,19 +52,25 @@ class Rivals(ExitStack):
             options.setdefault("blocking_timeout", 2 * LIMIT)
         if self.lock_type == "Semaphore":
             options.setdefault("permits", 1)
-        make = getattr(rival.api, self.lock_type)
+        make = getattr(rival.api, self.lock_type.replace("Write", "ReadWrite"))
         rival.lock = make(where, self.name, engine=self.engine_kind, node_timeout=2, **options)
+        rival.lock = rival.lock.write if self.lock_type == "WriteLock" else rival.lock
         return rival
 
     def ask(self, *command):
         return raw(self.server, *command)
 
     def listed(self, count):
-        """Wait until the queue has so many tickets, and all but the first sleep."""
-        tickets, sleepers = keys_of_queue(self.name.encode())
-        eventually(
-            lambda: (self.ask("ZCARD", tickets), self.ask("HLEN", sleepers)) == (count, max(count - 1, 0))
-        )
+        """Wait until the queue has so many tickets, whose processes are subscribed."""
+        tickets, places = keys_of_queue(self.name.encode())
+
+        def are_listed():
+            line, known = self.ask("ZRANGE", tickets, 0, -1), self.ask("HGETALL", places)
+            mailboxes = [known[ticket].split()[0] for ticket in line if ticket in known]
+            subscribed = self.ask("PUBSUB", "CHANNELS") if mailboxes else []
+            return len(line) == count and (line or not known) and set(mailboxes) <= set(subscribed)
+
+        eventually(are_listed)
 
     def waiter(self, **options):
         """One that has joined the queue."""

@@ -38,7 +38,10 @@ __all__ = [
 
 AnyLock: TypeAlias = Lock | ReentrantLock
 LATCH = b"redisson_unlock_latch:"
-READS = ("PTTL", "HELLO", "CLIENT", "PING", "TYPE", "GET", "HGETALL", "EXISTS", "GETRANGE", "HEXISTS", "KEYS")
+READS = (
+    "PTTL", "HELLO", "CLIENT", "SUBSCRIBE", "PING", "TYPE", "GET", "HGETALL", "EXISTS", "GETRANGE", "HEXISTS",
+    "KEYS",
+)  # fmt: skip
 
 
 class Waiters:
@@ -108,8 +111,8 @@ class Waiters:
         return len(self.queue.waiters)
 
     def listens(self) -> None:
-        """Wait until the first waiter in the queue has a key tracker."""
-        eventually(lambda: self.queue.waiters[0].tracker is not None, what="the first one listens")
+        """Wait until the first waiter in the queue listens to the servers."""
+        eventually(lambda: self.queue.waiters[0].listener is not None, what="the first one listens")
 
     def end(self) -> list[bool]:
         """Wait for all threads and check that the queue is empty; returns whether each acquired the lock."""

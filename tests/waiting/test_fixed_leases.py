@@ -24,7 +24,7 @@ def handed_off(deployment: Deployment, line: Waiters, clock, after: float) -> tu
     """A holder that has released after so many seconds, the next one, and the number of writes."""
     stay, holder = Stay(), Holder(deployment.lock(timeout=100))
     line.join(0, inside=stay)
-    eventually(lambda: line.queue.waiters[0].tracker is not None)
+    eventually(lambda: line.queue.waiters[0].listener is not None)
     clock(after)
     with Monitor(deployment.servers[0]) as monitor:
         holder.let_go().result()

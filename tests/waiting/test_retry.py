@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,10 +19,9 @@ import redbolt._waiting.turn
 import redbolt.retry
 from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
 from redbolt._engine.drivers import Attempt, LockSpec, Wait
-from redbolt._engine.shared_tracker import tracker_for
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn import wait_for_turn
+from redbolt._waiting.turn import Turn
 from redbolt._waiting.waiter import Waiter
 from redbolt.local import LocalNodes
 from tests.support.clients import PATIENT, SLACK, eventually
@@ -92,27 +90,25 @@ class Virtual:
             end = int(self.now_s * 1e9)
             return SimpleNamespace(
                 verdict=verdict, yes=yes, no=5 - yes, started_ns=end - int(round_s * 1e9), ended_ns=end,
-                outcomes=lambda: [(2, "")] * 5,
+                outcomes=lambda: [(2, "")] * 5, replies=lambda: [[]] * 5,
             )  # fmt: skip
 
         engine: Any = Stub(
-            nodes=(node,) * 5, votes=lambda: votes(0), pending=lambda token: False, key_id=lambda key: 1,
+            nodes=(node,) * 5, votes=lambda *further: votes(0), pending=lambda token: False, key_id=lambda key: 1,
             wake_event=lambda: SimpleNamespace(wake=lambda: None),
         )  # fmt: skip
         target = LockSpec(b"name", 10_000, 3, 0, 50_000_000)
         deadline_ns = None if deadline_s is None else int(deadline_s * 1e9)
-        steps = wait_for_turn(
+        timing = {"started_ns": 0, "deadline_ns": deadline_ns, "waiting": "polling"}
+        turn = Turn(
             engine,
-            Queue(engine),
+            Queue(Stub(nodes=engine.nodes)),
             Waiter(target, engine),
             retry,
             lambda votes: None,
-            partial(tracker_for, engine),
-            started_ns=0,
-            deadline_ns=deadline_ns,
-            first=votes(next(left)),
-            waiting="polling",
+            **timing,
         )
+        steps = turn.wait(votes(next(left)))
         try:
             while True:
                 step = next(steps)
@@ -332,17 +328,10 @@ def test_the_last_try_comes_just_before_the_end(virtual: Virtual) -> None:
 
 
 def test_no_try_is_sent_after_the_deadline_by_the_librarys_clock(engine_kind: str, clock: Any) -> None:
-    first = threading.Event()
-
-    def tell(argv: Argv) -> bytes | Step | None:
-        if argv[0] == b"TYPE":
-            first.set()
-        return taken(argv)
-
-    with ScriptedNode(answer=tell) as node, ThreadPoolExecutor(1) as pool:
-        lock = Lock(node.url, "name", sleep=50, engine=engine_kind)
+    with ScriptedNode(answer=taken) as node, ThreadPoolExecutor(1) as pool:
+        lock = Lock(node.url, "name", retry=Retry(delay=50), waiting="polling", engine=engine_kind)
         waiting = pool.submit(lock.acquire, blocking_timeout=100)
-        assert first.wait(5 * SLACK)
+        eventually(lambda: lock.waiting == "polling")
         clock(200)  # as if the machine had been suspended
         assert waiting.result(2 * SLACK) is False
         assert len(tries(node)) == 1
@@ -392,12 +381,10 @@ def split(yes: int, no: int, times: int) -> Iterator[list[ScriptedNode]]:
 
 
 def test_a_split_vote_is_retried_sooner_than_a_held_lock(virtual: Virtual, draws: Draws) -> None:
-    """The longest pause is four request times. It doubles with each split vote, up to the usual pause."""
-    assert virtual.run([REFUSED] * 9 + [GRANTED], Retry(delay=1), None, round_s=0.01, yes=2) is True
-    in_ms = [bound / 1e6 for bound in draws.bounds]
-    assert in_ms == pytest.approx([40, 80, 160, 320, 640, 1280, 2560, 5120, 10240])
-    pauses = [later - earlier for earlier, later in itertools.pairwise(virtual.tries_s)]
-    assert pauses == pytest.approx([0.08, 0.16, 0.32, 0.64, 1, 1, 1, 1], rel=0.2)
+    """The longest pause is four request times, and doubles. After three, it is taken to be held."""
+    assert virtual.run([REFUSED] * 6 + [GRANTED], Retry(delay=1), None, round_s=0.01, yes=2) is True
+    pauses = [later - earlier for earlier, later in itertools.pairwise([0, *virtual.tries_s])]
+    assert pauses == pytest.approx([0.04, 0.09, 0.17, 1, 1, 1], rel=0.2)
 
 
 def test_a_split_vote_is_undone_before_the_next_attempt(engine_kind: str) -> None:

@@ -5,8 +5,10 @@ The holders do not use this library, so the queue of the process plays no part.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -32,6 +34,7 @@ from tests.support.waiting import (
     Limited,
     Stranger,
     calls,
+    settled,
     take_and_release,
 )
 
@@ -303,7 +306,7 @@ def test_a_user_who_may_not(engine_kind: str, lock_type: str, node: LocalNode, r
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_who_waits_does_nothing(deployment: Deployment) -> None:
+def test_who_waits_does_little(deployment: Deployment) -> None:
     deployment.take(ttl_ms=60_000)
     with (
         program(
@@ -318,7 +321,7 @@ def test_who_waits_does_nothing(deployment: Deployment) -> None:
         assert process.stdout is not None
         expect(process, "waiting")
         eventually(lambda: deployment.looks() > 0, 10)
-        time.sleep(0.5)  # at first it checks all nodes once more, and queries the type of the key
+        eventually(lambda: all(calls(server, "TYPE") for server in deployment.servers[-1:]))
         monitors = [all_.enter_context(Monitor(server)) for server in deployment.servers]
         tell(process)
         before, _ = json.loads(process.stdout.readline())
@@ -326,7 +329,8 @@ def test_who_waits_does_nothing(deployment: Deployment) -> None:
         tell(process)
         after, done = json.loads(process.stdout.readline())
         assert not done
-        assert [monitor.seen() for monitor in monitors] == [[]] * len(monitors)
+        for monitor in monitors:
+            assert len([words for words in monitor.seen() if words[0][0] != "."]) <= 6
         assert after - before < 0.02 * SLACK
         deployment.free()
 
@@ -345,61 +349,22 @@ RENEWALS: dict[str, list[str | int]] = {
 }
 
 
-@pytest.mark.timing
-@pytest.mark.slow
-@only("renewal", RENEWALS)
-def test_each_renewal_costs_at_most_one_ttl_query(deployment: Deployment, renewal: str) -> None:
-    """Without the queue on the server, every waiting process pays that."""
+def test_a_rare_renewal_costs_one_query(deployment, clock):
     deployment.take()
-    if renewal != "life" and (
-        deployment.lock_type == "ReentrantLock" or b"-" in deployment.stranger.ask(RENEWALS[renewal])[0][:1]
-    ):
-        pytest.skip("this server or lock has no such renewal")
-    with program(
-        "waits",
-        "work",
-        lock_type=deployment.lock_type,
-        urls=deployment.urls,
-        engine_kind=deployment.engine_kind,
-        waiting="tracking",
-    ) as process:
-        assert process.stdout is not None
-        expect(process, "waiting")
-        eventually(lambda: deployment.looks() > 0, 10)
-        time.sleep(0.2)
-        tell(process)
-        before, _ = json.loads(process.stdout.readline())
-        deployment.stranger.ask(["CONFIG", "RESETSTAT"])
-        count, ends = 0, time.monotonic() + 2
-        while time.monotonic() < ends:
-            deployment.stranger.ask(RENEWALS[renewal])
-            count += 1
-            time.sleep(0.01)
-        tell(process)
-        after, done = json.loads(process.stdout.readline())
-        assert not done
-        for server in deployment.servers:
-            sent = calls(server, "PTTL", "SET", "EVALSHA", "EVAL") - count * (renewal != "life")
-            assert sent <= count + 12
-        assert after - before < 0.4 * SLACK
-        freed = deployment.free()
-        tell(process)
-        line = process.stdout.readline()
-        if not json.loads(line)[1]:
-
-            def is_done() -> bool:
-                tell(process)
-                assert process.stdout is not None
-                return bool(json.loads(process.stdout.readline())[1])
-
-            eventually(is_done)
-        assert time.monotonic() - freed < SOON
-        finish(process)
+    waiting = deployment.waiter()
+    for number in range(4):
+        clock(0.11)
+        looks, tries = settled(deployment.looks), attempts(deployment)
+        deployment.renew()
+        eventually(lambda looks=looks: deployment.looks() > looks)
+        assert number < 2 or attempts(deployment) == tries
+    freed = deployment.free()
+    assert waiting.result().at - freed < SOON
 
 
 @only("renewal", RENEWALS)
-def test_ttl_queries_are_rate_limited_during_frequent_renewals(deployment: Deployment, renewal: str) -> None:
-    """After a change that is not a release, the next check comes 2 ms later at the earliest."""
+def test_attempts_are_rate_limited_during_frequent_renewals(deployment: Deployment, renewal: str) -> None:
+    """After a change that is not a release, the next attempt and query come 2 ms later at the earliest."""
     deployment.take()
     if deployment.lock_type == "ReentrantLock" and renewal != "life":
         pytest.skip("this lock has no such renewal")
@@ -415,45 +380,15 @@ def test_ttl_queries_are_rate_limited_during_frequent_renewals(deployment: Deplo
     took = time.monotonic() - started
     for server in deployment.servers:
         sent = calls(server, "PTTL", "SET", "EVALSHA", "EVAL") - count * (renewal != "life")
-        assert sent < took / 0.002 * 1.1 + 20
+        assert sent < 2 * took / 0.002 * 1.1 + 20
     freed = deployment.free()
     assert waiting.result().at - freed < SOON
 
 
 def attempts(deployment):
     """How many attempts each server has received."""
-    names = ("EVALSHA", "EVAL") if deployment.lock_type == "ReentrantLock" else ("SET",)
+    names = ("EXISTS",) if deployment.lock_type == "ReentrantLock" else ("SET",)
     return [calls(server, *names) for server in deployment.servers]
-
-
-def test_the_first_in_the_queue_answers_each_change_with_an_attempt(deployment):
-    """A query, or an attempt on one node, would always lose to a holder that acquires again at once."""
-    deployment.take()
-    waiting = deployment.waiter()
-    deployment.stranger.ask(["CONFIG", "RESETSTAT"])
-
-    def keeps_trying():
-        deployment.renew()
-        return min(attempts(deployment)) >= 10
-
-    try:
-        eventually(keeps_trying)
-    finally:
-        deployment.free()
-        assert waiting.result().granted
-
-
-def test_the_attempts_of_the_first_in_the_queue_are_rate_limited(deployment):
-    deployment.take()
-    waiting = deployment.waiter()
-    started = time.monotonic()
-    deployment.stranger.ask(["CONFIG", "RESETSTAT"])
-    for _ in range(1000):
-        deployment.renew()
-    sent, took = max(attempts(deployment)), time.monotonic() - started
-    deployment.free()
-    assert waiting.result().granted
-    assert sent < took / 0.002 + 10
 
 
 # ---- the arguments of `acquire`, and the deadline ----
@@ -669,8 +604,7 @@ def test_processes_with_threads_share_five_nodes(engine_kind, nodes, waiting):
     served = [count for result in results for count in result["served"]]
     assert sum(served) == int(raw(nodes[0], "GET", "number"))
     assert min(served) > 0
-    tries, grants = (sum(result[name] for result in results) for name in ("tries", "grants"))
-    assert tries / grants <= 10  # after a release, each process tries once or twice: usually 3 to 6 in all
+    assert sum(result["tries"] for result in results) <= sum(served)  # few for each chain of hand-offs
 
 
 # ---- interrupts and forks ----
@@ -689,6 +623,36 @@ def test_an_interrupted_waiter_leaves_no_token(engine_kind: str, valkeys: LocalN
     assert result["kept"] > 10
     for node in valkeys:
         assert raw(node, "DBSIZE") == 0
+
+
+class TimeLimit(BaseException):
+    pass
+
+
+@pytest.mark.timing
+@only("lock_type", ["Lock", "ReentrantLock", "FairLock", "Semaphore"])
+def test_a_time_limit_that_is_raised_in_a_thread_ends_its_wait(engine_kind, valkey, lock_type):
+    """As Dramatiq and RQ do it; for the first waiter, and for those behind it."""
+    options = {"permits": 1} if lock_type == "Semaphore" else {}
+    new = partial(getattr(redbolt, lock_type), valkey.url, NAME, engine=engine_kind, **options)
+    with new():
+        waiting = [InBackground(lambda: new().acquire()) for _ in range(5)]
+        eventually(lambda: calls(valkey, "PTTL") and all(is_asleep(thread) for thread in waiting))
+        for threads in waiting[-1:], waiting[:-1]:
+            started = time.monotonic()
+            for thread in threads:
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(
+                    ctypes.c_ulong(thread.ident), ctypes.py_object(TimeLimit)
+                )
+            for thread in threads:
+                with pytest.raises(TimeLimit):
+                    thread.result()
+            assert time.monotonic() - started < 1 + SOON
+    assert take_and_release(new(), blocking_timeout=SOON).granted
+
+
+def is_asleep(thread):
+    return sys._current_frames()[thread.ident].f_code.co_name in ("run", "wait", "_await")
 
 
 def test_a_child_waits_anew(deployment: Deployment) -> None:

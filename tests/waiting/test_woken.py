@@ -1,8 +1,4 @@
-"""An attempt that is undone frees the lock again, and the other waiters have to be notified of that.
-
-A server does not notify a connection of changes that it made itself, and the tasks of an event loop share one
-connection to wait on.
-"""
+"""An attempt that is undone frees the lock again, and the other waiters have to be notified of that."""
 
 from __future__ import annotations
 
@@ -18,8 +14,9 @@ from unittest import mock
 import pytest
 
 import redbolt
-from redbolt._engine import Engine, drivers, event_loop, loop_tracker
-from redbolt._redis.quorum import GRANTED
+from redbolt._engine import event_loop
+from redbolt._redis.commands import QUEUE_JOIN
+from redbolt._waiting.turn import Turn
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import InBackground
@@ -41,25 +38,26 @@ async def take_and_release(lock: AnyLock, **arguments: Any) -> bool:
 
 @contextmanager
 def cancelled_when_granted(victim, engine):
-    """Cancel a task in the loop iteration in which its next attempt is answered, before it sees the reply."""
+    """Cancel a task in the loop iteration in which an attempt of it is granted, before it sees the reply."""
     hit = []
 
     def strike(done):
-        hit.append(done.result())
-        victim.cancel()
+        if done.result():
+            hit.append(True)
+            victim.cancel()
 
     def watch(sender):
         attempt = sender.attempt
 
         def watched(*arguments):
             future = attempt(*arguments)
-            if asyncio.current_task() is victim and not hit:
+            if not hit and arguments[3].command is not QUEUE_JOIN and asyncio.current_task() is victim:
                 future.add_done_callback(strike)  # runs before the task's own callback
             return future
 
         return mock.patch.object(sender, "attempt", watched)
 
-    with watch(loop_tracker.Tracker), watch(event_loop.loop_engine(engine)):
+    with watch(event_loop.loop_engine(engine)):
         yield hit
 
 
@@ -112,7 +110,7 @@ async def test_a_try_that_was_answered_too_late(
         nothing_left(deployment.servers)
 
 
-@pytest.fixture(params=[0, 4], ids=["a watch each", "one watch for all"])
+@pytest.fixture(params=[0, 4], ids=["alone", "another thread reads"])
 def taken(request: pytest.FixtureRequest, deployment: Tasks) -> Iterator[Tasks]:
     """A place whose lock another client holds. So many threads wait there for locks with other names."""
     names = [f"other {number}" for number in range(request.param)]
@@ -121,7 +119,7 @@ def taken(request: pytest.FixtureRequest, deployment: Tasks) -> Iterator[Tasks]:
         deployment.take(name=name)
         lock = deployment.thread_lock(name)
         others.append(InBackground(lambda lock=lock: lock.acquire() and lock.release()))  # type: ignore[misc]
-        eventually(lambda lock=lock: lock._queue.waiters and lock._queue.waiters[0].tracker)  # type: ignore[misc]
+        eventually(lambda lock=lock: lock._queue.waiters and lock._queue.waiters[0].listener)  # type: ignore[misc]
     deployment.take()
     yield deployment
     for name in names:
@@ -134,19 +132,18 @@ def taken(request: pytest.FixtureRequest, deployment: Tasks) -> Iterator[Tasks]:
 def test_a_thread_is_interrupted_as_the_lock_becomes_its(
     taken: Tasks, line: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    perform = drivers._perform
-    victims: list[InBackground[bool]] = []
+    begin, victims = Turn.__init__, []
 
-    def interrupted(step: Any, engine: Engine) -> object:
-        outcome = perform(step, engine)
-        attempt = getattr(step, "attempt", None)  # an attempt that is made as soon as the key changes
-        votes = attempt[0] if attempt else getattr(step, "votes", None)
-        if threading.current_thread() in victims and votes is not None and votes.verdict == GRANTED:
-            victims.clear()
-            raise KeyboardInterrupt
-        return outcome
+    def begin_interrupted(turn, engine, queue, waiter, retry, granted, **options):
+        def interrupt(votes):
+            if threading.current_thread() in victims:
+                victims.clear()
+                raise KeyboardInterrupt
+            granted(votes)
 
-    monkeypatch.setattr(drivers, "_perform", interrupted)
+        begin(turn, engine, queue, waiter, retry, interrupt, **options)
+
+    monkeypatch.setattr(Turn, "__init__", begin_interrupted)
 
     def work(lock: AnyThreadLock) -> bool:
         if lock.acquire():

@@ -366,12 +366,13 @@ class Turn:
             self._engine, self._queue, self._waiter, self._waiting, joins
         )
         self._votes = self._queue.last_votes = votes
+        is_refused, took_ns = votes.verdict == REFUSED, votes.ended_ns - votes.started_ns
         if self._last_try_ns < self._deadline_ns:  # it begins about as long before the end as a try takes
-            took_ns = min(2 * (votes.ended_ns - votes.started_ns), 5 * _MS)
-            self._last_try_ns = self._deadline_ns - _MS - took_ns
-        is_refused = votes.verdict == REFUSED
-        self._failures = 0 if is_refused and not votes.yes else self._failures + 1  # faults and split votes
-        self._earliest_ns = now + (growing_pause_ns(self._failures) if self._failures else _GAP_NS)
+            self._last_try_ns = self._deadline_ns - _MS - min(2 * took_ns, 5 * _MS)
+        failures = self._failures = (
+            0 if is_refused and not votes.yes else self._failures + 1
+        )  # or split votes
+        self._earliest_ns = now + (growing_pause_ns(failures, took_ns * is_refused) if failures else _GAP_NS)
         if is_refused:
             self._end_outage()
             watch.refused(now)

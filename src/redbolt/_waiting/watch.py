@@ -29,9 +29,9 @@ _STALE_NS: Final = 5000 * _MS  # a mailbox that was silent for so long is checke
 _RENEWAL_NS: Final = 100 * _MS  # a key that changes less often, and stays taken, is probably being renewed
 
 
-def growing_pause_ns(failures: int) -> int:
-    """A random pause of up to a second, whose bound doubles with each failure in a row."""
-    return int(jitter(min(2 * _MS << min(failures, 10), _ASK_NS)))
+def growing_pause_ns(failures: int, round_ns: int = 0) -> int:
+    """A random pause of up to a second. Its bound is a few rounds, and doubles with each failure in a row."""
+    return int(jitter(min(2 * max(_MS, round_ns) << min(failures, 10), _ASK_NS)))
 
 
 class Watch:

@@ -6,9 +6,10 @@ A waiter acquires the lock when it is free, or a moment later, and never only at
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 
@@ -17,13 +18,11 @@ from redbolt.local import LocalNodes
 from tests.programs import expect, program
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import T
-from tests.support.requests import InBackground, by_name
-from tests.support.resp import NIL, OK, push
-from tests.support.scripted import ScriptedNode
-from tests.support.steps import handshake
+from tests.support.requests import InBackground
 from tests.support.waiting import (
     NAME,
     Deployment,
+    calls,
     take_and_release,
 )
 from tests.waiting.faults.helpers import SOON, E, Front, only
@@ -103,62 +102,19 @@ def test_a_release_while_the_answer_is_on_its_way(front: Front) -> None:
     assert waiting.result().at - freed < SOON
 
 
-def test_a_refused_attempt_is_repeated_if_its_ttl_query_finds_no_key(engine_kind: str) -> None:
-    """The attempt is too early, but the TTL query sent with it finds no key."""
-    tries = iter([NIL, None])
-    looks = iter([b":20000\r\n", NIL + b":-2\r\n"])
-    answer = by_name(
-        SET=lambda argv: next(tries, OK),
-        PTTL=lambda argv: next(looks, b":9000\r\n"),
-        TYPE=b"+none\r\n",
-        DELIFEQ=b":1\r\n",
-    )
-    with ScriptedNode(answer=answer, background=handshake) as node:
-        lock = redbolt.Lock(node.url, NAME, 10, sleep=60, engine=engine_kind)
-        waiting = InBackground(lambda: take_and_release(lock))
-        eventually(lambda: node.received("PTTL"))
-        number = node.received("PTTL")[0].connection
-        node.peers[number].send(push("invalidate", [NAME]))
-        changed = time.monotonic()
-        outcome = waiting.result()
-        assert outcome.granted
-        assert outcome.at - changed < SOON
-
-
 # ---- lost notifications ----
 
 
 @pytest.mark.timing
-def test_a_message_that_gets_lost(front: Front) -> None:
-    """The waiter knows the TTL, and so when the key expires at the latest."""
+@only("ttl_ms", [20_000, None])
+def test_a_message_that_gets_lost(front: Front, ttl_ms) -> None:
+    """The nodes are asked again every second."""
     deployment = front.deployment
-    deployment.take(ttl_ms=800)
+    deployment.take(ttl_ms=ttl_ms)
     waiting = deployment.waiter()
     front.mute()
-    deployment.free()
-    outcome = waiting.result()
-    assert outcome.granted
-    assert outcome.took < 0.8 + 4 * T + E
-
-
-def test_a_message_that_gets_lost_about_a_key_without_an_end(
-    front: Front, clock: Callable[[float], None]
-) -> None:
-    """The key is checked every five seconds."""
-    deployment = front.deployment
-    deployment.take(ttl_ms=None)
-    waiting = deployment.waiter()
-    time.sleep(0.15)
-    front.mute()
-    for _ in range(3):
-        looks = deployment.looks()
-        clock(5.1)
-        eventually(lambda looks=looks: deployment.looks() > looks, what="it has looked")  # type: ignore[misc]
-        time.sleep(0.05)
-        assert waiting.is_alive()
-    deployment.free()
-    clock(5.1)
-    assert waiting.result(1).granted
+    freed = deployment.free()
+    assert waiting.result().at - freed < 1 + SOON
 
 
 # ---- the end of a lease ----
@@ -258,7 +214,7 @@ def test_a_waiter_follows_changes_of_the_ttl(deployment: Deployment) -> None:
 def test_a_key_of_another_type(deployment: Deployment, caplog: pytest.LogCaptureFixture) -> None:
     deployment.stranger.ask(["LPUSH", NAME, "item"])
     waiting = deployment.waiter()
-    eventually(lambda: caplog.messages, 2)
+    eventually(lambda: caplog.messages)
     assert "its key holds a list" in caplog.messages[0]
     assert waiting.is_alive()
     started = time.monotonic()
@@ -267,11 +223,32 @@ def test_a_key_of_another_type(deployment: Deployment, caplog: pytest.LogCapture
     assert len(caplog.messages) == 1
 
 
+@only(
+    ("value", "said"),
+    [("5", "holds '5' and never expires"), ("x\n" * 99, "x\\n...' and never"), ("0123456789abcdef" * 2, "")],
+    ids=["a number", "a long text", "a token of redis-py"],
+)
+@only("lock_type", ["Lock", "RedLock"], indirect=True)
+def test_a_lock_that_is_named_like_its_data(deployment, caplog, clock, value, said):
+    deployment.take(ttl_ms=None, token=value)
+    waiting = deployment.waiter()
+    clock(1)
+    eventually(lambda: all(calls(server, "GETRANGE") for server in deployment.servers))
+    with (
+        pytest.raises(redbolt.LockTimeout, match=re.escape(said or "somebody")),
+        deployment.lock(blocking=False),
+    ):
+        pass
+    deployment.free()
+    assert waiting.result().granted
+    assert [said in message for message in caplog.messages] == [True] * bool(said)
+
+
 @only("lock_type", ["ReentrantLock"], indirect=True)
 def test_a_plain_key_where_a_hash_should_be(deployment: Deployment, caplog: pytest.LogCaptureFixture) -> None:
     deployment.stranger.ask(["SET", NAME, "x"])
     waiting = deployment.waiter()
-    eventually(lambda: caplog.messages, 2)
+    eventually(lambda: caplog.messages)
     assert "its key holds a string" in caplog.messages[0]
     started = time.monotonic()
     deployment.stranger.ask(["DEL", NAME])

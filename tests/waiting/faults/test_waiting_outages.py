@@ -5,16 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any
 
 import pytest
 
 import redbolt
-from redbolt._base.clock import NEVER, now_ns
-from redbolt._waiting.notifications import Notifications
-from redbolt._waiting.schedule import Schedule
 from redbolt.local import LocalNode, LocalNodes
-from redbolt.retry import Retry
 from tests.support.clients import SLACK, HasAddress, eventually, raw
 from tests.support.faults import T
 from tests.support.requests import InBackground
@@ -154,7 +149,7 @@ def five(engine_kind: str, nodes: LocalNodes) -> Iterator[Deployment]:
 
 
 def others(deployment: Deployment) -> Stranger:
-    """Another client, on all nodes but the one that is asked first."""
+    """Another client, on all nodes but the one that has the queue."""
     return Stranger(deployment.in_order()[1:])
 
 
@@ -162,22 +157,6 @@ def first_of(deployment: Deployment) -> LocalNode:
     first = deployment.in_order()[0]
     assert isinstance(first, LocalNode)
     return first
-
-
-@pytest.mark.timing
-@only("how", ["pause", "kill"])
-def test_a_release_is_noticed_after_the_first_node_fails(five: Deployment, how: str) -> None:
-    five.take()
-    waiting = five.waiter(five.lock(node_timeout=T))  # one attempt may wait that long for the first node
-    getattr(first_of(five), how)()
-    with others(five) as stranger:
-        stranger.ask(["DEL", NAME])
-        freed = time.monotonic()
-        outcome = waiting.result()
-    assert outcome.granted
-    assert outcome.at - freed < 5 * T + E
-    if how == "pause":
-        first_of(five).resume()
 
 
 @pytest.mark.timing
@@ -197,33 +176,21 @@ def test_a_release_is_noticed_if_the_first_node_is_down_from_the_start(five: Dep
         first_of(five).resume()
 
 
-def test_the_two_first_nodes_are_killed(five: Deployment) -> None:
-    five.take()
-    waiting = five.waiter()
-    first, second, *rest = five.in_order()
-    for node in (first, second):
-        node.kill()  # type: ignore[attr-defined]
-    with Stranger(rest) as stranger:
-        stranger.ask(["DEL", NAME])
-        freed = time.monotonic()
-        assert waiting.result().at - freed < SOON
-
-
-@pytest.mark.slow
 @pytest.mark.timing
-def test_the_two_first_nodes_are_stopped(five: Deployment) -> None:
-    """No node reports the release, so the lock is acquired when the lease ends at the latest."""
-    five.take(ttl_ms=1200)
-    ends = time.monotonic() + 1.2
+@only("how", ["pause", "kill"])
+def test_a_release_is_noticed_after_two_nodes_fail(five: Deployment, how: str) -> None:
+    """The first of them has the queue."""
+    five.take()
     waiting = five.waiter(five.lock(node_timeout=T))
     first, second, *rest = five.in_order()
     for node in (first, second):
-        node.pause()  # type: ignore[attr-defined]
+        getattr(node, how)()
     with Stranger(rest) as stranger:
         stranger.ask(["DEL", NAME])
-        assert waiting.result().at - ends < 5 * T + E
-    for node in (first, second):
-        node.resume()  # type: ignore[attr-defined]
+        freed = time.monotonic()
+        assert waiting.result().at - freed < 5 * T + E
+    for node in (first, second) * (how == "pause"):
+        node.resume()
 
 
 class Behind:
@@ -286,7 +253,7 @@ def test_a_lost_notification_costs_at_most_the_ttl_if_one_node_lacks_tracking(
 def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
     engine_kind: str, nodes: LocalNodes
 ) -> None:
-    """The next node has already reported that the key is free there."""
+    """The others have already reported that the key is free there."""
     with Front("RedLock", engine_kind, list(nodes)) as front:
         deployment = front.deployment
         front.warm_up()
@@ -295,7 +262,7 @@ def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
         for door in front.doors:
             door.hold_from(b"HELLO")
         waiting = InBackground(lambda: take_and_release(deployment.lock()))
-        eventually(lambda: sum(door.holds for door in front.doors) == 2, what="it is about to listen")
+        eventually(lambda: sum(door.holds for door in front.doors) == 5, what="it is about to listen")
         deployment.free()
         for door in front.doors:
             if door is not first:
@@ -305,80 +272,30 @@ def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
         first.heal()
 
 
-def test_a_node_with_a_stale_token_is_skipped_until_the_token_expires(five: Deployment) -> None:
-    """All nodes are checked after a while. Then the first one is skipped until that token has expired."""
-    first, keeper = first_of(five), five.lock()
-    queue = keeper._queue
-    with others(five) as stranger:
-        stranger.ask(["SET", NAME, "x", "PX", 20_000])
-        with Stranger([first]) as other:
-            other.ask(["SET", NAME, "of nobody", "PX", 30_000])
-        waiting = five.waiter()
-        stranger.ask(["DEL", NAME])
-        freed = time.monotonic()
-        assert waiting.result().at - freed < SOON
-        for number in range(3):
-            eventually(lambda: stranger.ask(["EXISTS", NAME]) == [b":0\r\n"] * 4)
-            stranger.ask(["SET", NAME, f"token {number}", "PX", 20_000])
-            queue.raced_ns = now_ns()  # as if other processes competed: otherwise all nodes are asked at once
-            waiting = five.waiter(five.lock(waiting="tracking"))
-            time.sleep(0.15)
-            stranger.ask(["DEL", NAME])
-            freed = time.monotonic()
-            assert waiting.result().at - freed < SOON
-            assert set(queue.stuck_until_ns) == {queue.order[0]}
-        assert raw(first, "GET", NAME) == b"of nobody"
+def test_a_quorum_that_becomes_free_is_taken_beside_a_stale_token(five: Deployment) -> None:
+    """No attempt is made while fewer nodes are free."""
+    first, second, third, *rest = five.in_order()
+    five.take()
+    waiting = five.waiter()
+    tries = settled(lambda: calls(first, "SET"))
+    for node in second, third:
+        raw(node, "DEL", NAME)
+    looks = five.looks()
+    eventually(lambda: five.looks() > looks)
+    assert calls(first, "SET") == tries
+    raw(rest[-1], "DEL", NAME)
+    freed = time.monotonic()
+    assert waiting.result().at - freed < SOON
 
 
-def test_all_nodes_are_checked_again_if_the_release_was_incomplete(five: Deployment) -> None:
-    """If a check of all nodes comes too early, another one follows."""
-    first, second, *rest = five.in_order()
-    with others(five) as stranger, Stranger([first]) as other, Stranger([second]) as early:
-        stranger.ask(["SET", NAME, "x", "PX", 20_000])
-        other.ask(["SET", NAME, "of nobody", "PX", 30_000])
-        waiting = five.waiter()
-        before = calls(rest[-1], "PTTL")
-        early.ask(["DEL", NAME])
-        eventually(lambda: calls(rest[-1], "PTTL") > before, what="it looks at all nodes")
-        stranger.ask(["DEL", NAME])
-        freed = time.monotonic()
-        assert waiting.result().at - freed < SOON
-
-
-def test_all_nodes_are_checked_again_if_a_holder_in_the_process_loses_the_key(five: Deployment) -> None:
-    """The two nodes that report changes lose the key before the others."""
-    first, second, *rest = five.in_order()
+def test_a_waiter_follows_a_holder_in_the_process_that_loses_the_key(five: Deployment) -> None:
     holder = five.lock()
     assert holder.acquire()
     waiting = five.waiter()
-    for node in first, second:
-        before = calls(rest[-1], "PTTL")
-        raw(node, "DEL", NAME)
-        eventually(lambda before=before: calls(rest[-1], "PTTL") > before, what="it looks at all nodes")  # type: ignore[misc]
-    for node in rest:
-        raw(node, "DEL", NAME)
-    freed = time.monotonic()
+    freed = five.free()
     assert waiting.result().at - freed < SOON
     with pytest.raises(redbolt.LockLost):
         holder.release()
-
-
-def test_all_nodes_are_checked_again_if_a_check_gets_no_reply(five: Deployment) -> None:
-    """If a check of all nodes gets no reply, another one follows."""
-    first, second, *rest = five.in_order()
-    with others(five) as stranger, Stranger([first]) as other, Stranger([second]) as early:
-        stranger.ask(["SET", NAME, "x", "PX", 20_000])
-        other.ask(["SET", NAME, "of nobody", "PX", 30_000])
-        waiting = five.waiter()
-        for node in rest:
-            node.pause()  # type: ignore[attr-defined]
-        early.ask(["DEL", NAME])
-        time.sleep(0.1 + 2 * T)  # it has checked the nodes, and got no reply
-        for node in rest:
-            node.resume()  # type: ignore[attr-defined]
-        stranger.ask(["DEL", NAME])
-        freed = time.monotonic()
-        assert waiting.result().at - freed < SOON
 
 
 def test_a_stale_token_on_one_node_does_not_delay_the_first_attempt(five: Deployment) -> None:
@@ -428,41 +345,3 @@ def test_too_few_nodes_are_left_to_listen_to(five: Deployment) -> None:
         node.resume()  # type: ignore[attr-defined]
     freed = five.free()
     assert waiting.result().at - freed < 2 * SOON
-
-
-def test_a_waiter_survives_a_short_loss_of_all_connections(
-    five: Deployment, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """After a refusal all connections may end, and for a few milliseconds there is none to any node."""
-    away_until = [0.0]
-
-    class Away:
-        def __init__(self, engine: Any) -> None:
-            self._engine = engine
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(self._engine, name)
-
-        def unavailable(self) -> int:
-            if not away_until[0]:
-                away_until[0] = time.monotonic() + 0.05
-            return 0b11111 if time.monotonic() < away_until[0] else self._engine.unavailable()
-
-    begin = Notifications.__init__
-    monkeypatch.setattr(
-        Notifications, "__init__", lambda self, engine, *rest: begin(self, Away(engine), *rest)
-    )
-    five.take(300)
-    started = time.monotonic()
-    assert take_and_release(five.lock(), blocking_timeout=20 * SLACK).granted
-    assert time.monotonic() - started < 0.3 + SOON
-
-
-def test_who_has_no_time_to_try_again_listens() -> None:
-    """After a fault, changes are ignored, since the next attempt has a set time. Without one, they count."""
-    schedule = Schedule(Retry())
-    schedule.after_fault(0)
-    assert not schedule.reacts
-    schedule.wait_for_change(0, listens=True)
-    assert schedule.retry_at_ns == NEVER
-    assert schedule.reacts

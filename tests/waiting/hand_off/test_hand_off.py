@@ -237,7 +237,7 @@ def test_an_answer_that_comes_when_the_lease_is_over_hands_on_nothing(
 
 def test_a_lease_that_is_over_is_not_handed_on(deployment: Deployment, line: Waiters, clock) -> None:
     holder, stay = Holder(deployment.lock(timeout=10)), Stay()
-    line.join(0, inside=stay)
+    line.join(0, deployment.lock(waiting="tracking"), inside=stay)  # it gets no reservation to exchange
     with Monitors(deployment) as monitors:
         clock(11)
         holder.let_go()
@@ -423,7 +423,7 @@ def test_the_servers_confirm_each_holder_of_a_renewed_lease(deployment: Deployme
 
     line.join_all(range(30), inside=look)
     line.join(30, inside=stay)
-    eventually(lambda: line.queue.stall_checker is not None or line.queue.waiters[0].tracker is not None)
+    eventually(lambda: line.queue.stall_checker is not None or line.queue.waiters[0].listener is not None)
     holder.let_go().result()
     last = stay.inside()
     assert line.served == list(range(31))
