@@ -94,7 +94,7 @@ class Virtual:
             )  # fmt: skip
 
         engine: Any = Stub(
-            nodes=(node,) * 5, votes=lambda *further: votes(0), pending=lambda token: False, key_id=lambda key: 1,
+            nodes=(node,) * 5, votes=lambda *further: votes(0), pending=lambda token: False,
             wake_event=lambda: SimpleNamespace(wake=lambda: None),
         )  # fmt: skip
         target = LockSpec(b"name", 10_000, 3, 0, 50_000_000)

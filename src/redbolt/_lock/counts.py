@@ -11,12 +11,13 @@ from redbolt._engine.drivers import Sender, Step
 from redbolt._lock.base import LockBase
 from redbolt._lock.permits import check_permits
 from redbolt._operations.acquire import acquire
-from redbolt._operations.leases import RUN_NS, RUN_TURNS, count_turns, forget, new_lease, undo
+from redbolt._operations.leases import count_turns, forget, new_lease, undo
 from redbolt._operations.queries import ask_number
 from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_RECEIPT, LATCH_COUNT
+from redbolt._waiting.table import RUN_NS, RUN_TURNS
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
 

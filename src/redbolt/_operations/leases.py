@@ -22,7 +22,7 @@ from redbolt._operations.lock_object import RedisLock
 from redbolt._redis.commands import DELETE_RECEIPT
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.table import MOST_RUNS
+from redbolt._waiting.table import MOST_RUNS, RUN_NS, RUN_TURNS
 from redbolt._waiting.waiter import Reader
 from redbolt.lease import Hold, Lease, RenewalGuard
 
@@ -34,7 +34,6 @@ __all__ = [
 ]  # fmt: skip
 
 _MOST_EXPIRED_HOLDERS = 64
-RUN_TURNS, RUN_NS = 16, 16_000_000  # a process yields when it has held a lock so often and so long
 
 
 # ---- taking ----

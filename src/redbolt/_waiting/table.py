@@ -13,8 +13,10 @@ from redbolt._redis.commands import Command
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease
 
-__all__ = ["MOST_RUNS", "Table", "table_for"]
+__all__ = ["MOST_RUNS", "RUN_NS", "RUN_TURNS", "Table", "table_for"]
 
+RUN_TURNS: Final = 16  # a process yields when it has held a lock so often,
+RUN_NS: Final = 16_000_000  # and for so long
 MOST_RUNS: Final = 256
 _FEW: Final = 64
 _lock = threading.RLock()  # a signal handler may create a lock while its thread creates one

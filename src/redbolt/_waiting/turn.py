@@ -24,6 +24,7 @@ from redbolt._redis.timeouts import longest_ns
 from redbolt._waiting.outage import one_line, outage_of
 from redbolt._waiting.queue import PATIENCE_NS, Queue, Waiting
 from redbolt._waiting.server_queue import BEHIND_MS, Ticket
+from redbolt._waiting.table import RUN_NS, RUN_TURNS
 from redbolt._waiting.waiter import Waiter
 from redbolt._waiting.watch import Watch, growing_pause_ns
 from redbolt.errors import SetupError, quoted
@@ -42,6 +43,7 @@ _SPLITS: Final = 3  # more split votes in a row are no race: some nodes are held
 _SPREAD_NS: Final = (
     100 * _MS
 )  # within which waiters make their last try at nodes that have failed for too long
+_CONTENDED: Final = RUN_TURNS, 4 * RUN_NS  # who has won a race outside the queue yields after one turn
 _IN_QUEUE: Final = Waiting("queue", "other processes are ahead in the queue on the server")
 
 
@@ -64,7 +66,8 @@ class Turn:
     _votes: Votes | None = None  # of its last try
     _watch: Watch | None = None
     _ticket: Ticket | None = None
-    _tries = _failures = _first_since_ns = _join_ns = 0
+    _failures = 0  # faults and split votes in a row
+    _tries = _first_since_ns = _join_ns = 0
     _earliest_ns = _latest_ns = 0
     _pause_end_ns = 0  # a try counts from then on
 
@@ -342,6 +345,8 @@ class Turn:
                     queue.note_grant()
                 if ticket is not None:
                     ticket.hold(engine, queue)
+                elif self._votes is not None and queue.table is not None:
+                    queue.table.runs[spec.key] = _CONTENDED
                 if queue.outage is not None:
                     self._end_outage()
                 return True
