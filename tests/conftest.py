@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio.constants
 import gc
+import inspect
 import os
 import shutil
 import signal
@@ -218,9 +219,12 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
         skipped_ns = max(skipped_ns, until_ns - _clock.now_ns())
         return False
 
+    def wake_event(step: drivers.Wait) -> object:
+        return step[0] if inspect.iscoroutinefunction(step[0].wait) else SimpleNamespace(wait=skip)
+
     monkeypatch.setattr(acquire, "SLICE_NS", _clock.NEVER)
     monkeypatch.setattr(acquire, "now_ns", now_ns)
-    monkeypatch.setattr(drivers.Wait, "wake_event", SimpleNamespace(wait=skip))
+    monkeypatch.setattr(drivers.Wait, "wake_event", property(wake_event))
     monkeypatch.setattr(
         drivers, "sleep_until", lambda until_ns: taken.append((until_ns - _clock.now_ns()) / 1e9)
     )

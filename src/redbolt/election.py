@@ -12,11 +12,12 @@ from redbolt._base.arguments import Seconds
 from redbolt._base.durations import duration
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import ZooKeeperClient
-from redbolt._holders.callers import ANYBODY
+from redbolt._holders.callers import ANYBODY, calling_thread
 from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt._lock.base import LockBase
 from redbolt._lock.redlock import QuorumLock
 from redbolt._profile.keywords import LeaderKeywords
+from redbolt._waiting.waiter import Waiter
 from redbolt.errors import LockError, quoted
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
@@ -24,7 +25,8 @@ from redbolt.node import NodeLike
 __all__ = ["Leader", "leader"]
 
 _log = logging.getLogger("redbolt")
-_TURN: Final = 2.0  # seconds for which a candidate waits before it checks whether it was closed
+_TURN: Final = 2.0  # seconds for which a candidate waits on ZooKeeper before it checks whether it was closed
+_LONG: Final = 3600.0  # on Redis, where `close` ends the wait
 _PAUSE: Final = 1.0  # seconds after a fault
 
 
@@ -45,6 +47,7 @@ class Leader(LeaderBase):
         self._leading = threading.Condition()
         self._closed = False
         self._holds: Lease | None = None  # until it is given back
+        self._waiter: Waiter | None = None
         self._watcher: threading.Thread | None = None
         self._thread = threading.Thread(target=self._work, name=f"redbolt leader {name!r}", daemon=True)
         self._thread.start()
@@ -90,6 +93,8 @@ class Leader(LeaderBase):
         """Give up leadership and leave the election. Another candidate can take over at once."""
         self._closed = True
         self._changed.set()
+        if (waiter := self._waiter) is not None:
+            waiter.dismiss()
         with self._leading:
             self._leading.notify_all()
         if self._holds is not None and not self._in_callback():
@@ -133,20 +138,17 @@ class Leader(LeaderBase):
                 self._leading.wait_for(lambda: self._closed, self._pause)
 
     def _stand(self) -> bool:
-        """Wait for leadership for a while. Polling pauses may be longer than that, and `close` ends them."""
-        if self.lock.acquire(blocking_timeout=_TURN):
-            return True
-        if not self._backend.has_leases:
-            return False
-        retry, tries = self.lock.retry, 0
-        while self.lock.waiting == "polling":
-            tries += 1
-            self._changed.clear()
-            if self._closed or self._changed.wait(retry.pause(tries)):
-                break
-            if self.lock.acquire(blocking=False):
-                return True
-        return False
+        """Wait for leadership for a while."""
+        caller = calling_thread()
+        caller.may_wait = self._may_wait
+        try:
+            return bool(self.lock.acquire(blocking_timeout=_LONG if self._backend.has_leases else _TURN))
+        finally:
+            caller.may_wait = self._waiter = None
+
+    def _may_wait(self, waiter: Waiter) -> bool:
+        self._waiter = waiter
+        return not self._closed
 
     def _lead(self) -> None:
         """Lead until the lock is lost or given up."""

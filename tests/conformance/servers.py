@@ -165,7 +165,6 @@ class Deployment:
             read and replace the data. "moved blocks": a block may end in another thread or task.
             "decorator": `redbolt.locked` takes the URL. "flat memory": nothing is kept for a free name.
         features: gives the `LockType.features` that a type has on these servers.
-        never_woken: the types whose waiters in other processes learn of no release; see docs/servers.md.
     """
 
     fixture: str
@@ -173,17 +172,12 @@ class Deployment:
     offers: set[str]
     markers: tuple[str, ...] = ()
     features: Callable = lambda lock_type: lock_type.features
-    never_woken: tuple[str, ...] = ()
 
 
 REDIS = {"locks", "redis", "keys", "moved blocks", "decorator", "flat memory"}
 # "sampled": engines and callers take turns, unless REDBOLT_EVERY_VARIANT is set.
 ELSEWHERE = {"locks", "redis", "sampled"}
 # Without CLIENT TRACKING, these types wait on a pub/sub channel.
-BY_CHANNEL = (
-    "ReentrantLock", "FencedLock", "FairLock", "read", "write", "mixed MultiLock", "Semaphore",
-    "PlainSemaphore",
-)  # fmt: skip
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
     Deployment(
@@ -191,5 +185,5 @@ DEPLOYMENTS = [
     ),
     Deployment("twemproxy_shards", Endpoint.of_proxy, ELSEWHERE | {"keys"}, markers=("slow",)),
     Deployment("sentinel_failover", Endpoint.of_sentinels, ELSEWHERE | {"keys"}, markers=("slow",)),
-    Deployment("kvrocks", Endpoint, ELSEWHERE, ("slow",), never_woken=BY_CHANNEL),
+    Deployment("kvrocks", Endpoint, ELSEWHERE, ("slow",)),
 ]

@@ -32,8 +32,8 @@ LIMIT = 30
 
 
 def types_on(deployment):
-    """The types that these servers have, and whose waiters they wake."""
-    return [one for one in TYPES if one.needs in deployment.offers and one.name not in deployment.never_woken]
+    """The types that these servers have."""
+    return [one for one in TYPES if one.needs in deployment.offers]
 
 
 CASES = [

@@ -143,7 +143,7 @@ def test_the_lock_used_the_very_key_of_the_users_data(engine_kind: str, node: Lo
     lock = Lock(node.url, "x", 10, engine=engine_kind)
     assert lock.acquire(blocking=False) is False
     lock.blocking_timeout = 0.02
-    named = f"its key holds a {found}" if found != "string" else "somebody else holds it"
+    named = f"its key holds a {found}" if found != "string" else "its key holds 'data' and never expires"
     with pytest.raises(LockTimeout, match=named):
         with lock:
             pytest.fail("the block ran")

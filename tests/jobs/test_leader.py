@@ -320,7 +320,6 @@ def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(engine_kind: st
 @pytest.mark.parametrize(("options", "grows"), [({}, True), ({"sleep": 0.1}, False)])
 def test_the_pauses_of_a_polling_standby_grow(engine_kind, valkey, monkeypatch, options, grows):
     pauses, pause = [], redbolt.Retry.pause
-    monkeypatch.setattr("redbolt.election._TURN", 0.005)
     monkeypatch.setattr(redbolt.Retry, "pause", lambda *args: pauses.append(pause(*args)) or 0.002)
     raw(valkey, "SET", "worker", "the leader")
     with redbolt.leader(valkey.url, "worker", engine=engine_kind, waiting="polling", **options) as me:

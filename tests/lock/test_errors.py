@@ -330,7 +330,9 @@ def test_waiting_for_a_held_lock_logs_nothing(
 
 def test_the_type_of_the_key_is_asked_once(engine_kind: str) -> None:
     def answers(argv: Argv) -> bytes | None:
-        return {b"SET": NIL, b"TYPE": b"+string\r\n"}.get(argv[0]) or handshake(argv)
+        return {b"SET": NIL, b"TYPE": b"+string\r\n", b"PTTL": b":9\r\n", b"GETRANGE": NIL}.get(
+            argv[0]
+        ) or handshake(argv)
 
     with ScriptedNode(answer=answers) as node:
         lock = Lock(node.url, "name", engine=engine_kind, waiting="polling")

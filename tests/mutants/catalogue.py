@@ -21,7 +21,7 @@ RULES = "tests/mutants/test_rules.py"
 SUSPECTS = "tests/engine/test_unresponsive_nodes.py"
 UPDATES = "tests/transaction/test_update.py"
 VALIDITY = "tests/redlock/test_rules_validity.py"
-WATCH = "tests/engine/test_key_tracker_attempts.py"
+TURNS = "tests/server_queue/test_fairness.py"
 
 COMMANDS = "src/redbolt/_redis/commands.py"
 ARGUMENTS = "src/redbolt/_base/arguments.py"
@@ -36,7 +36,8 @@ LEASE = "src/redbolt/lease.py"
 QUEUE_SOURCE = "src/redbolt/_waiting/queue.py"
 TURN = "src/redbolt/_waiting/turn.py"
 HAND_OFF_SOURCE = "src/redbolt/_operations/hand_off.py"
-NOTIFICATIONS = "src/redbolt/_waiting/notifications.py"
+WATCH = "src/redbolt/_waiting/watch.py"
+QUEUE_SCRIPT = "src/redbolt/_redis/lua/queue.lua"
 PROCESS = "src/redbolt/_base/process.py"
 PURE = "src/redbolt/_pure/engine.py"
 PURE_POOL = "src/redbolt/_pure/pool.py"
@@ -165,7 +166,7 @@ MUTANTS = (
     _both(
         "a reservation is exchanged for a short lease",
         Change(
-            "src/redbolt/_waiting/server_queue.py",
+            TURN,
             "exchange = Settings(spec.lease_ms,",
             "exchange = Settings(spec.lease_ms // 3,",
         ),
@@ -352,41 +353,27 @@ MUTANTS = (
         "a hint is taken for a grant",
         Change(
             TURN,
-            "            if both.verdict == GRANTED:\n                self.granted(both)",
-            "            if both.verdict == GRANTED or self.notifications._was_notified:\n"
-            "                self.granted(both)",
+            "if (yield Attempt(votes, arguments)):",
+            "if (yield Attempt(votes, arguments)) or self._tries > 1:",
         ),
         tests=(f"{RULES}::test_a_change_of_the_key_does_not_give_a_waiter_the_lock",),
     ),
     _both(
         "the end of a life is not waited for",
-        Change(
-            NOTIFICATIONS, "        ttl_end_ns = self._ttl_end_ns(wanted)\n", "        ttl_end_ns = NEVER\n"
-        ),
+        Change(WATCH, "NEVER if has_no_end else now + (value + 1) * _MS", "now if value == -2 else NEVER"),
         tests=(f"{CLOCK}::test_a_tracking_waiter_retries_when_the_lease_expires_by_the_local_clock",),
     ),
-    Mutant(
-        "no arming: a try asks for no life, and so hears of no change",
-        native=(
-            Change(ROUND, "    elif done and r.key_id:\n", "    elif done and r.key_id and not MUTATED:\n"),
+    _both(
+        "the queue never leaves the lock free",
+        Change(
+            QUEUE_SCRIPT, "local TURNS, SHARE, LONGEST_FREE = 16,", "local TURNS, SHARE, LONGEST_FREE = 1600,"
         ),
-        pure=(
-            Change(
-                PURE_CONNECTION,
-                ("        if ttl_query is not None:\n            data += ttl_query.data\n"),
-                ("        if False:\n            data += ttl_query.data\n"),
-            ),
-        ),
-        tests=(f"{WATCH}::test_a_refused_attempt_tracks_the_key",),
+        tests=(f"{TURNS}::test_a_waiter_outside_the_queue_gets_a_turn",),
     ),
     _both(
-        "half a grant: what the others have given is left behind by an interrupt",
-        Change(
-            TURN,
-            "            if others is not None and others.verdict == GRANTED:\n",
-            "            if False and others is not None:\n",
-        ),
-        tests=(f"{RULES}::test_an_interrupt_after_both_steps_of_an_attempt_frees_all_nodes",),
+        "a holder that loops never yields",
+        Change(LEASE_RECORDS, "            lock._queue.yield_turn(held_ns)\n", "            pass\n"),
+        tests=(f"{TURNS}::test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops",),
     ),
     Mutant(
         "who has lost the token votes for its renewal",
@@ -444,7 +431,7 @@ MUTANTS = (
     _both(
         "what a cancelled task has tried is left where it was sent",
         Change(IN_TASK, "        engine.cancel(arguments[0])\n", ""),
-        Change(DRIVERS, "                    tracker.cancel(step.votes)\n", "                    pass\n"),
+        Change(DRIVERS, "                    engine.cancel(step.votes)\n", "                    pass\n"),
         tests=(f"{RULES}::test_an_acquire_that_is_cancelled_before_its_reply_is_undone",),
     ),
     _both(
@@ -458,12 +445,8 @@ MUTANTS = (
     ),
     _both(
         "who cannot listen to any node waits for ever",
-        Change(
-            NOTIFICATIONS,
-            "        return self._losses > 1 or not self._wanted()\n",
-            "        return self._losses > 1\n",
-        ),
-        tests=(f"{RULES}::test_a_waiter_that_can_listen_to_no_node_polls",),
+        Change(WATCH, "min(self._ends_ns[index], self._ask_ns[index])", "self._ends_ns[index]"),
+        tests=(f"{RULES}::test_a_waiter_whose_listener_never_answers_tries_all_the_same",),
     ),
     Mutant(
         "the end of a process waits for nothing that is owed",

@@ -9,14 +9,14 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._waiting import turn
+from redbolt._engine.listener import Listener
 from tests.programs import expect, program, tell
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop, soon
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.waiters import Waiters, nothing_left, token_on
-from tests.support.waiting import FOREIGN, NAME, Deployment, calls, take_and_release
+from tests.support.waiting import FOREIGN, NAME, Deployment, take_and_release
 
 PATIENT = 5 * SLACK  # a node timeout that a busy machine does not reach
 
@@ -110,34 +110,15 @@ def test_a_change_of_the_key_does_not_give_a_waiter_the_lock(one):
     assert waiter.result() is False
 
 
-def test_a_waiter_that_can_listen_to_no_node_polls(one, monkeypatch):
-    monkeypatch.setattr(turn.Notifications, "_wanted", lambda self: 0)
+def test_a_waiter_whose_listener_never_answers_tries_all_the_same(one, monkeypatch, clock):
+    monkeypatch.setattr(Listener, "track", lambda *arguments: None)
     one.take()
-    waiter = InBackground(lambda: take_and_release(one.lock(sleep=0.01)))
-    eventually(lambda: calls(one.servers[0], "SET") > 3, 2, "it tries again")
+    lock = one.lock(waiting="tracking")
+    waiter = InBackground(lambda: take_and_release(lock))
+    eventually(lambda: lock.waiting.reason == "it was asked for")
     one.free()
-    assert waiter.result().granted
-
-
-def test_an_interrupt_after_both_steps_of_an_attempt_frees_all_nodes(engine_kind, valkeys, monkeypatch):
-    """A waiter asks one node first, and then the others."""
-
-    def interrupt(first, others):
-        raise InterruptedError
-
-    monkeypatch.setattr(turn, "combined", interrupt)
-    # Both of these lead to an attempt on all nodes in one step.
-    monkeypatch.setattr(turn.Notifications, "answers_at_once", lambda self: False)
-    monkeypatch.setattr(turn.Schedule, "check_soon", lambda *_: None)
-    with Deployment("RedLock", engine_kind, list(valkeys)) as five:
-        first, *held = five.in_order()[:3]
-        for server in (first, *held):
-            raw(server, "SET", NAME, FOREIGN, "PX", 20_000)
-        waiter = five.waiter(five.lock(node_timeout=PATIENT, waiting="tracking"))
-        raw(first, "DEL", NAME)
-        with pytest.raises(InterruptedError):
-            waiter.result()
-        nothing_left(server for server in five.servers if server not in held)
+    clock(1)
+    assert waiter.result(5).granted
 
 
 def test_the_lease_of_a_thread_that_has_ended_is_not_renewed(one, clock):

@@ -111,6 +111,8 @@ def test_what_dead_waiters_cost(shop, lock_type, death, dead, limit):
         ("transaction", "Lock"),
         ("RedLock", "RedLock"),
         ("ReentrantLock", "ReentrantLock"),
+        ("WriteLock", "WriteLock"),
+        ("Semaphore", "Semaphore"),
     ],
 )
 def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
@@ -121,12 +123,18 @@ def test_redis_py_and_an_earlier_release_get_turns(shop, ours, theirs):
 
 
 @pytest.mark.optional
-@pytest.mark.parametrize("theirs", ["Lock", "transaction", "update"])
-def test_an_earlier_release_shares_the_queue(shop, theirs):
-    """Its transactions ask for data with their reservation, and get none."""
-    ours, earlier = shop.busy("transaction"), shop.sellers(theirs, 3, old_release.environment("d879968"))
-    eventually(lambda: len(set(shop.ask("LRANGE", "sellers", -200, -1))) == WORKERS + 3, 30)
-    shop.next_sales(200)
+@pytest.mark.parametrize(
+    ("ours", "theirs"),
+    [
+        *(("transaction", theirs) for theirs in ("Lock", "transaction", "update")),
+        *((one, one) for one in TYPES),
+    ],
+)
+def test_an_earlier_release_shares_the_queue(shop, ours, theirs):
+    """Its transactions ask for data with their reservation, and get none. Its writers have no queue."""
+    ours, earlier = shop.busy(ours), shop.sellers(theirs, 3, old_release.environment("d879968"))
+    eventually(lambda: len(set(shop.ask("LRANGE", "sellers", 0, -1))) == WORKERS + 3, 30)
+    eventually(lambda: len(set(shop.next_sales(100))) > WORKERS, 30)
     finish(earlier)
     shop.end(ours)
 

@@ -10,17 +10,18 @@ from redbolt._base.clock import now_ns
 from redbolt._redis.commands import QUEUE_QUIT
 from redbolt._waiting.server_queue import keys_of_queue
 from tests.support.clients import eventually, raw
+from tests.support.python_calls import python_calls
 from tests.support.requests import InBackground
 
 
 class Rival:
     """Another process, played by hand: it holds the lock, and is the first in its queue."""
 
-    def __init__(self, server, name):
+    def __init__(self, server, name, engine=None):
         self.server, self.name, self.keys = server, name, keys_of_queue(name.encode())
         raw(server, "SET", name, "rival", "PX", 60_000)
         raw(server, "ZADD", self.keys[0], 1, "rival")
-        redbolt.Lock(server.url, name)._queue.note_rivals(now_ns())
+        redbolt.Lock(server.url, name, engine=engine)._queue.note_rivals(now_ns())
 
     def release_when_waited_for(self):
         def release():
@@ -50,6 +51,21 @@ def test_it_has_a_full_lease(valkey, rival):
         assert lock.left() > 15
         assert raw(valkey, "PTTL", rival.name) > 15_000
     rival.nothing_is_left()
+
+
+@pytest.mark.parametrize("engine_kind", ["native"])
+def test_the_python_calls_of_a_turn(valkey, rival, engine_kind):
+    """A worker wakes with cold caches, so each call counts several times."""
+    counts = []
+    url = valkey.url
+    for _ in range(4):  # the first one connects
+        Rival(valkey, rival.name, engine_kind).release_when_waited_for()
+        with python_calls() as names, redbolt.Lock(url, rival.name, engine=engine_kind):
+            raw(url, "ZADD", rival.keys[0], 2**60, "next")
+        raw(valkey, "DEL", *rival.keys)
+        assert "Ticket.leave" in names
+        counts.append(len(names))
+    assert min(counts) <= 60, " ".join(names)
 
 
 @pytest.mark.parametrize("writes", [True, False])

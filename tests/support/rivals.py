@@ -53,7 +53,7 @@ class Rivals(ExitStack):
         if self.lock_type == "Semaphore":
             options.setdefault("permits", 1)
         make = getattr(rival.api, self.lock_type.replace("Write", "ReadWrite"))
-        rival.lock = make(where, self.name, engine=self.engine_kind, node_timeout=2, **options)
+        rival.lock = make(where, self.name, **{"engine": self.engine_kind, "node_timeout": 2, **options})
         rival.lock = rival.lock.write if self.lock_type == "WriteLock" else rival.lock
         return rival
 

@@ -110,14 +110,16 @@ class Virtual:
         )
         steps = turn.wait(votes(next(left)))
         try:
+            outcome = None
             while True:
-                step = next(steps)
+                step = steps.send(outcome)
                 if isinstance(step, Wait):
                     self.now_s = max(self.now_s, step.until_ns / 1e9)
                 elif isinstance(step, Attempt):
                     self.tries_s.append(self.now_s)
                     self.now_s += round_s
                     vars(step.votes).update(vars(votes(next(left))))
+                    outcome = step.votes.verdict == GRANTED
         except StopIteration as end:
             result: bool = end.value
             return result
@@ -382,7 +384,7 @@ def split(yes: int, no: int, times: int) -> Iterator[list[ScriptedNode]]:
 
 def test_a_split_vote_is_retried_sooner_than_a_held_lock(virtual: Virtual, draws: Draws) -> None:
     """The longest pause is four request times, and doubles. After three, it is taken to be held."""
-    assert virtual.run([REFUSED] * 6 + [GRANTED], Retry(delay=1), None, round_s=0.01, yes=2) is True
+    assert virtual.run([REFUSED] * 6 + [GRANTED], Retry(delay=1), None, round_s=0.01, yes=2)
     pauses = [later - earlier for earlier, later in itertools.pairwise([0, *virtual.tries_s])]
     assert pauses == pytest.approx([0.04, 0.09, 0.17, 1, 1, 1], rel=0.2)
 

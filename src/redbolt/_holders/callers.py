@@ -56,9 +56,10 @@ class Caller:
         reentrant: its leases of reentrant locks.
         life: refers to its `Life`.
         source: gives the thread or task, which has a name.
+        may_wait: if set, gets each of its waiters, so that another thread can dismiss that; False gives up.
     """
 
-    __slots__ = ("life", "owner", "reentrant", "source")
+    __slots__ = ("life", "may_wait", "owner", "reentrant", "source")
 
     noun = "thread"
     is_thread = True
@@ -67,6 +68,7 @@ class Caller:
         self.owner = process.number()
         self.reentrant: dict[Name, Any] = {}
         self.source, self.life = source, life
+        self.may_wait: Callable[[Any], bool] | None = None
 
     @property
     def name(self) -> str:

@@ -143,6 +143,8 @@ def _acquire(
         queue = vars(lock)["_own_queue"] = queue or lock._queue
     while True:
         waiter = Waiter(spec, engine, accepts_handoff, reader, new_token)
+        if caller.may_wait is not None and not caller.may_wait(waiter):
+            return False
         turn = Turn(
             engine,
             queue,

@@ -227,20 +227,20 @@ class Turn:
                 ticket = self._ticket = Ticket(self._engine, queue, waiter)
             if ticket is not None and now >= ticket.confirm_ns:
                 return self._confirm(ticket, watch, now)
-        try_ns = until_ns = self._last_try_ns
+        try_ns = self._last_try_ns
         if ticket is None or ticket.word != b"behind":
             try_ns = min(max(watch.free_ns(), self._earliest_ns), self._latest_ns, try_ns)
         if self._last_try_ns >= self._deadline_ns:  # another try would not end in time
             return Wait(waiter.wake_event, self._deadline_ns)
         if now >= try_ns:
             return self._try(now)
-        if try_ns <= max(now + _GAP_NS, self._earliest_ns):  # a wake event is also more exact than poll()
-            return Wait(waiter.wake_event, try_ns)
         if now >= self._mention_ns and queue.outage is None:
             return self._mention_key(now)
+        if watch.method == "polling" or try_ns <= max(now + _GAP_NS, self._earliest_ns):  # poll() is inexact
+            return Wait(waiter.wake_event, try_ns)
         for due_ns in (self._mention_ns, self._join_ns if ticket is None else ticket.confirm_ns):
-            until_ns = min(until_ns, due_ns if due_ns > now else NEVER)
-        return watch.listen(ticket, now, min(until_ns, try_ns - _MS))
+            try_ns = min(try_ns, due_ns + _MS if due_ns > now else NEVER)
+        return watch.listen(ticket, now, try_ns - _MS)
 
     def _take_events(self, watch: Watch, now: int) -> None:
         """Take what the servers have reported."""
@@ -370,6 +370,8 @@ class Turn:
         watch = self._watch = self._watch or Watch(
             self._engine, self._queue, self._waiter, self._waiting, joins
         )
+        if self._votes is None:
+            self._mention_ns = now
         self._votes = self._queue.last_votes = votes
         is_refused, took_ns = votes.verdict == REFUSED, votes.ended_ns - votes.started_ns
         if self._last_try_ns < self._deadline_ns:  # it begins about as long before the end as a try takes

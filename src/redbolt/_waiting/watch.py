@@ -59,6 +59,8 @@ class Watch:
         self._best = spec.methods or (METHODS if spec.channel else ("queue", "tracking", "polling"))
         self._joins = joins
         self._use(waiting or self._best[0])
+        if waiting == "polling":
+            self._report()
 
     def _use(self, method: str, reason: str = "") -> None:
         """Wait in this way from now on."""
@@ -143,9 +145,6 @@ class Watch:
         behind others in the queue on the server only needs its mailbox.
         """
         is_behind = ticket is not None and ticket.word == b"behind"
-        if self.method == "polling":
-            self._report()
-            return Wait(self._waiter.wake_event, until_ns)
         spec, listener = self._spec, self.listener
         if ticket and listener and is_behind and now < listener.board.heard_ns[ticket.node] + _STALE_NS:
             return Wait(listener, until_ns)

@@ -140,4 +140,10 @@ def tries_of(node: ScriptedNode) -> int:
 
 def holding(argv: Argv) -> bytes | None:
     """A node on which another client holds the key."""
-    return {b"SET": NIL, b"TYPE": b"+string\r\n", b"EVAL": b":0\r\n"}.get(argv[0])
+    return {
+        b"SET": NIL,
+        b"TYPE": b"+string\r\n",
+        b"EVAL": b":0\r\n",
+        b"PTTL": b":9\r\n",
+        b"GETRANGE": NIL,
+    }.get(argv[0])

@@ -229,7 +229,7 @@ def test_a_later_try_may_get_it(style, engine_kind: str, count: int, pauses: lis
         nodes = [
             stack.enter_context(
                 ScriptedNode(
-                    answer=by_name(SET=lambda argv, left=left: next(left), TYPE=b"+string\r\n")  # type: ignore[misc]
+                    answer=lambda argv, left=left: next(left) if argv[0] == b"SET" else holding(argv)
                 )
             )
             for left in replies
