@@ -447,7 +447,7 @@ cdef class Steps:
         queue = self.queue_of(lease)
         if queue is not None and queue.ticket is not None:
             return queue.note_release()
-        if queue is not None or get(lease, L.name_entry) is not self.table:
+        if (queue is not None and (queue.waiters or queue.handoffs)) or get(lease, L.name_entry) is not self.table:
             return python.note_release(lease)
         key = get(lease, L.key)
         turns, held_ns = self.runs.get(key, (0, 0))

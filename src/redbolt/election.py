@@ -133,6 +133,8 @@ class Leader(LeaderBase):
                     self._holds = self.lock._own_leases.get(ANYBODY)
                     self._lead()
                     self._holds = None
+                elif self._backend.has_leases:  # its tries are used up
+                    self._pause = self.lock.retry.pause(1)
             with self._leading:
                 self._leading.notify_all()
                 self._leading.wait_for(lambda: self._closed, self._pause)

@@ -445,7 +445,7 @@ MUTANTS = (
     ),
     _both(
         "who cannot listen to any node waits for ever",
-        Change(WATCH, "min(self._ends_ns[index], self._ask_ns[index])", "self._ends_ns[index]"),
+        Change(WATCH, "min(node.free_ns, node.ask_ns)", "node.free_ns"),
         tests=(f"{RULES}::test_a_waiter_whose_listener_never_answers_tries_all_the_same",),
     ),
     Mutant(

@@ -88,7 +88,7 @@ def test_two_that_loop_outside_the_queue_take_turns(rivals):
 @pytest.mark.parametrize("silent", range(3))
 def test_a_silent_node_leaves_no_lock_unused(rivals, silent):
     rivals.lock_type = "RedLock"
-    holder, waiter = rivals.holder(), rivals.waiter(node_timeout=None)
+    holder, waiter = rivals.holder(), rivals.waiter(node_timeout=1)
     rivals.nodes[silent].pause()
     try:
         holder.release()
@@ -130,7 +130,7 @@ def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey
     }
 
     def new(name, process):
-        return makers[name](f"{valkey.url}?client_name={process}", name, 600, engine=engine_kind)
+        return makers[name](f"{valkey.url}?client_name={process}", name, timeout=600, engine=engine_kind)
 
     def wait(*who):
         with new(*who):

@@ -114,6 +114,8 @@ def _acquire(
         if (yield Attempt(first, spec.arguments(new_token() if new_token and token is None else token))):
             take(first)
             reads.receive(first.token, first)
+            if queue is not None:
+                queue.forget_rivals()
             return True
         lease._votes = None
     if not blocking:

@@ -77,7 +77,7 @@ class _Crowd:
 
     def arrive(self, waiter: Waiter, until_ns: int) -> Generator[Step, Any, None]:
         """Wait until earlier threads have their places."""
-        self.arriving.join(waiter)
+        self.arriving.waiters.append(waiter)
         until_ns = min(until_ns, now_ns() + _ARRIVAL_NS)
         while not self.arriving.is_first(waiter) and now_ns() < until_ns:
             yield Wait(waiter.wake_event, until_ns)
@@ -183,7 +183,7 @@ def wait_in_server_queue(
             if engine is lock._engine:
                 yield from crowd.arrive(member, until_ns)
             crowd.tokens.add(token)
-            crowd.sleeping.join(member)
+            crowd.sleeping.waiters.append(member)
             if now_ns() < until_ns:
                 may_have_place = True
                 votes = queue.last_votes = spec.votes(engine)

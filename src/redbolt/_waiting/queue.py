@@ -184,10 +184,6 @@ class Queue:
 
     # ---- for waiters ----
 
-    def join(self, waiter: Waiter) -> None:
-        """Add a waiter at the end of the queue."""
-        self.waiters.append(waiter)
-
     def is_first(self, waiter: Waiter) -> bool:
         """Whether the waiter is the first one."""
         if len(self.waiters) == 1:

@@ -210,13 +210,8 @@ class Turn:
         if (ticket := self._ticket) is not None and ticket.word == b"reserved":
             return self._try(now)
         is_here = now < queue.handed_off_ns + PATIENCE_NS or (ticket is None and queue.has_holder())
-        if is_here and (count is None or now < self._pause_end_ns or not self._pause_end_ns):
-            trust_ns = min(max(queue.handed_off_ns, self._first_since_ns) + PATIENCE_NS, self._last_try_ns)
-            if now < trust_ns:  # the holder will hand the lock off
-                return Wait(waiter.wake_event, min(trust_ns, self._pause_end_ns or NEVER if count else NEVER))
-            self._latest_ns = self._latest_ns or self._next_latest_ns(
-                now, True
-            )  # a first try would be futile
+        if is_here and (step := self._trust_holder(now)):
+            return step
         if self._releases != queue.releases:  # this process has released the lock
             self._releases, self._votes, self._earliest_ns, self._latest_ns = queue.releases, None, 0, 0
         if now < (until_ns := min(queue.yields_until_ns, self._last_try_ns)):
@@ -227,7 +222,23 @@ class Turn:
                 ticket = self._ticket = Ticket(self._engine, queue, waiter)
             if ticket is not None and now >= ticket.confirm_ns:
                 return self._confirm(ticket, watch, now)
-        try_ns = self._last_try_ns
+        return self._try_or_listen(ticket, watch, now)
+
+    def _trust_holder(self, now: int) -> Wait | None:
+        """Wait a moment for the holder in this process to hand the lock off."""
+        pause_end_ns = NEVER if self._retry.count is None else self._pause_end_ns or NEVER
+        trust_ns = max(self._queue.handed_off_ns, self._first_since_ns) + PATIENCE_NS
+        if now < (until_ns := min(trust_ns, pause_end_ns, self._last_try_ns)):
+            return Wait(self._waiter.wake_event, until_ns)
+        if not self._latest_ns:  # a first try would be futile
+            self._latest_ns = self._next_latest_ns(now, True)
+        return None
+
+    def _try_or_listen(
+        self, ticket: Ticket | None, watch: Watch, now: int
+    ) -> Wait | Generator[Step, Any, bool]:
+        """Apply the rule."""
+        queue, waiter, try_ns = self._queue, self._waiter, self._last_try_ns
         if ticket is None or ticket.word != b"behind":
             try_ns = min(max(watch.free_ns(), self._earliest_ns), self._latest_ns, try_ns)
         if self._last_try_ns >= self._deadline_ns:  # another try would not end in time
@@ -281,7 +292,6 @@ class Turn:
             yield watch.listen(ticket, now, min(ticket.confirm_ns, self._last_try_ns - _MS))
             self._take_events(watch, now := now_ns())
         elif word == b"free":
-            queue.forget_rivals()
             self._ticket, ticket.is_listed = None, False
         is_wanted = not (self._waiter.handed or self._waiter.dismissed)
         return ticket.word in (b"reserved", b"free") and is_wanted and (yield from self._try(now))
@@ -326,11 +336,8 @@ class Turn:
         arguments: Any = spec.key, token, spec, spec.extra
         if ticket is not None and word == b"reserved":
             exchange = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, spec.node_timeout_ns, HAND_OFF)
-            arguments, ticket.word, ticket.confirm_ns = (
-                (spec.key, token, exchange, (ticket.value,)),
-                b"behind",
-                0,
-            )
+            arguments = spec.key, token, exchange, (ticket.value,)
+            ticket.word, ticket.confirm_ns = b"behind", 0  # if the reservation has expired
         reader = waiter.reader if word in (b"reserved", b"first") else None  # others are often refused
         votes = spec.votes(engine) if reader is None else spec.votes(engine, reader.commands, reader.count)
         counts = now >= self._pause_end_ns or self._retry.count is None
@@ -345,8 +352,8 @@ class Turn:
                     queue.note_grant()
                 if ticket is not None:
                     ticket.hold(engine, queue)
-                elif self._votes is not None and queue.table is not None:
-                    queue.table.runs[spec.key] = _CONTENDED
+                else:
+                    self._note_grant_outside()
                 if queue.outage is not None:
                     self._end_outage()
                 return True
@@ -358,6 +365,14 @@ class Turn:
             ticket.word = b"watch"
         self._plan(votes, counts)
         return False
+
+    def _note_grant_outside(self) -> None:
+        """The lock was acquired without a place in the queue on the server."""
+        queue = self._queue
+        queue.forget_rivals()
+        queue.arrival = b""
+        if self._votes is not None and queue.table is not None:
+            queue.table.runs[self._spec.key] = _CONTENDED
 
     def _plan(self, votes: Votes, counts: bool) -> None:
         """After a try that was not granted: the earliest and the latest time of the next one.

@@ -8,6 +8,8 @@ finds lost messages and silent connections.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from redbolt._base.clock import NEVER
@@ -25,6 +27,7 @@ __all__ = ["METHODS", "Watch", "growing_pause_ns"]
 METHODS: Final = ("queue", "tracking", "channel", "polling")
 _MS: Final = 1_000_000
 _ASK_NS: Final = 1000 * _MS
+_RARELY_NS: Final = 30_000 * _MS  # where the key does not tell, attempts take the place of these queries
 _STALE_NS: Final = 5000 * _MS  # a mailbox that was silent for so long is checked
 _RENEWAL_NS: Final = 100 * _MS  # a key that changes less often, and stays taken, is probably being renewed
 
@@ -32,6 +35,19 @@ _RENEWAL_NS: Final = 100 * _MS  # a key that changes less often, and stays taken
 def growing_pause_ns(failures: int, round_ns: int = 0) -> int:
     """A random pause of up to a second. Its bound is a few rounds, and doubles with each failure in a row."""
     return int(jitter(min(2 * max(_MS, round_ns) << min(failures, 10), _ASK_NS)))
+
+
+@dataclass(slots=True)
+class _Node:
+    """What is known of the key on one node."""
+
+    ask_ns: int = 0  # when it is asked next
+    free_ns: int = NEVER  # when the key ends, or the node is overdue
+    changed_ns: int = 0  # when it has last reported a change
+    has_changed: bool = False  # since the last attempt
+    is_tracked: bool = False  # whether it reports the next change
+    is_blind: bool = False  # whether it does not know the method
+    losses: int = 0  # of its connection, in a row
 
 
 class Watch:
@@ -43,11 +59,9 @@ class Watch:
     """
 
     listener: Listener | None = None
-    _ask_ns: tuple[()] | list[int] = ()  # for each node, when it is asked; empty before the first wait
-    _changed = 0  # a bit for each node that has reported a change since the last attempt
-    _untracked = -1  # for each that does not report the next one
-    _blind = 0  # for each that does not know the method
-    _in_vain_ns = NEVER  # when an attempt was last refused after a change
+    _nodes: Sequence[_Node] = ()  # empty until it tracks the key
+    _has_missed = False  # whether the key may have changed while it did not track it
+    _was_in_vain = False  # whether the last attempt was refused after a change
     _best_again_ns = NEVER  # when the methods that were dropped are tried again
 
     def __init__(
@@ -93,8 +107,8 @@ class Watch:
             self._use("queue")
         else:
             reason = f"{self._engine.nodes[index].address} does not know or permit waiting by {self.method}"
-            self._use(self._best[min(self._best.index(self.method) + 1, len(self._best) - 1)], reason)
-        self._changed = -1
+            self._use("polling" if self._forced else self._best[self._best.index(self.method) + 1], reason)
+        self._has_missed = True
         self._report()
 
     def restore(self, when_ns: int) -> None:
@@ -116,24 +130,26 @@ class Watch:
         """Stop listening. May be called again."""
         if self.listener is not None:
             self.listener.close()
-        self.listener, self._ask_ns, self._untracked, self._blind = None, (), -1, 0
+        self.listener, self._nodes = None, ()
 
     # ---- the rule ----
 
     def free_ns(self) -> int:
         """When the key may be free on a quorum of nodes."""
-        if not self._ask_ns:
-            return 0 if self._changed else NEVER
-        maybe = self._changed | self._blind
-        times = sorted([0 if maybe >> index & 1 else ends_ns for index, ends_ns in enumerate(self._ends_ns)])
-        return times[max(self._spec.quorum - 1, self._blind.bit_count())]
+        if self._has_missed or not self._nodes:
+            return 0 if self._has_missed else NEVER
+        times = sorted([0 if node.has_changed else node.free_ns for node in self._nodes if not node.is_blind])
+        blind = len(self._nodes) - len(times)  # the key may be free on those at any time
+        return times[max(self._spec.quorum - blind, 1) - 1]
 
     def refused(self, now: int) -> None:
         """An attempt has failed: ask the nodes again that seemed to be free."""
-        self._in_vain_ns, self._changed = now if self._changed else NEVER, 0
-        for index in range(len(self._ask_ns)):
-            if self._untracked >> index & 1 or self._ends_ns[index] <= now:
-                self._ask_ns[index], self._ends_ns[index] = 0, NEVER  # type: ignore[index]
+        self._was_in_vain = self._has_missed = False
+        for node in self._nodes:
+            self._was_in_vain |= node.has_changed
+            node.has_changed = False
+            if not node.is_tracked or node.free_ns <= now:
+                node.ask_ns, node.free_ns = 0, NEVER
         if now >= self._best_again_ns and not self._forced:
             self._best_again_ns = NEVER
             if self._reason:
@@ -149,53 +165,49 @@ class Watch:
         if ticket and listener and is_behind and now < listener.board.heard_ns[ticket.node] + _STALE_NS:
             return Wait(listener, until_ns)
         listener = self.open(ticket)
-        if not self._ask_ns:
-            count = len(self._engine.nodes)
-            self._ask_ns, self._ends_ns, self._losses = [0] * count, [NEVER] * count, [0] * count
-        nodes = 0
-        for index in [ticket.node] if ticket is not None and is_behind else range(len(self._ask_ns)):
-            if now >= self._ask_ns[index] and not self._blind >> index & 1:
-                nodes |= 1 << index  # where the key does not tell, attempts take the place of these queries
-                self._ask_ns[index] = now + (_ASK_NS if is_behind or not spec.retry_ns else 5 * _STALE_NS)
-                self._ends_ns[index] = min(self._ends_ns[index], self._ask_ns[index])  # unless it answers
-            until_ns = until_ns if self._blind >> index & 1 else min(until_ns, self._ask_ns[index])
-        if nodes:
-            if not is_behind:
-                self._report()
-            listener.track(spec.key, nodes, spec.node_timeout_ns, spec.channel * (self.method == "channel"))
+        self._nodes, due = self._nodes or [_Node() for _ in self._engine.nodes], 0
+        for index, node in enumerate(self._nodes):
+            if node.is_blind or (ticket is not None and is_behind and index != ticket.node):
+                continue
+            if now >= node.ask_ns:
+                due |= 1 << index
+                node.ask_ns = now + (_RARELY_NS if spec.retry_ns and not is_behind else _ASK_NS)
+                node.free_ns = min(node.free_ns, node.ask_ns)  # unless it answers
+            until_ns = min(until_ns, node.ask_ns)
+        if due and not is_behind:
+            self._report()
+        if due:
+            listener.track(spec.key, due, spec.node_timeout_ns, spec.channel * (self.method == "channel"))
         return Wait(listener, until_ns)
 
     def take(self, ticket: Ticket | None, what: int, index: int, value: int, now: int) -> None:
         """Take an event of the listener."""
-        bit, has_mailbox = 1 << index, ticket is not None and ticket.node == index
-        if not self._ask_ns:  # it has relied on the mailbox; `listen` checks that again
+        if not self._nodes:  # it has relied on the mailbox; `listen` checks that again
             return
+        node, tells = self._nodes[index], not self._spec.retry_ns  # whether the key tells that it is free
         if what == KEY_CHANGED:
-            self._untracked |= bit if self.method != "channel" else 0
-            if now > self._in_vain_ns + _RENEWAL_NS and not self._spec.retry_ns:
-                self._ask_ns[index], self._in_vain_ns = 0, now
+            if self._was_in_vain and tells and now > node.changed_ns + _RENEWAL_NS:
+                node.ask_ns = 0
             else:
-                self._changed |= bit
+                node.has_changed = True
+            node.changed_ns = now
+            node.is_tracked &= self.method == "channel"
         elif what == TTL_REPORTED:
-            if self._untracked & bit and ticket is not None and has_mailbox and ticket.word == b"behind":
+            if not node.is_tracked and ticket is not None and ticket.word == b"behind":
                 ticket.confirm_ns = 0  # it may have been taken for dead before it has subscribed
-            if self._spec.retry_ns:  # the TTL does not tell whether a change was missed
-                self._changed |= self._untracked & bit
-            has_no_end = value == -1 or (value == -2 and self._spec.retry_ns)
-            self._ends_ns[index] = NEVER if has_no_end else now + (value + 1) * _MS
-            self._untracked &= ~bit
-            self._losses[index] = 0
+            node.has_changed |= not (tells or node.is_tracked)
+            has_no_end = value == -1 or (value == -2 and not tells)
+            node.free_ns = NEVER if has_no_end else now + (value + 1) * _MS
+            node.is_tracked, node.losses = True, 0
         elif what == NODE_READY:
-            self._untracked |= bit
-            self._ask_ns[index] = 0
+            node.is_tracked, node.ask_ns = False, 0
         elif not value:
-            self._untracked |= bit
-            self._losses[index] += 1
-            self._ask_ns[index] = self._ends_ns[index] = now + growing_pause_ns(self._losses[index])
+            node.is_tracked, node.losses = False, node.losses + 1
+            node.ask_ns = node.free_ns = now + growing_pause_ns(node.losses)
         else:
-            self._blind |= bit
+            node.is_blind = True
             if value == HUNG_UP:
                 self.restore(now + _ASK_NS)
-            if has_mailbox or self._blind.bit_count() == len(self._ask_ns):
+            if (ticket is not None and ticket.node == index) or all(one.is_blind for one in self._nodes):
                 lasting = "it does not know or permit SUBSCRIBE with CLIENT TRACKING" * (value != HUNG_UP)
                 self.drop(index, lasting)

@@ -45,7 +45,7 @@ class Steps:
 
     def waiter(self, **options: Any) -> Waiter:
         waiter = Waiter(self.spec, self.engine, **options)
-        self.queue.join(waiter)
+        self.queue.waiters.append(waiter)
         return waiter
 
     def reserve(self) -> Waiter | None:
