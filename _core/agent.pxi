@@ -326,7 +326,7 @@ cdef void have_an_idle_set(Engine_* e, int64_t now) noexcept nogil:
     cdef ConnectionSet* cs = e.all
     cdef int i
     while cs != NULL:
-        if not cs.kind and not cs.of_loop and cs != e.renewal_set:  # a request uses it, and will return it
+        if not cs.of_loop and cs != e.renewal_set:  # a request uses it, and will return it
             return
         cs = cs.next
     for i in range(e.nodes):
@@ -654,7 +654,6 @@ def set_clock_offset_ns(int64_t offset_ns):
     rb_set_clock_offset_ns(offset_ns)
     wake_all_events()
     with nogil:
-        wake_all_waiters()
         wake_loss_waiters()
         if rb_load(&agent_runs):
             agent_wake()

@@ -21,13 +21,6 @@ cdef ConnectionSet* conn_set_new(Engine_* e, int kind) noexcept nogil:
     if cs == NULL:
         return NULL
     cs.kind = kind
-    cs.waker[0] = cs.waker[1] = -1
-    if kind:
-        cs.event_room = MOST_EVENTS
-        cs.events = <Event*>calloc(MOST_EVENTS, sizeof(Event))
-        if cs.events == NULL:
-            free(cs)
-            return NULL
     cs.conn = <Connection*>calloc(e.nodes, sizeof(Connection))
     if cs.conn == NULL:
         conn_set_free_memory(cs)
@@ -46,9 +39,7 @@ cdef void conn_set_free_memory(ConnectionSet* cs) noexcept nogil:
     for i in range(MOST_VARIANTS):
         text_free(&cs.packed[i])
     free(cs.conn)
-    free(cs.events)
-    text_free(&cs.messages)
-    rb_close_waker(cs.waker)
+    text_free(&cs.events)
     free(cs)
 
 

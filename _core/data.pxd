@@ -189,6 +189,7 @@ cdef struct Connection:
     int extended                # how often the time limit for connecting was extended
     int leaves                  # the loop has to stop listening to the old descriptor first; then
     int left_fd                 # this descriptor is closed,
+    int left_stolen             # the program has closed that one, so its number may be in use again
     RetiredConnection* left     # or this connection is retired, if it is not NULL
     uint64_t* channel           # hashes of the channels that it subscribed to
     int channels
@@ -270,14 +271,9 @@ cdef struct Event:              # an event of a key tracker
 cdef struct ConnectionSet:
     int kind                    # ORDINARY, PLAIN_WATCH or TRACKING_WATCH
     int taken_at                # `closings` of the engine when it came into use
-    int flags                   # for the thread that waits on it: WOKEN, CHECK_AGAIN (atomic)
-    int sleeps                  # a thread sleeps on it (atomic)
-    int[2] waker                # a pipe that wakes this thread
-    Event* events               # ring buffer, used only by the owner
-    int event_room
-    int first_event
-    int event_count
-    Text messages               # the texts of its MESSAGE events
+    Text events                 # of a key tracker: each Event, and the text of a message behind it
+    size_t taken                # bytes of them that the adapter has got
+    uint64_t overflowed         # a bit per node whose events found no room
     ConnectionSet* next_idle
     ConnectionSet* next
     Connection* conn

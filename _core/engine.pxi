@@ -335,14 +335,6 @@ cdef class Engine:
             return delegate(self.nodes).wake_event()
         return WakeEvent.__new__(WakeEvent)
 
-    def key_tracker(self, bint tracking=True):
-        """A new key tracker."""
-        if delegate is not None:
-            return delegate(self.nodes).key_tracker(tracking)
-        if self.generation != rb_generation:
-            self.set_up()
-        return new_key_tracker(self, TRACKING_WATCH if tracking else PLAIN_WATCH)
-
     def loop_connections(self, host, tracking=None):
         """New connections for an event loop."""
         if delegate is not None:

@@ -17,6 +17,7 @@ cdef LoopConnections new_loop_connections(Engine engine, adapter, int kind):
     connections.run_timers_by = adapter.run_timers_by
     connections.wake = adapter.wake
     connections.notify = adapter.notify
+    connections.inbox = getattr(adapter, "inbox", None)
     connections.futures = {}
     connections.timers_ns = connections.wants_ns = MAX_NS
     connections.generation = rb_generation
@@ -58,6 +59,7 @@ cdef class LoopConnections:
     cdef int64_t wants_ns       # when it should
     cdef unsigned long thread   # the loop's thread
     cdef object make_future, listen, flush_soon, run_timers_by, wake, notify
+    cdef list inbox             # takes the events in place of `notify`, if the adapter has one
     cdef dict futures           # futures of the running requests, by number, where the garbage collector sees them
 
     def __dealloc__(self):
@@ -251,6 +253,7 @@ cdef class LoopConnections:
         try:
             if not self.cs.kind:
                 raise ValueError("the connections of the loop are not a key tracker")
+            resume_tracker(self.e, self.cs, self.timers_ns, True)
             if not self.cs.gathered:
                 self.cs.gathered_ns = rb_now_ns()
             track_key(self.e, self.cs, key_bytes, <uint64_t>nodes, channel_bytes, node_timeout_ns)
@@ -297,6 +300,8 @@ cdef class LoopConnections:
         if not self.begin_callback():
             return 0
         try:
+            if self.cs.kind:
+                resume_tracker(self.e, self.cs, self.timers_ns, False)
             if 0 <= index < self.e.nodes:
                 loop_advance(self.e, self.cs, index, events)
             self.deliver_all()
@@ -323,6 +328,8 @@ cdef class LoopConnections:
         if not self.begin_callback():
             return
         try:
+            if self.cs.kind:
+                resume_tracker(self.e, self.cs, self.timers_ns, True)
             self.timers_ns = MAX_NS
             self.flushes = False  # an interrupt of the loop may have lost the call of `flush`
             self.wants_ns = min(self.wants_ns, loop_run_timers(self.e, self.cs))
@@ -407,11 +414,14 @@ cdef class LoopConnections:
             self.run_timers_by(due_ns)
             self.timers_ns = due_ns
         self.wants_ns = MAX_NS
-        if cs.event_count and not self.notifies:
+        if cs.kind and not self.notifies:
             self.notifies = True  # the callback may call back; the next event follows after it returns
             try:
-                while cs.event_count:
-                    self.notify_one(cs)
+                while (event := take_event(cs)) is not None:
+                    if self.inbox is None:
+                        self.notify(*event)
+                    else:
+                        self.inbox.append(event)
             finally:
                 self.notifies = False
         return 0
@@ -457,13 +467,6 @@ cdef class LoopConnections:
             future.set_result(granted if tries else None)
         except RuntimeError:
             pass  # the loop was closed
-        return 0
-
-    cdef int notify_one(self, ConnectionSet* cs) except -1:
-        cdef Event event = cs.events[cs.first_event]
-        cs.first_event = (cs.first_event + 1) % cs.event_room
-        cs.event_count -= 1
-        self.notify(event.what, event.node, event.key_id, value_of_event(cs, &event))
         return 0
 
 
@@ -541,5 +544,5 @@ cdef void conn_part(Connection* conn) noexcept nogil:
     conn.left = NULL
     if retired != NULL:
         retire(retired)
-    else:
+    elif not conn.left_stolen:
         rb_close(conn.left_fd)

@@ -412,6 +412,62 @@ cdef void give_time(Engine_* e, ConnectionSet* cs, int64_t late_ns) noexcept nog
         pthread_mutex_unlock(&conn.mutex)
 
 
+cdef inline int64_t most_connecting_ns(const ConnectionSet* cs, const Connection* conn) noexcept nogil:
+    """How long connecting may take: longer outside key trackers, since later requests can use the connection."""
+    return conn.node_timeout_ns if cs.kind else max(conn.node_timeout_ns, SILENT_NS)
+
+
+cdef void look_at_limits(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* next_ns) noexcept nogil:
+    """Give up a connect that takes too long, and report a node that does not reply in time. What has arrived was
+    just read. The mutex is held.
+    """
+    cdef NodeState* node = e.node[conn.node]
+    cdef char[CAUSE] cause
+    cdef PendingReply* oldest
+    cdef int64_t node_timeout_ns = most_connecting_ns(cs, conn)
+    cdef int64_t due
+    cdef long long silent_ms
+    if conn.state < READY:
+        due = conn.opened_ns + node_timeout_ns
+        if now >= due:
+            snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(node_timeout_ns // MS))
+            node_is_unresponsive(node, cause)
+            conn_fail(e, cs, conn, cause, conn.state < HANDSHAKE)
+            agent_due(now)
+            return
+        if node.connect_ns and conn.state < HANDSHAKE:
+            due = min(due, conn.opened_ns + node.connect_ns)
+            if now >= due:
+                snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(node.connect_ns // MS))
+                conn_fail(e, cs, conn, cause, True)
+                return
+        if conn.state < HANDSHAKE and conn.fd < 0:  # it waits for a name lookup, or for room in a socket's backlog
+            due = min(due, now + MS)
+        if conn.step_ns:
+            due = min(due, conn.step_ns)
+        next_ns[0] = min(next_ns[0], due)
+        return
+    if conn.slots == 0:
+        return
+    oldest = slot_at(conn, 0)
+    if now < oldest.due_ns:
+        next_ns[0] = min(next_ns[0], oldest.due_ns)
+        return
+    silent_ms = (oldest.due_ns - oldest.sent_ns) // MS
+    snprintf(cause, sizeof(cause), b"no answer within %lld ms", silent_ms)
+    if not conn.silent:
+        node_is_unresponsive(node, cause)
+        if cs.kind:
+            notify(cs, TRACKING_LOST, conn.node, 0, 0)
+        conn.silent = 1
+        agent_due(now)
+    due = replace_silent_ns(node, oldest)
+    if now >= due:
+        conn_fail(e, cs, conn, cause, False)
+    else:
+        next_ns[0] = min(next_ns[0], due)
+
+
 cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
     """Do what is due, and return when to call this again."""
     cdef int64_t now = rb_now_ns()
@@ -449,7 +505,7 @@ cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
             conn_flush(conn)
         elif conn.held_ns:
             next_ns = min(next_ns, conn.held_ns)
-        look_at_limits(e, cs, conn, now, now, &next_ns)
+        look_at_limits(e, cs, conn, now, &next_ns)
         pthread_mutex_unlock(&conn.mutex)
     return next_ns
 

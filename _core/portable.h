@@ -68,12 +68,6 @@ static inline int rb_swap64(int64_t *value, int64_t from, int64_t to) { /* true 
 }
 static inline uint64_t rb_next(uint64_t *value) { return __atomic_add_fetch(value, 1, __ATOMIC_RELAXED); }
 
-/* For two threads that each set one flag and then read the other's: sequentially consistent. */
-static inline void rb_set_flag(int *flags, int flag) { __atomic_fetch_or(flags, flag, __ATOMIC_SEQ_CST); }
-static inline int rb_take_flags(int *flags) { return __atomic_exchange_n(flags, 0, __ATOMIC_SEQ_CST); }
-static inline int rb_load_now(int *value) { return __atomic_load_n(value, __ATOMIC_SEQ_CST); }
-static inline void rb_store_now(int *value, int to) { __atomic_store_n(value, to, __ATOMIC_SEQ_CST); }
-
 /* ---- descriptors: all open ones are recorded, so that a forked child can close those that it inherited ----
  *
  * A program that closes all descriptors also closes those of the library, and may get the same numbers for its own
@@ -214,16 +208,6 @@ static int rb_pipe(int *ends) {
     rb_close(ends[0]);
     rb_close(ends[1]);
     return ends[0] = ends[1] = -1;
-}
-
-static inline void rb_wake(int end) {
-    uint64_t one = 1;
-    if (write(end, &one, sizeof one) < 0) return; /* the pipe is full, so the reader wakes anyway */
-}
-
-static inline void rb_woken(int end) {
-    char drain[64];
-    if (read(end, drain, sizeof drain) < 0) return;
 }
 
 static inline void rb_close_waker(int *ends) {

@@ -7,7 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from redbolt._engine import Engine, KeyTracker
+from redbolt._engine import Engine
+from redbolt._engine.thread_tracker import ThreadTracker
 from tests.support.key_trackers import Watching
 
 
@@ -16,9 +17,9 @@ def watching(engine_of: Callable[..., Engine]) -> Iterator[Watching]:
     """Make an engine for some URLs, and a key tracker, which is closed after the test."""
     with ExitStack() as stack:
 
-        def make(*urls: str, tracking: bool = True) -> tuple[Engine, KeyTracker]:
+        def make(*urls: str, tracking: bool = True) -> tuple[Engine, ThreadTracker]:
             engine = engine_of(*urls)
-            watch = engine.key_tracker(tracking)
+            watch = ThreadTracker(engine, tracking)
             stack.callback(watch.close)
             return engine, watch
 

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, Event, KeyTracker
+from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, Event
+from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNodes
@@ -33,16 +34,16 @@ LASTING = {
     "not permitted": "NOPERM User worker has no permissions to run the 'x' command",
 }
 
-Listening = Callable[..., KeyTracker]
+Listening = Callable[..., ThreadTracker]
 
 
 @pytest.fixture
 def listening(engine_of: Callable[..., Engine]) -> Iterator[Listening]:
     """Make a key tracker for a URL."""
-    made: list[KeyTracker] = []
+    made: list[ThreadTracker] = []
 
-    def make(url: str, tracking: bool = True) -> KeyTracker:
-        made.append(engine_of(url).key_tracker(tracking))
+    def make(url: str, tracking: bool = True) -> ThreadTracker:
+        made.append(ThreadTracker(engine_of(url), tracking))
         return made[-1]
 
     yield make
@@ -50,7 +51,7 @@ def listening(engine_of: Callable[..., Engine]) -> Iterator[Listening]:
         watch.close()
 
 
-def next_event(watch: KeyTracker, topic: bytes = b"") -> Event:
+def next_event(watch: ThreadTracker, topic: bytes = b"") -> Event:
     """Track the key once, and return the first event."""
     watch.track(KEY, 1, LIMIT, topic)
     events = watch.wait(now_ns() + 2 * LIMIT)
@@ -58,7 +59,7 @@ def next_event(watch: KeyTracker, topic: bytes = b"") -> Event:
     return events[0]
 
 
-def hears(watch: KeyTracker, topic: bytes = b"") -> bool:
+def hears(watch: ThreadTracker, topic: bytes = b"") -> bool:
     """Whether the node reports the TTL of the key."""
     event = next_event(watch, topic)
     assert event[0] in (TTL_REPORTED, NODE_READY) or event[::3] == (TRACKING_LOST, 0), event

@@ -16,7 +16,6 @@ from redbolt._engine import (
     TRACKING_LOST,
     TTL_REPORTED,
     Event,
-    KeyTracker,
 )
 from redbolt._redis.commands import RELEASE, TTL
 from redbolt._redis.quorum import FAULT, NO, YES
@@ -226,6 +225,7 @@ def test_a_key_that_is_too_long_is_refused(watching, valkey: LocalNode) -> None:
     for key, channel in ((b"k" * (MAX_KEY + 1), b""), (KEY, b"t" * (MAX_KEY + 1))):
         with pytest.raises(ValueError, match="at most"):
             watch.track(key, 1, LIMIT, channel)
+    assert set(heard(watch)) == {(TRACKING_LOST, 0, 0, 0)}
     assert armed(watch)[0] == TTL_REPORTED
 
 
@@ -375,30 +375,6 @@ def test_pushes_that_arrive_between_two_calls_are_reported(watching, valkey: Loc
     raw(valkey, "PING")  # the server sends the notifications before it reads another request
     watch.track(KEY, 1, LIMIT)
     assert heard(watch, 3) == [changed(engine, b"one"), changed(engine, b"two"), life(engine, -2)]
-
-
-def read_without_waiting(watch: KeyTracker, clock: Callable[[float], None]) -> None:
-    """Have a tracker read what has arrived, and keep the events."""
-    for _ in range(10):
-        clock(0.01)
-        watch.track(KEY, 0, LIMIT)
-
-
-@pytest.mark.parametrize("ends", [False, True], ids=["open", "closed"])
-def test_far_too_many_pushes_are_one_and_hide_no_loss(watching, clock, ends: bool) -> None:
-    with listening() as first, listening() as second:
-        _, watch = watching(first.url, second.url)
-        armed(watch, nodes=0b01)
-        armed(watch, nodes=0b10)
-        if ends:
-            first.peers[0].hang_up()
-            read_without_waiting(watch, clock)
-        second.peers[0].send(b"".join(push("invalidate", [b"%d" % i]) for i in range(900)))
-        read_without_waiting(watch, clock)
-        events = heard(watch)
-        assert len(events) <= 256
-        assert (KEY_CHANGED, 1, 0, 0) in events
-        assert [event for event in events if event[0] != KEY_CHANGED] == [(TRACKING_LOST, 0, 0, 0)] * ends
 
 
 # ---- hostile servers ----

@@ -14,6 +14,7 @@ import redis.connection
 import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._engine import HUNG_UP, KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event, engine_for
+from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
@@ -305,7 +306,7 @@ def test_a_server_without_tracking_support_is_asked_only_once(watching, without:
         assert len(node.peers) == peers == 1
         assert engine.unavailable() == 0
         assert said(attempt(engine)) == [YES]
-        other = engine.key_tracker(tracking=False)
+        other = ThreadTracker(engine, tracking=False)
         try:
             if "HELLO" in without or "RESP3" in without:
                 other.track(KEY, 1, LIMIT, TOPIC)
@@ -342,7 +343,7 @@ def test_a_user_who_must_not_track(watching, node: LocalNode) -> None:
     engine, watch = watching(url)
     watch.track(KEY, 1, LIMIT)
     assert heard(watch) == [(TRACKING_LOST, 0, 0, 1)]
-    other = engine.key_tracker(tracking=False)
+    other = ThreadTracker(engine, tracking=False)
     try:
         assert armed(other, channel=TOPIC) == life(engine, -2)
         assert raw(node, "PUBLISH", TOPIC, "0") == 1
@@ -466,7 +467,7 @@ def test_a_closed_tracker_raises_runtime_error(watching, valkey: LocalNode) -> N
 def test_no_descriptor_is_left_when_the_engine_is_closed(engine_of, valkeys: LocalNodes) -> None:
     before = fd_count()
     engine = engine_of(*[node.url for node in valkeys])
-    watches = [engine.key_tracker(tracking) for tracking in (True, False, True)]
+    watches = [ThreadTracker(engine, tracking) for tracking in (True, False, True)]
     for watch in watches:
         watch.track(KEY, 0b11111, LIMIT)
         heard(watch, 5)
@@ -488,7 +489,7 @@ def test_no_descriptor_is_left_when_the_engine_is_closed(engine_of, valkeys: Loc
 def test_a_tracker_is_closed_when_it_is_garbage_collected(engine_of, valkey: LocalNode) -> None:
     before = fd_count()
     engine = engine_of(valkey.url)
-    armed(engine.key_tracker())
+    armed(ThreadTracker(engine))
     eventually(lambda: watchers(valkey) == [])
     eventually(lambda: fd_count() <= before)
 
@@ -498,7 +499,7 @@ def test_an_engine_that_was_closed_can_be_watched_again(watching, valkey: LocalN
     armed(watch)
     watch.close()
     engine.close()
-    again = engine.key_tracker()
+    again = ThreadTracker(engine)
     assert armed(again) == life(engine, -2)
     again.close()
 
@@ -516,7 +517,7 @@ def test_a_dialled_connection(valkey: LocalNode, protocol: int) -> None:
         connection_class=Own, host=valkey.host, port=valkey.port, protocol=protocol, client_name="mine", db=2
     )
     engine = engine_for((redbolt.Node.from_client(redis.Redis(connection_pool=pool)),), "pure")
-    watch = engine.key_tracker()
+    watch = ThreadTracker(engine)
     try:
         assert armed(watch) == life(engine, -2)
         (client,) = watchers(valkey)
@@ -550,7 +551,7 @@ def test_a_node_becomes_available_when_a_slow_redis_client_has_connected(valkey:
     gate = threading.Event()
     pool = redis.ConnectionPool(connection_class=Slow, gate=gate, host=valkey.host, port=valkey.port)
     engine = engine_for((redbolt.Node.from_client(redis.Redis(connection_pool=pool)),), "pure")
-    watch = engine.key_tracker()
+    watch = ThreadTracker(engine)
     try:
         watch.track(KEY, 1, 5 * S)
         waiting = InBackground(lambda: watch.wait(now_ns() + 10 * S))
@@ -571,7 +572,7 @@ def test_a_dialled_connection_to_a_server_without_tracking() -> None:
     with ScriptedNode(answer=by_name(SET=OK), background=WITHOUT["no TRACKING"]) as node:
         pool = redis.ConnectionPool(connection_class=Own, host=node.host, port=node.port)
         engine = engine_for((redbolt.Node.from_client(redis.Redis(connection_pool=pool)),), "pure")
-        watch = engine.key_tracker()
+        watch = ThreadTracker(engine)
         try:
             watch.track(KEY, 1, LIMIT)
             assert heard(watch) == [(TRACKING_LOST, 0, 0, 1)]
@@ -586,7 +587,7 @@ def test_a_tls_connection(tmp_path: Path, valkey: LocalNode) -> None:
     with TlsFront(valkey, Certificate(tmp_path)) as front:
         node = redbolt.Node.from_url(f"rediss://localhost:{front.port}?ssl_ca_certs={front.ca}")
         engine = engine_for((node,), "pure")
-        watch = engine.key_tracker()
+        watch = ThreadTracker(engine)
         try:
             assert armed(watch) == life(engine, -2)
             for _ in range(3):

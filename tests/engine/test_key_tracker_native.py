@@ -15,9 +15,9 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, KeyTracker, engine_for
+from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, engine_for
+from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.quorum import YES
-from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import KEY, InBackground, attempt, by_name, said
 from tests.support.resp import OK, error, push
@@ -36,7 +36,7 @@ def engine_of(*urls: str) -> Engine:
     return engine_for(tuple(map(redbolt.Node.from_url, urls)), "native")
 
 
-def heard(watch: KeyTracker, count: int = 1) -> list[tuple[int, int, int, int]]:
+def heard(watch: ThreadTracker, count: int = 1) -> list[tuple[int, int, int, int]]:
     """Wait for at least ``count`` events."""
     events: list[tuple[int, int, int, int]] = []
     until = now_ns() + int(5 * SLACK * S)
@@ -46,7 +46,7 @@ def heard(watch: KeyTracker, count: int = 1) -> list[tuple[int, int, int, int]]:
     return events
 
 
-def armed(watch: KeyTracker, node_timeout_ns: int = LIMIT) -> None:
+def armed(watch: ThreadTracker, node_timeout_ns: int = LIMIT) -> None:
     watch.track(KEY, 1, node_timeout_ns)
     if heard(watch)[0][0] == NODE_READY:
         watch.track(KEY, 1, node_timeout_ns)
@@ -193,22 +193,6 @@ def test_a_wake_event_works_in_a_forked_child() -> None:
     assert waiter.result() is True
 
 
-# ---- one thread at a time ----
-
-
-def test_a_second_thread_cannot_use_a_tracker(valkey: LocalNode) -> None:
-    engine = engine_of(valkey.url)
-    watch = engine.key_tracker()
-    armed(watch)
-    waiter = InBackground(lambda: watch.wait(FAR))
-    time.sleep(0.05)
-    for use in (lambda: watch.wait(0), lambda: watch.track(KEY, 1, LIMIT)):
-        with pytest.raises(RuntimeError, match="another thread"):
-            use()
-    watch.close()
-    assert waiter.result() == []
-
-
 # ---- an engine that only key trackers use ----
 
 
@@ -226,7 +210,7 @@ def test_a_node_unresponsive_to_a_tracker_is_probed_on_another_connection(others
         engine = engine_of(node.url)
         if others:
             assert said(attempt(engine)) == [YES]
-        watch = engine.key_tracker()
+        watch = ThreadTracker(engine)
         watch.track(KEY, 1, LIMIT)
         assert heard(watch)[0][0] == NODE_READY
         watch.track(KEY, 1, SHORT)
@@ -252,7 +236,7 @@ def test_the_first_element_of_a_push_determines_its_type() -> None:
         background=handshake,
     ) as node:
         engine = engine_of(node.url)
-        watch = engine.key_tracker()
+        watch = ThreadTracker(engine)
         armed(watch)
         watch.track(KEY, 1, LIMIT)
         mark = engine.key_id(KEY)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -12,7 +14,9 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import TRACKING_LOST, Event, Settings
+from redbolt._engine import MAILBOX, MESSAGE, NODE_READY, TRACKING_LOST, Event, Settings, thread_tracker
+from redbolt._engine.thread_tracker import ThreadTracker
+from redbolt._pure.descriptors import NOBODY, identity
 from redbolt._redis.quorum import YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw
@@ -139,29 +143,6 @@ def test_pokes_of_many_threads(watching, valkey: LocalNode) -> None:
     assert [event for event in watch.wait(0) if event[0] == TRACKING_LOST] == []
 
 
-@pytest.mark.timing
-@pytest.mark.parametrize("seconds", [30.0, -30.0])
-def test_a_moved_clock_ends_the_wait_if_it_is_over(
-    watching, valkey: LocalNode, clock, seconds: float
-) -> None:
-    _, watch = watching(valkey.url)
-    armed(watch)
-    if seconds < 0:
-        clock(-seconds)
-    waiting = InBackground(lambda: (watch.wait(now_ns() + 20 * S), now_ns()))
-    time.sleep(0.05)
-    started = time.monotonic()
-    clock(seconds)
-    if seconds > 0:
-        assert waiting.result()[0] == []
-        assert time.monotonic() - started < E
-    else:
-        time.sleep(0.05)
-        assert waiting.is_alive()
-        watch.wake()
-        assert waiting.result()[0] == []
-
-
 def test_closing_a_tracker_ends_its_wait_in_another_thread(watching, valkey: LocalNode) -> None:
     _, watch = watching(valkey.url)
     armed(watch)
@@ -184,6 +165,22 @@ def test_threads_take_turns(watching, valkey: LocalNode) -> None:
         InBackground(lambda: armed(watch)).result()
         raw(valkey, "SET", KEY, "x")
         assert InBackground(lambda: heard(watch)).result() == [changed(engine)]
+
+
+def test_a_message_takes_no_python_call_but_the_wait(watching, valkey: LocalNode, engine_kind: str) -> None:
+    engine, watch = watching(valkey.url)
+    channel = MAILBOX + b"mine"
+    armed(watch, channel=channel)
+    raw(valkey, "PUBLISH", channel, "hello")
+    called: list[str] = []
+    until = now_ns() + 5 * S
+    sys.setprofile(lambda frame, what, _: called.append(frame.f_code.co_name) if what == "call" else None)
+    try:
+        events = watch.wait(until)
+    finally:
+        sys.setprofile(None)
+    assert events == [(MESSAGE, 0, engine.key_id(channel), b"hello")]
+    assert called == ["wait"] or engine_kind == "pure"
 
 
 # ---- forks ----
@@ -225,7 +222,7 @@ def test_a_forked_child_cannot_use_the_trackers_of_its_parent(watching, valkey: 
         watch.wake()
         watch.close()
         watch.close()
-        own = engine.key_tracker()
+        own = ThreadTracker(engine)
         assert armed(own) == life(engine, -2)
         own.close()
         assert said(attempt(engine, b"child", b"child")) == [YES]
@@ -258,6 +255,50 @@ def test_a_fork_by_a_signal_handler_in_the_middle_of_a_wait(watching, valkey: Lo
     assert events == []
     raw(valkey, "SET", KEY, "x")
     assert heard(watch) == [changed(engine)]
+
+
+def test_descriptors_that_the_program_has_reused_are_left_alone(engine_of, valkey: LocalNode, clock) -> None:
+    def child() -> None:
+        engine = engine_of(valkey.url)
+        mine, other = socket.socketpair()
+        other.sendall(b"data")
+        before = open_descriptors()
+        watch = ThreadTracker(engine)
+        armed(watch)
+        reused = open_descriptors() - before
+        for fd in reused:
+            os.dup2(mine.fileno(), fd)
+        clock(0.01)
+        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+        eventually(lambda: arms(engine, watch, 1))
+        watch.close()
+        assert mine.recv(10, socket.MSG_DONTWAIT) == b"data"
+        assert all(os.path.sameopenfile(fd, mine.fileno()) for fd in reused)
+
+    in_child(child)
+
+
+def test_a_connection_may_get_the_number_of_one_that_the_program_has_closed(
+    engine_of, valkey: LocalNode, clock
+) -> None:
+    def child() -> None:
+        engine = engine_of(valkey.url)
+        watch = ThreadTracker(engine)
+        watch.wait(0)
+        before = open_descriptors()
+        armed(watch)
+        for fd in open_descriptors() - before:
+            os.close(fd)
+        clock(0.01)
+        watch.track(KEY, 1, LIMIT)
+        assert heard(watch, 2) == [(TRACKING_LOST, 0, 0, 0), (NODE_READY, 0, 0, 0)]
+        assert armed(watch) == life(engine, -2)
+
+    in_child(child)
+
+
+def open_descriptors() -> set[int]:
+    return {fd for fd in range(256) if identity(fd) != NOBODY}
 
 
 # ---- interrupts ----
@@ -297,6 +338,23 @@ def test_an_interrupted_wait_is_over_at_once(watching, valkey: LocalNode, until:
         eventually(lambda: arms(engine, watch, 1))
         raw(valkey, "DEL", KEY)
     watch.close()
+
+
+def test_after_an_interrupt_the_loss_is_reported_and_a_wake_ends_the_poll(
+    watching, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine, watch = watching(valkey.url)
+    armed(watch)
+    with alarm() as interrupt_after, pytest.raises(Interrupt):
+        interrupt_after(0.1 * SLACK)
+        watch.wait(1 << 62)
+    assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+    monkeypatch.setattr(thread_tracker, "_SLICE_NS", 600 * S)
+    waiting = InBackground(lambda: watch.wait(1 << 62))
+    eventually(lambda: watch._busy)
+    watch.wake()
+    assert waiting.result() == []
+    assert armed(watch) == life(engine, -2)
 
 
 def test_a_handler_that_returns_does_not_end_a_wait(watching, valkey: LocalNode) -> None:
@@ -341,6 +399,7 @@ def test_interrupts_at_random_moments_leave_nothing(watching, valkeys: LocalNode
         for number in range(150):
             key = b"key %d" % number
             votes = engine.votes()
+            watch.wait(0)  # replaces the connections: their finalizer would swallow an interrupt
             try:
                 interrupt_after(1e-5 + (number % 50) * 2e-5 * count)
                 for turn in range(1000):

@@ -1,54 +1,43 @@
-"""Loop connections that track keys report the same events as a thread's key tracker, but at once."""
+"""Key trackers in an event loop. The tests of `ThreadTracker` cover what does not depend on the loop."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
 import redbolt
-from redbolt._base.clock import now_ns
 from redbolt._engine import (
     KEY_CHANGED,
     MAX_KEY,
     NODE_READY,
     TRACKING_LOST,
     TTL_REPORTED,
-    Engine,
     Event,
-    Settings,
 )
-from redbolt._redis.commands import DELETE_RECEIPT, EXISTS, RELEASE
+from redbolt._redis.commands import DELETE_RECEIPT, EXISTS
 from redbolt._redis.quorum import GRANTED, OPEN, YES
-from redbolt.local import LocalNode
 from tests.support.clients import SLACK, raw
 from tests.support.event_loops import (
     Asker,
     names,
-    nanos,
     on_linux,
     on_loop,
     packets,
     soon,
     turns,
 )
-from tests.support.faults import paused
-from tests.support.key_trackers import TOPIC, changed, life
+from tests.support.key_trackers import changed, life
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, LIMIT, TOKEN, by_name, said
-from tests.support.resp import OK, PONG, error, push
+from tests.support.requests import KEY, TOKEN, by_name, said
+from tests.support.resp import OK, PONG, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
-    Argv,
-    bytewise,
     handshake,
-    send,
 )
-from tests.support.waiting import LIMITS
 
 SHORT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
 
@@ -73,212 +62,6 @@ async def armed(asker: Asker, key: bytes = KEY, node: int = 0, channel: bytes = 
 
 def urls(nodes: Any) -> list[str]:
     return [node.url for node in nodes]
-
-
-# ---- the same events as a thread's key tracker ----
-
-
-class Threaded:
-    """A key tracker with the interface of an `Asker`. Its calls run in another thread, one at a time."""
-
-    def __init__(self, engine: Engine, tracking: bool) -> None:
-        self.engine = engine
-        self.watch = engine.key_tracker(tracking)
-
-    def track(self, key: bytes = KEY, nodes: int = 1, limit: float = LIMIT, channel: bytes = b"") -> None:
-        self.watch.track(key, nodes, nanos(limit), channel)
-
-    async def told(self, count: int = 1) -> list[Event]:
-        events: list[Event] = []
-        until = now_ns() + nanos(5.0)
-        while len(events) < count:
-            assert now_ns() < until, f"only {events} came"
-            events += await asyncio.to_thread(self.watch.wait, until)
-        return events
-
-    def close(self) -> None:
-        self.watch.close()
-
-
-class Lined:
-    """Loop connections with the same interface."""
-
-    def __init__(self, engine: Engine, tracking: bool) -> None:
-        self.engine = engine
-        self.asker = Asker(engine, tracking)
-        self.track, self.told = self.asker.track, self.asker.host.told
-
-    def close(self) -> None:
-        self.asker.close()
-
-
-Watcher = Threaded | Lined
-Course = Callable[[Watcher, ScriptedNode], Awaitable[list[Event]]]
-
-
-async def arms(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    found = []
-    for _ in range(3):
-        watcher.track()
-        found += await watcher.told()
-    return found
-
-
-async def arms_several(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    watcher.track()
-    found = await watcher.told()
-    for key in (b"a", b"b", KEY, b"a"):
-        watcher.track(key)
-    return found + await watcher.told(4)
-
-
-async def pushes(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    await arms(watcher, node)
-    found: list[Event] = []
-    for one in ([KEY], [b"a", b"b"], None, [b""], [], ["x" * 1000]):
-        node.peers[-1].send(push("invalidate", one))
-        node.peers[-1].send(push("invalidate", [b"end"]))
-        while found[-1:] != [changed(watcher.engine, b"end")]:
-            found += await watcher.told()
-        found.append((0, 0, 0, 0))
-    return found
-
-
-async def odd_pushes(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    await arms(watcher, node)
-    for one in (push("pubsub"), push("message", TOPIC), push("invalidate"), push("something", "else", 1)):
-        node.peers[-1].send(one)
-    node.peers[-1].send(push("invalidate", [b"end"]))
-    found = await watcher.told()
-    while found[-1] != changed(watcher.engine, b"end"):
-        found += await watcher.told()
-    return found
-
-
-async def pushes_in_pieces(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    await arms(watcher, node)
-    bytewise(push("invalidate", [KEY]) + push("invalidate", [b"b"]), 0.0).run(node.peers[-1])
-    return await watcher.told(2)
-
-
-async def is_hung_up_on(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    found = await arms(watcher, node)
-    node.peers[-1].hang_up()
-    found += await watcher.told()
-    while (NODE_READY, 0, 0, 0) not in found[-1:]:
-        watcher.track()
-        more = await watcher.told()
-        assert more in ([(NODE_READY, 0, 0, 0)], [(TRACKING_LOST, 0, 0, 0)])
-        if more == [(NODE_READY, 0, 0, 0)]:
-            found += more
-        await asyncio.sleep(0.02)
-    return found + await arms(watcher, node)
-
-
-async def is_reset(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    found = await arms(watcher, node)
-    node.peers[-1].reset()
-    return found + await watcher.told()
-
-
-async def speaks_garbage(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    found = await arms(watcher, node)
-    node.peers[-1].send(b"HTTP/1.1 400\r\n")
-    return found + await watcher.told()
-
-
-async def subscribes(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    watcher.track(channel=TOPIC)
-    found = await watcher.told()
-    for channel in (TOPIC, TOPIC, b"other"):
-        watcher.track(channel=channel)
-        found += await watcher.told()
-        while found[-1][0] != TTL_REPORTED:  # a refusal of the channel may have come by itself
-            found += await watcher.told()
-    for channel in (TOPIC, b"other", TOPIC):
-        node.peers[-1].send(push("message", channel, 0))
-        found += await watcher.told()
-    return found
-
-
-async def asks_in_vain(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    found = []
-    for _ in range(3):
-        watcher.track()
-        found += await watcher.told()
-    return found
-
-
-async def meets_silence(watcher: Watcher, node: ScriptedNode) -> list[Event]:
-    watcher.track()
-    found = await watcher.told()
-    watcher.track(limit=SHORT)
-    found += await watcher.told()
-    watcher.track()
-    return found + await watcher.told()
-
-
-def lacking(what: str) -> Callable[[], ScriptedNode]:
-    return lambda: ScriptedNode(answer=by_name(PTTL=b":7\r\n", SET=OK), background=LIMITS[what][0])
-
-
-def greeting(argv: Argv) -> bytes | None:
-    """An ``Answer`` to a handshake, and to nothing else."""
-    return None if argv[0] == b"PING" else handshake(argv)
-
-
-def silence() -> ScriptedNode:
-    return ScriptedNode(answer=lambda argv: None, background=greeting)
-
-
-def refusing(argv: Argv) -> bytes | None:
-    return error("ERR max number of clients reached") if argv[0] == b"HELLO" else None
-
-
-COURSES: dict[str, tuple[Course, Callable[[], ScriptedNode], bool]] = {
-    # the actions, the server, and whether client tracking is on
-    "arms": (arms, listening, True),
-    "arms without tracking": (arms, listening, False),
-    "arms several": (arms_several, listening, True),
-    "a life": (arms, lambda: listening(PTTL=b":77\r\n"), True),
-    "a life without end": (arms, lambda: listening(PTTL=b":-1\r\n"), True),
-    "pushes": (pushes, listening, True),
-    "odd pushes": (odd_pushes, listening, True),
-    "pushes in pieces": (pushes_in_pieces, listening, True),
-    "hung up on": (is_hung_up_on, listening, True),
-    "reset": (is_reset, listening, True),
-    "garbage": (speaks_garbage, listening, True),
-    "topics": (subscribes, listening, False),
-    "topics with tracking": (subscribes, listening, True),
-    "no channel": (subscribes, lambda: listening(SUBSCRIBE=error("NOPERM no")), False),
-    "an error": (arms, lambda: listening(PTTL=error("LOADING server is loading")), True),
-    "no life": (asks_in_vain, lambda: listening(PTTL=b":-3\r\n"), True),
-    "silence": (meets_silence, silence, True),
-    "a full server": (asks_in_vain, lambda: ScriptedNode(answer=by_name(), background=refusing), True),
-    **{what: (asks_in_vain, lacking(what), True) for what in LIMITS if not what.startswith("hangs")},
-}
-
-
-@pytest.mark.parametrize("course", COURSES)
-@on_loop
-async def test_loop_connections_report_the_same_events_as_a_key_tracker(engine_of, course: str) -> None:
-    act, make, tracking = COURSES[course]
-    found: list[object] = []
-    for kind_of in (Threaded, Lined):
-        with make() as node:
-            redbolt.close()  # the next node may get the same port
-            engine = engine_of(node.url)
-            watcher = kind_of(engine, tracking)
-            try:
-                events: object = await asyncio.wait_for(act(watcher, node), 15 * SLACK)
-            except AssertionError as problem:
-                events = str(problem)
-            watcher.close()
-            engine.close()
-            await soon(lambda node=node: not any(thread.is_alive() for thread in node._threads))  # type: ignore[misc]
-            found.append((events, [name for name in names(node) if name not in ("PING", "EXISTS", "CLIENT")]))
-    assert found[1] == found[0]
-    assert found[0][0]  # type: ignore[index]
 
 
 # ---- turns of the loop ----
@@ -350,59 +133,6 @@ async def test_loop_connections_report_changes_of_many_keys(engine_of, valkey, l
     assert (KEY_CHANGED, 0, 0, 0) in await asker.host.told()
 
 
-@on_loop
-async def test_no_change_is_lost_when_thousands_of_keys_change(engine_of) -> None:
-    flood = b"".join(push("invalidate", [b"%d" % number]) for number in range(3000))
-    with listening(PTTL=lambda argv: send(flood, b":-2\r\n") if argv[1] == KEY else b":1\r\n") as node:
-        engine = engine_of(node.url)
-        asker = Asker(engine, True)
-        await armed(asker, b"other")
-        asker.track()
-        await soon(lambda: life(engine, -2) in asker.host.events)
-        told = {event[2] for event in asker.host.events if event[0] == KEY_CHANGED}
-        marks = {engine.key_id(b"%d" % number) for number in range(3000)}
-        assert told == marks or 0 in told
-        asker.host.events.clear()
-        assert (await armed(asker, b"other"))[0] == TTL_REPORTED
-
-
-@on_loop
-async def test_changes_by_other_connections_of_the_process_are_reported(engine_of, valkey) -> None:
-    """Changes by a thread, and by connections of the same loop that do not track keys, are reported."""
-    engine = engine_of(valkey.url)
-    watching, holding = Asker(engine, True), Asker(engine)
-    assert (await holding.attempt()).verdict == GRANTED
-    assert (await armed(watching))[3] > 0
-    assert (await holding.ask(RELEASE, TOKEN)).deleted == 1
-    assert await watching.host.told() == [changed(engine)]
-    assert (await armed(watching))[3] == -2
-    engine.attempt(engine.votes(), KEY, TOKEN, Settings(10_000, 1, 0, nanos(LIMIT)))
-    assert await watching.host.told() == [changed(engine)]
-
-
-# ---- channels ----
-
-
-@on_loop
-async def test_a_published_message_is_reported_as_a_change_of_its_channel(
-    engine_of, node: LocalNode, loop_kind: str
-) -> None:
-    engine = engine_of(node.url)
-    asker = Asker(engine, False)
-    assert await armed(asker, channel=TOPIC) == life(engine, -2)
-    for payload in ("0", "1", "x" * 100_000):
-        assert raw(node, "PUBLISH", TOPIC, payload) == 1
-        assert await asker.host.told() == [changed(engine, TOPIC)]
-    raw(node, "SET", KEY, "x")
-    assert (await armed(asker, channel=TOPIC))[3] == -1
-    assert (await armed(asker, channel=b"second"))[3] == -1
-    assert raw(node, "PUBLISH", TOPIC, "0") == 1
-    assert raw(node, "PUBLISH", "second", "0") == 1
-    assert await asker.host.told(2) == [changed(engine, TOPIC), changed(engine, b"second")]
-    asker.close()
-    await soon(lambda: raw(node, "PUBLISH", TOPIC, "0") == 0)
-
-
 # ---- nodes that fail and recover ----
 
 
@@ -429,29 +159,6 @@ async def test_a_killed_server_and_its_return(engine_of, valkey, loop_kind: str,
     assert await armed(asker) == life(engine, -2)
     raw(valkey, "SET", KEY, "x")
     assert await asker.host.told() == [changed(engine)]
-
-
-@on_loop
-async def test_an_unresponsive_node_is_skipped_until_it_replies(engine_of, valkeys) -> None:
-    """The other nodes still report events."""
-    servers = list(valkeys)[:3]
-    engine = engine_of(*urls(servers))
-    asker = Asker(engine, True)
-    for node in range(3):
-        await armed(asker, node=node)
-    with paused(servers[1]):
-        asker.track(nodes=0b111, limit=SHORT)
-        events = await asker.host.told(3)
-        assert sorted(events) == sorted(
-            [life(engine, -2), life(engine, -2, node=2), (TRACKING_LOST, 1, 0, 0)]
-        )
-        assert events[-1] == (TRACKING_LOST, 1, 0, 0)
-        assert engine.unavailable() == 0b010
-        asker.track(nodes=0b010)
-        assert await asker.host.told() == [(TRACKING_LOST, 1, 0, 0)]
-    await soon(lambda: engine.unavailable() == 0)
-    asker.track(nodes=0b010)
-    await soon(lambda: life(engine, -2, node=1) in asker.host.events)
 
 
 @on_loop

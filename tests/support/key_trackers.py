@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import KEY_CHANGED, NODE_READY, TTL_REPORTED, Engine, Event, KeyTracker, Settings, Votes
+from redbolt._engine import KEY_CHANGED, NODE_READY, TTL_REPORTED, Engine, Event, Settings, Votes
+from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.commands import ACQUIRE, Command
 from redbolt._redis.quorum import drift_ns
 
@@ -22,10 +23,10 @@ LIMIT = round(2 * SLACK * S)  # for requests that are answered: long enough neve
 SHORT = round(0.05 * SLACK * S)
 TOPIC = b"channel"
 
-Watching = Callable[..., tuple[Engine, KeyTracker]]
+Watching = Callable[..., tuple[Engine, ThreadTracker]]
 
 
-def heard(watch: KeyTracker, count: int = 1, limit: float = 3.0) -> list[Event]:
+def heard(watch: ThreadTracker, count: int = 1, limit: float = 3.0) -> list[Event]:
     """Return the next events, at least ``count``. Raise AssertionError if they do not come in time."""
     until = now_ns() + round(limit * SLACK * S)
     events: list[Event] = []
@@ -35,13 +36,13 @@ def heard(watch: KeyTracker, count: int = 1, limit: float = 3.0) -> list[Event]:
     return events
 
 
-def quiet(watch: KeyTracker, seconds: float = 0.03) -> bool:
+def quiet(watch: ThreadTracker, seconds: float = 0.03) -> bool:
     """Whether no event comes within ``seconds`` x SLACK."""
     return watch.wait(now_ns() + round(seconds * SLACK * S)) == []
 
 
 def armed(
-    watch: KeyTracker, key: bytes = KEY, nodes: int = 1, node_timeout_ns: int = LIMIT, channel: bytes = b""
+    watch: ThreadTracker, key: bytes = KEY, nodes: int = 1, node_timeout_ns: int = LIMIT, channel: bytes = b""
 ) -> Event:
     """Track a key on one node, connecting first if needed, and return the event with the TTL of the key."""
     for _ in range(2):
@@ -53,7 +54,7 @@ def armed(
     raise AssertionError("it was READY twice")
 
 
-def arms(engine: Engine, watch: KeyTracker, nodes: int) -> bool:
+def arms(engine: Engine, watch: ThreadTracker, nodes: int) -> bool:
     """Whether a key can be tracked on one of the nodes. Other events are ignored."""
     watch.track(b"another", nodes, LIMIT)
     until = now_ns() + S // 10

@@ -134,7 +134,6 @@ __all__ = [
     "WRITABLE",
     "Engine",
     "Event",
-    "KeyTracker",
     "LoopAdapter",
     "LoopConnections",
     "Renewal",
@@ -151,17 +150,17 @@ TOO_LONG: Final = "the value is too long"
 """The error that a further command gets in place of such a string."""
 
 
-# Events of a key tracker; see `KeyTracker.wait`.
+# Events of a key tracker; see `LoopAdapter.notify`.
 KEY_CHANGED: Final = 0
 """A key has changed or has ended. The key id is that of the key, or 0: any key."""
 TTL_REPORTED: Final = 1
-"""The reply to `KeyTracker.track`. The value is the TTL of the key in ms: -1 if it never expires, -2 if
+"""The reply to `LoopConnections.track`. The value is the TTL of the key in ms: -1 if it never expires, -2 if
 there is no such key.
 """
 TRACKING_LOST: Final = 2
-"""The node reports nothing more. Value 0: the connection has ended, or could not be made. Value 1: the node
-does not know or permit this way of tracking. Or `HUNG_UP`. Keys that were tracked there have to be tracked
-again.
+"""The node reports nothing more. Value 0: the connection has ended, or could not be made, or events found
+no room. Value 1: the node does not know or permit this way of tracking. Or `HUNG_UP`. Keys that were tracked
+there have to be tracked again.
 """
 HUNG_UP: Final = 2
 """A value of `TRACKING_LOST`: the connection was closed in the handshake, by a proxy or by a transient fault.
@@ -173,7 +172,7 @@ one, so keys that were tracked there before have to be tracked again.
 """
 MESSAGE: Final = 4
 """A message on a channel whose name begins with `MAILBOX`. The key id is that of the channel, and the value
-is the message as bytes. One of more than `MAX_KEY` bytes, or one that finds no room, is a KEY_CHANGED.
+is the message as bytes. One of more than `MAX_KEY` bytes is a KEY_CHANGED.
 """
 MAILBOX: Final = b"redbolt_mailbox:"
 
@@ -476,14 +475,9 @@ class Engine(Protocol):
     def key_id(self, key: bytes) -> int:
         """The id of a key in the events of a tracker; never 0."""
 
-    def key_tracker(self, tracking: bool = True) -> KeyTracker:
-        """A new tracker; it connects when it is first used. ``tracking=False``: without CLIENT TRACKING, to
-        subscribe to channels.
-        """
-
     def loop_connections(self, adapter: LoopAdapter, tracking: bool | None = None) -> LoopConnections:
         """New connections for an event loop; they are opened when first used. With ``tracking`` True or False
-        they only track keys, as a `key_tracker` does; their events go to `LoopAdapter.notify`.
+        they are a key tracker, which uses CLIENT TRACKING or only subscribes to channels.
         """
 
     def idle_since_ns(self) -> int | None:
@@ -496,43 +490,6 @@ class Engine(Protocol):
         """Retire the connections, except those of open trackers and event loops. The engine may be used again
         afterwards, with new ones.
         """
-
-
-class KeyTracker(Protocol):
-    """Connections on which nodes report changes of keys: RESP3, with CLIENT TRACKING ON unless told
-    otherwise. They carry no writes, and no undos. Only one thread at a time may call `track` or `wait`, not
-    always the same one; `wake` and `close` are for all.
-
-    Connections are opened when first needed, to the nodes that are asked for. Events are kept until `wait`
-    returns them. If too many come, one KEY_CHANGED with key id 0 stands for them.
-
-    A tracker may lie unread for any time, and gives the agent no work meanwhile. The next call reports
-    TRACKING_LOST for a connection that has ended, or that was still being made.
-    `test_an_unread_tracker_lets_the_agent_end`, `test_a_connect_that_nobody_went_on_with_blames_no_node`
-    """
-
-    def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
-        """Ask nodes for the TTL of a key, which makes them report its next change. Does not wait for replies.
-
-        A node without a connection is connected to; NODE_READY says when it can be asked. A node that is
-        unresponsive, or backs off, is TRACKING_LOST at once.
-
-        Args:
-            key: the key.
-            nodes: a bit for each node to ask.
-            node_timeout_ns: a node that has not answered by then is unresponsive, and TRACKING_LOST.
-            channel: a channel to subscribe to, unless that was done on this connection before. A message
-                there is a KEY_CHANGED with the id of the channel.
-        """
-
-    def wait(self, until_ns: int) -> list[Event]:
-        """Wait for events, and return them in their order. None at ``until_ns``, or after `wake`."""
-
-    def wake(self) -> None:
-        """Make the `wait` that is under way, or else the next one, return at once."""
-
-    def close(self) -> None:
-        """Retire the connections, and end a `wait`. May be called again, and by a finalizer."""
 
 
 class LoopAdapter(Protocol):
@@ -558,7 +515,9 @@ class LoopAdapter(Protocol):
         """Call `LoopConnections.run_timers` soon. Any thread may ask. False if the loop does not run."""
 
     def notify(self, what: int, index: int, key_id: int, value: int, /) -> object:
-        """Take an event, as `KeyTracker.wait` would return it."""
+        """Take an event of a key tracker. If the adapter has a list ``inbox``, the engine may instead append
+        the `Event` there, which saves a Python call.
+        """
 
 
 class LoopConnections(Protocol):
@@ -567,7 +526,12 @@ class LoopConnections(Protocol):
 
     Only the loop's thread calls the methods, except for `cancel`, `undo` and `close`, which a finalizer may
     call in any thread. In a forked child they raise RuntimeError, or do nothing where nobody could handle an
-    error. Connections that are a tracker raise ValueError for `attempt`, `round`, `undo` and `post`.
+    error.
+
+    A key tracker speaks RESP3, and raises ValueError for `attempt`, `round`, `undo` and `post`. It may lie
+    unread for any time, and gives the agent no work meanwhile. Then it reports TRACKING_LOST for a connection
+    that has ended, or that was still being made.
+    `test_an_unread_tracker_lets_the_agent_end`, `test_a_connect_that_nobody_went_on_with_blames_no_node`
     """
 
     def attempt(
@@ -616,7 +580,18 @@ class LoopConnections(Protocol):
         """As `Engine.post`, on these connections."""
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
-        """As `KeyTracker.track`, sent at the end of the turn. Only on connections that are a tracker."""
+        """Ask nodes for the TTL of a key, which makes them report its next change. Only for a key tracker.
+
+        The query is sent at the end of the turn. A node without a connection is connected to; NODE_READY says
+        when it can be asked. A node that is unresponsive, or backs off, is TRACKING_LOST at once.
+
+        Args:
+            key: the key.
+            nodes: a bit for each node to ask.
+            node_timeout_ns: a node that has not answered by then is unresponsive, and TRACKING_LOST.
+            channel: a channel to subscribe to, unless that was done on this connection before. A message
+                there is a KEY_CHANGED with the id of the channel.
+        """
 
     def read(self, index: int) -> None:
         """Data has come from that node. Each future whose round is decided by it gets its result, and a task

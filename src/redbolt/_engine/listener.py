@@ -25,6 +25,7 @@ from redbolt._engine import (
     on_idle,
 )
 from redbolt._engine.drivers import WakeEvent
+from redbolt._engine.thread_tracker import ThreadTracker
 
 __all__ = ["Board", "Listener", "board_for"]
 
@@ -198,7 +199,7 @@ class _ThreadBoard(Board):
         self.to_track: deque[tuple[bytes, int, int, bytes]] = deque()
         self.reader: dict[None, Listener] = {}
         self.sleepers: dict[Listener, None] = {}
-        self.tracker = engine.key_tracker(method != "channel")
+        self.tracker = ThreadTracker(engine, method != "channel")
 
     def __del__(self) -> None:
         if hasattr(self, "tracker"):

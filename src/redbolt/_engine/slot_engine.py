@@ -20,7 +20,6 @@ from redbolt._base.clock import now_ns, sleep_until
 from redbolt._clients.cluster import UNKNOWN_HOST
 from redbolt._engine.contract import (
     Engine,
-    KeyTracker,
     LoopAdapter,
     LoopConnections,
     Renewal,
@@ -287,9 +286,6 @@ class SlotEngine:
 
     def key_id(self, key: bytes) -> int:
         return self.inner.key_id(key)
-
-    def key_tracker(self, tracking: bool = True) -> KeyTracker:
-        return self.inner.key_tracker(tracking)
 
     def loop_connections(self, adapter: LoopAdapter, tracking: bool | None = None) -> LoopConnections:
         return self.inner.loop_connections(adapter, tracking)

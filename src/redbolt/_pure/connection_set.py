@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 import threading
 import weakref
 from collections import deque
@@ -11,12 +10,11 @@ from typing import TYPE_CHECKING
 
 from redbolt._base import greenlets
 from redbolt._base.clock import now_ns
-from redbolt._engine import KEY_CHANGED, MESSAGE, TTL_REPORTED, Event
+from redbolt._engine import Event
 from redbolt._pure.connection import (
     READY,
     Connection,
 )
-from redbolt._pure.descriptors import Pipe
 from redbolt._pure.request import Request
 
 if TYPE_CHECKING:
@@ -24,15 +22,11 @@ if TYPE_CHECKING:
 
 __all__ = ["ConnectionSet"]
 
-_MOST_EVENTS = 256
-
 
 class ConnectionSet:
     """Only the request in ``owner`` may use the connections. ``owner`` is None while the set is idle."""
 
     __slots__ = (
-        "_pipe",
-        "_wake_fd",
         "by_fd",
         "conns",
         "events",
@@ -50,13 +44,11 @@ class ConnectionSet:
     def __init__(self, nodes: int, owner: Request | None, now: int, tracking: bool | None = None) -> None:
         self.owner = owner
         self.tracking = tracking  # for a key tracker: whether it uses CLIENT TRACKING; None: for requests
-        self._wake_fd = -1  # the pipe's descriptor in the poll; -1: none
-        self.events: deque[Event] = deque()  # events that the key tracker has not fetched yet
+        self.events: deque[Event] = deque()  # events that the adapter has not got yet
         self.loop_connections: weakref.ref[LoopConnections] | None = (
             None  # the event loop's connections that it belongs to, if any
         )
         self.flush_is_due = False  # the event loop sends what is queued at the end of this turn
-        self._pipe = Pipe()  # ends the poll
         self.used_ns = now
         self.unfinished = False  # whether `is_unfinished` may be true, while the set is idle
         self.conns: list[Connection | None] = [None] * nodes
@@ -108,62 +100,16 @@ class ConnectionSet:
         except (KeyError, ValueError):
             pass
 
-    # ---- for key trackers ----
+    def wake_loop(self) -> None:
+        """Have the event loop run its timers, if the set belongs to one. Any thread may call this."""
+        connections = None if self.loop_connections is None else self.loop_connections()
+        if connections is not None:
+            connections.wake()
 
     def notify(self, what: int, index: int, key_id: int = 0, value: int | bytes = 0) -> None:
         """Add an event, if the set is a key tracker's."""
-        events = self.events
-        if self.tracking is None:
-            return
-        if len(events) >= _MOST_EVENTS and self.loop_connections is None:  # loops fetch them after each read
-            self._condense(events)
-        events.append((what, index, key_id, value))
-
-    def _condense(self, events: deque[Event]) -> None:
-        """Replace all events about keys by one event per node, which reports a change of any key."""
-        states: dict[int, Event] = {}
-        changes: dict[int, Event] = {}
-        for event in events:
-            what, index, _, _ = event
-            if what in (KEY_CHANGED, TTL_REPORTED, MESSAGE):
-                changes[index] = (KEY_CHANGED, index, 0, 0)
-            else:
-                states[index] = event
-        events.clear()
-        events.extend(states.values())
-        events.extend(changes.values())
-
-    def listen_for_wake(self) -> int:
-        """Make `wake_tracker` end the polls, too. Return the descriptor that it makes readable."""
-        reader = self._pipe.open()
-        if self._wake_fd not in (-1, reader, *self.by_fd):  # the program has closed the last pipe
-            self._forget(self._wake_fd)
-        self.poll.register(reader, select.POLLIN)
-        self._wake_fd = reader
-        return reader
-
-    def drain(self) -> None:
-        """Empty the pipe, so that the next poll waits again."""
-        self._pipe.drain()
-
-    def wake_tracker(self) -> None:
-        """Wake the thread or event loop that waits on the set. Any thread may call this."""
-        if self.loop_connections is not None:
-            connections = self.loop_connections()
-            if connections is not None:
-                connections.wake()
-        elif self._pipe:
-            with self.lock:
-                self._pipe.wake()
-
-    def disable_waker(self) -> bool:
-        """Disable `wake_tracker`. Return whether there is a pipe to `shut`."""
-        with self.lock:
-            return self._pipe.disable()
-
-    def shut(self) -> None:
-        """Close the pipe. Only the agent or a forked child does it: an interrupt could leave one end open."""
-        self._pipe.close()
+        if self.tracking is not None:
+            self.events.append((what, index, key_id, value))
 
     # ---- unfinished work ----
 

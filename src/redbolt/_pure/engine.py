@@ -25,7 +25,6 @@ from redbolt._pure.connection import (
     Connection,
 )
 from redbolt._pure.connection_set import ConnectionSet
-from redbolt._pure.key_tracker import KeyTracker
 from redbolt._pure.loop_connections import LoopConnections
 from redbolt._pure.node_state import NodeState
 from redbolt._pure.pool import Pool
@@ -263,11 +262,6 @@ class Engine:
     def key_id(self, key: bytes) -> int:
         """Return the number that stands for a key in the events of a key tracker."""
         return key_id_of(key)
-
-    def key_tracker(self, tracking: bool = True) -> KeyTracker:
-        """Return a new key tracker."""
-        process.check_process()
-        return KeyTracker(self, self._pool, tracking)
 
     def loop_connections(self, host: _engine.LoopAdapter, tracking: bool | None = None) -> LoopConnections:
         """Return new connections for an event loop."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token
-from redbolt._engine import READABLE, WRITABLE, LoopAdapter
+from redbolt._engine import READABLE, TRACKING_LOST, WRITABLE, LoopAdapter
 from redbolt._engine.settings import AttemptSettings
 from redbolt._pure.connection import HANDSHAKE, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
@@ -48,6 +48,8 @@ _POLLIN: Final = select.POLLIN
 _POLLOUT: Final = select.POLLOUT
 _HELD_UP_NS = 10_000_000  # if a loop iteration takes longer, the delay is not the nodes' fault
 _AFTER_NS = 50_000_000  # the additional time that connections get then
+_STALE_NS = 2_000_000  # a key tracker that was not read for longer may have lost a connection
+_UNREAD_NS = 1_000_000_000  # if its timers are later than this, nobody has read it
 _MOST_CATCH_UPS = 128  # reads before time limits are checked, so that a whole reply is among them
 _NO_TRACKER = "the connections of the loop are not a key tracker"
 _ONLY_TRACKS = "the connections of the loop are a key tracker, which sends no commands"
@@ -168,7 +170,6 @@ class LoopConnections:
         """Queue the command for all nodes that can receive it now."""
         future = self.adapter.future()
         try:
-            self._thread = get_ident()
             alone = self._lone and not self._requests and not conn_set.flush_is_due
             self._requests[request] = votes, future
             votes.begin(request)
@@ -362,7 +363,6 @@ class LoopConnections:
         if conn_set is None:
             return
         try:
-            self._thread = get_ident()
             self._lone = self._asked == 1 and len(self._requests) <= 1
             self._asked = 0
             conn_set.flush_is_due = False
@@ -376,7 +376,6 @@ class LoopConnections:
         """Do what is due by the clock, and schedule the next call."""
         conn_set = self._same()
         if self._ends:
-            self._thread = get_ident()
             self.close()
             return
         if conn_set is None:
@@ -384,7 +383,6 @@ class LoopConnections:
                 return
             conn_set = self._open()
         try:
-            self._thread = get_ident()
             self._wait_for_connections(conn_set)
             self._timers_ns = NEVER
             conn_set.unfinished = False
@@ -452,7 +450,7 @@ class LoopConnections:
     def wake(self) -> None:
         """Have the loop run its timers."""
         try:
-            if get_ident() == self._thread:
+            if get_ident() == self._thread and self.tracking is None:  # threads may take turns at a tracker
                 self._run_by(0)  # not at once: another method may be under way
             else:
                 self.adapter.wake()
@@ -462,26 +460,55 @@ class LoopConnections:
     # ---- internal ----
 
     def _use(self, tracks: bool = False) -> ConnectionSet:
-        conn_set = self._same()
+        conn_set = self._same(reads=tracks)
         if tracks == (self.tracking is None):
             raise ValueError(_NO_TRACKER if tracks else _ONLY_TRACKS)
         return self._open() if conn_set is None else conn_set
 
-    def _same(self) -> ConnectionSet | None:
-        """Return the current connection set, if there is one. Raise an error in a forked child."""
+    def _same(self, reads: bool = False) -> ConnectionSet | None:
+        """Begin a call in the loop's thread: return the current connection set, if there is one. Raise an
+        error in a forked child. With ``reads``, a key tracker is read if that was not just done.
+        """
         process.check_process()
         if self._generation != process.generation:
             raise RuntimeError("the connections of the loop belong to the parent of this process")
+        self._thread = get_ident()
+        if self.tracking is not None and self._conn_set is not None:
+            self._resume(self._conn_set, reads)
         return self._conn_set
+
+    def _resume(self, conn_set: ConnectionSet, reads: bool) -> None:
+        """Catch up on the time in which nobody has read a key tracker. A connection that nobody went on
+        opening is given up, and its node is not to blame.
+        """
+        now = now_ns()
+        if now - conn_set.used_ns <= _STALE_NS:
+            return
+        try:
+            conn_set.used_ns = now
+            self._pool.drop_stolen(conn_set)
+            for conn in filter(None, list(conn_set.conns)):
+                if conn.state < READY and now - max(self._timers_ns, conn.opened_ns) > _UNREAD_NS:
+                    with self._pool.lock:
+                        self._pool.retire(conn, now)
+                    conn_set.notify(TRACKING_LOST, conn.node.index)
+            self.catch_up(int(reads))
+        except BaseException:
+            self._give_up()
+            raise
 
     def _open(self) -> ConnectionSet:
         """Create a connection set, for the first use or after an interrupt."""
         if self._closed:
             raise RuntimeError("the connections of the loop are closed")
-        conn_set = self._pool.add_set(self._placeholder, self.tracking, self._interrupted)
-        conn_set.loop_connections = weakref.ref(self)
-        self._interrupted = False
-        self._conn_set = conn_set
+        try:
+            conn_set = self._pool.add_set(self._placeholder, self.tracking, self._interrupted)
+            conn_set.loop_connections = weakref.ref(self)
+            self._interrupted = False
+            self._conn_set = conn_set
+        except BaseException:
+            self._give_up()
+            raise
         return conn_set
 
     def _is_foreign(self) -> bool:

@@ -57,7 +57,6 @@ class Maintenance:
         self.interrupted: deque[Request] = deque()
         self.to_undo: deque[tuple[Connection, Request]] = deque()  # to be undone on the same connection
         self.undos: deque[tuple[PendingUndo, int]] = deque()
-        self.piped: deque[ConnectionSet] = deque()  # dismissed connection sets whose pipe has to be closed
 
     def has(self, token: bytes) -> bool:
         """Say whether a write of this token, or its undo, is queued here."""
@@ -97,7 +96,6 @@ class Maintenance:
         with self._pool.lock:
             self.surplus_ns = NEVER  # first: surplus that is reported from now on sets it again
             self._close_surplus(now_ns(), True)
-            self._shut_pipes()
 
     def drop_stolen(self) -> None:
         """Drop the connections whose descriptors the program has closed."""
@@ -139,7 +137,6 @@ class Maintenance:
                 if node.unresponsive or node.pending_undos:
                     self._service_node(node, now)
             self._close_surplus(now)
-            self._shut_pipes()
 
     def send_undos(self, now: int, mine: ConnectionSet | None = None) -> None:
         """Send the queued undos, if possible on ``mine``, the connection set of the calling event loop. The
@@ -288,7 +285,7 @@ class Maintenance:
                     if conn_set.owner is None:
                         conn.busy = False
                 if conn_set.loop_connections is not None:
-                    conn_set.wake_tracker()  # so that it checks when the reply is due
+                    conn_set.wake_loop()  # so that it checks when the reply is due
                 elif conn_set is self._pool.renewals.conn_set:
                     self._pool.renewals.wake()
             elif request.command.undone:
@@ -455,12 +452,6 @@ class Maintenance:
                 self._run_by(end)
             else:
                 self.surplus_ns = min(self.surplus_ns, end)
-
-    def _shut_pipes(self) -> None:
-        """Close the pipes of dismissed connection sets."""
-        while self.piped:
-            self.piped[0].shut()
-            self.piped.popleft()
 
 
 def _is_read(conn: Connection, now: int) -> bool:

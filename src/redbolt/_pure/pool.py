@@ -75,7 +75,6 @@ class Pool:
     def after_fork(self) -> None:
         """Close the parent's descriptors in a forked child. Nothing is sent."""
         connections = self.connections
-        conn_sets = [*self.conn_sets, *self.maintenance.piped]
         self._begin()
         self.maintenance.reset()
         self.renewals.reset()
@@ -84,24 +83,22 @@ class Pool:
         for conn in list(connections):
             conn.polled = (-1, 0)  # the poll that contains it is the parent's
             conn.close()
-        for conn_set in conn_sets:
-            conn_set.shut()
 
     def wake(self) -> None:
         """Have the agent run the maintenance now."""
         AGENT.due(self.maintenance, 0)
 
-    def wake_tracker(self) -> None:
+    def wake_waiters(self) -> None:
         """Wake all key trackers and event loops, and all threads that wait for the loss of a lease."""
         for conn_set in list(self.conn_sets):
-            conn_set.wake_tracker()
-        self.renewals.wake_tracker()
+            conn_set.wake_loop()
+        self.renewals.wake_waiters()
 
     def _on_news(self) -> None:
         """An address was resolved, or a dialer has finished."""
         self._doubt_old()
         self.wake()
-        self.wake_tracker()
+        self.wake_waiters()
         self.renewals.wake()
 
     def _doubt_old(self) -> None:
@@ -467,8 +464,6 @@ class Pool:
         self.maintenance.send_outbox(conn_set, now)
         if conn_set in self.idle:
             self.idle.remove(conn_set)
-        if conn_set.disable_waker():
-            self.maintenance.piped.append(conn_set)
         self.conn_sets.discard(conn_set)
 
 
@@ -479,7 +474,7 @@ def _after_fork() -> None:
 
 def _on_offset(offset_ns: int) -> None:
     for pool in list(_pools):
-        pool.wake_tracker()
+        pool.wake_waiters()
 
 
 def _at_exit() -> None:

@@ -199,7 +199,7 @@ class RenewalScheduler:
         """Say whether there are leases."""
         return bool(self._kept or self._changed)
 
-    def wake_tracker(self) -> None:
+    def wake_waiters(self) -> None:
         """Wake all threads that wait for a loss, so that they read the clock again."""
         for wake_event in self.waiting.copy():
             wake_event.wake()

@@ -18,6 +18,7 @@ import pytest
 
 import redbolt._pure
 from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Settings
+from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._pure.request import key_id_of
 from redbolt._redis.commands import ACQUIRE, EXISTS, RELEASE
 from redbolt._redis.quorum import GRANTED, YES
@@ -206,7 +207,7 @@ def test_a_key_tracker_survives_an_interrupt_before_any_bytecode(
     number, interrupted = 1, True
     while interrupted:
         key = b"key %d" % number
-        watch = engine.key_tracker()
+        watch = ThreadTracker(engine)
         if not connected:
             engine.close()
         elif verb == "close":
@@ -215,6 +216,7 @@ def test_a_key_tracker_survives_an_interrupt_before_any_bytecode(
             watch.track(KEY, 3, 10**9)
         if verb in ("wait", "close"):
             watch.track(b"other", 3, 10**9, b"channel" if number % 2 else b"")
+        _kept = vars(watch).get("_connections")  # their finalizer would swallow the interrupt
         try:
             with At(number):
                 if verb == "track":
@@ -237,23 +239,10 @@ def test_a_key_tracker_survives_an_interrupt_before_any_bytecode(
     eventually(lambda: not pool.conn_sets and not pool.connections)
 
 
-def test_an_interrupted_tracker_reports_lost_tracking_and_can_track_again(valkeys: Any) -> None:
-    engine = engine_of(*(node.url for node in valkeys[:2]))
-    watch = engine.key_tracker()
-    assert can_be_armed(watch)
-    with alarm() as interrupt_after:
-        interrupt_after(0.02)
-        with pytest.raises(Interrupt):
-            watch.wait(now() + 10**9)
-    assert watch.wait(now() + 10**9) == [(TRACKING_LOST, 0, 0, 0), (TRACKING_LOST, 1, 0, 0)]
-    assert can_be_armed(watch)
-    watch.close()
-
-
 @pytest.mark.timing
 def test_a_tracker_applies_the_shortest_timeout_of_its_unanswered_requests(valkey: Any) -> None:
     engine = engine_of(valkey.url)
-    watch = engine.key_tracker()
+    watch = ThreadTracker(engine)
     watch.track(KEY, 1, 10**9)
     assert watch.wait(now() + 10**9) == [(NODE_READY, 0, 0, 0)]
     valkey.pause()

@@ -1,0 +1,254 @@
+"""A key tracker for threads: the thread that waits is the event loop of its connections."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import threading
+import weakref
+from contextlib import suppress
+from select import POLLIN, POLLOUT
+from types import SimpleNamespace
+from typing import Final
+
+from redbolt._base import clock, greenlets, process
+from redbolt._engine.contract import READABLE, TRACKING_LOST, WRITABLE, Engine, Event, LoopConnections
+
+__all__ = ["Pipe", "ThreadTracker"]
+
+_MS: Final = 1_000_000
+_SLICE_NS: Final = 50 * _MS  # the longest poll: a signal just before a poll does not end it
+_PIPE: Final = -1  # in place of the index of a node
+
+
+class Pipe:
+    """Ends the poll of another thread. The pipe has no descriptors until it is opened."""
+
+    __slots__ = ("_ends", "_stats")
+
+    def __init__(self) -> None:
+        self._ends: list[tuple[int, int]] = []
+        self._stats: dict[int, os.stat_result] = {}  # of both ends; empty until it can be used
+
+    def open(self) -> int:
+        """Return the descriptor to poll. Create a pipe if there is none, or if it is not ours any more."""
+        if self._stats and not self.is_ours():
+            self.close()
+        if not self._ends:
+            self._ends.extend(itertools.starmap(os.pipe, ((),)))  # in one call, which cannot be interrupted
+        if not self._stats:
+            for end in self._ends[0]:
+                os.set_blocking(end, False)
+            self._stats = {end: os.fstat(end) for end in self._ends[0]}
+        return self._ends[0][0]
+
+    def is_ours(self) -> bool:
+        """Whether both ends still refer to this pipe: a program may close them and reuse the numbers."""
+        stats = self._stats
+        try:
+            return bool(stats) and all(os.path.samestat(os.fstat(end), stats[end]) for end in stats)
+        except OSError:
+            return False
+
+    def wake(self) -> None:
+        """End the poll that runs, or else the next one."""
+        if self.is_ours():
+            try:
+                os.write(self._ends[0][1], b"\0")
+            except (OSError, IndexError):
+                pass  # the pipe is full, so the poll ends anyway; or it was just closed
+
+    def drain(self) -> None:
+        """Empty the pipe, so that the next poll waits again."""
+        try:
+            os.read(self._ends[0][0], 65_536)
+        except BlockingIOError:
+            pass
+
+    def close(self) -> None:
+        """Close the descriptors, unless the program has done so."""
+        if self._stats and not self.is_ours():
+            self._ends.clear()
+        self._stats = {}
+        while self._ends:
+            list(map(os.close, self._ends.pop()))  # both in one call, too
+
+    def __bool__(self) -> bool:
+        return bool(self._ends)
+
+
+class ThreadTracker:
+    """Drives tracking `LoopConnections` with a poll. Only one thread at a time may call `track` or
+    `wait`, not always the same one; `wake` and `close` are for all. After `close`, and in a forked child,
+    `track` and `wait` raise RuntimeError. After any other exception, the next call replaces the connections
+    and reports TRACKING_LOST for every node.
+    """
+
+    _poll: greenlets.Poll
+    _connections: LoopConnections
+
+    def __init__(self, engine: Engine, tracking: bool = True) -> None:
+        """It connects when it is first used. ``tracking=False``: without CLIENT TRACKING, for channels."""
+        self._engine, self._tracking = engine, tracking
+        self._inbox: list[Event] = []  # the events that `wait` has not returned yet
+        self._dues: set[int] = set()  # the timers run at the earliest of these times
+        self._listened: dict[int, tuple[int, int]] = {}  # by descriptor: the node and the events
+        self._pipe = Pipe()
+        self._pipe_lock = threading.RLock()  # so that no thread writes to a descriptor that was just closed
+        self._busy = False  # a call of `track` or `wait` is under way
+        self._sound = False  # the last one has returned normally
+        self._woken = self._closed = self._forked = self._flush_is_due = False
+        _trackers.add(self)
+
+    def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
+        """As `LoopConnections.track`, sent at once."""
+        try:
+            self._busy = True
+            if self._closed or not self._sound:
+                self._start()
+            self._sound = False
+            if self._dues and min(self._dues) <= clock.now_ns():  # or the new request would seem late, too
+                self._dues.clear()
+                self._connections.run_timers()
+            self._connections.track(key, nodes, node_timeout_ns, channel)
+            self._flush()
+            self._sound = True
+        finally:
+            self._busy = False
+            if self._closed:
+                self.close()
+
+    def wait(self, until_ns: int) -> list[Event]:
+        """Wait for events, and return them in their order. None at ``until_ns``, or after `wake`."""
+        try:
+            self._busy = True
+            if self._closed or not self._sound:
+                self._start()
+            self._sound = False
+            connections, dues, inbox = self._connections, self._dues, self._inbox
+            while True:
+                now = clock._gettime_ns(clock._CLOCK_ID) + clock._offset_ns  # `now_ns` without a Python call
+                if dues and min(dues) <= now:
+                    dues.clear()
+                    connections.run_timers()
+                left_ns = 0 if inbox or self._woken else min(until_ns, now + _SLICE_NS, *dues) - now
+                ready = self._poll.poll(max(0, -(-left_ns // _MS)))
+                if self._forked:
+                    raise RuntimeError("the process was forked by a signal handler in the middle of a wait")
+                for fd, events in ready:
+                    index, wanted = self._listened.get(fd, (_PIPE, 0))
+                    if index == _PIPE:
+                        self._reset_pipe()
+                    elif events & POLLOUT or wanted == WRITABLE:
+                        connections.write(index)
+                    else:
+                        connections.read(index)
+                if self._flush_is_due:
+                    self._flush()
+                if inbox or self._woken or now >= until_ns:
+                    break
+            if self._woken and not ready:  # if the program has closed the pipe, only the slice has ended
+                self._reset_pipe()
+            found = inbox.copy()
+            inbox.clear()
+            self._woken, self._sound = False, True
+            return found
+        finally:
+            self._busy = False
+            if self._closed:
+                self.close()
+
+    def wake(self) -> None:
+        """Make the `wait` that is under way, or else the next one, return at once."""
+        self._woken = True
+        self._end_poll()
+
+    def close(self) -> None:
+        """Retire the connections, or have the call that is under way end and do so. May be called again, and
+        by a finalizer.
+        """
+        self._closed = True
+        if self._busy:
+            self.wake()
+        elif not self._forked and not process.fork_is_pending():
+            with self._pipe_lock:
+                self._pipe.close()
+                if hasattr(self, "_connections"):
+                    self._connections.close()
+                vars(self).pop("_connections", None)  # they refer to this object
+                vars(self).pop("_poll", None)  # under eventlet it has a descriptor
+
+    def __del__(self) -> None:
+        if hasattr(self, "_pipe"):
+            self._pipe.close()
+
+    def _start(self) -> None:
+        """Create the connections, for the first use or after an exception."""
+        if self._forked:
+            raise RuntimeError("the key tracker belongs to the parent of this process")
+        if self._closed:
+            raise RuntimeError("the key tracker is closed")
+        if hasattr(self, "_connections"):
+            self._connections.close()
+            self._inbox += [(TRACKING_LOST, index, 0, 0) for index in range(len(self._engine.nodes))]
+        self._listened.clear()
+        self._poll = greenlets.poll()
+        self._reset_pipe()
+        adapter = SimpleNamespace(
+            future=None,  # a key tracker has no requests
+            listen=self._listen,
+            flush_soon=self._flush_soon,
+            run_timers_by=self._dues.add,
+            wake=self._run_timers_soon,
+            notify=lambda *event: self._inbox.append(event),
+            inbox=self._inbox,
+        )
+        self._connections = self._engine.loop_connections(adapter, self._tracking)
+
+    def _reset_pipe(self) -> None:
+        """Empty the pipe. Make another one if there is none, or if the program has closed it."""
+        self._listen(_PIPE, self._pipe.open(), READABLE)
+        self._pipe.drain()
+
+    def _end_poll(self) -> None:
+        if self._busy and not self._forked:
+            with self._pipe_lock:
+                self._pipe.wake()
+
+    def _flush(self) -> None:
+        self._flush_is_due = False
+        self._connections.flush()
+
+    # ---- the adapter ----
+
+    def _listen(self, index: int, fd: int, events: int) -> None:
+        """Have the poll wait for these events of the descriptor, and for no earlier one of the node."""
+        for known, (node, _) in list(self._listened.items()):
+            if node == index and (events or known == fd):
+                del self._listened[known]
+                with suppress(KeyError):
+                    self._poll.unregister(known)
+        if events:
+            mask = (POLLIN if events & READABLE else 0) | (POLLOUT if events & WRITABLE else 0)
+            self._poll.register(fd, mask)
+            self._listened[fd] = index, events
+
+    def _flush_soon(self) -> None:
+        self._flush_is_due = True
+
+    def _run_timers_soon(self) -> bool:
+        self._dues.add(0)
+        self._end_poll()
+        return False  # so the connections are closed by the thread that asks for it
+
+
+_trackers: weakref.WeakSet[ThreadTracker] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for tracker in list(_trackers):
+        tracker._closed = tracker._forked = True
+        tracker._pipe.close()
+
+
+process.on_fork(_after_fork)
