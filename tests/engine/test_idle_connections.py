@@ -14,6 +14,7 @@ from redbolt import Lock, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.both_apis import WAYS, Make, making
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
 from tests.support.requests import InBackground, attempt, by_name, said
 from tests.support.resp import OK, PONG, error
@@ -181,7 +182,7 @@ def test_every_connection_uses_tcp_keepalive_including_the_trackers(make: Make, 
     lock = make(valkey.url, blocking_timeout=30)
     before = len(list(our_sockets(valkey.port)))
     waiting = InBackground(lambda: lock.acquire())
-    eventually(lambda: b"flags=t" in raw(valkey, "CLIENT", "LIST"), what="it listens")
+    eventually(lambda: watchers(valkey), what="it listens")
     sockets = 0
     for one in our_sockets(valkey.port):
         sockets += 1
