@@ -59,7 +59,7 @@ class Pipe:
                 pass  # the pipe is full, so the poll ends anyway; or it was just closed
 
     def drain(self) -> None:
-        """Empty the pipe, so that the next poll waits again."""
+        """Empty the pipe, so that the next poll waits again. It must be readable, or eventlet would block."""
         try:
             os.read(self._ends[0][0], 65_536)
         except BlockingIOError:
@@ -137,8 +137,10 @@ class ThreadTracker:
                     raise RuntimeError("the process was forked by a signal handler in the middle of a wait")
                 for fd, events in ready:
                     index, wanted = self._listened.get(fd, (_PIPE, 0))
-                    if index == _PIPE:
-                        self._reset_pipe()
+                    if index == _PIPE and wanted and self._pipe.is_ours():
+                        self._pipe.drain()
+                    elif index == _PIPE:
+                        self._open_pipe()
                     elif events & POLLOUT or wanted == WRITABLE:
                         connections.write(index)
                     else:
@@ -148,7 +150,7 @@ class ThreadTracker:
                 if inbox or self._woken or now >= until_ns:
                     break
             if self._woken and not ready:  # if the program has closed the pipe, only the slice has ended
-                self._reset_pipe()
+                self._open_pipe()
             found = inbox.copy()
             inbox.clear()
             self._woken, self._sound = False, True
@@ -193,7 +195,7 @@ class ThreadTracker:
             self._inbox += [(TRACKING_LOST, index, 0, 0) for index in range(len(self._engine.nodes))]
         self._listened.clear()
         self._poll = greenlets.poll()
-        self._reset_pipe()
+        self._open_pipe()
         adapter = SimpleNamespace(
             future=None,  # a key tracker has no requests
             listen=self._listen,
@@ -205,10 +207,9 @@ class ThreadTracker:
         )
         self._connections = self._engine.loop_connections(adapter, self._tracking)
 
-    def _reset_pipe(self) -> None:
-        """Empty the pipe. Make another one if there is none, or if the program has closed it."""
+    def _open_pipe(self) -> None:
+        """Have the poll wait for the pipe. Make one if there is none, or if the program has closed it."""
         self._listen(_PIPE, self._pipe.open(), READABLE)
-        self._pipe.drain()
 
     def _end_poll(self) -> None:
         if self._busy and not self._forked:
