@@ -346,7 +346,6 @@ cdef void conn_leave(Connection* conn, RetiredConnection* retired) noexcept nogi
         conn.listened = 0
         conn.leaves = 1
         conn.left_fd = conn.fd
-        conn.left_stolen = conn.stolen
         conn.left = retired
     elif retired != NULL:
         retire(retired)

@@ -189,7 +189,6 @@ cdef struct Connection:
     int extended                # how often the time limit for connecting was extended
     int leaves                  # the loop has to stop listening to the old descriptor first; then
     int left_fd                 # this descriptor is closed,
-    int left_stolen             # the program has closed that one, so its number may be in use again
     RetiredConnection* left     # or this connection is retired, if it is not NULL
     uint64_t* channel           # hashes of the channels that it subscribed to
     int channels

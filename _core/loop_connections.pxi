@@ -544,5 +544,5 @@ cdef void conn_part(Connection* conn) noexcept nogil:
     conn.left = NULL
     if retired != NULL:
         retire(retired)
-    elif not conn.left_stolen:
+    else:
         rb_close(conn.left_fd)

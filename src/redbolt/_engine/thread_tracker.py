@@ -194,6 +194,7 @@ class ThreadTracker:
             self._connections.close()
             self._inbox += [(TRACKING_LOST, index, 0, 0) for index in range(len(self._engine.nodes))]
         self._listened.clear()
+        self._dues.clear()
         self._poll = greenlets.poll()
         self._open_pipe()
         adapter = SimpleNamespace(
