@@ -124,7 +124,7 @@ def test_polling(deployment: Deployment) -> None:
     first = deployment.in_order()[0]
     before = calls(first, *tries)
     eventually(lambda: calls(first, *tries) >= before + 5)
-    assert calls(first, "PTTL", "SUBSCRIBE") == 0
+    assert calls(first, "SUBSCRIBE", "CLIENT|TRACKING") == 0
     assert lock.waiting == "polling"
     freed = deployment.free()
     assert waiting.result().at - freed < 0.03 + SOON
@@ -137,7 +137,7 @@ def test_polling_keeps_its_pace(deployment: Deployment) -> None:
     most = 2 * (time.monotonic() - started) / 0.05 + 12  # each pause is random, between 0 and ``sleep``
     for server in deployment.servers:
         assert calls(server, "SET", "EVALSHA") - deployment.writes <= most
-        assert calls(server, "PTTL", "SUBSCRIBE", "CLIENT|TRACKING") == 0
+        assert calls(server, "SUBSCRIBE", "CLIENT|TRACKING") == 0
 
 
 def test_tracking_that_was_asked_for(deployment: Deployment) -> None:

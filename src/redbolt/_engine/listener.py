@@ -49,7 +49,7 @@ class Listener:
         board.listeners[ticket or self] = self
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
-        """As `KeyTracker.track`. From now on it gets the events of the key and of the channel."""
+        """As `LoopConnections.track`. From now on it gets the events of the key and of the channel."""
         board = self.board
         with board.lock:
             for key_id in map(board.engine.key_id, filter(None, (key, channel))):
@@ -112,7 +112,7 @@ class Board(ABC):
 
     @abstractmethod
     def ask(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes) -> None:
-        """As `KeyTracker.track`."""
+        """As `LoopConnections.track`."""
 
     def notify(self, *event: Any) -> None:
         """Pass an event to the listeners that it concerns."""

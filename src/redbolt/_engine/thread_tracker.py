@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-import os
 import threading
 import weakref
 from contextlib import suppress
@@ -12,69 +10,14 @@ from types import SimpleNamespace
 from typing import Final
 
 from redbolt._base import clock, greenlets, process
+from redbolt._base.pipe import Pipe
 from redbolt._engine.contract import READABLE, TRACKING_LOST, WRITABLE, Engine, Event, LoopConnections
 
-__all__ = ["Pipe", "ThreadTracker"]
+__all__ = ["ThreadTracker"]
 
 _MS: Final = 1_000_000
 _SLICE_NS: Final = 50 * _MS  # the longest poll: a signal just before a poll does not end it
 _PIPE: Final = -1  # in place of the index of a node
-
-
-class Pipe:
-    """Ends the poll of another thread. The pipe has no descriptors until it is opened."""
-
-    __slots__ = ("_ends", "_stats")
-
-    def __init__(self) -> None:
-        self._ends: list[tuple[int, int]] = []
-        self._stats: dict[int, os.stat_result] = {}  # of both ends; empty until it can be used
-
-    def open(self) -> int:
-        """Return the descriptor to poll. Create a pipe if there is none, or if it is not ours any more."""
-        if self._stats and not self.is_ours():
-            self.close()
-        if not self._ends:
-            self._ends.extend(itertools.starmap(os.pipe, ((),)))  # in one call, which cannot be interrupted
-        if not self._stats:
-            for end in self._ends[0]:
-                os.set_blocking(end, False)
-            self._stats = {end: os.fstat(end) for end in self._ends[0]}
-        return self._ends[0][0]
-
-    def is_ours(self) -> bool:
-        """Whether both ends still refer to this pipe: a program may close them and reuse the numbers."""
-        stats = self._stats
-        try:
-            return bool(stats) and all(os.path.samestat(os.fstat(end), stats[end]) for end in stats)
-        except OSError:
-            return False
-
-    def wake(self) -> None:
-        """End the poll that runs, or else the next one."""
-        if self.is_ours():
-            try:
-                os.write(self._ends[0][1], b"\0")
-            except (OSError, IndexError):
-                pass  # the pipe is full, so the poll ends anyway; or it was just closed
-
-    def drain(self) -> None:
-        """Empty the pipe, so that the next poll waits again. It must be readable, or eventlet would block."""
-        try:
-            os.read(self._ends[0][0], 65_536)
-        except BlockingIOError:
-            pass
-
-    def close(self) -> None:
-        """Close the descriptors, unless the program has done so."""
-        if self._stats and not self.is_ours():
-            self._ends.clear()
-        self._stats = {}
-        while self._ends:
-            list(map(os.close, self._ends.pop()))  # both in one call, too
-
-    def __bool__(self) -> bool:
-        return bool(self._ends)
 
 
 class ThreadTracker:

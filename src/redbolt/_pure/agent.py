@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from redbolt._base import clock, greenlets, process
 from redbolt._base.clock import NEVER
-from redbolt._engine.thread_tracker import Pipe
+from redbolt._base.pipe import Pipe
 
 __all__ = ["AGENT", "Agent", "Job"]
 
