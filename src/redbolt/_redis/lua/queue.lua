@@ -17,7 +17,7 @@
 local call, pcall, format = redis.call, redis.pcall, string.format
 local lock, tickets, places, action, ticket, arrival = KEYS[1], KEYS[2], KEYS[3], ARGV[1], ARGV[2], ARGV[3]
 -- In microseconds: how long the first has for taking a free lock, and how long one without a deadline stays first.
-local TURN, UNCONFIRMED = 600000, 3000000
+local TURN, LONG = 600000, 3000000
 -- After so many turns, and one for each waiter, the lock stays free for a share of the time that they took.
 local TURNS, SHARE, LONGEST_FREE = 16, 1 / 16, 110000
 
@@ -46,7 +46,7 @@ if may and not (may('zrem', tickets, 0) and may('hget', places, 0) and may('zran
   return redis.error_reply('NOQUEUE the user lacks rights for it')
 end
 local time = call('time')
-local now = time[1] * 1000000 + time[2]
+local now, rank = time[1] * 1000000 + time[2], nil
 
 if action == 'join' then
   if is_new then
@@ -60,6 +60,11 @@ if action == 'join' then
   local mailbox, ms, terms = string.match(ARGV[4], '^(%S+) (%d+) (.*)')
   call('hset', places, ticket, format('%s %.0f %s', mailbox, now + ms * 1000, terms))
   call('pexpire', places, life)
+  rank = call('zrank', tickets, ticket)
+  if is_new and rank > 0 and left >= 0 then
+    local pause = (rank == 1 or left * 1000 <= TURN) and math.min(left * 1000, LONG) or LONG
+    return {ok = format('behind %d %s', pause, arrival)}
+  end
 else
   call('zrem', tickets, ticket)
   call('hdel', places, ticket)
@@ -77,7 +82,7 @@ remaining, since, ends = tonumber(remaining) or TURNS, tonumber(since) or now, t
 local function serve(first, mailbox, lease, free)
   local word, pause = free and 'first' or 'watch', 0
   if free and remaining == 0 then
-    pause = math.min(math.max(now - since, 0) * SHARE, LONGEST_FREE)
+    pause = math.min(math.floor(math.max(now - since, 0) * SHARE), LONGEST_FREE)
   elseif free and lease ~= '0' and call('set', lock, first, 'NX', 'PX', lease) then
     word = 'reserved'
   end
@@ -111,7 +116,7 @@ repeat
   local place = call('hget', places, first) or ''
   local mailbox, deadline, lease = string.match(place, '^(redbolt_mailbox:%x+) (%d+) (%d+)')
   local is_confirmed, is_served = #(deadline or '') > 12, first == served
-  free, deadline = is_free(place), is_confirmed and tonumber(deadline) or is_served and ends + UNCONFIRMED or now
+  free, deadline = is_free(place), is_confirmed and tonumber(deadline) or is_served and ends + LONG or now
 -- A newcomer does not judge the first: it may have released the lock itself, a moment ago.
   local has_missed = is_served and free and now >= ends and action == 'join' and not is_new
   if first ~= ticket and (has_missed or now > deadline) then
@@ -133,10 +138,10 @@ if action ~= 'join' then
   return 1
 end
 if first ~= ticket then
-  local pause = 10 * TURN
+  local pause = LONG
   if now < ends and (free or left * 1000 <= TURN and left >= 0) then
     pause = math.min(ends - now, pause)
-  elseif left >= 0 and call('zrank', tickets, ticket) == 1 then
+  elseif left >= 0 and rank == 1 then
     pause = math.min(left * 1000, pause)
   end
   message = format('behind %d', pause)
