@@ -74,13 +74,9 @@ class Ticket(Reader):
         is_listed: whether it may be in the queue, and has to `quit`.
     """
 
-    word = b"behind"
-    confirm_ns = 0
-    is_listed = False
-
     def __init__(self, engine: Sender, queue: Queue, waiter: Waiter) -> None:
         spec = self._spec = waiter.spec
-        self._generation = process.generation
+        self._generation, self.word, self.confirm_ns, self.is_listed = process.generation, b"behind", 0, False
         self.value = (
             waiter.new_token() if spec.redis_type == "string" and not queue.is_shared else new_token(b":::")
         )

@@ -63,14 +63,6 @@ class Turn:
         waiting: the only way of waiting, or None for the best that the servers have.
     """
 
-    _votes: Votes | None = None  # of its last try
-    _watch: Watch | None = None
-    _ticket: Ticket | None = None
-    _failures = 0  # faults and split votes in a row
-    _tries = _first_since_ns = _join_ns = 0
-    _earliest_ns = _latest_ns = 0
-    _pause_end_ns = 0  # a try counts from then on
-
     def __init__(
         self,
         engine: Sender,
@@ -90,6 +82,12 @@ class Turn:
         self._last_try_ns = self._deadline_ns - _GAP_NS
         self._mention_ns = started_ns + _SECOND
         self._releases = queue.releases
+        self._votes: Votes | None = None  # of its last try
+        self._watch: Watch | None = None
+        self._ticket: Ticket | None = None
+        self._failures = 0  # faults and split votes in a row
+        self._tries = self._first_since_ns = self._join_ns = self._earliest_ns = self._latest_ns = 0
+        self._pause_end_ns = 0  # a try counts from then on
         if deadline_ns is None and retry.count is None:
             waiter.endless_ns = started_ns
 

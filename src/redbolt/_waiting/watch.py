@@ -58,12 +58,6 @@ class Watch:
         listener: receives the events; None before the first wait, and while it polls.
     """
 
-    listener: Listener | None = None
-    _nodes: Sequence[_Node] = ()  # empty until it tracks the key
-    _has_missed = False  # whether the key may have changed while it did not track it
-    _was_in_vain = False  # whether the last attempt was refused after a change
-    _best_again_ns = NEVER  # when the methods that were dropped are tried again
-
     def __init__(
         self, engine: Sender, queue: Queue, waiter: Waiter, waiting: str | None, joins: bool
     ) -> None:
@@ -72,6 +66,11 @@ class Watch:
         self._spec = spec = waiter.spec
         self._best = spec.methods or (METHODS if spec.channel else ("queue", "tracking", "polling"))
         self._joins = joins
+        self.listener: Listener | None = None
+        self._nodes: Sequence[_Node] = ()  # empty until it tracks the key
+        self._has_missed = False  # whether the key may have changed while it did not track it
+        self._was_in_vain = False  # whether the last attempt was refused after a change
+        self._best_again_ns = NEVER  # when the methods that were dropped are tried again
         self._use(waiting or self._best[0])
         if waiting == "polling":
             self._report()
