@@ -15,4 +15,5 @@ server keeps its data when it is killed: no client can prevent the loss of data 
 
 Afterwards, for a third of the time, locks with default settings meet a server that does: see `removals`. Then
 processes with default settings share a hot lock through pauses, slow restarts and errors: see `hot_lock`.
+Last, each waiter must get its turn, and no free lock may stay unused: see `turns`.
 """

@@ -5,6 +5,7 @@ python -m tests.history --mutants                # deliberate mistakes, each of 
 python -m tests.history --mutants drift quorum
 python -m tests.history --on cluster sentinel    # while slots move, and replicas become primaries
 python -m tests.history --on queue               # only the hot lock with default settings
+python -m tests.history --on turns               # only the turns of waiters, and how long a lock is unused
 """
 
 from __future__ import annotations
@@ -24,9 +25,10 @@ from tests.history.claims import falling_fences, overlaps
 from tests.history.found import Found
 from tests.history.groups import GROUPS, play_group
 from tests.history.hot_lock import play_hot_lock
-from tests.history.mistakes import MISTAKES, QUEUE_MISTAKES, REMOVAL_MISTAKES
+from tests.history.mistakes import MISTAKES, QUEUE_MISTAKES, REMOVAL_MISTAKES, TURN_MISTAKES
 from tests.history.removals import play_removals
 from tests.history.trouble import Trouble
+from tests.history.turns import play_turns
 from tests.history.worker import NAMES
 from tests.history.workers import outcome_of, start_worker
 from tests.simulation.mutants import TRANSACTION_MUTANTS
@@ -47,15 +49,15 @@ NO_GRACE = "no-grace"  # not a mistake of the library: servers lose their data, 
 LEAST = {"acquired": 500, "contended": 20, "lost": 5}
 LEAST_OF_EACH_FAULT = 10
 MOST_HISTORIES = 4
-QUEUE = "queue"
+QUEUE, TURNS = "queue", "turns"
 
 
 def play(seconds: float, mistake: str | None = None) -> list[Found]:
     """Record and check one history: of locks with transactions beside them, then of locks whose keys are
     removed. Only one of the three can detect a mistake.
     """
-    if mistake in QUEUE_MISTAKES:
-        return play_on(QUEUE, seconds, mistake)
+    if mistake in (*QUEUE_MISTAKES, *TURN_MISTAKES):
+        return play_on(QUEUE if mistake in QUEUE_MISTAKES else TURNS, seconds, mistake)
     with ExitStack() as stack:
         books = None
         found = []
@@ -92,8 +94,11 @@ def play_enough(play_one: Callable[[], list[Found]]) -> bool:
 
 
 def play_on(group: str, seconds: float, mistake: str | None = None) -> list[Found]:
-    """Record and check a history on a group of servers that change among themselves, or on the queue."""
-    found = play_hot_lock(seconds, mistake) if group == QUEUE else play_group(group, seconds)
+    """Record and check a history on a group of servers that change among themselves, or of one hot lock."""
+    if group in GROUPS:
+        found = play_group(group, seconds)
+    else:
+        found = play_hot_lock(seconds, mistake) if group == QUEUE else play_turns(mistake)
     found.tell()
     return [found]
 
@@ -148,7 +153,7 @@ def main() -> int:
     parser.add_argument(
         "--on",
         nargs="*",
-        choices=(*GROUPS, QUEUE),
+        choices=(*GROUPS, QUEUE, TURNS),
         help="servers that change among themselves, or one hot lock, in place of the usual history",
     )
     wanted = parser.parse_args()
@@ -156,7 +161,8 @@ def main() -> int:
         held = [play_enough(partial(play_on, group, wanted.seconds)) for group in wanted.on]
         return int(not all(held))
     if wanted.mutants is None:
-        histories = partial(play, wanted.seconds), partial(play_on, QUEUE, wanted.seconds / 2)
+        histories = [partial(play, wanted.seconds)]
+        histories += [partial(play_on, group, wanted.seconds / 2) for group in (QUEUE, TURNS)]
         held = [play_enough(history) for history in histories]
         return int(not all(held))
     missed = []

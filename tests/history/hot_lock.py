@@ -105,7 +105,7 @@ class _Clerk(Clerk):
     def give_up_waiting(self) -> None:
         """Join the queue now and then, and quit it if a block takes long."""
         # Another setting gives it an engine, and a place in the queue, of its own.
-        url = f"{self.settings['url']}?socket_connect_timeout=9"
+        url = f"{self.settings['url']}?client_name=impatient"
         impatient = Lock(url, LOCK, engine=self.settings["engine_kind"], blocking_timeout=0.05)
         while self.goes_on():
             with suppress(LockError), impatient, self.inside(f"{self.name}.impatient"):

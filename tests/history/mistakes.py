@@ -14,9 +14,9 @@ from redbolt._pure import connection, engine, loop_connections
 from redbolt._redis.commands import ACQUIRE, HAND_OFF, MULTI_ACQUIRE, Command
 from redbolt._redis.quorum import GRANTED
 from redbolt._transaction import commit
-from tests.simulation.mutants import LATE_UNDO_MUTANTS, MUTANTS, QUEUE_MUTANTS, sent_as
+from tests.simulation.mutants import LATE_UNDO_MUTANTS, MUTANTS, QUEUE_MUTANTS, TURN_MUTANTS, sent_as
 
-__all__ = ["MISTAKES", "QUEUE_MISTAKES", "REMOVAL_MISTAKES"]
+__all__ = ["MISTAKES", "QUEUE_MISTAKES", "REMOVAL_MISTAKES", "TURN_MISTAKES"]
 
 _TAKE_MINE = b"""
 if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.status_reply('OK') end
@@ -95,8 +95,10 @@ REMOVAL_MISTAKES = {
 """Those that `tests.history.removals` detects."""
 QUEUE_MISTAKES = ("blind-quit", *_OUTAGE_MISTAKES)
 """Those that `tests.history.hot_lock` detects. The queue's others need the exact times of the simulation."""
+TURN_MISTAKES = ("no-free-turn", "no-yield", "endless-place", "unconfirmed-place", "never-asking")
+"""Those that `tests.history.turns` detects."""
 
-_ONLY_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS} - {*QUEUE_MISTAKES}
+_ONLY_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS, *TURN_MUTANTS} - {*QUEUE_MISTAKES, *TURN_MISTAKES}
 
 MISTAKES = {
     **{name: one for name, one in MUTANTS.items() if name not in _ONLY_SIMULATED},

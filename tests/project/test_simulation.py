@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 from tests.programs import finish
-from tests.simulation import MUTANTS, play, play_hot_lock, play_late_undos, play_transactions
+from tests.simulation import MUTANTS, play, play_hot_lock, play_late_undos, play_transactions, play_turns
 
 FOUND = {
     0: "a waiting acquire kept the loop busy until its last try was due",
@@ -50,10 +50,14 @@ def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
     assert faults | {"told 'first'", "told 'again'"} <= set(seen)
 
 
+def test_waiters_get_their_turns_after_a_stall() -> None:
+    assert play_turns(5).seen["turns counted"] >= 60
+
+
 @pytest.mark.slow
 def test_a_simulation_depends_only_on_its_seed() -> None:
     """The result depends only on the seed, not on earlier runs or on the process."""
-    scenes = play, play_late_undos, play_transactions, play_hot_lock
+    scenes = play, play_late_undos, play_transactions, play_hot_lock, play_turns
     outcomes = [scene(3) for scene in scenes]
     play(4)
     assert [scene(3) for scene in scenes] == outcomes

@@ -1,5 +1,5 @@
-"""The library on simulated servers, in virtual time. The modules `play`, `late_undos`, `transactions` and
-`hot_lock` say what is run and checked.
+"""The library on simulated servers, in virtual time. The modules `play`, `late_undos`, `transactions`,
+`hot_lock` and `turns` say what is run and checked.
 
     python -m tests.simulation --seeds 1500 --events 2000
 
@@ -15,6 +15,16 @@ from .mutants import MUTANTS
 from .play import play
 from .scene import Outcome
 from .transactions import play_transactions
+from .turns import play_turns
 from .world import Violation
 
-__all__ = ["MUTANTS", "Outcome", "Violation", "play", "play_hot_lock", "play_late_undos", "play_transactions"]
+__all__ = [
+    "MUTANTS",
+    "Outcome",
+    "Violation",
+    "play",
+    "play_hot_lock",
+    "play_late_undos",
+    "play_transactions",
+    "play_turns",
+]

@@ -13,6 +13,7 @@ __all__ = ["NEVER_MS", "Commands", "Failure", "Reply", "packed"]
 
 NEVER_MS: Final = 1 << 62
 """The end of a key that does not expire."""
+_EPOCH: Final = 1_700_000_000  # the queue's script tells a deadline from other numbers by its length
 _TYPES: Final = {type(None): "none", bytes: "string", dict: "hash", set: "set", list: "list"}
 
 
@@ -208,7 +209,8 @@ class Commands:
     # ---- without a key ----
 
     def do_time(self) -> Reply:
-        return [b"%d" % part for part in divmod(int(self.server.world.now * self.server.rate) // 1000, 10**6)]
+        seconds, micros = divmod(int(self.server.world.now * self.server.rate) // 1000, 10**6)
+        return [b"%d" % (_EPOCH + seconds), b"%d" % micros]
 
     def do_publish(self, channel: bytes, message: bytes) -> Reply:
         return self.server.publish(channel, message)

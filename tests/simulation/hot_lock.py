@@ -7,7 +7,6 @@ waiters are late or lost, processes freeze, the queue is evicted, and a client w
 -   No block begins on a reservation.
 -   Nobody removes the key of the client without a queue.
 -   The keys of the queue always have a time to live.
--   After the faults, waiters that freeze or die together delay the others once, by at most a second.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from redbolt.node import Node
 
 from .scene import LIMIT, Outcome
 from .sockets import Socket
-from .transactions import NAME, NUMBER, Ledger, Sale
+from .transactions import NAME, Ledger, Sale
 from .world import MS, Violation
 
 __all__ = ["play_hot_lock"]
@@ -34,7 +33,6 @@ QUEUE = keys_of_queue(NAME)
 FOREIGN = b"foreign"
 FATES = {"sent": 90, "late": 5, "lost": 2, "overslept": 3}
 """What happens to a message, and how often."""
-LONGEST_DELAY_NS = 1000 * MS
 
 
 @types.coroutine
@@ -54,7 +52,7 @@ def only_while(awake: asyncio.Event, work: Coroutine[Any, Any, None]) -> Generat
             error = thrown
 
 
-def _set_event() -> asyncio.Event:
+def set_event() -> asyncio.Event:
     event = asyncio.Event()
     event.set()
     return event
@@ -74,7 +72,7 @@ class HotLock(Ledger):
             self.tasks = 1, 2
         self.forms = [self.in_block] * 4 + [self.in_update, self.in_plain_block]
         self.server.native, self.server.on_publish = True, self.deliver
-        self.awake: defaultdict[int, asyncio.Event] = defaultdict(_set_event)
+        self.awake: defaultdict[int, asyncio.Event] = defaultdict(set_event)
         self.leases: list[Lease] = []
         self.reserved: set[bytes] = set()
         self.overslept: list[tuple[int, Callable[[], object]]] = []
@@ -104,11 +102,8 @@ class HotLock(Ledger):
         options = {} if self.has_default_leases else {"timeout": self.lease_ms / 1000, **options}
         return Lock(Node("127.0.0.1", port), NAME, engine="pure", node_timeout=LIMIT, **options)
 
-    async def run_in(self, client: int, work: Coroutine[Any, Any, None]) -> None:
-        await only_while(self.awake[client], work)
-
     async def sell(self, lock: Lock, sale: Sale) -> None:
-        await self.run_in(int(sale.name.split(b".")[0]), super().sell(lock, sale))
+        await only_while(self.awake[int(sale.name.split(b".")[0])], super().sell(lock, sale))
 
     async def hold(self, lease: Any) -> None:
         self.leases.append(lease)
@@ -172,42 +167,7 @@ class HotLock(Ledger):
 
     async def finish(self, clients: int) -> None:
         await asyncio.sleep(3)  # the last faults end
-        # New clients: one whose handshake was cut takes the server for a proxy, and polls for some minutes.
-        absent = range(clients, clients + self.rng.choice((1, 6)))
-        living = range(absent.stop, absent.stop + 3)
-        await self.pass_absent_waiters(absent, living)
         await super().finish(clients)
-
-    async def take_turns(self, client: int, turns: int) -> None:
-        for _ in range(turns):
-            async with self.lock(client).transaction(NUMBER) as tx:
-                self.leases.append(tx.lease)
-                await asyncio.sleep(0.001)
-                self.leases.remove(tx.lease)
-                if not tx.lease.held:
-                    raise Violation("nothing fails any more, and a lock is lost")
-
-    async def pass_absent_waiters(self, absent: range, living: range) -> None:
-        """The first waiters freeze or die; those behind them must not wait for each of them."""
-        tasks, die = {}, self.rng.random() < 0.3
-        async with self.lock(living.stop):
-            for client in (*absent, *living):
-                turns = self.take_turns(client, 6 if client in living else 1)
-                tasks[client] = asyncio.ensure_future(self.run_in(client, turns))
-                await asyncio.sleep(0.01)
-            if len(self.server.get(QUEUE[0]) or ()) < len(tasks):
-                raise Violation(f"{len(tasks)} processes wait, and the queue is {self.server.get(QUEUE[0])}")
-            for client in absent:
-                self.freeze(client, 5.0)
-            for peer in list(self.server.connections):
-                if die and peer.port - self.server.port in absent:
-                    peer.reset_by_server()
-                    del self.server.connections[peer]
-        began_ns = self.world.now
-        await asyncio.gather(*[tasks[client] for client in living])
-        if (took_ns := self.world.now - began_ns) > LONGEST_DELAY_NS:
-            raise Violation(f"{len(absent)} absent waiters have cost the others {took_ns / 1e9:.3f} s")
-        await asyncio.gather(*tasks.values())
 
 
 def play_hot_lock(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:

@@ -34,7 +34,6 @@ from redbolt._pure import (
     pool,
 )
 from redbolt._transaction import lifecycle
-from redbolt._waiting import mailbox
 
 from .sockets import sockets
 from .world import Violation, World
@@ -256,9 +255,8 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             for module in users:
                 if hasattr(module, name):
                     stack.enter_context(mock.patch.object(module, name, stand_in))
-        for names in (lifecycle._receipt_names, mailbox._unused_channels):  # made of tokens
-            names.clear()
-            stack.callback(names.clear)
+        lifecycle._receipt_names.clear()  # made of tokens
+        stack.callback(lifecycle._receipt_names.clear)
         world.wake_agent = mine.wake
         try:
             yield loop

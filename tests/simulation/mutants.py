@@ -14,7 +14,6 @@ from redbolt._profile import options
 from redbolt._pure import engine, loop_connections, maintenance, pool, renewals, request, resp
 from redbolt._redis.commands import (
     COMMIT,
-    QUEUE_CALL,
     QUEUE_JOIN,
     QUEUE_LEAVE,
     QUEUE_QUIT,
@@ -27,8 +26,20 @@ from redbolt._redis.quorum import verdict
 from redbolt._transaction.batch import Batch, Run
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.update import Update
+from redbolt._waiting import server_queue, turn, watch
+from redbolt._waiting.queue import Queue
 
-__all__ = ["LATE_UNDO_MUTANTS", "MUTANTS", "QUEUE_MUTANTS", "TRANSACTION_MUTANTS", "mutated", "sent_as"]
+__all__ = [
+    "LATE_UNDO_MUTANTS",
+    "MUTANTS",
+    "QUEUE_MUTANTS",
+    "TRANSACTION_MUTANTS",
+    "TURN_MUTANTS",
+    "mutated",
+    "sent_as",
+]
+
+HOUR_MS = 3_600_000
 
 _Patches = Iterator[contextlib.AbstractContextManager[object]]
 
@@ -91,7 +102,7 @@ def _changed(scripts: tuple[Command, ...], old: bytes, new: bytes) -> _Patches:
 
 
 _commits = partial(_changed, (COMMIT, RUN_AND_COMMIT))
-_queue = partial(_changed, (QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT, QUEUE_CALL))
+_queue = partial(_changed, (QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT))
 
 
 def _unchecked_commit() -> _Patches:
@@ -159,28 +170,65 @@ def _guessed_outcome() -> _Patches:
 
 def _blind_reservation() -> _Patches:
     """The key is reserved for the next waiter although somebody holds it."""
-    yield from _queue(b"'NX', ", b"")
+    yield from _queue(
+        b"free and lease ~= '0' and call('set', lock, first, 'NX',", b"call('set', lock, first,"
+    )
 
 
 def _blind_quit() -> _Patches:
     """A waiter that gives up deletes the key, whoever holds it."""
-    yield from _queue(b"if action == 'quit' then", b"if action == 'quit' then call('del', lock)")
-
-
-def _no_roll_call() -> _Patches:
-    """Frozen waiters stay in the queue when they are overtaken."""
-    yield from _queue(b"if action == 'call' then", b"if action == 'call' then do return 1 end")
+    yield from _queue(b"'quit' and value() == ticket", b"'quit'")
 
 
 def _endless_queue() -> _Patches:
     """A key of the queue does not expire."""
-    yield from _queue(b"call('pexpire', sleepers, life)", b"")
+    yield from _queue(b"call('pexpire', places, life)", b"")
 
 
+def _no_free_turn() -> _Patches:
+    """The script never leaves the lock to clients outside the queue."""
+    yield from _queue(b"remaining == 0", b"false")
+
+
+def _no_yield() -> _Patches:
+    """A process that takes the lock in a loop never leaves it to others."""
+    yield mock.patch.object(Queue, "yield_turn")
+
+
+def _endless_place() -> _Patches:
+    """A place that is not confirmed stays, so each frozen waiter costs a whole turn."""
+    yield from _queue(b"now > deadline", b"false")
+
+
+def _never_skipped() -> _Patches:
+    """The first waiter keeps its turn although it does not take the free lock."""
+    yield from _queue(b"local has_missed =", b"local has_missed = false and")
+
+
+def _unconfirmed_place() -> _Patches:
+    """A waiter behind others relies on its message, and does not confirm its place."""
+    for module in (server_queue, turn):
+        yield mock.patch.object(module, "BEHIND_MS", (HOUR_MS, HOUR_MS))
+
+
+def _asking_every(pause_ms: int) -> _Patches:
+    """A waiter asks its nodes again too rarely, or too often."""
+    yield mock.patch.object(watch, "_ASK_NS", pause_ms * 1_000_000)
+
+
+TURN_MUTANTS: dict[str, Callable[[], _Patches]] = {
+    "no-free-turn": _no_free_turn,
+    "no-yield": _no_yield,
+    "endless-place": _endless_place,
+    "never-skipped": _never_skipped,
+    "unconfirmed-place": _unconfirmed_place,
+    "never-asking": partial(_asking_every, HOUR_MS),
+    "restless": partial(_asking_every, 400),
+}
+"""Those that cost turns, time or requests, and not exclusion."""
 QUEUE_MUTANTS: dict[str, Callable[[], _Patches]] = {
     "blind-reservation": _blind_reservation,
     "blind-quit": _blind_quit,
-    "no-roll-call": _no_roll_call,
     "endless-queue": _endless_queue,
 }
 """Those of the queue on the server."""
@@ -206,6 +254,7 @@ MUTANTS: dict[str, Callable[[], _Patches]] = {
     **LATE_UNDO_MUTANTS,
     **TRANSACTION_MUTANTS,
     **QUEUE_MUTANTS,
+    **TURN_MUTANTS,
 }
 
 

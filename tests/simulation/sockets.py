@@ -83,7 +83,7 @@ class Socket:
         server, world = self._server, self.world
         assert server is not None
         whole, sent_ns = bytes(data), world.now
-        self._last_up = max(self._last_up, world.now + server.up_ns())
+        self._last_up = max(self._last_up, world.now + server.up_ns() + world.distances_ns[self.port])
         world.at(self._last_up, lambda: self._through(lambda: server.arrive(self, whole, sent_ns)))
         return len(data)
 
@@ -140,7 +140,7 @@ class Socket:
         assert server is not None
         if not data or self._closed:
             return
-        self._last_down = max(self._last_down, world.now + server.down_ns())
+        self._last_down = max(self._last_down, world.now + server.down_ns() + world.distances_ns[self.port])
 
         def come() -> None:
             if not self._ended and not self._error:

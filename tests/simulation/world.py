@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
@@ -35,6 +35,7 @@ class World:
     Attributes:
         now: the time in nanoseconds.
         count: how many events have run.
+        distances_ns: by port, how much longer each message takes.
         watched: descriptors that the agent waits for.
         on_event: called after each event.
     """
@@ -45,6 +46,7 @@ class World:
         self.count = 0
         self.servers: dict[int, Server] = {}
         self.sockets: dict[int, Socket] = {}
+        self.distances_ns: Counter[int] = Counter()
         self.watched: dict[int, int] = {}
         self.wake_agent: Callable[[], object] = lambda: None
         self.on_event: Callable[[], object] = lambda: None
@@ -89,6 +91,8 @@ class Server:
         grants_own: a deliberate mistake: SET NX succeeds if the key already holds the same token.
         up_ns, down_ns: return the delay of each message to the server, and from it.
         cut: the network holds all messages back until `mend` is called.
+        pushes: whether its messages and notifications arrive.
+        on_command: called with each connection and command; returns the error that refuses it, if any.
         on_create: called with each connection that creates a key, before it gets its reply.
         on_publish: called with each subscriber, the message, and a function that sends it.
         forgot_ns: when it last lost its data.
@@ -98,7 +102,7 @@ class Server:
         self.world, self.port, self.rate, self.native = world, port, rate, native
         self.keys: dict[bytes, tuple[Any, int]] = {}
         self.connections: dict[Socket, None] = {}
-        self.up = True
+        self.up = self.pushes = True
         self.paused = self.cut = False
         self.grants_own = False
         self.born_ns = -1_000_000 * MS
@@ -107,6 +111,7 @@ class Server:
         self.up_ns: Callable[[], int] = lambda: 0
         self.down_ns: Callable[[], int] = lambda: 0
         self.on_write: Callable[[bytes, int], object] = lambda token, sent_ns: None
+        self.on_command: Callable[[Socket, list[bytes]], Failure | None] = lambda peer, words: None
         self.on_create: Callable[[Socket], object] = lambda peer: None
         self.on_publish: Callable[..., object] = lambda peer, message, send: send()
         self._scripts: dict[bytes, bytes] = {}
@@ -218,7 +223,7 @@ class Server:
 
     def _tell(self, key: bytes, writer: Socket | None) -> None:
         for peer in self._readers.pop(key, ()):
-            if peer is not writer:
+            if peer is not writer and self.pushes:
                 peer.send_down(_push(b"invalidate", [key]))
 
     # ---- channels ----
@@ -226,7 +231,7 @@ class Server:
     def publish(self, channel: bytes, message: bytes) -> int:
         """Send a message to the subscribers of a channel, and return how many there are."""
         peers = [peer for peer in self.connections if channel in peer.channels]
-        for peer in peers:
+        for peer in peers if self.pushes else ():
             self.on_publish(peer, message, partial(peer.send_down, _push(b"message", channel, message)))
         return len(peers)
 
@@ -246,6 +251,8 @@ class Server:
 
     def _run(self, peer: Socket, argv: list[bytes], sent_ns: int) -> bytes:
         name, commands = argv[0], Commands(self, peer, sent_ns)
+        if refusal := self.on_command(peer, argv):
+            return packed(refusal, peer.tracks)
         if name == b"DEL" and (found := self.get(argv[1])) is not None:
             raise Violation(f"somebody deletes {found!r}, whosever it is")
         if name in (b"EVAL", b"EVALSHA"):
