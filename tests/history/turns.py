@@ -1,8 +1,8 @@
 """Processes wait for a lock that is taken, something fails, and then they take turns in a loop.
 
 Each gets a turn within 20 turns and one for each waiter, the lock is not unused for long, and no two blocks
-overlap. A busy machine can make a process miss a free turn or a time limit, but not time after time. So a case
-is repeated with new processes and servers, and is a violation only if it is late in each of its tries.
+overlap. A busy machine can make a process miss a free turn or a time limit, but not time after time. So a
+case is repeated with new processes and servers, and is a violation only if it is late in each of its tries.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ class Trial:
         self.nodes = stack.enter_context(LocalNodes(3 if case.fault == "node stopped" else 1))
         self.proxy = stack.enter_context(FaultProxy(self.nodes[0]))
         self.proxy.delay(FAR, FAR)
-        self.log = Path(stack.enter_context(tempfile.NamedTemporaryFile()).name)
+        self.log = Path(stack.enter_context(tempfile.TemporaryDirectory()), "blocks")
+        self.log.touch()
         self.workers: list[Popen[str]] = []
         for node in self.nodes:
             raw(node, "SET", NAME, "foreign", "PX", 600_000)

@@ -50,7 +50,7 @@ def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
     assert faults | {"told 'first'", "told 'again'"} <= set(seen)
 
 
-def test_waiters_get_their_turns_after_a_stall() -> None:
+def test_each_waiter_gets_its_turns() -> None:
     assert play_turns(5).seen["turns counted"] >= 60
 
 

@@ -29,6 +29,8 @@ from redbolt._transaction.update import Update
 from redbolt._waiting import server_queue, turn, watch
 from redbolt._waiting.queue import Queue
 
+from .lua import digest
+
 __all__ = [
     "LATE_UNDO_MUTANTS",
     "MUTANTS",
@@ -102,7 +104,14 @@ def _changed(scripts: tuple[Command, ...], old: bytes, new: bytes) -> _Patches:
 
 
 _commits = partial(_changed, (COMMIT, RUN_AND_COMMIT))
-_queue = partial(_changed, (QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT))
+
+
+def _queue(old: bytes, new: bytes) -> _Patches:
+    """Change the script of the queue, and the hash by which a release sends it along."""
+    yield from _changed((QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT), old, new)
+    (name, _, *words), whole = QUEUE_LEAVE.variants
+    by_hash = name, digest(whole[1].replace(old, new)), *words
+    yield mock.patch.object(server_queue, "QUEUE_LEAVE", replace(QUEUE_LEAVE, variants=(by_hash, whole)))
 
 
 def _unchecked_commit() -> _Patches:

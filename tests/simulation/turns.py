@@ -4,10 +4,10 @@ They are in the queue on the server or outside it, near or far, and have one tas
 process share a turn while they hand the lock off.
 
 -   While nothing happens, a process sends each node at most two requests a second.
--   Each process gets a turn within 20 turns and one for each waiter, also after a stall of its own. That needs
-    at most one process outside the queue, since several race for the free turns. Beside that one, turns count
-    when the places of frozen waiters have expired; and on several nodes, where nothing is reserved, only if
-    the queue has one process.
+-   Each process gets a turn within 20 turns and one for each waiter, also after a stall of its own. That
+    needs at most one process outside the queue, since several race for the free turns. Beside that one, turns
+    count when the places of frozen waiters have expired; and on several nodes, where nothing is reserved,
+    only if the queue has one process.
 -   The lock is never unused for more than 2 s, whatever has happened to a node or a message. One waiter that
     is frozen or killed costs at most 1 s, and thirty at most 3 s.
 -   No two hold the lock at once.
@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Callable
 from functools import partial
 
 import redbolt.asyncio
@@ -60,7 +59,7 @@ class Turns(Scene):
             self.calm(server)
             server.on_command, server.on_create = self.on_command, self.on_create
         faults = (self.stall, self.lose_waiters, self.lose_messages, self.silence, self.fail_nodes)
-        self.fault: Callable[[], object] = faults[seed % len(faults)]
+        self.fault = faults[seed % 7] if seed % 7 < len(faults) else self.no_fault
         self.absent = range(rng.choice((1, 1, 30)) if self.fault == self.lose_waiters else 0)
         self.living = range(len(self.absent), len(self.absent) + rng.choice((2, 2, 3, 6)))
         self.ways = ["queue"] * self.living.stop
@@ -119,6 +118,9 @@ class Turns(Scene):
                 self.holder, self.free_ns = None, self.world.now
 
     # ---- faults ----
+
+    def no_fault(self) -> None:
+        pass
 
     def freeze(self, client: int) -> None:
         self.awake[client].clear()
