@@ -74,6 +74,7 @@ class Turns(Scene):
         self.longest_unused, self.free_ns = 2.0, 0
         self.holder: int | None = None
         self.owner: int | None = None  # whose turn it is
+        self.created = 0  # keys, since the last block
 
     def on_command(self, peer: Socket, words: list[bytes]) -> Failure | None:
         self.requests.add((peer.port, self.world.now))
@@ -81,8 +82,7 @@ class Turns(Scene):
         return Failure("NOPERM No permissions to access a key") if is_denied else None
 
     def on_create(self, peer: Socket) -> None:
-        if self.holder is None:
-            self.owner = None  # the next grant is no hand-off
+        self.created += 1
 
     # ---- conditions ----
 
@@ -96,7 +96,8 @@ class Turns(Scene):
         self.digest.update(b"%d %d\n" % (self.world.now, client))
         self.seen["grants"] += 1
         self.passed[client] = 0
-        is_counted = self.owner != client and self.world.now >= self.fair_ns
+        is_handed_off = self.owner == client and self.created <= len(self.minority)
+        is_counted = not is_handed_off and self.world.now >= self.fair_ns
         self.seen["turns counted"] += is_counted
         for other in sorted(self.passed.keys() - {client}) if is_counted else ():
             self.passed[other] += 1
@@ -115,7 +116,7 @@ class Turns(Scene):
             async with kind(where, NAME, engine="pure", node_timeout=LIMIT, waiting=waiting):
                 self.begin_turn(client)
                 await asyncio.sleep(HOLD)
-                self.holder, self.free_ns = None, self.world.now
+                self.holder, self.free_ns, self.created = None, self.world.now, 0
 
     # ---- faults ----
 
