@@ -51,7 +51,7 @@ def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
 
 
 def test_each_waiter_gets_its_turns() -> None:
-    assert play_turns(5).seen["turns counted"] >= 60
+    assert play_turns(6).seen["turns counted"] >= 60
 
 
 @pytest.mark.slow

@@ -256,7 +256,10 @@ class Play(Scene):
             await asyncio.sleep(0.02)
             self.look()
             self.let_go(lock)
-            await lock.release()
+            try:
+                await lock.release()
+            except LockError as error:
+                raise Violation(f"nothing fails any more, and a release does: {error}") from error
         await asyncio.sleep(2 * LIMIT)
         left = {server.get(NAME) for server in world.servers.values()} - self.abandoned - {None}
         if left:
