@@ -59,7 +59,7 @@ CASES = {
     "after a stall": Case(("queue", "queue", "far queue"), "stalled", 1.0),
     "a killed waiter": Case(("queue", "queue"), "killed", 1.0),
     "thirty frozen waiters": Case(("queue", "queue"), "frozen", 3.0, 30),
-    "a lost message": Case(("far queue",), "message lost"),
+    "a lost message": Case(("far tracking",), "message lost"),
     "a silent node": Case(("queue", "tracking"), "node stopped"),
 }
 
