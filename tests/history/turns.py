@@ -72,6 +72,8 @@ class Trial:
         self.nodes = stack.enter_context(LocalNodes(3 if case.fault == "node stopped" else 1))
         self.proxy = stack.enter_context(FaultProxy(self.nodes[0]))
         self.proxy.delay(FAR, FAR)
+        if case.fault == "message lost":  # the connection on which it listens carries nothing any more
+            self.proxy.drop_reply("PTTL", then="silence")
         self.log = Path(stack.enter_context(tempfile.TemporaryDirectory()), "blocks")
         self.log.touch()
         self.workers: list[Popen[str]] = []
@@ -107,12 +109,9 @@ class Trial:
             nodes.sort(key=lambda node: node.url)  # the first one has the queue
             nodes.pop(0).pause()
         elif fault == "message lost":
-            self.proxy.swallow("down")
+            eventually(lambda: self.proxy.replies_lost)
         for node in nodes:
             raw(node, "DEL", NAME)
-        if fault == "message lost":
-            time.sleep(0.1)
-            self.proxy.heal()
 
     def delays(self) -> Iterator[str]:
         """Let the processes take turns, and tell what is late."""
