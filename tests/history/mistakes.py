@@ -95,7 +95,7 @@ REMOVAL_MISTAKES = {
 """Those that `tests.history.removals` detects."""
 QUEUE_MISTAKES = ("blind-quit", *_OUTAGE_MISTAKES)
 """Those that `tests.history.hot_lock` detects. The queue's others need the exact times of the simulation."""
-TURN_MISTAKES = ("no-free-turn", "no-yield", "endless-place", "unconfirmed-place", "never-asking")
+TURN_MISTAKES = ("no-free-turn", "no-yield", "endless-place", "unconfirmed-place")
 """Those that `tests.history.turns` detects."""
 
 _ONLY_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS, *TURN_MUTANTS} - {*QUEUE_MISTAKES, *TURN_MISTAKES}
