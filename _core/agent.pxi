@@ -28,7 +28,7 @@ cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
 cdef int64_t IDLE_NS = 30_000_000_000       # surplus connection sets idle for longer are closed
 cdef int64_t REST_NS = 1_000_000_000        # the agent ends after so long without work, and closes them
 cdef int64_t FORK_NS = 100_000_000          # the longest time that a fork waits for the agent to end
-cdef int64_t SILENT_NS = 1_000_000_000      # a connection with no reply for longer (and 4 node timeouts) is replaced
+cdef int64_t SILENT_NS = 1_000_000_000      # a connection with no reply for longer (and 2 node timeouts) is replaced
 cdef int64_t CARES_NS = 5_000_000_000       # nodes of an engine unused for longer are not reconnected
 cdef int64_t AFTERMATH_NS = 1_000_000_000   # how long a closed engine still connects to send pending undos
 cdef int64_t UNTIMED_NS = 1_000_000_000     # the longest sleep while leases are renewed without a timer
@@ -432,7 +432,7 @@ cdef inline int64_t replace_silent_ns(const NodeState* node, const PendingReply*
     """When a connection is replaced whose oldest reply is overdue. Earlier if another server may take the place of a
     silent one: its address is asked for when the connection ends.
     """
-    return oldest.sent_ns + max(SILENT_NS, (4 if node.discovery == NULL else 1) * (oldest.due_ns - oldest.sent_ns))
+    return oldest.sent_ns + max(SILENT_NS, (2 if node.discovery == NULL else 1) * (oldest.due_ns - oldest.sent_ns))
 
 
 cdef void ask_whether_there(Engine_* e, Connection* conn, int64_t now) noexcept nogil:

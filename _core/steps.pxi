@@ -45,13 +45,14 @@ cdef int load_steps() except -1:
     from redbolt._holders.blocks import Block, enclosing
     from redbolt._holders.callers import Caller
     from redbolt._operations import leases, steps
+    from redbolt._waiting import table
     from redbolt.lease import Lease
 
     offsets = {name: offset_of(Lease, name) for name in Lease.__slots__ if name != "__weakref__"}
     L, FIRST_SLOT, LAST_SLOT = offsets, min(offsets.values()), max(offsets.values())
     ANCHOR, BLOCK_CALLER, BLOCK_LEASE = [offset_of(Block, name) for name in ("anchor", "caller", "lease")]
     OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
-    run_turns, run_ns, most_runs = leases.RUN_TURNS, leases.RUN_NS, leases.MOST_RUNS
+    run_turns, run_ns, most_runs = table.RUN_TURNS, table.RUN_NS, table.MOST_RUNS
     new_one, orphan, python = Lease(), leases.orphan, leases
     return 0
 
@@ -443,20 +444,18 @@ cdef class Steps:
         return True
 
     cpdef note_release(self, lease):
-        cdef int64_t turns = 0, held_ns = 0
+        cdef int64_t turns, held_ns, ended_ns, began_ns, now = rb_now_ns()
         queue = self.queue_of(lease)
         if queue is not None and queue.ticket is not None:
             return queue.note_release()
         if (queue is not None and (queue.waiters or queue.handoffs)) or get(lease, L.name_entry) is not self.table:
             return python.note_release(lease)
-        key = get(lease, L.key)
-        turns, held_ns = self.runs.get(key, (0, 0))
-        turns, held_ns = turns + 1, held_ns + rb_now_ns() - <int64_t>get(lease, L.acquired_ns)
-        if turns >= run_turns and held_ns >= run_ns:
+        key, began_ns = get(lease, L.key), get(lease, L.acquired_ns)
+        turns, held_ns, ended_ns = self.runs.get(key, (0, 0, 0))
+        turns, held_ns = (1, now - began_ns) if began_ns < ended_ns else (turns + 1, held_ns + now - began_ns)
+        if (turns >= run_turns and held_ns >= run_ns) or len(self.runs) >= most_runs:
             return python.note_release(lease)
-        self.runs[key] = turns, held_ns
-        if len(self.runs) > most_runs:
-            self.table.forget_runs()
+        self.runs[key] = turns, held_ns, now
 
     cpdef end_lease(self, lease, bint handed_off=False):
         renewal = get(checked(lease, Lease), L.renewal)

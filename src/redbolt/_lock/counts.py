@@ -6,6 +6,7 @@ from collections.abc import Generator
 from typing import Any
 
 from redbolt._base.arguments import Seconds, whole
+from redbolt._base.clock import now_ns
 from redbolt._base.signatures import constructor_of
 from redbolt._engine.drivers import Sender, Step
 from redbolt._lock.base import LockBase
@@ -122,8 +123,11 @@ def set_permits(semaphore: LockBase, engine: Sender, permits: int) -> Generator[
 def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Generator[Step, Any, int]:
     """Give permits back, or add new ones. Returns how many are free."""
     number = b"%d" % check_permits(count)
-    count_turns(semaphore, 1, RUN_NS // RUN_TURNS)  # nobody knows for how long they were held
-    return (yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number))
+    free = yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number)
+    if free == count:  # there were none, so others may wait. Nobody knows for how long these were held
+        *_, ended_ns = semaphore._profile.table.runs.get(semaphore._key, (0,))
+        count_turns(semaphore, 1, max(ended_ns, now_ns() - RUN_NS // RUN_TURNS))
+    return free
 
 
 def read_permits(semaphore: LockBase, engine: Sender) -> Generator[Step, Any, int]:

@@ -22,7 +22,7 @@ from redbolt._operations.lock_object import RedisLock
 from redbolt._redis.commands import DELETE_RECEIPT
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.table import MOST_RUNS, RUN_NS, RUN_TURNS
+from redbolt._waiting.table import RUN_NS, RUN_TURNS
 from redbolt._waiting.waiter import Reader
 from redbolt.lease import Hold, Lease, RenewalGuard
 
@@ -344,26 +344,26 @@ def note_release(lease: Lease) -> None:
     """Count the turn, and tell the waiters, if there are any, that the lock was released to the servers."""
     queue = queue_of(lease) if lease.name_entry.queues else None
     if queue is None or queue.ticket is None:  # else the queue on the server sees to the turns of others
-        turns = 1 if queue is None else 1 + queue.handoffs
-        count_turns(lease.lock, turns, turns * (now_ns() - lease.acquired_ns))
+        count_turns(lease.lock, 1 if queue is None else 1 + queue.handoffs, lease.acquired_ns)
     if queue is not None and (queue.waiters or queue.ticket or queue.handoffs):
         queue.note_release()
 
 
-def count_turns(lock: Any, turns: int, held_ns: int) -> None:
-    """Add to the run of this process on a lock. After a long one, it yields."""
+def count_turns(lock: Any, turns: int, began_ns: int) -> None:
+    """Add to the run of this process on a lock; the last of these turns began then. After a long run it
+    yields. Turns that overlap, as those of a semaphore may, are no run.
+    """
     if lock is None:
         return
-    table, key = lock._profile.table, lock._key
-    run = table.runs.pop(key, (0, 0))
-    turns, held_ns = run[0] + turns, run[1] + held_ns
-    if turns >= RUN_TURNS and held_ns >= RUN_NS:
-        if lock._layout.has_queue:  # others are shared, or have an order of their own
-            lock._queue.yield_turn(held_ns)
-        return
-    table.runs[key] = turns, held_ns
-    if len(table.runs) > MOST_RUNS:
-        table.forget_runs()
+    table, now = lock._profile.table, now_ns()
+    before, held_ns, ended_ns = table.runs.pop(lock._key, (0, 0, 0))
+    if began_ns < ended_ns:
+        before = held_ns = 0
+    turns, held_ns = before + turns, held_ns + turns * (now - began_ns)
+    if turns < RUN_TURNS or held_ns < RUN_NS:
+        table.note_run(lock._key, (turns, held_ns, now))
+    elif lock._layout.has_queue:  # others are shared, or have an order of their own
+        lock._queue.yield_turn(held_ns)
 
 
 def end_release(lock: RedisLock, lease: Lease, sender: Sender) -> None:

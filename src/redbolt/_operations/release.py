@@ -140,6 +140,8 @@ def release(
                 yield from wait_for_renewal(lease, begun_ns + longest_ns(options.node_timeout_ns))
                 node_timeout_ns = shortened_ns(options.node_timeout_ns, now_ns() - begun_ns)
             votes = leases.votes_of_release(queue, engine)
+            if queue is not None and queue.waiters:  # the first must not try before the turn is counted
+                queue.handed_off_ns = now_ns()
             yield Round(votes, call[0], key, call[1], options.quorum, node_timeout_ns, lease.maybe_written)
         if votes.verdict != GRANTED:
             leases.note_release(lease)

@@ -636,7 +636,7 @@ class Connection(Opening):
         if self.state == RESOLVING and self.node.dialing is not None:
             return self.opened_ns + _DIAL_NS
         # Another server may take the place of a silent one. Its address is asked for when this ends.
-        times = 4 if self.node.config.discovery is None else 1
+        times = 2 if self.node.config.discovery is None else 1
         return self.oldest_ns() + max(_LEAST_SILENCE_NS, times * (self.due_ns() - self.oldest_ns()))
 
     def overdue_text(self) -> str:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from redbolt._base import process
+from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import TOO_LONG, Votes
@@ -159,6 +160,8 @@ class HeldLocks:
             if is_held and queue and queue.waiters and queue.handoffs < lock._profile.options.max_handoffs:
                 self.heirs[lease] = Heir(queue)
                 next_holder = self.heirs[lease].reserve(engine)
+            elif queue and queue.waiters:  # the first one must not try before the turn is counted
+                queue.handed_off_ns = now_ns()
             keys.append(lease.key)
             holders += lease.value, lock._layout.channel, *next_holder
         receipt_key = related_key("redbolt_commit", keys[0]) + self._receipt_name

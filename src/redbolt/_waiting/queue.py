@@ -64,7 +64,7 @@ class Queue:
         handoffs: how often the lock was handed off since it was last acquired from the servers.
         last_batch: how many waiting updates the last holder has committed with its own.
         releases: how often the lock was released to the servers.
-        handed_off_ns: when the lock was last handed off, or was about to be, if it was not released since.
+        handed_off_ns: when a hand-off or a release last began, until the lock has been released.
         known_first: the waiter that knows that it is the first.
         stall_checker: a waiter that wakes the first one if nothing has moved for long, since the first one
             may not know that it is first. Without a stall checker the first one is woken at once; usually

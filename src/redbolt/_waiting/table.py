@@ -29,7 +29,8 @@ class Table:
         leases: by key, the latest lease of a lock that only one can hold.
         queues: by key and engine, the waiters; only one engine can hand a lock off to them.
         name: its servers, and the index of the command that acquires its locks.
-        runs: by key, for how many turns and nanoseconds the process has held it since it last yielded.
+        runs: by key, for how many turns and nanoseconds the process has held it since it last yielded, and
+            when the last of them ended.
         room: with more leases than this, `sweep` is due.
     """
 
@@ -42,7 +43,7 @@ class Table:
         # The plain dictionary behind it, for look-ups that run no Python code.
         self.queues: dict[object, weakref.ref[Queue]] = self._queues.data  # type: ignore[attr-defined]
         self.room = _FEW
-        self.runs: dict[bytes, tuple[int, int]] = {}
+        self.runs: dict[bytes, tuple[int, int, int]] = {}
 
     def queue_for(self, key: bytes, engine: Engine, kind: type[Queue]) -> Queue:
         """The one queue for a key on an engine; created if there is none."""
@@ -63,11 +64,13 @@ class Table:
                 found.append(lease)
         return found
 
-    def forget_runs(self) -> None:
-        """Make room in `runs`. Those of the locks that are held stay, since they may enclose all others."""
-        held = {key: run for key in self.leases.copy() if (run := self.runs.get(key))}
-        self.runs.clear()
-        self.runs.update(held if len(held) < MOST_RUNS // 2 else {})
+    def note_run(self, key: bytes, run: tuple[int, int, int]) -> None:
+        """Store a run. If there are too many, only those of held locks stay, which may enclose all others."""
+        if len(self.runs) >= MOST_RUNS:
+            held = {name: self.runs.get(name, (0, 0, 0)) for name in list(self.leases)[: MOST_RUNS // 2]}
+            self.runs.clear()
+            self.runs.update(held)
+        self.runs[key] = run
 
     def sweep(self) -> None:
         """Remove the leases that are gone without a release."""

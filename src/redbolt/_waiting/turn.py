@@ -43,7 +43,6 @@ _SPLITS: Final = 3  # more split votes in a row are no race: some nodes are held
 _SPREAD_NS: Final = (
     100 * _MS
 )  # within which waiters make their last try at nodes that have failed for too long
-_CONTENDED: Final = RUN_TURNS, 4 * RUN_NS  # who has won a race outside the queue yields after one turn
 _IN_QUEUE: Final = Waiting("queue", "other processes are ahead in the queue on the server")
 
 
@@ -85,6 +84,7 @@ class Turn:
         self._votes: Votes | None = None  # of its last try
         self._watch: Watch | None = None
         self._ticket: Ticket | None = None
+        self._owes_try = False  # it has held back for others, and does not know whether the lock is taken
         self._failures = 0  # faults and split votes in a row
         self._tries = self._first_since_ns = self._join_ns = self._earliest_ns = self._latest_ns = 0
         self._pause_end_ns = 0  # a try counts from then on
@@ -199,7 +199,7 @@ class Turn:
             if queue.stall_checker is waiter:
                 queue.stall_checker = None
         if now >= self._deadline_ns or (count is not None and self._tries >= count):
-            return None
+            return self._try(now) if self._owes_try else None
         watch = self._watch = self._watch or Watch(self._engine, queue, waiter, self._waiting, count is None)
         if watch.listener is not None:
             self._take_events(watch, now)
@@ -213,6 +213,7 @@ class Turn:
         if self._releases != queue.releases:  # this process has released the lock
             self._releases, self._votes, self._earliest_ns, self._latest_ns = queue.releases, None, 0, 0
         if now < (until_ns := min(queue.yields_until_ns, self._last_try_ns)):
+            self._owes_try = True
             return Wait(waiter.wake_event, until_ns)
         if watch.method == "queue" and now < self._last_try_ns - _GAP_NS and queue.outage is None:
             has_rivals = queue.hot_until_ns if self._votes is None else self._votes.verdict == REFUSED
@@ -273,13 +274,12 @@ class Turn:
 
     def _confirm(self, ticket: Ticket, watch: Watch, now: int) -> Generator[Step, Any, bool]:
         """Join the queue, or confirm the place, and wait for a message if others are ahead."""
-        board, queue, is_refused = watch.open(ticket).board, self._queue, self._votes is not None
+        board, is_refused = watch.open(ticket).board, self._votes is not None
         step = ticket.join(self._engine, board.mailbox, board.heard_ns[ticket.node] != 0, is_refused, now)
         is_granted, votes = (yield step), step.votes
         text, now = votes.outcomes()[ticket.node][1], votes.ended_ns
         if not is_granted or len(words := text.encode().split()) != 3:
-            if len(self._engine.nodes) == 1 and self._votes is None:
-                queue.last_votes = votes  # if no time is left to try, the lock is not known to be taken
+            self._owes_try = not is_refused
             self._do_without(ticket, now)
             if text.partition(" ")[0].isupper() and not passes(meaning_of(text.encode())):
                 watch.drop(ticket.node, text.removeprefix("NOQUEUE "))
@@ -297,7 +297,7 @@ class Turn:
     def _hear(self, ticket: Ticket, word: bytes, pause_us: bytes, now: int) -> None:
         """Do as the script says."""
         pause_ns = int(pause_us) * 1000 if pause_us.isdigit() else 0
-        before, ticket.word = ticket.word, word
+        before, ticket.word, self._owes_try = ticket.word, word, word == b"first"
         if word == b"behind":
             ticket.confirm_ns = now + min(pause_ns, BEHIND_MS[0] * _MS)
             self._queue.note_rivals(now)
@@ -322,7 +322,7 @@ class Turn:
         """Try to acquire the lock, or exchange a reservation for a full lease. True if that was granted."""
         engine, queue, waiter, ticket = self._engine, self._queue, self._waiter, self._ticket
         spec = queue.for_attempt(self._spec) if queue.registers else self._spec
-        word = b"" if ticket is None else ticket.word
+        word, self._owes_try = b"" if ticket is None else ticket.word, False
         if now >= self._last_try_ns:
             self._last_try_ns = self._deadline_ns
         if self._token is not None and engine.pending(self._token):
@@ -369,8 +369,8 @@ class Turn:
         queue = self._queue
         queue.forget_rivals()
         queue.arrival = b""
-        if self._votes is not None and queue.table is not None:
-            queue.table.runs[self._spec.key] = _CONTENDED
+        if self._votes is not None and queue.table is not None:  # it has won a race: it yields after one turn
+            queue.table.note_run(self._spec.key, (RUN_TURNS, 4 * RUN_NS, 0))
 
     def _plan(self, votes: Votes, counts: bool) -> None:
         """After a try that was not granted: the earliest and the latest time of the next one.

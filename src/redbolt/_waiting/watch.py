@@ -72,8 +72,6 @@ class Watch:
         self._was_in_vain = False  # whether the last attempt was refused after a change
         self._best_again_ns = NEVER  # when the methods that were dropped are tried again
         self._use(waiting or self._best[0])
-        if waiting == "polling":
-            self._report()
 
     def _use(self, method: str, reason: str = "") -> None:
         """Wait in this way from now on."""
@@ -83,6 +81,8 @@ class Watch:
         elif method == "queue" and (why := why_no_queue(queue.engine, spec.key)):
             method, reason = "tracking", f"there is no queue on the server: {why}"
         self.method, self._reason = method, reason
+        if method == "polling":  # the others are reported when they are first used
+            self._report()
 
     def _report(self) -> None:
         """Publish the way of waiting, and why it is used.
@@ -108,7 +108,6 @@ class Watch:
             reason = f"{self._engine.nodes[index].address} does not know or permit waiting by {self.method}"
             self._use("polling" if self._forced else self._best[self._best.index(self.method) + 1], reason)
         self._has_missed = True
-        self._report()
 
     def restore(self, when_ns: int) -> None:
         """Try the best method again after an attempt from then on: the servers may have changed."""

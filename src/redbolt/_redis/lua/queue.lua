@@ -80,11 +80,11 @@ remaining, since, ends = tonumber(remaining) or TURNS, tonumber(since) or now, t
 
 -- Begin the turn of a ticket. Returns the message for it; nothing if its process is gone.
 local function serve(first, mailbox, lease, free)
-  local word, pause = free and 'first' or 'watch', 0
+  local word, pause, turn = free and 'first' or 'watch', 0, TURN
   if free and remaining == 0 then
     pause = math.min(math.floor(math.max(now - since, 0) * SHARE), LONGEST_FREE)
   elseif free and lease ~= '0' and call('set', lock, first, 'NX', 'PX', lease) then
-    word = 'reserved'
+    word, turn = 'reserved', lease * 1000
   end
   local message = format('%s %d', word, pause)
   if mailbox and first ~= ticket and pcall('publish', mailbox, first .. ' ' .. message) == 0 then
@@ -98,7 +98,7 @@ local function serve(first, mailbox, lease, free)
   elseif remaining > 0 then
     remaining = remaining - 1
   end
-  ends, served = free and now + pause + TURN or now, first
+  ends, served = free and now + pause + turn or now, first
   local is_added = call('hset', places, 'turn', format('%d %.0f %.0f %s', remaining, since, ends, first)) == 1
   if is_added and not mailbox then
     call('pexpire', places, math.max(call('pttl', tickets), 1))

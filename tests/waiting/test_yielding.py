@@ -1,0 +1,82 @@
+"""A process that loops on a lock yields to others. Where there are none, that does no harm."""
+
+import pytest
+
+import redbolt
+from redbolt._base.clock import now_ns
+from redbolt._waiting.table import MOST_RUNS, RUN_TURNS
+from tests.support.clients import raw
+from tests.support.waiting import calls
+
+
+def run(lock, clock, seconds=0.1):
+    """Hold the lock until its next acquire has to yield."""
+    for _ in range(RUN_TURNS):
+        with lock:
+            clock(seconds)
+    assert lock._queue.yields_until_ns
+
+
+def test_it_asks_for_the_queue_once_in_a_run(engine_kind, valkey, clock):
+    lock = redbolt.Lock(valkey.url, "name", 60, engine=engine_kind)
+    run(lock, clock, 0.002)
+    raw(valkey, "CONFIG", "RESETSTAT")
+    for _ in range(RUN_TURNS - 1):
+        with lock:
+            assert raw(valkey, "KEYS", "*") == [b"name"]
+    assert calls(valkey, "ZRANGE") == 1
+
+
+def test_a_free_lock_is_acquired_although_the_yield_has_used_up_the_time(
+    engine_kind, valkey, clock, monkeypatch
+):
+    lock = redbolt.Lock(valkey.url, "name", 60, engine=engine_kind)
+    run(lock, clock)
+    lock._queue.yields_until_ns = now_ns() + 10**9
+    monkeypatch.setattr("redbolt._waiting.turn._GAP_NS", 0)  # it wakes too late for its last try
+    assert lock.acquire(blocking_timeout=0.02)
+    lock.release()
+
+
+def test_a_free_lock_is_acquired_although_the_node_of_the_queue_is_silent(engine_kind, valkeys, clock):
+    lock = redbolt.RedLock([node.url for node in valkeys], "name", 60, node_timeout=0.3, engine=engine_kind)
+    run(lock, clock, 0.002)
+    silent = valkeys[lock._queue.order[0]]
+    silent.pause()
+    try:
+        assert lock.acquire(blocking_timeout=0.05)
+        lock.release()
+    finally:
+        silent.resume()
+
+
+def test_a_free_lock_needs_no_rights_for_the_queue(engine_kind, valkey, clock):
+    raw(valkey, "ACL", "SETUSER", "loop", "reset", "on", ">secret", "~name", "+@all")
+    lock = redbolt.Lock(
+        valkey.url.replace("//", "//loop:secret@"), "name", 60, waiting="queue", engine=engine_kind
+    )
+    run(lock, clock, 0.002)
+    with lock:
+        assert lock.owned()
+    raw(valkey, "ACL", "DELUSER", "loop")
+
+
+def test_holders_of_a_semaphore_that_overlap_do_not_yield(engine_kind, valkey, clock):
+    one, other = (redbolt.Semaphore(valkey.url, "name", 9, timeout=60, engine=engine_kind) for _ in range(2))
+    for _ in range(2 * RUN_TURNS):
+        with one, other:
+            clock(0.1)
+    assert not one._queue.yields_until_ns
+
+
+@pytest.mark.slow
+def test_a_run_outlasts_many_other_names(engine_kind, valkey, clock):
+    lock = redbolt.Lock(valkey.url, "name", 60, engine=engine_kind)
+    for turn in range(RUN_TURNS):
+        with lock:
+            clock(0.002)
+            for number in range(50):
+                with redbolt.Lock(valkey.url, f"{turn}:{number}", 60, engine=engine_kind):
+                    pass
+    assert lock._queue.yields_until_ns
+    assert len(lock._profile.table.runs) <= MOST_RUNS
