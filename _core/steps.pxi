@@ -45,14 +45,14 @@ cdef int load_steps() except -1:
     from redbolt._holders.blocks import Block, enclosing
     from redbolt._holders.callers import Caller
     from redbolt._operations import leases, steps
-    from redbolt._waiting import table
+    from redbolt._waiting.table import MOST_RUNS, RUN_NS, RUN_TURNS
     from redbolt.lease import Lease
 
     offsets = {name: offset_of(Lease, name) for name in Lease.__slots__ if name != "__weakref__"}
     L, FIRST_SLOT, LAST_SLOT = offsets, min(offsets.values()), max(offsets.values())
     ANCHOR, BLOCK_CALLER, BLOCK_LEASE = [offset_of(Block, name) for name in ("anchor", "caller", "lease")]
     OWNER, REENTRANT, SOURCE, LIFE = [offset_of(Caller, name) for name in ("owner", "reentrant", "source", "life")]
-    run_turns, run_ns, most_runs = table.RUN_TURNS, table.RUN_NS, table.MOST_RUNS
+    run_turns, run_ns, most_runs = RUN_TURNS, RUN_NS, MOST_RUNS
     new_one, orphan, python = Lease(), leases.orphan, leases
     return 0
 
@@ -452,7 +452,9 @@ cdef class Steps:
             return python.note_release(lease)
         key, began_ns = get(lease, L.key), get(lease, L.acquired_ns)
         turns, held_ns, ended_ns = self.runs.get(key, (0, 0, 0))
-        turns, held_ns = (1, now - began_ns) if began_ns < ended_ns else (turns + 1, held_ns + now - began_ns)
+        if began_ns < ended_ns:
+            turns = held_ns = 0
+        turns, held_ns = turns + 1, held_ns + now - began_ns
         if (turns >= run_turns and held_ns >= run_ns) or len(self.runs) >= most_runs:
             return python.note_release(lease)
         self.runs[key] = turns, held_ns, now

@@ -1,11 +1,14 @@
 """A process that loops on a lock yields to others. Where there are none, that does no harm."""
 
+from functools import partial
+
 import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._waiting.table import MOST_RUNS, RUN_TURNS
 from tests.support.clients import raw
+from tests.support.waiters import Waiters
 from tests.support.waiting import calls
 
 
@@ -27,15 +30,16 @@ def test_it_asks_for_the_queue_once_in_a_run(engine_kind, valkey, clock):
     assert calls(valkey, "ZRANGE") == 1
 
 
-def test_a_free_lock_is_acquired_although_the_yield_has_used_up_the_time(
-    engine_kind, valkey, clock, monkeypatch
-):
-    lock = redbolt.Lock(valkey.url, "name", 60, engine=engine_kind)
-    run(lock, clock)
-    lock._queue.yields_until_ns = now_ns() + 10**9
-    monkeypatch.setattr("redbolt._waiting.turn._GAP_NS", 0)  # it wakes too late for its last try
-    assert lock.acquire(blocking_timeout=0.02)
-    lock.release()
+def test_a_yield_does_not_use_up_the_time_of_a_waiter(engine_kind, valkey, clock):
+    """Not even that of one behind the first."""
+    new = partial(redbolt.Lock, valkey.url, "name", 600, engine=engine_kind)
+    run(lock := new(), clock)
+    lock._queue.yields_until_ns = now_ns() + 100 * 10**9
+    line = Waiters(new)
+    line.join(0)
+    line.join(1, blocking_timeout=20)
+    clock(10)
+    assert line.end() == [True, True]
 
 
 def test_a_free_lock_is_acquired_although_the_node_of_the_queue_is_silent(engine_kind, valkeys, clock):

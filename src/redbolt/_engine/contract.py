@@ -615,6 +615,6 @@ class LoopConnections(Protocol):
 
 def common_order(nodes: tuple[Node, ...]) -> tuple[int, ...]:
     """The indexes of nodes in an order that all processes have in common. Rounds write to them from the last
-    to the first: waiters listen to the first node, and when it reports a release, the others know of it, too.
+    to the first: that has the queue of waiters, and when it serves the next one, the others have the release.
     """
     return tuple(sorted(range(len(nodes)), key=lambda index: nodes[index].address))

@@ -19,6 +19,7 @@ from redbolt._engine import (
     MESSAGE,
     NODE_READY,
     TRACKING_LOST,
+    TTL_REPORTED,
     Engine,
     Event,
     on_close,
@@ -36,21 +37,24 @@ class Listener:
     """One waiter's share of a board. It is a `WakeEvent` whose wait also ends with an event.
 
     Attributes:
+        asked: a bit for each node whose answer to `track` it awaits. Other answers do not concern it.
         events: those that the waiter has not taken yet.
         ticket: the word that its messages begin with; empty if it gets none.
     """
 
-    __slots__ = ("__weakref__", "board", "events", "key_ids", "ticket", "wake_event")
+    __slots__ = ("__weakref__", "asked", "board", "events", "key_ids", "ticket", "wake_event")
 
     def __init__(self, board: Board, wake_event: WakeEvent, ticket: bytes = b"") -> None:
         self.board, self.wake_event, self.ticket = board, wake_event, ticket
         self.events: deque[Event] = deque()
         self.key_ids: set[int] = set()
+        self.asked = 0
         board.listeners[ticket or self] = self
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
         """As `LoopConnections.track`. From now on it gets the events of the key and of the channel."""
         board = self.board
+        self.asked |= nodes
         with board.lock:
             for key_id in map(board.engine.key_id, filter(None, (key, channel))):
                 self.key_ids.add(key_id)
@@ -123,6 +127,10 @@ class Board(ABC):
         else:
             concerned = list(self.by_key.get(key_id, ()) if key_id else self.listeners.values())
         for listener in concerned:
+            if what == TTL_REPORTED:
+                if not listener.asked >> index & 1:
+                    continue
+                listener.asked &= ~(1 << index)
             listener.events.append(event)
             listener.wake_event.wake()
 

@@ -47,7 +47,6 @@ class LoopEngine:
         "cancel",
         "end",
         "engine",
-        "key_id",
         "loop",
         "nodes",
         "pending",
@@ -68,7 +67,6 @@ class LoopEngine:
         self.votes = engine.votes
         self.pending = engine.pending
         self.unavailable = engine.unavailable
-        self.key_id = engine.key_id
         self.sleep_until = loop.sleep_until
 
     def _begin(self) -> None:

@@ -31,7 +31,6 @@ class SlotLoopEngine:
         self.votes = engine.votes
         self.pending = engine.pending
         self.unavailable = engine.unavailable
-        self.key_id = engine.key_id
         self.sleep_until = loop.sleep_until
 
     async def run(

@@ -90,6 +90,9 @@ class Turn:
         self._pause_end_ns = 0  # a try counts from then on
         if deadline_ns is None and retry.count is None:
             waiter.endless_ns = started_ns
+        if (half_ns := (started_ns + self._deadline_ns) // 2) < queue.yields_until_ns:
+            queue.yields_until_ns = half_ns  # a yield must not use up the time of any waiter
+            queue.wake_first()
 
     def wait(self, first: Votes | None = None) -> Generator[Step, Any, bool]:
         """Wait for the lock. ``first`` are the votes of the first try; None if there was none.
