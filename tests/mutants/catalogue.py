@@ -338,9 +338,9 @@ MUTANTS = (
     _both(
         "last come, first served",
         Change(
-            QUEUE_SOURCE,
-            "        self.waiters.append(waiter)\n",
-            "        self.waiters.extendleft([waiter])\n",
+            TURN,
+            "        try:\n            queue.waiters.append(waiter)\n",
+            "        try:\n            queue.waiters.extendleft([waiter])\n",
         ),
         tests=(f"{QUEUE}::test_first_come_first_served",),
     ),
@@ -372,7 +372,7 @@ MUTANTS = (
     ),
     _both(
         "a holder that loops never yields",
-        Change(LEASE_RECORDS, "            lock._queue.yield_turn(held_ns)\n", "            pass\n"),
+        Change(LEASE_RECORDS, "lock._queue.yield_turn(held_ns)", "pass"),
         tests=(f"{TURNS}::test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops",),
     ),
     Mutant(

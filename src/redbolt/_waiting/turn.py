@@ -148,8 +148,8 @@ class Turn:
                 queue.arrival = ticket.arrival
             ticket.quit(self._engine)
         queue.leave(self._waiter)
-        if self._watch is not None:
-            self._watch.close()
+        if self._watch is not None and self._watch.listener is not None:
+            self._watch.listener.close()
 
     def _end(self) -> bool:
         """The waiting is over. Returns False: the lock stayed taken.
