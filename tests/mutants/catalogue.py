@@ -372,7 +372,7 @@ MUTANTS = (
     ),
     _both(
         "a holder that loops never yields",
-        Change(LEASE_RECORDS, "lock._queue.yield_turn(held_ns)", "pass"),
+        Change(LEASE_RECORDS, "lock._queue.yield_turn(held_ns // turns)", "pass"),
         tests=(f"{TURNS}::test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops",),
     ),
     Mutant(

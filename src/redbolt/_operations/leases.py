@@ -363,7 +363,7 @@ def count_turns(lock: Any, turns: int, began_ns: int) -> None:
     if turns < RUN_TURNS or held_ns < RUN_NS:
         table.note_run(lock._key, (turns, held_ns, now))
     elif lock._layout.has_queue:  # others are shared, or have an order of their own
-        lock._queue.yield_turn(held_ns)
+        lock._queue.yield_turn(held_ns // turns)
 
 
 def end_release(lock: RedisLock, lease: Lease, sender: Sender) -> None:

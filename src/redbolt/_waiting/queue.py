@@ -28,7 +28,6 @@ HOT_NS: Final = 1_000_000_000
 PATIENCE_NS: Final = 20_000_000
 """How long the first waiter relies on a holder in this process to hand off the lock."""
 _SWEEP_NS: Final = 50_000_000
-_YIELDS_ONE_IN: Final = 32
 _LONGEST_YIELD_NS: Final = 110_000_000  # redis-py polls every 100 ms
 
 
@@ -145,11 +144,11 @@ class Queue:
                 _hot.clear()
             _hot.add(self)
 
-    def yield_turn(self, held_ns: int) -> None:
-        """This process has held the lock for many turns, so long in all. Leave it free for a moment, and then
+    def yield_turn(self, turn_ns: int) -> None:
+        """This process has held the lock for many turns of this length. Leave it free for half of one, then
         look for a queue on the server: a waiter that is farther away never wins a race against a loop.
         """
-        self.yields_until_ns = now_ns() + min(held_ns // _YIELDS_ONE_IN, _LONGEST_YIELD_NS)
+        self.yields_until_ns = now_ns() + min(turn_ns // 2, _LONGEST_YIELD_NS)
         self.note_rivals(self.yields_until_ns)
 
     def forget_rivals(self) -> None:
