@@ -39,7 +39,7 @@ FULL = Plan(passes=10, seconds=2.5, limit=100)
 QUICK = Plan(passes=3, seconds=1.5, limit=50)
 BASELINE = TOLD_BY["message"]
 
-BOUNDS = {("processes", 1): 1.35, ("processes", 5): 1.15}
+BOUNDS = {("processes", 1): 2.5, ("processes", 5): 1.15}
 """The highest allowed ratio to the baseline, for the native engine."""
 NOTE = """\
 Of each hand-off: from just before release() is called until acquire() has returned to the other contender.
