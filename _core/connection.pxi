@@ -237,7 +237,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
     cdef RetiredConnection* retired = NULL
     cdef int pending_undos = 0
     cdef bint waited, again = False, drains = conn.drains
-    cdef bint wanted = conn.is_probed and conn.wanted
+    cdef bint wanted = conn.is_probed and conn.wanted and not conn.unneeded
     if state == CLOSED:
         return
     if conn.is_probed:  # the node may be reachable, whatever happened to the connection while it was idle

@@ -486,6 +486,16 @@ def test_no_descriptor_is_left_when_the_engine_is_closed(engine_of, valkeys: Loc
     eventually(lambda: fd_count() <= before)
 
 
+def test_no_connection_is_opened_by_closing_one_that_is_being_checked(engine_of, valkey, clock) -> None:
+    before = fd_count()
+    watch = ThreadTracker(engine_of(valkey.url))
+    armed(watch)
+    clock(3)
+    watch.track(KEY, 1, LIMIT)
+    watch.close()
+    eventually(lambda: fd_count() <= before)
+
+
 def test_a_tracker_is_closed_when_it_is_garbage_collected(engine_of, valkey: LocalNode) -> None:
     before = fd_count()
     engine = engine_of(valkey.url)

@@ -185,7 +185,8 @@ def crowd(
     redbolt.close()
     time.sleep(0.3 * SLACK)  # until the agent has started
     before = fd_count(), thread_count()
-    # A request has to survive the jumps of the clock below.
+    # A request has to survive the jumps of the clock below. They must not make all send one at once.
+    server_queue.BEHIND_MS = 10**6, 10**7
     options: dict[str, Any] = {"sleep": 60, "node_timeout": 90}
     locks = [lock_on(urls, engine_kind, f"name {number}", **options) for number in range(names)]
     outcomes: list[list[bool]] = [[], []]
@@ -205,7 +206,6 @@ def crowd(
     for worker in workers:
         worker.start()
     eventually(lambda: len(outcomes[True]) == impatient, 20, "the impatient ones have gone")
-    server_queue._REFRESH_NS = 10**12  # or a jump of the clock would make all send a request at once
     # Connections that were idle for half a minute are closed. Some may still be in use at the first jump.
     for seconds in (31, 62):
         _clock.set_offset_ns(seconds * 10**9)

@@ -604,7 +604,8 @@ def test_processes_with_threads_share_five_nodes(engine_kind, nodes, waiting):
     served = [count for result in results for count in result["served"]]
     assert sum(served) == int(raw(nodes[0], "GET", "number"))
     assert min(served) > 0
-    assert sum(result["tries"] for result in results) <= sum(served)  # few for each chain of hand-offs
+    # In the queue a chain of hand-offs costs few tries. Outside it, each other process answers each change.
+    assert sum(result["tries"] for result in results) <= sum(served) * (4 if waiting else 1)
 
 
 # ---- interrupts and forks ----

@@ -20,7 +20,7 @@ from redbolt._engine.drivers import Attempt, Sender
 from redbolt._redis.commands import ACQUIRE, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT, Command
 from redbolt._redis.keys import has_stray_braces, related_key
 from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import GRANTED, OPEN
+from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Reader, Waiter
 
@@ -107,7 +107,8 @@ class Ticket(Reader):
             now: the clock.
         """
         spec, (pause_ms, life_ms) = self._spec, BEHIND_MS if self.word == b"behind" else _FIRST_MS
-        self.confirm_ns, self.is_listed = now + pause_ms * 1_000_000, True
+        spread_ms = hash(self.value) % (pause_ms // 5)  # or waiters that came together would stay together
+        self.confirm_ns, self.is_listed = now + (pause_ms + spread_ms) * 1_000_000, True
         arrival = self.arrival or (b"" if is_refused else b"?")
         extra = (*self._keys, arrival, b"%b %d %b" % (mailbox, life_ms, self._terms), b"%d" % (not is_known))
         settings = Settings(_LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN)
@@ -135,17 +136,12 @@ class Ticket(Reader):
         """Give up the place after the release, unless that has done so."""
         if queue.ticket is self:
             queue.ticket = None
-        votes, node = self.votes, self.node
-        if votes is None or votes.verdict != GRANTED:
-            queue.note_rivals(now_ns())
-            return self._send(queue.engine, QUEUE_LEAVE)
-        reply = votes.replies()[node][-1:]
+        votes = self.votes if self.votes is not None and self.votes.verdict == GRANTED else None
+        reply = [] if votes is None else votes.replies()[self.node][-1:]  # a quorum may have been faster
         if reply != [0]:
-            queue.note_rivals(votes.ended_ns)
-        is_on_its_way = not reply and votes.outcomes()[node][0] == OPEN and votes.maybe_written >> node & 1
-        if reply not in ([0], [1]) and not is_on_its_way:
+            queue.note_rivals(now_ns() if votes is None else votes.ended_ns)
+        if reply not in ([0], [1]):
             self._send(queue.engine, QUEUE_LEAVE)
-        return None
 
     def _send(self, engine: Sender, command: Command) -> None:
         engine.undo(self._spec.key, self.value, 1 << self.node, command, self._keys)

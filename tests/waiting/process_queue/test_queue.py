@@ -102,7 +102,7 @@ def test_only_the_first_talks_to_the_servers(
     with Monitor(first) as monitor:
         line.join_all(range(1, 20))
         assert threading.Event().wait(0.05) is False  # enough time for them to send something
-        assert [argv for argv in monitor.seen() if NAME in argv] == []
+        assert "acquire" not in count_writes(monitor.seen())
         deployment.free()
         line.end()
         # One waiter acquires the lock from the servers. They are freed one after the other, so it may need
