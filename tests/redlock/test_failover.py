@@ -17,6 +17,7 @@ from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.both_apis import WAYS, Make, making
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
 from tests.support.requests import InBackground, anew, attempt, by_name, causes, said
 from tests.support.resp import OK, error
@@ -124,7 +125,7 @@ def test_a_tracking_waiter_acquires_the_lock_on_the_new_primary(make: Make, serv
         raw(server, "SET", NAME, "somebody else's", "PX", int(1500 * SLACK))
     lock = make(service.url, blocking_timeout=20 * SLACK)
     waiting = InBackground(lambda: lock.acquire())
-    eventually(lambda: b"flags=t" in raw(service.old, "CLIENT", "LIST"), what="it listens")
+    eventually(lambda: watchers(service.old), what="it listens")
     service.fail_over()
     assert waiting.result(10)
     assert raw(service.new, "GET", NAME) not in (None, b"somebody else's")

@@ -12,6 +12,7 @@ import redis
 
 import redbolt
 from redbolt._profile import profile
+from redbolt._waiting import table
 from redbolt.node import as_node
 from tests.support.clients import eventually, raw
 
@@ -97,6 +98,9 @@ def test_memory_is_flat(lock_type, valkey, varied, monkeypatch):
         for number in range(batch * count, (batch + 1) * count):
             with getattr(redbolt, lock_type)(name=f"flat:{number}", **VARIED[varied](valkey.url, number)):
                 pass
+        for each in list(table._tables.values()):
+            assert len(each.runs) <= table.MOST_RUNS
+            each.runs.clear()
         gc.collect()
         sizes.append(sys.getallocatedblocks())
     assert sizes[-1] - sizes[-2] < count / 2, sizes

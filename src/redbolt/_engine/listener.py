@@ -58,7 +58,7 @@ class Listener:
         with board.lock:
             for key_id in map(board.engine.key_id, filter(None, (key, channel))):
                 self.key_ids.add(key_id)
-                board.by_key.setdefault(key_id, set()).add(self)
+                board.by_key.setdefault(key_id, {})[self] = None
         if channel:
             board.channels.add(channel)
         board.ask(key, nodes, node_timeout_ns, channel or board.mailbox)
@@ -83,8 +83,8 @@ class Listener:
             return
         with board.lock:
             for key_id in self.key_ids:
-                others = board.by_key.get(key_id, set())
-                others.discard(self)
+                others = board.by_key.get(key_id, {})
+                others.pop(self, None)
                 if not others:
                     board.by_key.pop(key_id, None)
         if board.channels and (not board.listeners or len(board.channels) > _MOST_CHANNELS):
@@ -109,7 +109,7 @@ class Board(ABC):
         self.generation = process.generation
         self.lock = threading.RLock()
         self.listeners: dict[object, Listener] = {}
-        self.by_key: dict[int, set[Listener]] = {}
+        self.by_key: dict[int, dict[Listener, None]] = {}
         self.channels: set[bytes] = set()
         self.mailbox = MAILBOX + fresh_token()[:20] if method == "queue" else b""
         self.heard_ns = [0] * len(engine.nodes)

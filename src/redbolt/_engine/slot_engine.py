@@ -53,8 +53,7 @@ def awaits_undo(engine: Engine, attempt: tuple[Any, ...]) -> bool:
 def patience_ns(attempt: tuple[Any, ...]) -> int:
     """For how long an attempt with these arguments is repeated. A waiter can do without the queue."""
     settings: AttemptSettings = attempt[2]
-    limit_ns = settings.node_timeout_ns
-    return min(limit_ns, _FRESH_NS) if settings.command is QUEUE_JOIN else limit_ns
+    return 0 if settings.command is QUEUE_JOIN else settings.node_timeout_ns
 
 
 class SlotEngine:
@@ -145,15 +144,6 @@ class SlotEngine:
         remap = getattr(self._cluster.node.discovery, "remap", None)
         return (host, port) if remap is None else remap((host, port))
 
-    def attempt_again(self, votes: Votes, *arguments: Any) -> bool:
-        """Repeat an attempt that found no quorum, if a server has said where it belongs."""
-        for engine in self._tries(votes, patience_ns(arguments)):
-            if awaits_undo(engine, arguments):
-                sleep_until(now_ns() + UNDO_PAUSE_NS)
-            elif engine.attempt(votes, *arguments):
-                return True
-        return False
-
     def round_again(self, request: Round, move_ns: int = MOVE_NS) -> None:
         """Repeat a round that found no quorum, if a server has said where it belongs, or send it in parts."""
         tries = self._tries(request.votes, request.node_timeout_ns, move_ns)
@@ -196,7 +186,14 @@ class SlotEngine:
         nodes: int = -1,
     ) -> bool:
         arguments = key, token, settings, extra, nodes
-        return self.inner.attempt(votes, *arguments) or self.attempt_again(votes, *arguments)
+        if self.inner.attempt(votes, *arguments):
+            return True
+        for engine in self._tries(votes, patience_ns(arguments)):  # if a server has said where it belongs
+            if awaits_undo(engine, arguments):
+                sleep_until(now_ns() + UNDO_PAUSE_NS)
+            elif engine.attempt(votes, *arguments):
+                return True
+        return False
 
     def round(
         self,

@@ -11,6 +11,7 @@ from __future__ import annotations
 import weakref
 from functools import lru_cache
 from typing import Final
+from zlib import crc32
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
@@ -107,7 +108,7 @@ class Ticket(Reader):
             now: the clock.
         """
         spec, (pause_ms, life_ms) = self._spec, BEHIND_MS if self.word == b"behind" else _FIRST_MS
-        spread_ms = hash(self.value) % (pause_ms // 5)  # or waiters that came together would stay together
+        spread_ms = crc32(self.value[:16]) % (pause_ms // 5)  # or waiters that came together would stay so
         self.confirm_ns, self.is_listed = now + (pause_ms + spread_ms) * 1_000_000, True
         arrival = self.arrival or (b"" if is_refused else b"?")
         extra = (*self._keys, arrival, b"%b %d %b" % (mailbox, life_ms, self._terms), b"%d" % (not is_known))

@@ -277,12 +277,13 @@ class Turn:
 
     def _confirm(self, ticket: Ticket, watch: Watch, now: int) -> Generator[Step, Any, bool]:
         """Join the queue, or confirm the place, and wait for a message if others are ahead."""
-        board, is_refused = watch.open(ticket).board, self._votes is not None
+        board, is_refused, was_listed = watch.open(ticket).board, self._votes is not None, ticket.is_listed
         step = ticket.join(self._engine, board.mailbox, board.heard_ns[ticket.node] != 0, is_refused, now)
         is_granted, votes = (yield step), step.votes
         text, now = votes.outcomes()[ticket.node][1], votes.ended_ns
         if not is_granted or len(words := text.encode().split()) != 3:
             self._owes_try = not is_refused
+            ticket.is_listed = was_listed or is_granted  # the engine undoes this join, but no earlier one
             self._do_without(ticket, now)
             if text.partition(" ")[0].isupper() and not passes(meaning_of(text.encode())):
                 watch.drop(ticket.node, text.removeprefix("NOQUEUE "))
@@ -386,8 +387,8 @@ class Turn:
         watch = self._watch = self._watch or Watch(
             self._engine, self._queue, self._waiter, self._waiting, joins
         )
-        if self._votes is None:
-            self._mention_ns = now
+        if self._votes is None:  # a short wait does not ask what the key holds
+            self._mention_ns = now if watch.method == "polling" else now + PATIENCE_NS
         self._votes = self._queue.last_votes = votes
         is_refused, took_ns = votes.verdict == REFUSED, votes.ended_ns - votes.started_ns
         if self._last_try_ns < self._deadline_ns:  # it begins about as long before the end as a try takes

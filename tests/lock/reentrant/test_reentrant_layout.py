@@ -226,8 +226,7 @@ def test_data_under_the_name_is_left_alone(any_spot: Spot, found: str) -> None:
     lock = any_spot.lock(blocking_timeout=0.03, sleep=0.01)
     assert lock.acquire(blocking=False) is False
     assert lock.locked()
-    said = "somebody else holds it" if found == "hash" else f"its key holds a {found}"
-    with pytest.raises(LockTimeout, match=said):
+    with pytest.raises(LockTimeout, match=f"its key holds a {found}"):
         with lock:
             pytest.fail("this block must not run")
     if found != "hash":
