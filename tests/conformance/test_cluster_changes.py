@@ -129,7 +129,7 @@ class MovingKeys(RedisServers):
         return eventually(served, LIMIT)[1]
 
     def permanent_keys(self):
-        """A permit that is released while its keys are apart stays listed as ended, until the next acquire."""
+        """A permit that is released while its keys are apart stays listed as ended until the next acquire."""
         found = [key for key in self._keys() if self._send("PTTL", key) == -1]
         return [key for key in found if not key.endswith(b":timeout") or self._send("ZCOUNT", key, 1, "+inf")]
 

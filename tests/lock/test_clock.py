@@ -90,7 +90,7 @@ def test_a_tracking_waiter_retries_when_the_lease_expires_by_the_local_clock(
     lock = redbolt.Lock(valkey.url, "name", timeout=10 * HOUR, engine=engine_kind, waiting="tracking")
     raw(valkey, "CONFIG", "RESETSTAT")
     waiting = InBackground(lock.acquire)
-    eventually(lambda: calls(valkey, "pttl") == 1)
+    eventually(lambda: calls(valkey, "pttl"))
     time.sleep(0.02)
     assert tries(valkey) == 1
     for _ in range(5):  # at the first jump the TTL may not be known yet

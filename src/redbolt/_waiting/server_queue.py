@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import weakref
 from functools import lru_cache
-from typing import Final
+from typing import Any, Final
 from zlib import crc32
 
 from redbolt._base import process
@@ -78,24 +78,21 @@ class Ticket(Reader):
     def __init__(self, engine: Sender, queue: Queue, waiter: Waiter) -> None:
         spec = self._spec = waiter.spec
         self._generation, self.word, self.confirm_ns, self.is_listed = process.generation, b"behind", 0, False
-        self.value = (
-            waiter.new_token() if spec.redis_type == "string" and not queue.is_shared else new_token(b":::")
-        )
+        has_label = spec.redis_type == "string" and not queue.is_shared  # it tells whose ticket it is
+        self.value = waiter.new_token() if has_label else new_token(b":::")
         self.arrival, queue.arrival = queue.arrival, b""
         self.node = reserved_ms = 0
-        nodes = engine.nodes
+        nodes, is_plain = engine.nodes, spec.command is ACQUIRE and not (spec.fence or spec.confirmation)
         if len(nodes) > 1:
             away = engine.unavailable()
             self.node = next((index for index in queue.order if not away >> index & 1), 0)
-        elif spec.command is ACQUIRE and not (
-            spec.fence or spec.confirmation or nodes[0].restart_grace is not None
-        ):
+        elif is_plain and nodes[0].restart_grace is None:
             reserved_ms = min(_RESERVED_MS, spec.lease_ms)
         self._terms = b"%d %b" % (reserved_ms, b"s" if queue.is_shared else b"")
         self._keys = keys_of_queue(spec.key)
         # The release is prepared now: while the lock is held, all other processes wait for such work.
-        script = QUEUE_LEAVE.variants[0][:3]
-        self.commands, self.count = pack_command((*script, spec.key, *self._keys, b"leave", self.value)), 1  # type: ignore[arg-type]
+        script: Any = QUEUE_LEAVE.variants[0][:3]
+        self.commands, self.count = pack_command((*script, spec.key, *self._keys, b"leave", self.value)), 1
 
     def join(self, engine: Sender, mailbox: bytes, is_known: bool, is_refused: bool, now: int) -> Attempt:
         """The request that joins the queue, or confirms the place.
