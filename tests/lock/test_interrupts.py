@@ -99,7 +99,7 @@ def test_a_handler_that_raises_ends_the_wait(
 ) -> None:
     nodes = list(valkeys)[:count]
     for node in nodes:
-        raw(node, "SET", "name", "somebody else's")
+        raw(node, "SET", "name", "somebody else's", "PX", 600_000)
         raw(node, "CONFIG", "RESETSTAT")
     with program(
         "interrupts", "terminate", urls=[node.url for node in nodes], engine_kind=engine_kind

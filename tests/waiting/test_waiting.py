@@ -501,13 +501,11 @@ def test_a_moved_clock_ends_the_waiting(deployment: Deployment, clock: Callable[
 def test_with_a_number_of_tries_it_ends_after_them(deployment: Deployment) -> None:
     deployment.take()
     lock = deployment.lock(retry=redbolt.Retry(3, 0.05))
-    first, tries = deployment.in_order()[0], ("SET", "EVALSHA", "EVAL")
-    before = calls(first, *tries)
+    before = max(attempts(deployment))
     outcome = InBackground(lambda: take_and_release(lock)).result()
     assert not outcome.granted
     assert 0.095 < outcome.took < 0.1 + E
-    extra = deployment.lock_type != "Lock"  # a script may be unknown at first, a vote split
-    eventually(lambda: 3 <= calls(first, *tries) - before <= 3 + extra)
+    eventually(lambda: max(attempts(deployment)) - before == 3)
 
 
 # ---- many waiters ----
