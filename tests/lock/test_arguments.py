@@ -418,7 +418,7 @@ def test_a_key_of_another_type_counts_as_locked_and_is_not_changed(
             assert not lock.held
         assert [raw(node, "DUMP", "name") for node in nodes] == before
         assert [raw(node, "PTTL", "name") for node in nodes] == [-1] * 5
-        assert [raw(node, "DBSIZE") for node in nodes] == [1] * 5
+        eventually(lambda: [raw(node, "DBSIZE") for node in nodes] == [1] * 5)
 
 
 def test_a_key_that_turned_into_another_type_is_lost_and_stays_as_it_is(

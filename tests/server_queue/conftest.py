@@ -15,7 +15,13 @@ def rivals(request, engine_kind, nodes):
 
 def confirm_every(monkeypatch, ms):
     for module in server_queue, turn:
-        monkeypatch.setattr(module, "BEHIND_MS", (ms, ms + 2000))
+        monkeypatch.setattr(module, "BEHIND_MS", (ms, 120_000))
+
+
+@pytest.fixture(autouse=True)
+def lasting_places(monkeypatch):
+    """Tests count the tickets. So the place of a holder in this process does not expire on a slow machine."""
+    confirm_every(monkeypatch, server_queue.BEHIND_MS[0])
 
 
 @pytest.fixture
