@@ -212,6 +212,8 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
         begin(self)
         self.conn_sets = _Ordered()  # type: ignore[assignment]
         self.connections = _Ordered()  # type: ignore[assignment]
+        # Else the finalizer of an engine that owes an undo starts the real agent, which joins the next run.
+        stack.callback(self.conn_sets.clear)
 
     old, agent.AGENT._jobs = agent.AGENT._jobs, {}
     mine, complaints = _Agent(world), _Complaints()
