@@ -81,7 +81,7 @@ def use(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: L
     if lock_type != "Lock":
         options["waiting"] = waiting
     by_channel = options.get("waiting") == "channel" or lock_type == "FairLock"
-    signs = {"cmdstat_pttl", "cmdstat_subscribe" if by_channel else "cmdstat_client|tracking"}
+    signs = {"cmdstat_pttl", "cmdstat_type", "cmdstat_subscribe" if by_channel else "cmdstat_client|tracking"}
 
     def it_waits() -> None:
         eventually(lambda: signs <= set(raw(node, "INFO", "commandstats")), what=f"the server has {signs}")

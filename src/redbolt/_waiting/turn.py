@@ -387,8 +387,8 @@ class Turn:
         watch = self._watch = self._watch or Watch(
             self._engine, self._queue, self._waiter, self._waiting, joins
         )
-        if self._votes is None:  # a short wait does not ask what the key holds
-            self._mention_ns = now if watch.method == "polling" else now + PATIENCE_NS
+        if self._votes is None:  # it begins to listen before it asks what the key holds
+            self._mention_ns = now if watch.method == "polling" else now + 2 * _GAP_NS
         self._votes = self._queue.last_votes = votes
         is_refused, took_ns = votes.verdict == REFUSED, votes.ended_ns - votes.started_ns
         if self._last_try_ns < self._deadline_ns:  # it begins about as long before the end as a try takes
