@@ -223,8 +223,9 @@ cdef void queue_behind(Request* r, ConnectionSet* other) noexcept nogil:
             variant = safe_variant(conn, r.command)
             reply_slot.variant = <uint8_t>variant
             reply_slot.undo = r.undo
-            if request_pack(r, variant) and conn_put(
-                conn, r.conn_set.packed[variant].bytes, r.conn_set.packed[variant].length, &reply_slot
+            if request_pack(r, variant) and conn_put(  # without the companions, whose replies have no slots here
+                conn, r.conn_set.packed[variant].bytes, r.conn_set.packed[variant].length - r.companions.length,
+                &reply_slot,
             ):  # fmt: skip
                 r.sent |= bit_of(i)
             set_fault(r, i, b"queued behind an unanswered write")

@@ -88,7 +88,7 @@ def test_a_line_of_a_thread(valkeys, way):
         line, counted = make(SimpleNamespace(client=client, urls=[node.url for node in valkeys])), []
         for number in range(5):  # the first ones connect, and a finalizer may run in any of them
             with python_calls() as names:
-                line(f"counted:{number}")
+                line(f"{way}:{number}")
             counted.append(names)
     fewest = min(counted, key=len)
     assert 0 < len(fewest) <= most, " ".join(fewest)
@@ -118,7 +118,7 @@ def test_a_line_of_a_task(valkey, line):
         return names
 
     async def fewest_of_several():
-        return min([await count(f"counted:{number}") for number in range(8)], key=len)
+        return min([await count(f"task {line}:{number}") for number in range(8)], key=len)
 
     fewest = asyncio.run(fewest_of_several())
     assert 0 < len(fewest) <= 25, " ".join(fewest)

@@ -1,0 +1,31 @@
+"""A request with further commands may be queued on the connection of another thread."""
+
+from redbolt._redis.commands import RELEASE
+from redbolt._redis.packing import pack_command
+from tests.support.clients import eventually, raw
+from tests.support.proxy import FaultProxy
+from tests.support.requests import KEY, TOKEN, InBackground, attempt
+
+
+def test_each_reply_still_answers_its_own_command(engine_of, valkey):
+    """A reply that nobody expects would be taken for that of the next command, or end the connection."""
+
+    def connections():
+        return {
+            line.split()[0] for line in raw(valkey, "CLIENT", "LIST").splitlines() if b"name=shop" in line
+        }
+
+    with FaultProxy(valkey) as proxy:
+        engine = engine_of(f"{proxy.url}?client_name=shop")
+        attempt(engine, b"warm up", b"warm up", limit=5)
+        before = connections()
+        proxy.hold("down")
+        writing = InBackground(lambda: attempt(engine, limit=20))
+        eventually(lambda: raw(valkey, "EXISTS", KEY))
+        engine.round(engine.votes(pack_command((b"ECHO", b"more")), 1), RELEASE, KEY, (TOKEN,), 1, 10**9)
+        eventually(lambda: not raw(valkey, "EXISTS", KEY))
+        proxy.heal()
+        writing.result()
+        eventually(lambda: not engine.pending(TOKEN))
+        assert attempt(engine, b"next", b"next", limit=5).yes == 1
+        assert before <= connections()
