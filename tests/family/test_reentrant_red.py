@@ -59,7 +59,7 @@ def test_it_survives_servers_that_forget_it_one_after_the_other(
     """A renewal writes it again where it is missing, and the release deletes that, too."""
     lock = make(valkeys, engine_kind, timeout=0.6 * SLACK, renew=True)
     with lock:
-        assert all(ask_all(valkeys, "EXISTS", "name"))
+        eventually(lambda: all(ask_all(valkeys, "EXISTS", "name")))
         for node in valkeys:
             raw(node, "DEL", "name")
             eventually(lambda node=node: raw(node, "EXISTS", "name"))

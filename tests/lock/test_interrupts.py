@@ -156,14 +156,14 @@ def places(code: CodeType) -> frozenset[int]:
     found, handled = set(), False
     for instruction in dis.get_instructions(code):
         # Signals are handled before a call instruction ends. To raise at the next instruction has the same
-        # effect if it is in the same `try`, but not if it is a return, or a handler that follows a loop.
-        if handled and "RETURN" not in instruction.opname and instruction.opname != "PUSH_EXC_INFO":
-            found.add(instruction.offset)
+        # effect if it is in the same `try`, but not if it is a return.
         name, argument = instruction.opname, instruction.arg or 0
+        if handled and "RETURN" not in name:
+            found.add(instruction.offset)
+        if name == "JUMP_BACKWARD":  # the next instruction is the loop's first, not the one that follows it
+            found.add(instruction.argval)
         # Not in a generator that waits for another one: the exception would not reach that.
-        handled = (
-            name.startswith("CALL") or name == "JUMP_BACKWARD" or (name == "RESUME" and argument & 3 < 2)
-        )
+        handled = name.startswith("CALL") or (name == "RESUME" and argument & 3 < 2)
     return frozenset(found)
 
 

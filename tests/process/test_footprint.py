@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import json
+from itertools import pairwise
 
 import pytest
 
@@ -11,7 +11,7 @@ from redbolt.local import LocalNodes
 from tests.programs import expect, finish, program, tell
 from tests.support.faults import FAULTS, Field
 
-ROUNDS = 6
+MOST_ROUNDS = 16
 NOISE = {"objects": 5_000, "heap": 15_000}
 """Bytes that each round may add: error texts stay in memory, and Python keeps some freed memory.
 
@@ -23,13 +23,13 @@ The sanitizer finds smaller leaks of the core; see `make sanitize`.
 @pytest.mark.parametrize("fault", FAULTS)
 def test_repeated_node_faults_leak_no_memory(engine_kind: str, fault: str, valkeys: LocalNodes) -> None:
     """The process uses locks from threads and tasks while three of five nodes fail, and afterwards."""
-    measured = []
+    measured, growing = [], NOISE
     with (
         Field(valkeys, 5, 3, fault, engine_kind) as field,
-        program("footprint", "rounds", urls=field.urls, engine_kind=engine_kind, times=ROUNDS) as process,
+        program("footprint", "rounds", urls=field.urls, engine_kind=engine_kind) as process,
     ):
         assert process.stdout is not None
-        for _ in range(ROUNDS):
+        while growing and len(measured) < MOST_ROUNDS:  # caches fill during the first rounds; a leak goes on
             field.strike()
             tell(process)
             expect(process, "used")
@@ -38,7 +38,10 @@ def test_repeated_node_faults_leak_no_memory(engine_kind: str, fault: str, valke
             if not (line := process.stdout.readline()):
                 break
             measured.append(json.loads(line))
+            growing = {
+                what: noise
+                for what, noise in NOISE.items()
+                if all(later[what] - before[what] >= noise for before, later in pairwise(measured[1:]))
+            }
         finish(process)
-    for what, noise in NOISE.items():  # the first round is skipped: it creates objects that stay
-        added = [later[what] - before[what] for before, later in itertools.pairwise(measured[1:])]
-        assert min(added) < noise, (what, added)
+    assert not growing, measured

@@ -87,7 +87,7 @@ def measure() -> dict[str, int]:
     }
 
 
-def rounds(urls: list[str], engine_kind: str, times: int) -> None:
+def rounds(urls: list[str], engine_kind: str) -> None:
     """For each pair of input lines: use the nodes while they may fail, then use them again after the second
     line.
     """
@@ -103,8 +103,7 @@ def rounds(urls: list[str], engine_kind: str, times: int) -> None:
     def is_well() -> bool:
         return all(use(urls, engine_kind, one, 0.5 * SLACK) == CYCLES for one in (None, desk))
 
-    for _ in range(times):
-        sys.stdin.readline()
+    while sys.stdin.readline():
         desk = LoopThread()
         for one in (None, desk):
             use(urls, engine_kind, one, 0.02 * SLACK)

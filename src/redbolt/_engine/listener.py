@@ -55,8 +55,8 @@ class Listener:
         """As `LoopConnections.track`. From now on it gets the events of the key and of the channel."""
         board = self.board
         self.asked |= nodes
-        for key_id in map(board.engine.key_id, filter(None, (key, channel))):
-            with board.lock:
+        with board.lock:
+            for key_id in map(board.engine.key_id, filter(None, (key, channel))):
                 self.key_ids.add(key_id)
                 board.by_key.setdefault(key_id, {})[self] = None
         if channel:
@@ -81,8 +81,8 @@ class Listener:
         board = self.board
         if board.generation != process.generation:
             return
-        for key_id in self.key_ids:
-            with board.lock:  # not around the loop: an interrupt at its jump back can skip the release
+        with board.lock:
+            for key_id in self.key_ids:
                 others = board.by_key.get(key_id, {})
                 others.pop(self, None)
                 if not others:

@@ -54,7 +54,8 @@ def test_known_scripts_are_not_sent_again(spot: Spot, monitor: Monitor) -> None:
     warm(lock)
     monitor.seen()
     warm(lock)
-    assert {words[0] for words in monitor.seen()} & {"EVAL", "EVALSHA"} == {"EVALSHA"}
+    sent = {words[0] for words in monitor.seen() if "name" in words}  # not a new connection's handshake
+    assert sent & {"EVAL", "EVALSHA"} == {"EVALSHA"}
 
 
 @pytest.fixture
