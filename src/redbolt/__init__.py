@@ -18,6 +18,12 @@ from redbolt.errors import (
     LockNotOwned,
     LockTimeout,
     NodesUnavailable,
+    OrderEnded,
+    OrderMismatch,
+    OutcomeUnknown,
+    OutOfStock,
+    OverLimit,
+    RateLimited,
     RedboltError,
     ReleaseUnconfirmed,
     ResultUnavailable,
@@ -43,13 +49,16 @@ if TYPE_CHECKING:
     from redbolt.monitoring import observe, stats
     from redbolt.multi import MultiLock
     from redbolt.plain_semaphore import PlainSemaphore
+    from redbolt.rate_limiter import Admission, RateLimiter
     from redbolt.read_write import ReadWriteLock
     from redbolt.semaphore import Semaphore
     from redbolt.servers import connect
+    from redbolt.stock import Stock
 
 __version__ = "0.1.0"
 
 __all__ = [
+    "Admission",
     "CountDownLatch",
     "EngineChoice",
     "FairLock",
@@ -70,7 +79,14 @@ __all__ = [
     "MultiLock",
     "Node",
     "NodesUnavailable",
+    "OrderEnded",
+    "OrderMismatch",
+    "OutOfStock",
+    "OutcomeUnknown",
+    "OverLimit",
     "PlainSemaphore",
+    "RateLimited",
+    "RateLimiter",
     "ReadWriteLock",
     "RedLock",
     "RedboltError",
@@ -81,6 +97,7 @@ __all__ = [
     "Retry",
     "Semaphore",
     "SetupError",
+    "Stock",
     "Transaction",
     "TransactionConflict",
     "TransactionError",
@@ -98,13 +115,16 @@ __all__ = [
 
 
 _LATER = {
+    "Admission": "redbolt.rate_limiter",
     "CountDownLatch": "redbolt.latch",
     "Field": "redbolt._transaction.keys",
     "Member": "redbolt._transaction.keys",
     "MultiLock": "redbolt.multi",
     "PlainSemaphore": "redbolt.plain_semaphore",
+    "RateLimiter": "redbolt.rate_limiter",
     "ReadWriteLock": "redbolt.read_write",
     "Semaphore": "redbolt.semaphore",
+    "Stock": "redbolt.stock",
     "Transaction": "redbolt._transaction.transaction",
     "connect": "redbolt.servers",
     "forget_result": "redbolt.idempotency",

@@ -10,18 +10,23 @@ from typing import Any, Generic, TypeVar, Unpack
 import redbolt.latch
 import redbolt.lock
 import redbolt.plain_semaphore
+import redbolt.rate_limiter
 import redbolt.read_write
 import redbolt.reentrant
 import redbolt.semaphore
-from redbolt._base.arguments import Seconds
+import redbolt.stock
+from redbolt._base.arguments import Seconds, _encoded
 from redbolt._base.signatures import lists_options
+from redbolt._lock.rate_limiter import Limit
 from redbolt._profile.keywords import (
     CounterKeywords,
     LockKeywords,
     MemberKeywords,
+    RateLimiterKeywords,
     RedLockKeywords,
     ReentrantRedLockKeywords,
     SemaphoreKeywords,
+    StockKeywords,
     UnfencedKeywords,
 )
 from redbolt._profile.options import with_timeout, without_lease
@@ -43,12 +48,14 @@ Semaphore = TypeVar("Semaphore")
 PlainSemaphore = TypeVar("PlainSemaphore")
 CountDownLatch = TypeVar("CountDownLatch")
 MultiLock = TypeVar("MultiLock")
+Stock = TypeVar("Stock")
+RateLimiter = TypeVar("RateLimiter")
 
 
 class Servers(
     Generic[
         Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLock, ReadWriteLock, Semaphore,
-        PlainSemaphore, CountDownLatch, MultiLock,
+        PlainSemaphore, CountDownLatch, MultiLock, Stock, RateLimiter,
     ]
 ):  # fmt: skip
     """A subclass names the classes of its API. Their options have the defaults of those for threads."""
@@ -66,6 +73,8 @@ class Servers(
     _plain_semaphore: Callable[..., PlainSemaphore]
     _count_down_latch: Callable[..., CountDownLatch]
     _multi_lock: Callable[..., MultiLock]
+    _stock: Callable[..., Stock]
+    _rate_limiter: Callable[..., RateLimiter]
 
     def __init__(self, nodes: tuple[NodeLike, ...], options: Mapping[str, Any]) -> None:
         self._nodes = nodes
@@ -175,3 +184,25 @@ class Servers(
         if blocking_timeout is None:
             blocking_timeout = self._options.get("blocking_timeout")
         return self._multi_lock(*locks, blocking=blocking, blocking_timeout=blocking_timeout)
+
+    @lists_options(redbolt.stock.Stock)
+    def stock(self, prefix: str | bytes = "stock:", **options: Unpack[StockKeywords]) -> Stock:
+        """Create a `Stock`. The prefix given to `connect` precedes ``prefix``, ``log`` and ``lock``."""
+        merged = self._merged(StockKeywords, {**options, "prefix": prefix})
+        common = _encoded(self._options.get("prefix", ""), "prefix")
+        for name in "prefix", "log", "lock":
+            if merged.get(name) is not None:
+                merged[name] = common + _encoded(merged[name], name)
+        return self._stock(self._one(), **merged)
+
+    @lists_options(redbolt.rate_limiter.RateLimiter)
+    def rate_limiter(
+        self, name: str | bytes, *limits: Limit, **options: Unpack[RateLimiterKeywords]
+    ) -> RateLimiter:
+        """Create a `RateLimiter`."""
+        return self._rate_limiter(self._one(), name, *limits, **self._merged(RateLimiterKeywords, options))
+
+    def _merged(self, keywords: type, own: Mapping[str, Any]) -> dict[str, Any]:
+        """The options given to `connect` that are among these keywords, and an object's own."""
+        common = {name: value for name, value in self._options.items() if name in keywords.__annotations__}
+        return {**common, **own}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from redis import exceptions as _redis
 
@@ -15,6 +16,12 @@ __all__ = [
     "LockNotOwned",
     "LockTimeout",
     "NodesUnavailable",
+    "OrderEnded",
+    "OrderMismatch",
+    "OutOfStock",
+    "OutcomeUnknown",
+    "OverLimit",
+    "RateLimited",
     "RedboltError",
     "ReleaseUnconfirmed",
     "ResultUnavailable",
@@ -149,3 +156,37 @@ class ResultUnavailable(LockError):
     """An idempotent function has run, but its result is too large, or cannot be encoded or decoded. Calls
     with this name do not run it again.
     """
+
+
+class OutOfStock(LockError):
+    """A `Stock` has too little for a cart. Nothing was taken. ``short`` has the quantity that lacks of each
+    article of which there is too little.
+    """
+
+    short: Mapping[Any, int] = {}
+
+
+class OverLimit(OutOfStock):
+    """A customer would get more than the limit. Nothing was taken. ``short`` has the excess, by article."""
+
+
+class OrderMismatch(LockError):
+    """A `Stock` knows the id with another cart, customer or kind of call. Nothing was changed."""
+
+
+class OrderEnded(LockError):
+    """An order of a `Stock` has no goods. ``state`` says why: "expired", "cancelled" or "unknown"."""
+
+    state: str = "unknown"
+
+
+class OutcomeUnknown(LockError):
+    """A `Stock` may have been changed: the server does not tell, or too few replicas have confirmed it. A
+    call with an id can be repeated, or cancelled.
+    """
+
+
+class RateLimited(LockTimeout):
+    """A `RateLimiter` has refused a call. ``retry_after`` is the seconds until it would be granted."""
+
+    retry_after: float = 0.0

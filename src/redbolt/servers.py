@@ -16,9 +16,11 @@ from redbolt.lock import Lock, RedLock
 from redbolt.multi import MultiLock
 from redbolt.node import NodeLike
 from redbolt.plain_semaphore import PlainSemaphore
+from redbolt.rate_limiter import RateLimiter
 from redbolt.read_write import ReadWriteLock
 from redbolt.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedLock
 from redbolt.semaphore import Semaphore
+from redbolt.stock import Stock
 
 __all__ = ["Servers", "connect"]
 
@@ -26,7 +28,7 @@ __all__ = ["Servers", "connect"]
 class Servers(
     _servers.Servers[
         Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLock, ReadWriteLock, Semaphore,
-        PlainSemaphore, CountDownLatch, MultiLock,
+        PlainSemaphore, CountDownLatch, MultiLock, Stock, RateLimiter,
     ]
 ):  # fmt: skip
     """Creates locks on the same servers; see `connect`. Each method takes the arguments of its class."""
@@ -44,6 +46,8 @@ class Servers(
     _plain_semaphore = PlainSemaphore
     _count_down_latch = CountDownLatch
     _multi_lock = MultiLock
+    _stock = Stock
+    _rate_limiter = RateLimiter
 
 
 @lists_options(Lock, RedLock, Semaphore)

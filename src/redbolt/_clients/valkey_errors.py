@@ -33,6 +33,12 @@ class Errors(NamedTuple):
     TransactionConflict: type[errors.TransactionConflict] = errors.TransactionConflict
     FingerprintMismatch: type[errors.FingerprintMismatch] = errors.FingerprintMismatch
     ResultUnavailable: type[errors.ResultUnavailable] = errors.ResultUnavailable
+    OrderEnded: type[errors.OrderEnded] = errors.OrderEnded
+    OrderMismatch: type[errors.OrderMismatch] = errors.OrderMismatch
+    OutOfStock: type[errors.OutOfStock] = errors.OutOfStock
+    OutcomeUnknown: type[errors.OutcomeUnknown] = errors.OutcomeUnknown
+    OverLimit: type[errors.OverLimit] = errors.OverLimit
+    RateLimited: type[errors.RateLimited] = errors.RateLimited
 
 
 PLAIN: Final = Errors()

@@ -80,6 +80,28 @@ class CounterKeywords(_Server, total=False):
     sleep: Seconds
 
 
+class StockKeywords(TypedDict, total=False):
+    """Options of a `redbolt.Stock`."""
+
+    keep: Seconds | str
+    log: str | bytes | None
+    lock: str | bytes | None
+    blocking_timeout: Seconds | None
+    replicas: int
+    replica_timeout: Seconds | None
+    replica_fsync: bool
+    node_timeout: Seconds | None
+    engine: EngineName | None
+
+
+class RateLimiterKeywords(_Blocking, total=False):
+    """Options of a `redbolt.RateLimiter`."""
+
+    prefix: str | bytes
+    node_timeout: Seconds | None
+    engine: EngineName | None
+
+
 class UnfencedKeywords(_Blocking, _Common):
     """Options of the lock types that do not take ``fence``."""
 

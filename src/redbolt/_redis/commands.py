@@ -55,6 +55,7 @@ __all__ = [
     "QUEUE_LEAVE",
     "QUEUE_QUIT",
     "RAISE_FENCE",
+    "RATE_BOOK",
     "READ_ACQUIRE",
     "READ_RELEASE",
     "READ_RENEW",
@@ -74,6 +75,11 @@ __all__ = [
     "RUN_AND_COMMIT",
     "SERVER_TIME",
     "SET_TIME",
+    "STOCK_ADD",
+    "STOCK_AVAILABLE",
+    "STOCK_CANCEL",
+    "STOCK_CONFIRM",
+    "STOCK_TAKE",
     "TTL",
     "TYPE",
     "UNDO_HAND_OFF",
@@ -498,6 +504,15 @@ PERMIT_END = Command(57, "permit end", Decoder.GONE, script("permit_end", 1, b"-
 # The key is the second one of ONCE_RELEASE, and the arguments are its others.
 ONCE_RECORD = Command(56, "once record", Decoder.GONE, script("once_release", 1, 2, 3, 4, 5, 6), native=0)
 
+# ---- stock and rate limits ----
+
+# Arguments: 1 nothing, 2 number of keys, 3 the other keys and the arguments of the script.
+STOCK_ADD, STOCK_TAKE, STOCK_CONFIRM, STOCK_CANCEL, STOCK_AVAILABLE = (
+    Command(index, f"stock {action}", Decoder.TEXT, script_of_any(f"stock_{action}"), native=0)
+    for index, action in enumerate(("add", "take", "confirm", "cancel", "available"), 61)
+)
+RATE_BOOK = Command(66, "rate book", Decoder.TEXT, script_of_any("rate"), native=0)
+
 _COMMANDS: tuple[Command, ...] = (
     ACQUIRE,
     RELEASE,
@@ -560,6 +575,12 @@ _COMMANDS: tuple[Command, ...] = (
     SERVER_TIME,
     EXPIRE,
     PERMIT_SET_END,
+    STOCK_ADD,
+    STOCK_TAKE,
+    STOCK_CONFIRM,
+    STOCK_CANCEL,
+    STOCK_AVAILABLE,
+    RATE_BOOK,
 )
 
 IN_CLUSTER: Final = in_cluster(_COMMANDS)

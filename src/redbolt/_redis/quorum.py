@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Final
 
 __all__ = [
-    "FAULT", "GRANTED", "NO", "OPEN", "REFUSED", "SHORTFALL", "TOO_YOUNG", "UNDECIDED", "WAITING", "YES",
-    "drift_ns", "give_up_ns", "renewal_due_ns", "renewal_pause_ns", "renewed_life_ms", "validity_end_ns",
-    "verdict",
+    "FAULT", "GRANTED", "NO", "NOT_REPLICATED", "OPEN", "REFUSED", "SHORTFALL", "TOO_YOUNG", "UNDECIDED",
+    "WAITING", "YES", "drift_ns", "give_up_ns", "renewal_due_ns", "renewal_pause_ns", "renewed_life_ms",
+    "validity_end_ns", "verdict",
 ]  # fmt: skip
 
 # The vote of one node in a request.
@@ -20,6 +20,7 @@ NO: Final = 2
 FAULT: Final = 3  # it cannot say: no connection, no answer in time, or an error
 
 SHORTFALL: Final = "only %d of %d replicas have confirmed it in time"
+NOT_REPLICATED: Final = (SHORTFALL.partition("%")[0], "ERR WAIT")  # how the cause of such a fault begins
 TOO_YOUNG: Final = "it would grant the lock, but has restarted within restart_grace"
 
 # The result of a request.

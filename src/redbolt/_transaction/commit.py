@@ -16,7 +16,7 @@ from redbolt._engine import TOO_LONG, Votes
 from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
 from redbolt._redis.packing import MAX_PACKED, pack_command
-from redbolt._redis.quorum import GRANTED, SHORTFALL
+from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
 from redbolt._redis.server_errors import is_refusal, is_setup_fault
 from redbolt._transaction.replies import Reply, results_of
 from redbolt._transaction.script import Script
@@ -33,7 +33,6 @@ _RESOLVE_NS: Final = 10_000_000_000  # how long to ask for the outcome
 _RECEIPT_NS: Final = 19_000_000_000  # a receipt lives for a second more
 _PAUSE_NS: Final = 2_000_000
 _LONGEST_PAUSE_NS: Final = 100_000_000
-_NOT_REPLICATED: Final = (SHORTFALL.partition("%")[0], "ERR WAIT")
 _UNRECORDED: Final = "UNRECORDED "
 
 
@@ -139,7 +138,7 @@ class Commit:
                 self._conclude(script, written, votes, shortfall)
                 return votes
             text = _text(votes)
-            if waits and (text.startswith(_NOT_REPLICATED) or is_refusal(text.encode())):
+            if waits and (text.startswith(NOT_REPLICATED) or is_refusal(text.encode())):
                 shortfall = text  # it hides the status of the script, which comes without the replicas
             elif votes.verdict == GRANTED and age_ns >= _RECEIPT_NS:
                 self.error = self._unknown("the server remembers that for 20 seconds only")

@@ -28,6 +28,12 @@ from redbolt.errors import (
     LockNotOwned,
     LockTimeout,
     NodesUnavailable,
+    OrderEnded,
+    OrderMismatch,
+    OutcomeUnknown,
+    OutOfStock,
+    OverLimit,
+    RateLimited,
     RedboltError,
     ReleaseUnconfirmed,
     ResultUnavailable,
@@ -47,15 +53,18 @@ if TYPE_CHECKING:
     from redbolt.asyncio.latch import CountDownLatch
     from redbolt.asyncio.multi import MultiLock
     from redbolt.asyncio.plain_semaphore import PlainSemaphore
+    from redbolt.asyncio.rate_limiter import Admission, RateLimiter
     from redbolt.asyncio.read_write import ReadWriteLock
     from redbolt.asyncio.semaphore import Semaphore
     from redbolt.asyncio.servers import connect
+    from redbolt.asyncio.stock import Stock
     from redbolt.decorator import locked
     from redbolt.idempotency import idempotent
     from redbolt.jobs import once
     from redbolt.monitoring import observe, stats
 
 __all__ = [
+    "Admission",
     "CountDownLatch",
     "EngineChoice",
     "FairLock",
@@ -76,7 +85,14 @@ __all__ = [
     "MultiLock",
     "Node",
     "NodesUnavailable",
+    "OrderEnded",
+    "OrderMismatch",
+    "OutOfStock",
+    "OutcomeUnknown",
+    "OverLimit",
     "PlainSemaphore",
+    "RateLimited",
+    "RateLimiter",
     "ReadWriteLock",
     "RedLock",
     "RedboltError",
@@ -87,6 +103,7 @@ __all__ = [
     "Retry",
     "Semaphore",
     "SetupError",
+    "Stock",
     "Transaction",
     "TransactionConflict",
     "TransactionError",
@@ -104,13 +121,16 @@ __all__ = [
 
 
 _LATER = {
+    "Admission": "redbolt.asyncio.rate_limiter",
     "CountDownLatch": "redbolt.asyncio.latch",
     "Field": "redbolt._transaction.keys",
     "Member": "redbolt._transaction.keys",
     "MultiLock": "redbolt.asyncio.multi",
     "PlainSemaphore": "redbolt.asyncio.plain_semaphore",
+    "RateLimiter": "redbolt.asyncio.rate_limiter",
     "ReadWriteLock": "redbolt.asyncio.read_write",
     "Semaphore": "redbolt.asyncio.semaphore",
+    "Stock": "redbolt.asyncio.stock",
     "Transaction": "redbolt._transaction.transaction",
     "connect": "redbolt.asyncio.servers",
     "forget_result": "redbolt.asyncio.idempotency",

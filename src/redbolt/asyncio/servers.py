@@ -15,9 +15,11 @@ from redbolt.asyncio.latch import CountDownLatch
 from redbolt.asyncio.lock import Lock, RedLock
 from redbolt.asyncio.multi import MultiLock
 from redbolt.asyncio.plain_semaphore import PlainSemaphore
+from redbolt.asyncio.rate_limiter import RateLimiter
 from redbolt.asyncio.read_write import ReadWriteLock
 from redbolt.asyncio.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedLock
 from redbolt.asyncio.semaphore import Semaphore
+from redbolt.asyncio.stock import Stock
 from redbolt.node import NodeLike
 
 __all__ = ["Servers", "connect"]
@@ -26,7 +28,7 @@ __all__ = ["Servers", "connect"]
 class Servers(
     _servers.Servers[
         Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLock, ReadWriteLock, Semaphore,
-        PlainSemaphore, CountDownLatch, MultiLock,
+        PlainSemaphore, CountDownLatch, MultiLock, Stock, RateLimiter,
     ]
 ):  # fmt: skip
     """Creates locks on the same servers; see `connect`. Each method takes the arguments of its class."""
@@ -44,6 +46,8 @@ class Servers(
     _plain_semaphore = PlainSemaphore
     _count_down_latch = CountDownLatch
     _multi_lock = MultiLock
+    _stock = Stock
+    _rate_limiter = RateLimiter
 
 
 @lists_options(Lock, RedLock, Semaphore)

@@ -1,0 +1,86 @@
+"""Stock that is deducted by one script, without a lock, and exactly once, for tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from redbolt._base.arguments import Seconds
+from redbolt._engine.drivers import run_async
+from redbolt._engine.event_loop import loop_engine
+from redbolt._lock.stock import Article, Call, Locked, Name, StockBase, duration_ms
+from redbolt._redis.commands import STOCK_ADD, STOCK_AVAILABLE, STOCK_CANCEL, STOCK_CONFIRM, STOCK_TAKE
+from redbolt.asyncio.lock import Lock
+from redbolt.asyncio.multi import MultiLock
+
+__all__ = ["Stock"]
+
+
+class Stock(StockBase):
+    """`redbolt.Stock` for tasks, with the same arguments, keys and errors.
+
+    A call that is cancelled may have been made. Give it an ``id``, and repeat it or `cancel` it.
+    """
+
+    _lock_type = Lock
+
+    async def add(self, cart: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
+        """As `redbolt.Stock.add`."""
+        left: dict[Article, int] = await self._run(self._call(STOCK_ADD, cart, id))
+        return left
+
+    async def take(
+        self,
+        cart: Mapping[Article, int],
+        *,
+        id: Name | None = None,
+        customer: Name | None = None,
+        limit: int | None = None,
+    ) -> dict[Article, int]:
+        """As `redbolt.Stock.take`."""
+        left: dict[Article, int] = await self._run(self._call(STOCK_TAKE, cart, id, customer, limit))
+        return left
+
+    async def reserve(
+        self,
+        cart: Mapping[Article, int],
+        *,
+        id: Name,
+        ttl: Seconds | str = "15m",
+        customer: Name | None = None,
+        limit: int | None = None,
+    ) -> dict[Article, int]:
+        """As `redbolt.Stock.reserve`."""
+        call = self._call(STOCK_TAKE, cart, id, customer, limit, duration_ms(ttl, "ttl"))
+        left: dict[Article, int] = await self._run(call)
+        return left
+
+    async def confirm(self, id: Name) -> None:
+        """As `redbolt.Stock.confirm`."""
+        await self._run(self._call_for(STOCK_CONFIRM, id))
+
+    async def extend(self, id: Name, ttl: Seconds | str) -> None:
+        """As `redbolt.Stock.extend`."""
+        await self._run(self._call_for(STOCK_CONFIRM, id, duration_ms(ttl, "ttl")))
+
+    async def cancel(self, id: Name) -> bool:
+        """As `redbolt.Stock.cancel`."""
+        return bool(await self._run(self._call_for(STOCK_CANCEL, id)))
+
+    async def available(self, article: Name) -> int:
+        """As `redbolt.Stock.available`."""
+        count: int = (await self._run(self._call(STOCK_AVAILABLE, {article: 1}, None)))[article]
+        return count
+
+    async def _run(self, call: Call) -> Any:
+        engine = loop_engine(self._lock._engine)
+        try:
+            return await run_async(self._steps(engine, call), engine)
+        except Locked as locked:
+            call = locked.call
+        while True:
+            async with MultiLock(*self._locks(call), blocking_timeout=self._blocking_timeout):
+                try:
+                    return await run_async(self._steps(engine, call), engine)
+                except Locked as locked:  # a lease was lost
+                    call = locked.call
