@@ -40,7 +40,7 @@ from bench.harness.report import (
 )
 from bench.harness.runner import Plan
 from bench.peers import PEERS
-from bench.usage import blocks, sales
+from bench.usage import blocks, rates, sales
 from bench.usage.table import Table
 from bench.workers import tables as workers
 from redbolt.local import LocalNodes
@@ -66,9 +66,10 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         nargs="?",
         choices=("usage", "sales", "workers"),
         help="run only these tables, in half a minute. usage: a new lock and name each time, as applications "
-        "write it; sales: transactions of 100 contenders beside a Lua script. Their passes and slices are "
+        "write it, and a rate limiter beside its peers, which are installed when first needed; "
+        "sales: transactions of 100 contenders beside a Lua script. Their passes and slices are "
         "multiples of --passes and --seconds. workers: processes sell one article, also behind gunicorn; "
-        "three passes of a second, over two minutes in all, --quick a few seconds",
+        "three passes of a second, about four minutes in all, --quick a few seconds",
     )
     add(
         "--rows",
@@ -237,6 +238,8 @@ def choose(
         yield from worker_tables(args, setup)
         return
     tables = [sales.Sales(setup)] if args.tables == "sales" else blocks.tables(setup)
+    if args.tables == "usage":  # on request only, since it installs its peers
+        tables = [*tables, rates.Rates(setup)]
     yield from (table for table in map(closed, tables) if table.rows)
     if args.tables:
         return

@@ -135,7 +135,7 @@ def sales_figure(data: dict[str, Any]) -> Any:
     drawn = Figure(figsize=(9, 5), layout="constrained")
     axes = drawn.subplots()
     curves = sorted(data["curves"].items(), key=lambda curve: -curve[1][-1][1])
-    for (row, points), marker in zip(curves, "os^Dv*PX", strict=False):
+    for (row, points), marker in zip(curves, "os^Dv*PX<>", strict=False):
         tint = BASELINE if "no lock" in row else colour(row)
         axes.plot(*zip(*points, strict=True), marker=marker, color=tint, lw=1.3, label=row)
     axes.set(xscale="log", yscale="log", xlabel="worker processes", ylabel="sales per second")

@@ -20,7 +20,7 @@ from bench.harness import environments
 from bench.harness.environments import Unavailable
 from bench.harness.runner import LEASE_MS, Slice
 
-__all__ = ["PEERS", "Peer", "Process", "Worker"]
+__all__ = ["LIMITERS", "PEERS", "Peer", "Process", "Worker"]
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
@@ -212,4 +212,9 @@ PEERS = (
     _python("redlock-ng", "redlock-ng", many_nodes=True),
     _python("pottery Redlock", "pottery", many_nodes=True),
     Peer("node redlock", True, _node),
+)
+LIMITERS = (
+    _python("limits, moving window", "limits", many_nodes=False),
+    _python("pyrate-limiter, RedisBucket", "pyrate-limiter", many_nodes=False),
+    _python("throttled-py, GCRA", "throttled-py", many_nodes=False),
 )

@@ -7,6 +7,7 @@ of its cycles. The process exits at the end of its input.
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import secrets
@@ -17,10 +18,12 @@ from typing import Any, TextIO
 
 from bench.harness.runner import Holder, cycles, quiet
 
-__all__ = ["serve"]
+__all__ = ["PER_SECOND", "Limiter", "serve"]
 
 Node = dict[str, Any]
 Make = Callable[[Sequence[Node], str, int], Holder]
+PER_SECOND = 100_000
+"""The limit of the rate limiters. One caller does not reach it."""
 
 
 def python_redis_lock(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
@@ -98,11 +101,54 @@ class Glide:
             raise RuntimeError("the lock was gone before it was released")
 
 
+class Limiter:
+    """A rate limiter as a lock: a cycle is one call, whose result is true if it is granted."""
+
+    def __init__(self, call: Callable[[], object]) -> None:
+        self._call = call
+
+    def acquire(self, *, blocking: bool) -> bool:
+        return bool(self._call())
+
+    def release(self) -> None:
+        pass
+
+
+def limits(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
+    from limits import RateLimitItemPerSecond, storage, strategies  # type: ignore[import-not-found]
+
+    url = nodes[0]["url"].replace("unix://", "redis+unix://")
+    limiter = strategies.MovingWindowRateLimiter(storage.RedisStorage(url))
+    limit = RateLimitItemPerSecond(PER_SECOND)
+    return Limiter(lambda: limiter.hit(limit, key))
+
+
+def pyrate_limiter(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
+    import pyrate_limiter as pyrate  # type: ignore[import-not-found]
+    import redis
+
+    client = redis.Redis.from_url(nodes[0]["url"])
+    atexit.register(client.delete, key)  # it has no TTL
+    bucket = pyrate.RedisBucket.init([pyrate.Rate(PER_SECOND, pyrate.Duration.SECOND)], client, key)
+    limiter = pyrate.Limiter(bucket)
+    return Limiter(lambda: limiter.try_acquire(blocking=False))
+
+
+def throttled_py(nodes: Sequence[Node], key: str, lease_ms: int) -> Holder:
+    from throttled import RedisStore, Throttled, per_sec  # type: ignore[import-not-found]
+
+    limiter = Throttled(key, using="gcra", quota=per_sec(PER_SECOND), store=RedisStore(nodes[0]["url"]))
+    return Limiter(lambda: not limiter.limit().limited)
+
+
 PEERS: dict[str, tuple[Make, Sequence[str]]] = {
     "python-redis-lock": (python_redis_lock, ("redis", "hiredis")),
     "valkey-glide-sync": (Glide, ()),
     "redlock-ng": (RedlockNg, ("redis", "hiredis")),
     "pottery": (pottery, ("redis", "hiredis")),
+    "limits": (limits, ("redis", "hiredis")),
+    "pyrate-limiter": (pyrate_limiter, ("redis", "hiredis")),
+    "throttled-py": (throttled_py, ("redis", "hiredis")),
 }
 """By the name of the distribution: the function that creates its lock, and other packages to report."""
 

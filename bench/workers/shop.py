@@ -1,4 +1,4 @@
-"""What a worker process does: it sells one article, with a new lock object for each sale."""
+"""What a worker process does: it sells one article, with a new lock object for each sale or with no lock."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import count
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
@@ -17,9 +18,10 @@ import redis
 import redbolt
 from bench.usage.sales import SCRIPT, deduct
 
-__all__ = ["LUA", "OURS", "PEER", "REDIS_PY", "Sale", "Shop"]
+__all__ = ["LUA", "OURS", "PEER", "REDIS_PY", "RESERVE", "TAKE", "Sale", "Shop"]
 
-OURS = "transaction", "update", "Lock", "ReentrantLock", "RedLock"
+TAKE, RESERVE = "Stock.take", "Stock.reserve and confirm"
+OURS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERVE
 REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock"
 LEASE = 30  # seconds, for the peers: redbolt's default
 
@@ -38,8 +40,8 @@ class Shop:
 
     Attributes:
         urls: the servers. Only RedLock uses more than the first.
-        stock: the key of the stock.
-        options: for the locks of redbolt.
+        stock: the key of the stock. Its last colon ends the prefix of `redbolt.Stock`.
+        options: for the objects of redbolt.
         packages: the folder that has python-redis-lock. It uses the same redis-py as the other rows.
     """
 
@@ -48,6 +50,16 @@ class Shop:
     options: dict[str, Any]
     packages: str = ""
 
+    @property
+    def prefix(self) -> str:
+        """The part of the stock's key before the article."""
+        return self.stock[: self.stock.rindex(":") + 1]
+
+    def forget_orders(self, client: redis.Redis) -> None:
+        """Delete what `redbolt.Stock` keeps beside the count. The ids of a day would burden later rows."""
+        if keys := [*client.scan_iter(f"redbolt_stock:{{{self.prefix}}}:*", 10_000)]:
+            client.delete(*keys)
+
     @cached_property
     def sellers(self) -> dict[str, Callable[[], int]]:
         """For each row, a function that sells one piece and returns how many are left."""
@@ -55,6 +67,13 @@ class Shop:
         client: Any = clients[0]
         stock, name, sell = self.stock, f"{self.stock}:lock", partial(deduct, self.stock)
         lock = partial(redbolt.Lock, client, name, **self.options)
+        goods, article = redbolt.Stock(client, self.prefix, **self.options), stock.removeprefix(self.prefix)
+        ids = map(f"{os.getpid()}-{{}}".format, count())
+
+        def reserve() -> int:
+            left = goods.reserve({article: 1}, id=(order := next(ids)))[article]
+            goods.confirm(order)
+            return left
 
         def transaction() -> int:
             with lock().transaction(stock) as tx:
@@ -76,6 +95,8 @@ class Shop:
         return {
             "transaction": transaction,
             "update": lambda: lock().update(sell, stock),
+            TAKE: lambda: goods.take({article: 1}, id=next(ids))[article],
+            RESERVE: reserve,
             LUA: partial(client.register_script(SCRIPT), [stock]),
             **{row: partial(under, new_lock) for row, new_lock in locks.items()},
         }

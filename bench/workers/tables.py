@@ -22,7 +22,7 @@ from bench.harness.delay import delayed
 from bench.harness.runner import summary
 from bench.usage.sales import STOCK, audit
 from bench.workers.pools import Sell, gunicorn, processes
-from bench.workers.shop import LUA, OURS, PEER, REDIS_PY, Sale, Shop
+from bench.workers.shop import LUA, OURS, PEER, REDIS_PY, RESERVE, TAKE, Sale, Shop
 
 __all__ = ["Workers", "curves", "tables"]
 
@@ -31,12 +31,14 @@ PLOTTED = 1, 2, 4, FEW, 16, MANY
 DELAY = 0.0005
 WARM_UP = 0.15  # seconds of contention before each slice
 OVER_PEER, OVER_DISTANT_PEER = {"transaction": 3.0, "update": 3.0, "Lock": 1.25}, {"transaction": 3.0}
+OVER_SCRIPT, OVER_DISTANT_SCRIPT, OVER_TRANSACTION = 2.5, 1.3, 4.0
 MOST_REQUESTS = {"transaction": 3, "Lock": 5}
 OVER_FEW, LEAST_SHARE = 0.8, 0.9
 NOTE = """\
 Workers make a new lock object for each sale; a plain lock surrounds a GET and a SET of redis-py. Requests are
 the socket reads of all servers. Least/most compares the sales of the workers. A slice begins when all workers
-are selling. Afterwards the stock must be exact, and no two sales may have seen the same remainder."""
+are selling. Afterwards the stock must be exact, and no two sales may have seen the same remainder.
+A worker keeps one Stock and gives each sale an id; the ids are deleted after each slice."""
 
 
 class Measured(NamedTuple):
@@ -69,6 +71,8 @@ class Workers(Scenario):
         self.few: Workers | None = None
         self.passes: dict[str, list[Measured]] = {}
         self.names = [name for name in ours if setup.rows.search(f"{self.title}: {name}")]
+        if RESERVE in self.names and "transaction" not in self.names:
+            self.names.insert(0, "transaction")
         self.names += [REDIS_PY, LUA] if self.names else []
         self._shop = Shop(setup.urls, setup.key(), {"engine": setup.engines[0]} if setup.forced else {})
 
@@ -92,6 +96,7 @@ class Workers(Scenario):
             servers = [stack.enter_context(redis.Redis.from_url(url)) for url in shop.urls]
             servers[0].set(shop.stock, STOCK)
             stack.callback(servers[0].delete, shop.stock)
+            stack.callback(shop.forget_orders, servers[0])
             if self.delay:
                 ports = [str(urlsplit(url).port) for url in shop.urls]
                 shop = replace(shop, urls=delayed(stack, self.delay, ports))
@@ -129,6 +134,7 @@ class Workers(Scenario):
             reads = thread.map(reads_at, (begin, end))
             sales = sell(name, end)
             before, after = reads
+        self._shop.forget_orders(servers[0])
         audit([sale.left for sale in sales], int(servers[0].get(self._shop.stock)))
         return measured(sales, self.count, begin, end, max(0, after - before - len(used)))
 
@@ -140,7 +146,10 @@ class Workers(Scenario):
         """Return the result of one row, with its targets."""
         mine = self.passes[name]
         row: Result = {"row": name, **Measured(*map(median, zip(*mine, strict=True)))._asdict()}
-        for key, other in (("speed_peer", PEER), ("speed_redis_py", REDIS_PY), ("speed_script", LUA)):
+        others = {"speed_peer": PEER, "speed_redis_py": REDIS_PY, "speed_script": LUA}
+        if name == RESERVE:
+            others["speed_transaction"] = "transaction"
+        for key, other in others.items():
             pairs = zip(mine, self.passes.get(other, ()), strict=False)
             if speeds := [one.sales / theirs.sales for one, theirs in pairs if theirs.sales]:
                 row[key] = summary(speeds)
@@ -150,7 +159,12 @@ class Workers(Scenario):
         return row | {"targets": [*self._targets(name, row)] if has_targets else []}
 
     def _targets(self, name: str, row: Result) -> Iterator[Result]:
-        if not self.delay and self.count not in (FEW, MANY):
+        if name == TAKE and "speed_script" in row and (self.delay or self.count == MANY):
+            least = OVER_DISTANT_SCRIPT if self.delay else OVER_SCRIPT
+            yield at_least(least, "Lua script", row["speed_script"]["median"])
+        if "speed_transaction" in row and not self.delay and self.count == MANY:
+            yield at_least(OVER_TRANSACTION, "transaction", row["speed_transaction"]["median"])
+        if name in (TAKE, RESERVE) or (not self.delay and self.count not in (FEW, MANY)):
             return
         if (bound := (OVER_DISTANT_PEER if self.delay else OVER_PEER).get(name)) and "speed_peer" in row:
             yield at_least(bound, PEER, row["speed_peer"]["median"])
@@ -171,7 +185,8 @@ class Workers(Scenario):
 
 def tables(setup: Setup, short: bool, plotted: bool = False, can_delay: bool = False) -> list[Workers]:
     """Return the tables that have selected rows. Installs python-redis-lock, or notes why it is left out."""
-    ours = [name for name in (OVER_PEER if short else OURS) if name != "RedLock" or len(setup.urls) > 1]
+    names = (*OVER_PEER, TAKE) if short else OURS
+    ours = [name for name in names if name != "RedLock" or len(setup.urls) > 1]
     counts = PLOTTED if plotted else (MANY,) if short else (FEW, MANY)
     near = {count: Workers(setup, count, ours) for count in counts}
     near[MANY].few = near.get(FEW)

@@ -60,6 +60,14 @@ def test_usage_compares_other_lines_with_a_plain_block():
     assert rows["a refused attempt"]["peer"] == "redis-py: a refused attempt"
 
 
+@pytest.mark.parametrize("peers", [False, pytest.param(True, marks=pytest.mark.peers)])
+def test_usage_of_rate_limiters(peers):
+    [rows] = figures(f"usage {SHORT} --rows RateLimiter", peers=peers).values()
+    assert (len(rows), len(measured(rows))) == (5, 5 if peers else 2)
+    assert all(row["p50_us"] > 0 for row in measured(rows).values())
+    assert len(rows["redbolt RateLimiter, native"]["targets"]) == peers
+
+
 def test_a_plot_gets_every_cycle(tmp_path):
     """A script stands in for matplotlib, which would have to be installed."""
     (tmp_path / "draw.py").write_text("import sys; open(sys.argv[1], 'w').write(sys.stdin.read())")

@@ -3,7 +3,10 @@
 import shutil
 
 import pytest
+import redis
 
+from bench.workers.shop import RESERVE, TAKE
+from redbolt.local import LocalNodes
 from tests.benchmark.helpers import bench, figures, number, printed
 
 STOCK = "stock --passes 1 --contenders 6 --processes 2 --work 120"
@@ -140,10 +143,21 @@ def test_workers_add_up():
     for rows in tables.values():
         assert rows.pop("python-redis-lock")["missing"] == "not run: no network"
         assert [*rows][:5] == ["transaction", "update", "Lock", "ReentrantLock", "RedLock"]
+        assert [*rows][5:7] == [TAKE, RESERVE]
         assert any(row["sales"] and row["requests"] for row in rows.values())
+
+
+def test_workers_take_and_reserve_without_leaving_ids():
+    with LocalNodes(1) as [node], redis.Redis.from_url(node.url) as client:
+        options = f"workers --passes 1 --seconds 0.2 --rows ^4.workers:.Stock --nodes {node.url}"
+        [rows] = figures(options).values()
+        assert client.keys("redbolt_stock:*") == []
+    for name, other in ((TAKE, "Lua script"), (RESERVE, "transaction")):
+        assert [target["target"].partition(" x ")[2] for target in rows[name]["targets"]] == [other]
 
 
 def test_workers_report_a_lock_that_oversells(broken_lock):
     [rows] = figures("workers --quick", status=1, env=broken_lock).values()
     assert "the stock fell by" in rows["Lock"]["missing"]
     assert "wrong" not in rows["redis-py lock"]
+    assert "wrong" not in rows[TAKE]
