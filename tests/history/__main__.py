@@ -6,6 +6,7 @@ python -m tests.history --mutants drift quorum
 python -m tests.history --on cluster sentinel    # while slots move, and replicas become primaries
 python -m tests.history --on queue               # only the hot lock with default settings
 python -m tests.history --on turns               # only the turns of waiters, and how long a lock is unused
+python -m tests.history --on stock               # only the counts, reservations and log of a Stock
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ from tests.history.claims import falling_fences, overlaps
 from tests.history.found import Found
 from tests.history.groups import GROUPS, play_group
 from tests.history.hot_lock import play_hot_lock
-from tests.history.mistakes import MISTAKES, QUEUE_MISTAKES, REMOVAL_MISTAKES, TURN_MISTAKES
+from tests.history.mistakes import MISTAKES, QUEUE_MISTAKES, REMOVAL_MISTAKES, STOCK_MISTAKES, TURN_MISTAKES
 from tests.history.removals import play_removals
+from tests.history.stock import play_stock
 from tests.history.trouble import Trouble
 from tests.history.turns import play_turns
 from tests.history.worker import NAMES
@@ -49,13 +51,15 @@ NO_GRACE = "no-grace"  # not a mistake of the library: servers lose their data, 
 LEAST = {"acquired": 500, "contended": 20, "lost": 5}
 LEAST_OF_EACH_FAULT = 10
 MOST_HISTORIES = 4
-QUEUE, TURNS = "queue", "turns"
+QUEUE, TURNS, STOCK = "queue", "turns", "stock"
 
 
 def play(seconds: float, mistake: str | None = None) -> list[Found]:
     """Record and check one history: of locks with transactions beside them, then of locks whose keys are
     removed. Only one of the three can detect a mistake.
     """
+    if mistake in STOCK_MISTAKES:
+        return play_on(STOCK, seconds, mistake)
     if mistake in (*QUEUE_MISTAKES, *TURN_MISTAKES):
         return play_on(QUEUE if mistake in QUEUE_MISTAKES else TURNS, seconds, mistake)
     with ExitStack() as stack:
@@ -94,9 +98,11 @@ def play_enough(play_one: Callable[[], list[Found]]) -> bool:
 
 
 def play_on(group: str, seconds: float, mistake: str | None = None) -> list[Found]:
-    """Record and check a history on a group of servers that change among themselves, or of one hot lock."""
+    """Record and check a history on servers that change among themselves, of one hot lock, or of a stock."""
     if group in GROUPS:
         found = play_group(group, seconds)
+    elif group == STOCK:
+        found = play_stock(seconds, mistake)
     else:
         found = play_hot_lock(seconds, mistake) if group == QUEUE else play_turns(mistake)
     found.tell()
@@ -153,8 +159,8 @@ def main() -> int:
     parser.add_argument(
         "--on",
         nargs="*",
-        choices=(*GROUPS, QUEUE, TURNS),
-        help="servers that change among themselves, or one hot lock, in place of the usual history",
+        choices=(*GROUPS, QUEUE, TURNS, STOCK),
+        help="servers that change among themselves, one hot lock, or a stock, in place of the usual history",
     )
     wanted = parser.parse_args()
     if wanted.on:
@@ -162,7 +168,7 @@ def main() -> int:
         return int(not all(held))
     if wanted.mutants is None:
         histories = [partial(play, wanted.seconds)]
-        histories += [partial(play_on, group, wanted.seconds / 2) for group in (QUEUE, TURNS)]
+        histories += [partial(play_on, group, wanted.seconds / 2) for group in (QUEUE, TURNS, STOCK)]
         held = [play_enough(history) for history in histories]
         return int(not all(held))
     missed = []

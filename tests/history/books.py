@@ -113,8 +113,8 @@ class Books:
         argv = [sys.executable, "-m", f"tests.history.{self.module}", json.dumps(settings)]
         return subprocess.Popen(argv, stderr=subprocess.PIPE, text=True)
 
-    def end(self) -> Found:
-        """Wait for the last transactions, and compare what their callers were told with what is there."""
+    def _stop(self) -> None:
+        """Wait until the time is up, the faults are healed, and the processes have ended."""
         time.sleep(max(0.0, self._until - time.monotonic()))
         self._trouble.end()
         (self._folder / END).touch()
@@ -122,6 +122,10 @@ class Books:
             _, errors = clerk.communicate(timeout=60 * SLACK)
             if clerk.returncode or errors:
                 raise RuntimeError(f"a clerk ended with {clerk.returncode}:\n{errors[-3000:]}")
+
+    def end(self) -> Found:
+        """Wait for the last transactions, and compare what their callers were told with what is there."""
+        self._stop()
         told = {}
         for line in self._log.read_text().splitlines():
             name, what, wrote, read = line.split(" ")

@@ -11,12 +11,20 @@ from unittest import mock
 
 from redbolt._operations import fence
 from redbolt._pure import connection, engine, loop_connections
-from redbolt._redis.commands import ACQUIRE, HAND_OFF, MULTI_ACQUIRE, Command
+from redbolt._redis.commands import (
+    ACQUIRE,
+    HAND_OFF,
+    MULTI_ACQUIRE,
+    STOCK_ADD,
+    STOCK_CONFIRM,
+    STOCK_TAKE,
+    Command,
+)
 from redbolt._redis.quorum import GRANTED
 from redbolt._transaction import commit
 from tests.simulation.mutants import LATE_UNDO_MUTANTS, MUTANTS, QUEUE_MUTANTS, TURN_MUTANTS, sent_as
 
-__all__ = ["MISTAKES", "QUEUE_MISTAKES", "REMOVAL_MISTAKES", "TURN_MISTAKES"]
+__all__ = ["MISTAKES", "QUEUE_MISTAKES", "REMOVAL_MISTAKES", "STOCK_MISTAKES", "TURN_MISTAKES"]
 
 _TAKE_MINE = b"""
 if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.status_reply('OK') end
@@ -82,6 +90,28 @@ def _forgotten_undo() -> Iterator[AbstractContextManager[object]]:
     yield mock.patch.object(connection, "wants_repeat", return_value=False)
 
 
+def _ignored_receipt() -> Iterator[AbstractContextManager[object]]:
+    """A stock executes each copy of a call."""
+    for command in (STOCK_ADD, STOCK_TAKE):
+        yield from _changed(command, b"if earlier then", b"if false then")
+
+
+def _late_confirm() -> Iterator[AbstractContextManager[object]]:
+    """A reservation is confirmed although it has expired."""
+    yield from _changed(STOCK_CONFIRM, b"order.ends <= order.now", b"false")
+
+
+def _unlimited_holds() -> Iterator[AbstractContextManager[object]]:
+    """What a customer has reserved does not count towards the limit."""
+    yield from _changed(STOCK_TAKE, b"line.since, line.powers)", b"line.since, 0)")
+
+
+STOCK_MISTAKES = {
+    "ignored-receipt": _ignored_receipt,
+    "late-confirm": _late_confirm,
+    "unlimited-holds": _unlimited_holds,
+}
+"""Those that `tests.history.stock` detects."""
 _OUTAGE_MISTAKES = {
     "short-lease": _short_lease,
     "error-as-proof": _error_as_proof,
@@ -104,5 +134,6 @@ MISTAKES = {
     **{name: one for name, one in MUTANTS.items() if name not in _ONLY_SIMULATED},
     **REMOVAL_MISTAKES,
     **_OUTAGE_MISTAKES,
+    **STOCK_MISTAKES,
     "own-key": _own_key,
 }

@@ -36,10 +36,10 @@ PROXY_ERRORS = ("ERR Connection timed out", "ERR Connection reset by peer", "ups
 _TOKEN_AND_TTL = "return {redis.call('GET', KEYS[1]), redis.call('PTTL', KEYS[1])}"
 
 
-def slowly_loading_node(stack: ExitStack) -> LocalNode:
+def slowly_loading_node(stack: ExitStack, *more_config: str) -> LocalNode:
     """Start a node that needs 20 seconds for a restart, unless its ``key-load-delay`` is set to 0."""
     config = ("--key-load-delay", "10000", "--loading-process-events-interval-bytes", "1024")
-    node = stack.enter_context(LocalNodes(1, aof=True, config=config))[0]
+    node = stack.enter_context(LocalNodes(1, aof=True, config=(*config, *more_config)))[0]
     raw(node, "MSET", *[word for at in range(2000) for word in (f"ballast:{at}", os.urandom(1024))])
     raw(node, "BGREWRITEAOF")  # a server answers between the keys of a snapshot, but rarely within a log
     eventually(lambda: not raw(node, "INFO", "persistence")["aof_rewrite_in_progress"], 30)
@@ -156,15 +156,19 @@ class Outages(Trouble):
 
     def _restart_under_a_holder(self, at: int, seconds: float) -> None:
         """The holder's release finds the server down or loading, and its key comes back with the data."""
-        node, errors = self._nodes[at], self._proxies[at][0].errors
         with self._holder("plain block"):
-            node.kill()
+            self._nodes[at].kill()
+        self._start_slowly(at, self._rng.uniform(SHORTEST_PAUSE, LONGEST_PAUSE), "LOADING after a release")
+
+    def _start_slowly(self, at: int, seconds: float, event: str) -> None:
+        """Start a killed node. It loads for ``seconds`` more after it has said so, which is ``event``."""
+        node, errors = self._nodes[at], self._proxies[at][0].errors
         before = errors[b"LOADING"]
         with ThreadPoolExecutor(1) as pool:
             starting = pool.submit(node.start, empty=False)
             if _holds_within(5.0, lambda: errors[b"LOADING"] > before):
-                self.seen["LOADING after a release"] += 1
-            time.sleep(self._rng.uniform(SHORTEST_PAUSE, LONGEST_PAUSE))
+                self.seen[event] += 1
+            time.sleep(seconds)
             eventually(lambda: self._load_at_full_speed(node), 30)
             starting.result()
 

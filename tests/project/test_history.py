@@ -1,11 +1,13 @@
-"""How claims and transactions are checked. `make history` records the history itself."""
+"""How claims, transactions and the log of a stock are checked. `make history` records the history itself."""
 
 from __future__ import annotations
 
 import pytest
 
+from tests.history import stock_log
 from tests.history.claims import Claim, Event, Removal, Visit, claims, falling_fences, overlaps, unexplained
 from tests.history.ledger import Entry, Told, disagreements
+from tests.history.stock_log import DONE, Call, Change, Replay
 
 
 def test_claims_that_follow_each_other() -> None:
@@ -96,3 +98,66 @@ def test_a_removal_explains_one_loss_of_its_name_and_time():
     first, second = Visit("a", 10, 11, 14, 15, False), Visit("a", 10, 16, 17, 18, False)
     removals = [Removal("a", 1, 2), Removal("a", 12, 13), Removal("b", 12, 13), Removal("a", 19, 20)]
     assert unexplained([second, first], removals) == [second]
+
+
+ONE = {"chair": 1}
+ADD, TAKE = Change("add", "", {"chair": 9}), Change("take", "a", ONE)
+RESERVE, CONFIRM = Change("reserve", "a", ONE, until=5), Change("confirm", "a", ONE)
+EXPIRE, CANCEL = Change("expire", "", ONE, until=5), Change("cancel", "a", ONE)
+
+
+def test_the_goods_of_a_log_add_up():
+    """An extended reservation outlasts the expiry of another."""
+    held = [Change("reserve", "b", {"chair": 2}, until=4), Change("extend", "b", {"chair": 2}, until=8)]
+    replay = Replay([ADD, RESERVE, *held, EXPIRE, Change("take", "", {"chair": 3})])
+    assert replay.wrong == []
+    assert (replay.available["chair"], replay.reserved("chair"), replay.sold["chair"]) == (4, 2, 3)
+
+
+@pytest.mark.parametrize(
+    ("changes", "wrong"),
+    [
+        ([TAKE, TAKE], "has take after take"),
+        ([TAKE, CANCEL, CANCEL], "has cancel after cancel"),
+        ([RESERVE, EXPIRE, CONFIRM], "has confirm after expire"),
+        ([RESERVE, CONFIRM, EXPIRE], "1 of chair came back at 5, and 0 had expired"),
+        ([Change("take", "", {"chair": 10})], "leaves -1 of chair"),
+        ([Change("reserve", id, {"chair": 3}, "limited 1", 5) for id in "ab"], "gives its customer 6"),
+    ],
+)
+def test_changes_that_a_stock_must_not_make(changes, wrong):
+    (found,) = Replay([ADD, *changes]).wrong
+    assert wrong in found
+
+
+@pytest.mark.parametrize(
+    ("outcome", "allowed"),
+    [
+        (DONE, [1]),
+        ("OutOfStock", [0]),
+        ("NodesUnavailable", [0]),
+        ("OutcomeUnknown", [0, 1]),
+        ("cancelled", [0, 1]),
+        ("killed", [0, 1]),
+        ("SetupError", []),
+    ],
+)
+def test_how_often_a_call_may_be_in_the_log(outcome, allowed):
+    calls = [Call("add", "", ONE, outcome=outcome, answer=ONE)]
+    replays = [Replay([Change("add", "", ONE)] * times) for times in range(3)]
+    assert [at for at in range(3) if not list(stock_log.disagreements(calls, replays[at]))] == allowed
+
+
+@pytest.mark.parametrize(
+    ("call", "wrong"),
+    [
+        (Call("reserve", "a", ONE, outcome=DONE, answer={"chair": 7}), "other counts than the log"),
+        (Call("confirm", "a", outcome="OrderEnded", answer="expired"), "was told that it has expired"),
+        (Call("cancel", "a", outcome=DONE, answer=True), "is in the log 0 times"),
+        (Call("extend", "a", outcome=DONE, ended=1), "is in the log 0 times"),
+    ],
+)
+def test_answers_that_the_log_contradicts(call, wrong):
+    killed = [Call("add", "", ADD.cart), Call("reserve", "a", ONE), Call("confirm", "a", begun=2)]
+    (found,) = stock_log.disagreements([*killed, call], Replay([ADD, RESERVE, CONFIRM]))
+    assert wrong in found
