@@ -21,7 +21,7 @@ SHOWS = {
         *(f"{form} .* 50 carts sold, 10 tables and 2 chairs left: exact"
           for form in ("threads, transaction", "threads, update", "asyncio, update")),
     ],
-    "web_shop.py": ["200 orders: 50 sold, 150 told that it is sold out", "chairs left: 0"],
+    "web_shop.py": ["1 over the limit, 50 paid", "SQLite: 50 chairs added, 50 sold", "chairs left: 0"],
     "nightly_job.py": [
         "failed, the disk is full", "sent the report", "runs: 2, of which one failed",
     ],
