@@ -65,6 +65,8 @@ nav:
       - leases.md
       - waiting.md
       - transactions.md
+      - stock.md
+      - rate-limits.md
       - asyncio.md
       - errors.md
       - testing.md
@@ -96,6 +98,7 @@ nav:
       - api/types.md
       - api/asyncio.md
       - api/transactions.md
+      - api/stock.md
       - api/jobs.md
       - api/connections.md
       - api/monitoring.md

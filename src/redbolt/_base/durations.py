@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from functools import lru_cache
 from typing import Final
 
 from redbolt._base.arguments import Seconds, seconds
@@ -39,13 +40,14 @@ def duration(value: Seconds | str, what: str, *, zero: bool = False) -> float:
     found = None if len(value) > _LONGEST else _parsed(value.strip().lower())
     if found is None:
         raise ValueError(f"{what} must be a duration such as '24h', '1h 30m' or '90s', not {value[:50]!r}")
-    if re.fullmatch(rf"{_NUMBER}\s*M", value.strip()):
+    if "M" in value and re.fullmatch(rf"{_NUMBER}\s*M", value.strip()):
         logging.getLogger("redbolt").warning(
             "%r means minutes, not months: write 'min', or use the cron schedule '@monthly'", value
         )
     return seconds(found, what, zero=zero)
 
 
+@lru_cache(maxsize=64)
 def _parsed(text: str) -> float | None:
     if re.fullmatch(_NUMBER, text):
         return float(text)

@@ -18,6 +18,7 @@ from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import constructor_of
+from redbolt._base.tokens import new_token
 from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine import Engine, Settings
 from redbolt._engine.drivers import Attempt, Round, Sender, Step
@@ -195,7 +196,8 @@ def take_at_once(
     settings = Settings(spec.lease_ms, 1, spec.drift_ns, spec.node_timeout_ns, MULTI_ACQUIRE)
     votes = spec.votes(engine, pack_command(*reads), len(reads))
     try:
-        if not (yield Attempt(votes, (key, None, settings, others))):
+        token = new_token(label) if (label := locks[0]._token_label) else None
+        if not (yield Attempt(votes, (key, token, settings, others))):
             return False
         if reads and votes.replies()[0][: len(reads)] != [votes.token] * len(reads):
             _sharded.add(weakref.ref(first, _sharded.discard))

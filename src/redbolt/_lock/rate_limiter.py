@@ -57,7 +57,7 @@ def _parts(limit: object) -> list[tuple[Any, Any]]:
     if not isinstance(limit, str):
         raise TypeError(f"a limit must be text such as '10/s', or a count and a period, not {limit!r:.50}")
     parts = []
-    for text in re.split(r";|,(?!\d{3}\b)|, ", limit) if len(limit) <= _LONGEST_TEXT else [""]:
+    for text in re.split(r";|(?<!\d),", limit) if len(limit) <= _LONGEST_TEXT else [""]:
         if (found := _LIMIT.fullmatch(text.strip())) is None:
             raise ValueError(f"a limit must be written as '10/s', '500/min' or '5/10s', not {limit[:50]!r}")
         period = found[2] if found[2][0].isdigit() else "1" + found[2]

@@ -8,7 +8,6 @@ import re
 import sys
 from collections import defaultdict
 from collections.abc import Generator, Mapping
-from functools import lru_cache
 from json.encoder import encode_basestring
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, Union
 
@@ -105,8 +104,7 @@ def _lines_of(cart: Mapping[Any, int]) -> list[tuple[bytes, bytes, Any]]:
     return sorted(lines.values())
 
 
-@lru_cache(maxsize=64, typed=True)
-def duration_ms(value: Any, what: str) -> bytes:
+def duration_ms(value: Seconds | str, what: str) -> bytes:
     """A duration as the script takes it."""
     return b"%d" % milliseconds(duration(value, what), what)
 

@@ -122,7 +122,8 @@ def _acquire(
         if first is not None and first.verdict == REFUSED:
             return False
         raise unavailable_error(engine, first, spec, "cannot acquire")
-    if timeout is None and retry.count is None and (spellings or lock._key in lease.name_entry.leases):
+    may_hold = spellings or caller.reentrant or lock._key in lease.name_entry.leases
+    if timeout is None and retry.count is None and may_hold:
         _refuse_wait_for_itself(lock, caller)
     deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
     settings = lock._profile.options
@@ -232,7 +233,9 @@ def _refuse_wait_for_itself(lock: RedisLock, caller: Caller) -> None:
     Raises:
         LockError: the caller holds the lock, and would wait for itself.
     """
-    for lease in lock._profile.table.leases_of(lock._key):
+    profile = lock._profile
+    reentrant = caller.reentrant.get((profile.servers, lock._key, b"")) if profile.is_plain else None
+    for lease in [reentrant] if reentrant is not None else profile.table.leases_of(lock._key):
         if not is_held_by(caller, lease) or not caller.is_calling():  # a task may wait for another
             continue
         other = lease.lock

@@ -37,7 +37,7 @@ for _, line in ipairs(lines) do
     local powers = change_hold('zadd', line.article, tonumber(line.quantity), order.ends, customer)
     if powers > line.powers then
 -- This fails now, and not between the writes, if the key has another type.
-      call('zlexcount', HOLDS, '-', '-')
+      call('zlexcount', HOLDS, '[0', '[0')
       set_state(line.article, line.since, powers)
     end
   end

@@ -1,0 +1,98 @@
+"""With ``lock=``, a `Stock` stays exact beside code that changes the counts under a lock."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+
+import redbolt
+from tests.support.actors import each_way
+from tests.support.clients import eventually, raw
+from tests.support.requests import InBackground
+
+LOCKS = {
+    "Lock": redbolt.Lock,
+    "ReentrantLock": redbolt.ReentrantLock,
+    "redis-py": lambda client, name: client.lock(name, timeout=60, sleep=0.002),
+}
+
+
+@pytest.fixture
+def client(valkey):
+    with redis.Redis.from_url(valkey.url) as made:
+        yield made
+
+
+@each_way
+@pytest.mark.parametrize("kind", LOCKS)
+def test_a_call_waits_while_the_lock_is_held(new_stock, client, kind):
+    stock = new_stock(lock="lock:{article}")
+    stock.add({"chair": 5, "lamp": 5})
+    stock.reserve({"chair": 1}, id="a")
+    stock.reserve({"chair": 1}, id="b")
+    held, done = threading.Event(), threading.Event()
+
+    def old_code():
+        with LOCKS[kind](client, "lock:chair"):
+            left = int(client.get("stock:chair"))
+            held.set()
+            done.wait()
+            client.set("stock:chair", left - 1)
+
+    holder = InBackground(old_code)
+    try:
+        assert held.wait(10)
+        hasty = new_stock(lock="lock:{article}", blocking_timeout=0.01)
+        for call in lambda: hasty.add({"chair": 1}), lambda: hasty.cancel("b"):
+            with pytest.raises(redbolt.LockTimeout, match="lock:chair"):
+                call()
+        assert (stock.available("chair"), stock.confirm("a"), stock.take({"lamp": 1})) == (
+            3,
+            None,
+            {"lamp": 4},
+        )
+        scripts = client.info("commandstats")["cmdstat_set"]["calls"]
+        taking = InBackground(lambda: stock.take({"chair": 1, "lamp": 1}))
+        eventually(lambda: client.info("commandstats")["cmdstat_set"]["calls"] > scripts)
+    finally:
+        done.set()
+    assert taking.result(30) == {"chair": 1, "lamp": 3}
+    holder.result()
+    assert not client.exists("lock:chair", "lock:lamp")
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+def test_old_code_stays_exact(new_stock, client, kind):
+    stock = new_stock(lock="lock:{article}")
+    stock.add({"chair": 200, "lamp": 200})
+
+    def sell(number):
+        if number % 2:
+            stock.take({"chair": 1, "lamp": 1})
+            return
+        key = "chair" if number % 4 else "lamp"
+        with LOCKS[kind](client, f"lock:{key}"):
+            client.set(f"stock:{key}", int(client.get(f"stock:{key}")) - 1)
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(sell, range(200)))
+    assert client.mget("stock:chair", "stock:lamp") == [b"50", b"50"]
+
+
+@pytest.mark.parametrize("cart", [{"chair": 1}, {"chair": 1, "lamp": 1}], ids=len)
+def test_calls_do_not_wait_for_one_another(new_stock, valkey, cart):
+    """Else, once one has had to wait, all would go on at the speed of the lock."""
+    stock = new_stock(lock="lock:{article}", blocking_timeout=0)
+    with redbolt.MultiLock(*stock._locks(stock._call(None, cart, None))):
+        assert raw(valkey, "EXISTS", "lock:chair")
+        assert InBackground(lambda: stock.add(cart)).result() == cart
+
+
+@pytest.mark.parametrize("kind", ["Lock", "ReentrantLock"])
+def test_a_holder_does_not_wait_for_itself(new_stock, client, engine_kind, kind):
+    with (
+        LOCKS[kind](client, "lock:chair", engine=engine_kind),
+        pytest.raises(redbolt.LockError, match="itself"),
+    ):
+        new_stock(lock="lock:{article}").add({"chair": 1})
