@@ -7,7 +7,7 @@ from typing import Any
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._lock.stock import Article, Call, Locked, Name, StockBase, duration_ms
+from redbolt._lock.stock import NO_GOODS, Article, Locked, Name, StockBase
 from redbolt._redis.commands import STOCK_ADD, STOCK_AVAILABLE, STOCK_CANCEL, STOCK_CONFIRM, STOCK_TAKE
 from redbolt.lock import Lock
 from redbolt.multi import MultiLock
@@ -53,7 +53,7 @@ class Stock(StockBase):
             cart: a quantity for each of at most 1,000 articles.
             id: names the delivery, so that it is added once however often it is reported.
         """
-        left: dict[Article, int] = self._run(self._call(STOCK_ADD, cart, id))
+        left: dict[Article, int] = self._run(STOCK_ADD, cart, id)
         return left
 
     def take(
@@ -79,7 +79,7 @@ class Stock(StockBase):
             OrderMismatch: the id belongs to another cart, customer or kind of call.
             OrderEnded: the order with this id was cancelled or has expired.
         """
-        left: dict[Article, int] = self._run(self._call(STOCK_TAKE, cart, id, customer, limit))
+        left: dict[Article, int] = self._run(STOCK_TAKE, cart, id, customer, limit)
         return left
 
     def reserve(
@@ -97,8 +97,7 @@ class Stock(StockBase):
             cart, id, customer, limit: as for `take`.
             ttl: how long the reservation lasts, by the server's clock. Default ``"15m"``.
         """
-        call = self._call(STOCK_TAKE, cart, id, customer, limit, duration_ms(ttl, "ttl"))
-        left: dict[Article, int] = self._run(call)
+        left: dict[Article, int] = self._run(STOCK_TAKE, cart, id, customer, limit, ttl)
         return left
 
     def confirm(self, id: Name) -> None:
@@ -107,7 +106,7 @@ class Stock(StockBase):
         Raises:
             OrderEnded: the reservation has expired, was cancelled, or is not known.
         """
-        self._run(self._call_for(STOCK_CONFIRM, id))
+        self._run(STOCK_CONFIRM, NO_GOODS, id)
 
     def extend(self, id: Name, ttl: Seconds | str) -> None:
         """Have a reservation end ``ttl`` from now. Does nothing if its goods are sold already.
@@ -115,29 +114,29 @@ class Stock(StockBase):
         Raises:
             OrderEnded: the reservation has expired, was cancelled, or is not known.
         """
-        self._run(self._call_for(STOCK_CONFIRM, id, duration_ms(ttl, "ttl")))
+        self._run(STOCK_CONFIRM, NO_GOODS, id, None, None, ttl)
 
     def cancel(self, id: Name) -> bool:
         """Put the goods of an order back, whether they are reserved or sold. Returns whether this call did.
 
         An unknown id is remembered as cancelled, so a call that is still on its way takes nothing.
         """
-        return bool(self._run(self._call_for(STOCK_CANCEL, id)))
+        return bool(self._run(STOCK_CANCEL, NO_GOODS, id))
 
     def available(self, article: Name) -> int:
         """Ask the server how much of an article is for sale."""
-        count: int = self._run(self._call(STOCK_AVAILABLE, {article: 1}, None))[article]
+        count: int = self._run(STOCK_AVAILABLE, {article: 1}, None)[article]
         return count
 
-    def _run(self, call: Call) -> Any:
+    def _run(self, *call: Any) -> Any:
         engine = self._lock._engine
         try:
-            return run(self._steps(engine, call), engine)
+            return run(self._steps(engine, *call), engine)
         except Locked as locked:
-            call = locked.call
+            names = locked.args
         while True:
-            with MultiLock(*self._locks(call), blocking_timeout=self._blocking_timeout):
+            with MultiLock(*self._locks(names), blocking_timeout=self._blocking_timeout):
                 try:
-                    return run(self._steps(engine, call), engine)
+                    return run(self._steps(engine, *call), engine)
                 except Locked as locked:  # a lease was lost
-                    call = locked.call
+                    names = locked.args

@@ -103,7 +103,7 @@ def _late_confirm() -> Iterator[AbstractContextManager[object]]:
 
 def _unlimited_holds() -> Iterator[AbstractContextManager[object]]:
     """What a customer has reserved does not count towards the limit."""
-    yield from _changed(STOCK_TAKE, b"line.since, line.powers)", b"line.since, 0)")
+    yield from _changed(STOCK_TAKE, b"customer, state_of(article)", b"customer, 0, 0")
 
 
 STOCK_MISTAKES = {

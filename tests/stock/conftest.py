@@ -29,7 +29,7 @@ class ServerClock:
         text, count, packed = command.variants[-1][1], arguments[1], arguments[2]
         time = b"{%d, %d}" % (self.ms // 1000, self.ms % 1000 * 1000)
         assert text.count(b"call('time')") == 1
-        words, at = [], 4
+        words, at = list(filter(None, arguments[:1])), 4
         while head := re.compile(rb"\$(\d+)\r\n").match(packed, at):
             at = head.end() + int(head[1]) + 2
             words.append(packed[head.end() : at - 2])

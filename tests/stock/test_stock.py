@@ -131,7 +131,7 @@ def test_a_customer_gets_no_more_than_the_limit(new_stock):
     stock.add({"chair": 9, "lamp": 9})
     stock.take({"chair": 1}, id="a", customer="ann", limit=3)
     stock.reserve({"chair": 2}, id="b", customer="ann", limit=3)
-    with pytest.raises(OverLimit, match="'ann' would exceed the limit of 3") as caught:
+    with pytest.raises(OverLimit, match="'ann' would exceed the limit by 2 of 'chair'") as caught:
         stock.take({"chair": 2, "lamp": 3}, customer="ann", limit=3)
     assert caught.value.short == {"chair": 2}
     stock.take({"chair": 3}, customer="bob", limit=3)
@@ -231,7 +231,7 @@ def test_nothing_is_oversold(new_stock):
         ({7: 1, "7": 1}, {}, ValueError, "twice"),
         ({}, {}, ValueError, "from 1 to 1000 articles"),
         (dict.fromkeys(range(1001), 1), {}, ValueError, "from 1 to 1000 articles"),
-        ({f"{number:200}": 1 for number in range(1000)}, {}, ValueError, "shorter names"),
+        ({f"{number:200}": 1 for number in range(1000)}, {}, ValueError, "too long"),
         ("chair", {}, TypeError, "such as"),
         ({"chair": 1}, {"id": ""}, ValueError, "id must not be empty"),
         ({"chair": 1}, {"customer": ""}, ValueError, "customer must not be empty"),

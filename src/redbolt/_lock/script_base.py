@@ -23,7 +23,7 @@ __all__ = ["ScriptBase"]
 _RESOLVE_NS: Final = 10_000_000_000  # how long to ask for the outcome
 _PAUSE_NS: Final = 2_000_000
 _LONGEST_PAUSE_NS: Final = 100_000_000
-_FAILED: Final = re.compile(r"user_script|^ERR Error running script")
+_FAILED: Final = re.compile(r"user_script|^ERR Error running script|script: [0-9a-f]{40}")
 
 
 class ScriptBase:

@@ -1,4 +1,4 @@
-"""The calls of a `Stock`, for threads and for tasks. ``stock.lua`` has its keys and its protocol."""
+"""The calls of a `Stock`, for threads and for tasks. ``stock_names.lua`` lists what they send."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import re
 import sys
 from collections import defaultdict
 from collections.abc import Generator, Mapping
+from functools import lru_cache
 from json.encoder import encode_basestring
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, Union
 
@@ -30,7 +31,7 @@ from redbolt.node import NodeLike
 if TYPE_CHECKING:
     from uuid import UUID
 
-__all__ = ["Article", "Call", "Locked", "Name", "StockBase", "duration_ms"]
+__all__ = ["NO_GOODS", "Article", "Locked", "Name", "StockBase"]
 
 Name: TypeAlias = Union[str, int, bytes, "UUID"]
 """An article, the id of an order, or a customer. ``7`` and ``"7"`` are the same."""
@@ -38,36 +39,39 @@ Article = TypeVar("Article", bound=Name)
 
 _MOST_ARTICLES: Final = 1000
 _MOST_QUANTITY: Final = 10**15  # numbers in Lua are exact up to 2**53
+_LONGEST_NAME: Final = 4096
 _MOST_IN_VOTE: Final = 10  # counts that fit into the text of a vote
+_LAST: Final = b"%b$%d\r\n%b\r\n$%d\r\n%b\r\n$15\r\n%015d\r\n"  # packs the id, customer and number
 _ARTICLE: Final = b"{article}"
 _TAG: Final = re.compile(rb"[^{]*(\{[^}]+\})")
+
+_NO_TTL: Final = object()
+NO_GOODS: Final[Mapping[Any, int]] = {}
+"""The cart of a call for an order."""
 
 _numbers = itertools.count(1)
 _idle_senders: defaultdict[int, list[bytes]] = defaultdict(list)
 """By the generation of the process. A sender has one receipt, which each of its calls overwrites."""
 
 
-class Call(NamedTuple):
-    """The checked arguments of a call. Those of the script are empty where there are none."""
+class Cart(NamedTuple):
+    """The checked arguments that the calls for a hot article have in common."""
 
-    command: Command
-    lines: list[tuple[bytes, bytes, Any]]  # each article, its quantity, and the article as it was given
-    id: bytes
-    cart: bytes
-    customer: bytes
-    limit: bytes
-    ttl_ms: bytes
+    articles: tuple[Any, ...]  # as they were given, in the order of the script
+    keys: tuple[bytes, ...]  # those of the script, from the third on
+    locks: tuple[bytes, ...]
+    key_count: bytes
+    packed: bytes  # these keys and the arguments, except the last three
 
 
 class Locked(Exception):
-    """The call has to wait for the locks of its articles."""
-
-    def __init__(self, call: Call) -> None:
-        self.call = call
+    """A call has to wait for the locks with the names in ``args``."""
 
 
 def _text(value: object, what: str) -> bytes:
     """A `Name` in UTF-8."""
+    if type(value) is str and 0 < len(value) <= _LONGEST_NAME and value.isascii():
+        return value.encode()
     if isinstance(value, bytes):
         value = value.decode(errors="surrogateescape")
     elif "uuid" in sys.modules and isinstance(value, sys.modules["uuid"].UUID):
@@ -79,7 +83,9 @@ def _text(value: object, what: str) -> bytes:
             raise TypeError(f"{what} must be a str, an int or a UUID, not {type(value).__name__}") from None
     if not value:
         raise ValueError(f"{what} must not be empty")
-    return _encoded(value, what)
+    if len(encoded := _encoded(value, what)) > _LONGEST_NAME:
+        raise ValueError(f"{what} must have at most {_LONGEST_NAME} bytes")
+    return encoded
 
 
 def _quantity(value: object, what: str) -> bytes:
@@ -89,24 +95,38 @@ def _quantity(value: object, what: str) -> bytes:
     return b"%d" % number
 
 
-def _lines_of(cart: Mapping[Any, int]) -> list[tuple[bytes, bytes, Any]]:
-    """The lines of a cart, in an order that is the same for equal carts."""
-    if type(cart) is not dict and not isinstance(cart, Mapping):
-        raise TypeError(f"cart must be a dict such as {{'chair': 2}}, not {type(cart).__name__}")
-    if not 0 < len(cart) <= _MOST_ARTICLES:
-        raise ValueError(f"a cart must have from 1 to {_MOST_ARTICLES} articles, not {len(cart)}")
+def _duration_ms(value: Seconds | str, what: str) -> bytes:
+    return b"%d" % milliseconds(duration(value, what), what)
+
+
+def _checked(settings: tuple[Any, ...], limit: int | None, ttl: Any, *goods: Any) -> Cart:
+    """Check and pack the articles and then the quantities of ``goods``. Equal carts get the same order."""
+    prefix, lock, keep_ms, *keys = settings
     lines = {}
-    for article, quantity in cart.items():
+    for article, quantity in zip(goods, goods[len(goods) // 2 :], strict=False):
         name = _text(article, "an article")
         if name in lines:
             raise ValueError(f"article {quoted(name)} is in the cart twice")
-        lines[name] = name, _quantity(quantity, "a quantity"), article
-    return sorted(lines.values())
+        lines[name] = article, _quantity(quantity, "a quantity")
+    names = sorted(lines)
+    locks = dict.fromkeys(lock.replace(_ARTICLE, name) for name in names) if lock else {}
+    keys += [prefix + name for name in names] + list(locks)
+    pairs = [b"%b:%b" % (encode_basestring(name.decode()).encode(), lines[name][1]) for name in names]
+    values = [
+        keep_ms,
+        b"{%b}" % b",".join(pairs),
+        b"" if limit is None else _quantity(limit, "limit"),
+        b"" if ttl is _NO_TTL else _duration_ms(ttl, "ttl"),
+        *[word for name in names for word in (name, lines[name][1])],
+    ]
+    packed = pack_arguments([*keys, *values], more=3)
+    if len(packed) > MAX_PACKED - 2 * _LONGEST_NAME - 100:
+        raise ValueError("the names in this cart are too long: with their keys they must fit into 240 KB")
+    articles = tuple(lines[name][0] for name in names)
+    return Cart(articles, tuple(keys), tuple(locks), b"%d" % (2 + len(keys)), packed)
 
 
-def duration_ms(value: Seconds | str, what: str) -> bytes:
-    """A duration as the script takes it."""
-    return b"%d" % milliseconds(duration(value, what), what)
+_checked_before = lru_cache(maxsize=1024, typed=True)(_checked)
 
 
 class StockBase(ScriptBase):
@@ -140,7 +160,6 @@ class StockBase(ScriptBase):
             replica_fsync=replica_fsync,
         )
         self._prefix = start = self._lock._key[:-1]
-        self._keep_ms = duration_ms(keep, "keep")
         if blocking_timeout is not None:
             blocking_timeout = seconds(blocking_timeout, "blocking_timeout", zero=True)
         self._blocking_timeout = blocking_timeout
@@ -149,7 +168,8 @@ class StockBase(ScriptBase):
         self._check_names()
         own = related_key("redbolt_stock", start)
         self._receipts, self._orders, holds = own + b":receipt:", own + b":order:", own + b":holds"
-        self._keys = holds, own + b":articles", own + b":bought", self._log or holds
+        keys = holds, own + b":articles", own + b":bought", self._log or holds
+        self._settings = start, self._lock_name, _duration_ms(keep, "keep"), *keys
 
     def _check_names(self) -> None:
         prefix, lock = self._prefix, self._lock_name
@@ -169,49 +189,31 @@ class StockBase(ScriptBase):
                 if name is not None and not ((found := _TAG.match(name)) and found[1] == tag):
                     raise ValueError(f"in a cluster, {what} must have the prefix's hash tag, {quoted(tag)}")
 
-    def _call(
+    def _steps(
         self,
+        engine: Sender,
         command: Command,
         cart: Mapping[Any, int],
         id: Name | None,
         customer: Name | None = None,
         limit: int | None = None,
-        ttl_ms: bytes = b"",
-    ) -> Call:
-        """Check the arguments of a call with a cart."""
-        lines = _lines_of(cart)
-        if limit is not None and customer is None:
-            raise ValueError("limit needs customer=, who is limited")
-        pairs = [b"%b:%b" % (encode_basestring(line[0].decode()).encode(), line[1]) for line in lines]
-        return Call(
-            command,
-            lines,
-            b"" if id is None and not ttl_ms else _text(id, "id"),
-            b"{%b}" % b",".join(pairs),
-            b"" if customer is None else _text(customer, "customer"),
-            b"" if limit is None else _quantity(limit, "limit"),
-            ttl_ms,
-        )
-
-    def _call_for(self, command: Command, id: Name, ttl_ms: bytes = b"") -> Call:
-        """Check the arguments of a call for an order."""
-        return Call(command, [], _text(id, "id"), b"", b"", b"", ttl_ms)
-
-    def _steps(self, engine: Sender, call: Call) -> Generator[Step, Any, Any]:
+        ttl: object = _NO_TTL,
+    ) -> Generator[Step, Any, Any]:
         """Make a call. Returns the counts that it leaves; for a cancel, whether there were goods.
 
         Raises:
             Locked: nothing was changed, since the lock of an article is held.
         """
-        command, lines, id, cart, customer, limit, ttl_ms = call
-        changes = command is not STOCK_AVAILABLE
-        keys = [self._orders + id, *self._keys]
-        values = [self._keep_ms, id, cart, customer, limit, ttl_ms]
-        for article, quantity, _ in lines:
-            keys.append(self._prefix + article)
-            values += article, quantity
-        if self._lock_name is not None and changes:
-            keys += self._lock_names(call)
+        if type(cart) is not dict and not isinstance(cart, Mapping):
+            raise TypeError(f"cart must be a dict such as {{'chair': 2}}, not {type(cart).__name__}")
+        if not 0 < (size := len(cart)) <= _MOST_ARTICLES and cart is not NO_GOODS:
+            raise ValueError(f"a cart must have from 1 to {_MOST_ARTICLES} articles, not {size}")
+        if limit is not None and customer is None:
+            raise ValueError("limit needs customer=, who is limited")
+        order = b"" if id is None and size and ttl is _NO_TTL else _text(id, "id")
+        buyer = b"" if customer is None else _text(customer, "customer")
+        is_long = size > _MOST_IN_VOTE or (command is STOCK_CANCEL and not size)
+        goods = (_checked if is_long else _checked_before)(self._settings, limit, ttl, *cart, *cart.values())
         process.check_process()
         idle = _idle_senders[process.generation]
         try:
@@ -219,13 +221,9 @@ class StockBase(ScriptBase):
         except IndexError:
             sender = fresh_token()
         try:
-            packed = pack_arguments([*keys, b"%d" % next(_numbers), *values])
-            if len(packed) > MAX_PACKED:
-                raise ValueError(
-                    f"a cart and its keys must have at most {MAX_PACKED} bytes: use shorter names"
-                )
-            is_long = len(lines) > _MOST_IN_VOTE or (command is STOCK_CANCEL and not lines)
-            arguments = b"", b"%d" % (1 + len(keys)), packed
+            packed = _LAST % (goods.packed, len(order), order, len(buyer), buyer, next(_numbers))
+            arguments = self._orders + order, goods.key_count, packed
+            changes = command is not STOCK_AVAILABLE
             answer = yield from self._ask(
                 engine, command, self._receipts + sender, arguments, changes, is_long
             )
@@ -233,43 +231,37 @@ class StockBase(ScriptBase):
             idle.append(sender)
         word, _, details = answer.partition(" ")
         if word == "DONE":
-            if command is STOCK_CANCEL:
-                return True
-            return {line[2]: int(count) for line, count in zip(lines, details.split(), strict=True)}
+            counts = map(int, details.split())
+            return command is STOCK_CANCEL or dict(zip(goods.articles, counts, strict=True))
         if word == "NONE":
             return False
         if word == "CART":
-            return (yield from self._steps(engine, self._call(command, json.loads(details), id)))
+            return (yield from self._steps(engine, command, json.loads(details), id))
         if word == "LOCKED":
-            raise Locked(call)
-        raise self._error(call, word, details, keys)
+            raise Locked(*goods.locks)
+        raise self._error(word, details, goods, quoted(order), quoted(buyer))
 
-    def _lock_names(self, call: Call) -> list[bytes]:
-        assert self._lock_name is not None
-        return list({self._lock_name.replace(_ARTICLE, line[0]): None for line in call.lines})
-
-    def _locks(self, call: Call) -> list[Any]:
-        """The locks of the articles. The script knows their tokens by the label, and lets calls pass them."""
+    def _locks(self, names: tuple[bytes, ...]) -> list[Any]:
+        """The locks of some articles. The script knows their tokens by the label, and passes them."""
         own = self._lock
         options = {name: own._profile.given[name] for name in ("node_timeout", "engine")}
-        locks = [self._lock_type(own._profile.nodes[0], name, **options) for name in self._lock_names(call)]
+        locks = [self._lock_type(own._profile.nodes[0], name, **options) for name in names]
         for lock in locks:
             lock._token_label = place_label("redbolt.Stock")
         return locks
 
-    def _error(self, call: Call, word: str, details: str, keys: list[bytes]) -> Exception:
-        errors, key, order = self._lock._lock_errors, self._lock._key, quoted(call.id)
+    def _error(self, word: str, details: str, cart: Cart, order: str, customer: str) -> Exception:
+        errors, key = self._lock._lock_errors, self._lock._key
         error: LockError
         if word in ("SHORT", "LIMIT"):
-            counts = zip(call.lines, map(int, details.split()), strict=True)
-            short = {line[2]: -count for line, count in counts if count < 0}
+            counts = zip(cart.articles, map(int, details.split()), strict=True)
+            short = {article: -count for article, count in counts if count < 0}
             listed = [f"{lack} of {article!r}" for article, lack in itertools.islice(short.items(), 5)]
             goods = ", ".join(listed) + ", ..." * (len(short) > 5)
             if word == "SHORT":
                 error = errors.OutOfStock(f"out of stock: the cart lacks {goods}", key)
             else:
-                who, most = quoted(call.customer), int(call.limit)
-                error = errors.OverLimit(f"customer {who} would exceed the limit of {most} by {goods}", key)
+                error = errors.OverLimit(f"customer {customer} would exceed the limit by {goods}", key)
             error.short = short
         elif word == "ENDED":
             what = {"expired": "has expired", "cancelled": "was cancelled"}.get(details, "is not known")
@@ -279,9 +271,9 @@ class StockBase(ScriptBase):
             message = f"id {order} is that of another call, cart or customer ({details}): use a new id"
             error = errors.OrderMismatch(message, key)
         elif word == "FULL":
-            return ValueError(f"the count of {call.lines[int(details) - 1][2]!r} would exceed 4.5 * 10**15")
+            return ValueError(f"the count of {cart.articles[int(details) - 1]!r} would exceed 4.5 * 10**15")
         elif word == "BAD":
-            name, kind = keys[int(details) - 2], "a stream" if details == "6" else "a count"
+            name, kind = cart.keys[int(details) - 3], "a stream" if details == "6" else "a count"
             error = errors.SetupError(f"key {quoted(name)} does not hold {kind}. Nothing was changed", name)
         else:
             error = errors.OutcomeUnknown(f"{quoted(key)} may be changed in part: {details or word}", key)

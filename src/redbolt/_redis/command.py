@@ -106,9 +106,9 @@ def unrepeatable(name: str, *argv: Part) -> tuple[tuple[Part, ...]]:
     return script(name, *argv)[1:]
 
 
-def script_of_any(name: str) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
+def script_of_any(name: str, *keys: Part) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
     """A script with any number of keys and arguments: argument 2 is how many keys, argument 3 the rest."""
-    return _variants(name, 2, KEY, -3)
+    return _variants(name, 2, KEY, *keys, -3)
 
 
 def _variants(name: str, *words: Part) -> tuple[tuple[Part, ...], tuple[Part, ...]]:

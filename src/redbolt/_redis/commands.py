@@ -506,11 +506,12 @@ ONCE_RECORD = Command(56, "once record", Decoder.GONE, script("once_release", 1,
 
 # ---- stock and rate limits ----
 
-# Arguments: 1 nothing, 2 number of keys, 3 the other keys and the arguments of the script.
+# Arguments: 1 the key of the order, 2 number of keys, 3 the other keys and the arguments of the script.
 STOCK_ADD, STOCK_TAKE, STOCK_CONFIRM, STOCK_CANCEL, STOCK_AVAILABLE = (
-    Command(index, f"stock {action}", Decoder.TEXT, script_of_any(f"stock_{action}"), native=0)
+    Command(index, f"stock {action}", Decoder.TEXT, script_of_any(f"stock_{action}", 1), native=0)
     for index, action in enumerate(("add", "take", "confirm", "cancel", "available"), 61)
 )
+# The same, but argument 1 is not used.
 RATE_BOOK = Command(66, "rate book", Decoder.TEXT, script_of_any("rate"), native=0)
 
 _COMMANDS: tuple[Command, ...] = (

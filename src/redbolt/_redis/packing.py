@@ -20,8 +20,9 @@ def pack_command(*commands: Sequence[bytes]) -> bytes:
     return b"".join(lines)
 
 
-def pack_arguments(words: Sequence[bytes]) -> bytes:
+def pack_arguments(words: Sequence[bytes], more: int = 0) -> bytes:
     """Return any number of arguments as the one argument that a negative `Part` stands for: how many they
-    are, in four bytes, and the arguments as they are sent.
+    are, in four bytes, and the arguments as they are sent. The caller appends ``more`` of them.
     """
-    return len(words).to_bytes(4, "little") + b"".join(map(_bulk, zip(map(len, words), words, strict=True)))
+    count = (len(words) + more).to_bytes(4, "little")
+    return count + b"".join(map(_bulk, zip(map(len, words), words, strict=True)))

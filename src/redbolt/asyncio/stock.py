@@ -8,7 +8,7 @@ from typing import Any
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
-from redbolt._lock.stock import Article, Call, Locked, Name, StockBase, duration_ms
+from redbolt._lock.stock import NO_GOODS, Article, Locked, Name, StockBase
 from redbolt._redis.commands import STOCK_ADD, STOCK_AVAILABLE, STOCK_CANCEL, STOCK_CONFIRM, STOCK_TAKE
 from redbolt.asyncio.lock import Lock
 from redbolt.asyncio.multi import MultiLock
@@ -26,7 +26,7 @@ class Stock(StockBase):
 
     async def add(self, cart: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
         """As `redbolt.Stock.add`."""
-        left: dict[Article, int] = await self._run(self._call(STOCK_ADD, cart, id))
+        left: dict[Article, int] = await self._run(STOCK_ADD, cart, id)
         return left
 
     async def take(
@@ -38,7 +38,7 @@ class Stock(StockBase):
         limit: int | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.take`."""
-        left: dict[Article, int] = await self._run(self._call(STOCK_TAKE, cart, id, customer, limit))
+        left: dict[Article, int] = await self._run(STOCK_TAKE, cart, id, customer, limit)
         return left
 
     async def reserve(
@@ -51,36 +51,35 @@ class Stock(StockBase):
         limit: int | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.reserve`."""
-        call = self._call(STOCK_TAKE, cart, id, customer, limit, duration_ms(ttl, "ttl"))
-        left: dict[Article, int] = await self._run(call)
+        left: dict[Article, int] = await self._run(STOCK_TAKE, cart, id, customer, limit, ttl)
         return left
 
     async def confirm(self, id: Name) -> None:
         """As `redbolt.Stock.confirm`."""
-        await self._run(self._call_for(STOCK_CONFIRM, id))
+        await self._run(STOCK_CONFIRM, NO_GOODS, id)
 
     async def extend(self, id: Name, ttl: Seconds | str) -> None:
         """As `redbolt.Stock.extend`."""
-        await self._run(self._call_for(STOCK_CONFIRM, id, duration_ms(ttl, "ttl")))
+        await self._run(STOCK_CONFIRM, NO_GOODS, id, None, None, ttl)
 
     async def cancel(self, id: Name) -> bool:
         """As `redbolt.Stock.cancel`."""
-        return bool(await self._run(self._call_for(STOCK_CANCEL, id)))
+        return bool(await self._run(STOCK_CANCEL, NO_GOODS, id))
 
     async def available(self, article: Name) -> int:
         """As `redbolt.Stock.available`."""
-        count: int = (await self._run(self._call(STOCK_AVAILABLE, {article: 1}, None)))[article]
+        count: int = (await self._run(STOCK_AVAILABLE, {article: 1}, None))[article]
         return count
 
-    async def _run(self, call: Call) -> Any:
+    async def _run(self, *call: Any) -> Any:
         engine = loop_engine(self._lock._engine)
         try:
-            return await run_async(self._steps(engine, call), engine)
+            return await run_async(self._steps(engine, *call), engine)
         except Locked as locked:
-            call = locked.call
+            names = locked.args
         while True:
-            async with MultiLock(*self._locks(call), blocking_timeout=self._blocking_timeout):
+            async with MultiLock(*self._locks(names), blocking_timeout=self._blocking_timeout):
                 try:
-                    return await run_async(self._steps(engine, call), engine)
+                    return await run_async(self._steps(engine, *call), engine)
                 except Locked as locked:  # a lease was lost
-                    call = locked.call
+                    names = locked.args

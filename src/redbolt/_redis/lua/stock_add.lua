@@ -1,25 +1,26 @@
--- include order.lua
+-- include stock.lua
 -- Add to the counts of a cart.
 -- reply: "DONE counts", "FULL i" if the count of article i would be too large, or as `repeated` says
-local order = load()
-if order then
-  return repeated(order, 'added')
+T = tools()
+local record = id ~= '' and call('get', ORDER)
+if record then
+  return answer(T.repeated(record, 'added'))
 end
-local lines, problem = read_counts()
-if not lines then
-  return refuse(problem)
-end
-local left = {}
-for i, line in ipairs(lines) do
-  if line.count + line.quantity > MOST / 2 then
-    return refuse('FULL ' .. i)
+-- include stock_counts.lua
+for i = 1, size do
+  local count = counts[i] + ARGV[4 + 2 * i]
+  if count > 4.5e15 then
+    return answer('FULL ' .. i)
   end
-  left[i] = format('%d', line.count + line.quantity)
-  write('incrby', line.key, line.quantity)
+  counts[i] = format('%d', count)
 end
-left = table.concat(left, ' ')
+local left = table.concat(counts, ' ')
+local reply = answer('DONE ' .. left)
+for i = 1, size do
+  write('incrby', KEYS[6 + i], ARGV[4 + 2 * i])
+end
 if id ~= '' then
-  save({state = 'added', left = left, cart = cart, customer = ''})
+  T.save({state = 'added', left = left, cart = cart, customer = ''})
 end
-log('add', cart, '')
-return finish('DONE ' .. left)
+T.log('add', cart, '')
+return reply

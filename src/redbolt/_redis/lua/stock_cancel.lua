@@ -1,31 +1,32 @@
--- include order.lua
+-- include stock.lua
 -- Put the goods of an order back. An unknown id is recorded as cancelled, since its call may still be on its way.
 -- reply: DONE, NONE if there was nothing to put back, or "CART cart" unless that was given, since its keys are needed
-local order = load()
-if not order then
-  save({state = 'cancelled', left = '', cart = '', customer = ''})
-end
+T = tools()
+local record = call('get', ORDER)
+local order = record and T.load(record)
 if not order or order.state == 'cancelled' or order.state == 'expired' then
-  return finish('NONE')
+  local reply = answer('NONE')
+  if not order then
+    T.save({state = 'cancelled', left = '', cart = '', customer = ''})
+  end
+  return reply
 elseif order.state == 'added' then
-  return finish('OTHER added')
+  return answer('OTHER added')
 elseif order.cart ~= cart then
-  return finish('CART ' .. order.cart)
+  return answer('CART ' .. order.cart)
 end
-local lines, problem = read_counts()
-if not lines then
-  return refuse(problem)
+-- include stock_counts.lua
+local reply, is_held = answer('DONE'), order.state == 'reserved'
+order.state = 'cancelled'
+T.save(order)
+if is_held then
+  T.release(order)
 end
-for _, line in ipairs(lines) do
-  write('incrby', line.key, line.quantity)
-  if order.state ~= 'reserved' then
-    count_purchase(line.article, -line.quantity, order.customer)
+for i = 1, size do
+  write('incrby', KEYS[6 + i], ARGV[4 + 2 * i])
+  if not is_held then
+    T.count_purchase(ARGV[3 + 2 * i], -ARGV[4 + 2 * i], order.customer)
   end
 end
-if order.state == 'reserved' then
-  change_holds('zrem', order)
-end
-order.state = 'cancelled'
-save(order)
-log('cancel', cart, order.customer)
-return finish('DONE')
+T.log('cancel', cart, order.customer)
+return reply

@@ -1,49 +1,50 @@
--- include order.lua
+-- include stock.lua
 -- Take a whole cart, or with a time to live reserve it.
--- reply: "DONE counts", "SHORT counts" or "LIMIT rooms", in which some number is negative, or as `repeated` says
-local order = load()
+-- reply: "DONE counts"; "SHORT counts" or "LIMIT rooms", in which some number is negative; or as `repeated` says
+T = (ttl ~= '' or customer ~= '' or LOG ~= HOLDS) and tools()
+local record = id ~= '' and call('get', ORDER)
+if record then
+  return answer((T or tools()).repeated(record, ttl == '' and 'taken' or 'reserved confirmed'))
+end
+-- include stock_counts.lua
+if customer ~= '' then
+  local rooms = {}
+  for i = 1, size do
+    rooms[i] = format('%d', (tonumber(limit) or 2 ^ 62) - ARGV[4 + 2 * i] - T.share(ARGV[3 + 2 * i]))
+  end
+  rooms = table.concat(rooms, ' ')
+  if string.find(rooms, '-', 1, true) then
+    return answer('LIMIT ' .. rooms)
+  end
+end
+for i = 1, size do
+  counts[i] = format('%d', counts[i] - ARGV[4 + 2 * i])
+end
+local left = table.concat(counts, ' ')
+if string.find(left, '-', 1, true) then
+  return answer('SHORT ' .. left)
+end
+local order = ttl ~= '' and {state = 'reserved', left = left, cart = cart, customer = customer, goods = cjson.decode(cart)}
 if order then
-  return repeated(order, ttl == '' and 'taken' or 'reserved confirmed')
-end
-local lines, problem = read_counts()
-if not lines then
-  return refuse(problem)
-end
-local left, is_short, rooms, is_over = {}, false, {}, false
-for i, line in ipairs(lines) do
-  local count = line.count - line.quantity
-  left[i], is_short = format('%d', count), is_short or count < 0
-  if limit ~= '' then
-    local room = limit - line.quantity - customers_share(line.article, line.since, line.powers)
-    rooms[i], is_over = format('%d', room), is_over or room < 0
-  end
-end
-left = table.concat(left, ' ')
-if is_over or is_short then
-  return finish(is_over and 'LIMIT ' .. table.concat(rooms, ' ') or 'SHORT ' .. left)
-end
-order = {state = 'taken', left = left, cart = cart, customer = customer}
-if ttl ~= '' then
-  order.state, order.ends = 'reserved', now() + ttl
-  for _, line in ipairs(lines) do
-    order.ends = math.max(order.ends, line.since + ttl)
-  end
-end
-for _, line in ipairs(lines) do
-  write('decrby', line.key, line.quantity)
-  if ttl == '' then
-    count_purchase(line.article, line.quantity, customer)
-  else
-    local powers = change_hold('zadd', line.article, tonumber(line.quantity), order.ends, customer)
-    if powers > line.powers then
+  order.ends = T.latest(order.goods) + ttl
 -- This fails now, and not between the writes, if the key has another type.
-      call('zlexcount', HOLDS, '[0', '[0')
-      set_state(line.article, line.since, powers)
-    end
+  call('zlexcount', HOLDS, '[0', '[0')
+end
+local reply = answer('DONE ' .. left)
+for i = 1, size do
+  write('decrby', KEYS[6 + i], ARGV[4 + 2 * i])
+  if T and not order then
+    T.count_purchase(ARGV[3 + 2 * i], ARGV[4 + 2 * i], customer)
   end
 end
-if id ~= '' then
-  save(order)
+if order then
+  T.hold(order)
+  T.save(order)
+elseif id ~= '' then
+-- As `save` does, without its cost.
+  write('set', ORDER, 'taken 0 ' .. left .. '\n' .. cart .. '\n' .. customer, 'PX', keep)
 end
-log(ttl == '' and 'take' or 'reserve', cart, customer, order.ends)
-return finish('DONE ' .. left)
+if T then
+  T.log(order and 'reserve' or 'take', cart, customer, order and order.ends)
+end
+return reply
