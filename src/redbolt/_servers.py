@@ -17,7 +17,6 @@ import redbolt.semaphore
 import redbolt.stock
 from redbolt._base.arguments import Seconds, _encoded
 from redbolt._base.signatures import lists_options
-from redbolt._lock.rate_limiter import Limit
 from redbolt._profile.keywords import (
     CounterKeywords,
     LockKeywords,
@@ -31,6 +30,7 @@ from redbolt._profile.keywords import (
 )
 from redbolt._profile.options import with_timeout, without_lease
 from redbolt.node import NodeLike
+from redbolt.rate_limiter import Limit
 
 __all__ = ["Servers"]
 

@@ -1,18 +1,137 @@
-"""A rate limiter that all processes share."""
+"""A rate limiter that all processes share. ``rate.lua`` keeps its window."""
 
 from __future__ import annotations
 
-from typing import Self
+import inspect
+import re
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from functools import lru_cache, wraps
+from typing import Any, Final, Self, TypeAlias, TypeVar, Unpack, cast
 
-from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run
-from redbolt._lock.rate_limiter import Admission, RateLimiterBase
+from redbolt._base.arguments import Seconds, milliseconds, seconds_text, whole
+from redbolt._base.clock import now_ns
+from redbolt._base.durations import duration
+from redbolt._base.signatures import constructor_of, lists_options
+from redbolt._engine.drivers import Sender, Sleep, Step, run, run_async
+from redbolt._lock.script_base import ScriptBase
+from redbolt._profile.keywords import RateLimiterKeywords
+from redbolt._redis.commands import RATE_BOOK
+from redbolt._redis.packing import pack_arguments
+from redbolt.errors import quoted
 from redbolt.lock import Lock
+from redbolt.node import NodeLike
 
 __all__ = ["Admission", "RateLimiter"]
 
+Limit: TypeAlias = str | tuple[int, Seconds | str]
+"""``"10/s"``, ``"500 per minute"``, ``"5/10s"``, or a count and a period."""
+F = TypeVar("F", bound=Callable[..., Any])
 
-class RateLimiter(RateLimiterBase):
+_MOST_LIMITS: Final = 16
+_MOST_COUNT: Final = 10**15  # numbers in Lua are exact up to 2**53
+_LIMIT: Final = re.compile(r"(?i)(\d[\d_]*(?:,\d{3})*)\s*(?:[a-z]+\s*)??(?:/|\bper\b)\s*([^/\s][^/]*)")
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The result of `RateLimiter.acquire`. It is true if the call may go ahead.
+
+    Attributes:
+        retry_after: the seconds until a refused call would be granted, unless others come first; else 0.0.
+    """
+
+    retry_after: float = 0.0
+
+    def __bool__(self) -> bool:
+        return not self.retry_after
+
+
+@lru_cache(maxsize=256)
+def _parsed(limit: str) -> tuple[int, str]:
+    if len(limit) > 200 or (found := _LIMIT.fullmatch(limit.strip())) is None:
+        raise ValueError(f"each limit is an argument such as '10/s' or '5/10s', not {limit[:50]!r}")
+    return int(re.sub("[_,]", "", found[1])), found[2] if found[2][0].isdigit() else "1" + found[2]
+
+
+def _checked(limits: tuple[Limit, ...]) -> tuple[int, tuple[bytes, ...]]:
+    """The smallest count, and the limits as the script takes them."""
+    parts = [one if isinstance(one, tuple) and len(one) == 2 else _parsed(str(one)) for one in limits]
+    if not 0 < len(parts) <= _MOST_LIMITS:
+        raise ValueError(f"a RateLimiter needs from 1 to {_MOST_LIMITS} limits, such as '10/s'")
+    words: list[bytes] = []
+    for count, period in parts:
+        if not 0 < whole(count, "the count of a limit") <= _MOST_COUNT:
+            raise ValueError("the count of a limit must be from 1 to 10**15")
+        what = "the period of a limit"
+        words += b"%d" % count, b"%d000" % milliseconds(duration(period, what), what)
+    return min(count for count, _ in parts), tuple(words)
+
+
+class _Limiter(ScriptBase):
+    """The constructor of a rate limiter, its calls as steps, and the decorator."""
+
+    @constructor_of("RateLimiter")
+    @lists_options(Lock)
+    def __init__(
+        self, client: NodeLike, name: str | bytes, *limits: Limit, **options: Unpack[RateLimiterKeywords]
+    ) -> None:
+        super().__init__(client, name, RateLimiterKeywords, options)
+        self._most, self._limits = _checked(limits)
+
+    def _steps(
+        self, engine: Sender, weight: int, blocking: bool | None, blocking_timeout: Seconds | None
+    ) -> Generator[Step, Any, Admission]:
+        """Book a time, and sleep until then. After a lost reply it books again, which wastes a booking."""
+        lock, weight = self._lock, whole(weight, "weight")
+        if not 0 < weight <= self._most:
+            raise ValueError(f"weight must be from 1 to {self._most}, the lowest limit of {self!r}")
+        options = lock._acquire_options(None, blocking, blocking_timeout)
+        patience = options.timeout if options.blocking else 0
+        patience_us = b"1e99" if patience is None else b"%d" % (patience * 1e6)
+        packed = pack_arguments((b"%d" % weight, patience_us, *self._limits))
+        answer = yield from self._ask(engine, RATE_BOOK, lock._key, (b"", b"1", packed))
+        word, _, wait_us = answer.partition(" ")
+        if word != "DONE":
+            return Admission(int(wait_us) / 1e6)
+        if wait_us != "0":
+            yield Sleep(now_ns() + 1000 * int(wait_us))
+        return Admission()
+
+    def _entering(self, engine: Sender) -> Generator[Step, Any, None]:
+        """As `_steps`, for ``with`` and the decorator."""
+        if not (admission := (yield from self._steps(engine, 1, None, None))):
+            key, wait = self._lock._key, seconds_text(admission.retry_after)
+            message = f"the rate limit {quoted(key)} is used up: try again in {wait}"
+            error = self._lock._lock_errors.RateLimited(message, key)
+            error.retry_after = admission.retry_after
+            raise error
+
+    def __call__(self, function: F) -> F:
+        """Decorate a function or a coroutine function, so that each call is limited as by ``with``."""
+        if not callable(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("a RateLimiter decorates a `def` or `async def`; else call acquire(weight)")
+        if inspect.iscoroutinefunction(function):
+            from redbolt._engine.event_loop import loop_engine  # here: it imports asyncio
+
+            @wraps(function)
+            async def limited_task(*args: Any, **kwargs: Any) -> Any:
+                engine = loop_engine(self._lock._engine)
+                await run_async(self._entering(engine), engine)
+                return await function(*args, **kwargs)
+
+            return cast(F, limited_task)
+
+        @wraps(function)
+        def limited(*args: Any, **kwargs: Any) -> Any:
+            engine = self._lock._engine
+            run(self._entering(engine), engine)
+            return function(*args, **kwargs)
+
+        return cast(F, limited)
+
+
+class RateLimiter(_Limiter):
     """Grants at most so many calls in any window of a period. Waiters go in their order of arrival.
 
         limiter = redbolt.RateLimiter(client, "sms", "10/s", "500/min")
@@ -26,10 +145,7 @@ class RateLimiter(RateLimiterBase):
         name: the key of the limiter. It expires when nobody uses it.
         *limits: each is text such as ``"10/s"``, ``"500 per minute"`` or ``"5/10s"``, or a tuple of a count
             and a period. All of them apply.
-        blocking: whether a call waits for its turn. Default True.
-        blocking_timeout: longest wait in seconds. A call that would wait longer is refused at once. None (the
-            default): no limit.
-        prefix, node_timeout, engine: as for `Lock`.
+        **options: as for `Lock`. A call that would wait longer than ``blocking_timeout`` is refused at once.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._lock.stock import NO_GOODS, Article, Locked, Name, StockBase
 from redbolt._redis.commands import STOCK_ADD, STOCK_AVAILABLE, STOCK_CANCEL, STOCK_CONFIRM, STOCK_TAKE
+from redbolt.errors import LockLost, ReleaseUnconfirmed
 from redbolt.lock import Lock
 from redbolt.multi import MultiLock
 
@@ -36,8 +38,7 @@ class Stock(StockBase):
         log: the key of a stream that gets each change, in the same step. Default None.
         lock: the name of the lock under which other code changes a count, such as ``"lock:{article}"``.
             A call waits while that is held. Default None.
-        blocking_timeout: longest wait for those locks in seconds, before `LockTimeout`. Default: no limit.
-        replicas, replica_timeout, replica_fsync, node_timeout, engine: as for `Lock`.
+        **options: as for `Lock`: ``replicas``, or ``blocking_timeout`` for the wait for those locks.
 
     Raises:
         ValueError, TypeError: an argument is invalid; no command is sent.
@@ -53,8 +54,7 @@ class Stock(StockBase):
             cart: a quantity for each of at most 1,000 articles.
             id: names the delivery, so that it is added once however often it is reported.
         """
-        left: dict[Article, int] = self._run(STOCK_ADD, cart, id)
-        return left
+        return self._run(STOCK_ADD, cart, id)
 
     def take(
         self,
@@ -79,8 +79,7 @@ class Stock(StockBase):
             OrderMismatch: the id belongs to another cart, customer or kind of call.
             OrderEnded: the order with this id was cancelled or has expired.
         """
-        left: dict[Article, int] = self._run(STOCK_TAKE, cart, id, customer, limit)
-        return left
+        return self._run(STOCK_TAKE, cart, id, customer, limit)
 
     def reserve(
         self,
@@ -97,8 +96,7 @@ class Stock(StockBase):
             cart, id, customer, limit: as for `take`.
             ttl: how long the reservation lasts, by the server's clock. Default ``"15m"``.
         """
-        left: dict[Article, int] = self._run(STOCK_TAKE, cart, id, customer, limit, ttl)
-        return left
+        return self._run(STOCK_TAKE, cart, id, customer, limit, ttl)
 
     def confirm(self, id: Name) -> None:
         """Sell the goods of a reservation. Does nothing if they are sold already.
@@ -125,18 +123,14 @@ class Stock(StockBase):
 
     def available(self, article: Name) -> int:
         """Ask the server how much of an article is for sale."""
-        count: int = self._run(STOCK_AVAILABLE, {article: 1}, None)[article]
-        return count
+        return self._run(STOCK_AVAILABLE, {article: 1}, None)[article]
 
-    def _run(self, *call: Any) -> Any:
+    def _run(self, *call: Any) -> dict[Any, int]:
         engine = self._lock._engine
         try:
             return run(self._steps(engine, *call), engine)
         except Locked as locked:
-            names = locked.args
-        while True:
-            with MultiLock(*self._locks(names), blocking_timeout=self._blocking_timeout):
-                try:
-                    return run(self._steps(engine, *call), engine)
-                except Locked as locked:  # a lease was lost
-                    names = locked.args
+            locks = MultiLock(*self._locks(locked.args), blocking_timeout=self._lock.blocking_timeout)
+        with suppress(LockLost, ReleaseUnconfirmed), locks:  # the call has been made by then
+            left = self._run(*call)
+        return left

@@ -45,11 +45,14 @@ def test_help_shows_the_options_of_the_lock_with_their_defaults(api):
         assert {name for name, _ in of_lock.items() - defaults(call).items()} == left_out, call
 
 
+ARGUMENTS = {"semaphore": ("a", 3), "rate_limiter": ("a", "1/s"), "stock": ()}
+
+
 @both_apis
 def test_each_factory_accepts_the_options_that_it_shows(api):
     servers = api.connect(URL)
     for name in [name for name in dir(servers) if not name.startswith("_")]:
-        make = partial(getattr(servers, name), *(("a", 3) if name == "semaphore" else ("a",)))
+        make = partial(getattr(servers, name), *ARGUMENTS.get(name, ("a",)))
         assert "prefix" in defaults(make)
         make(**defaults(make))
 

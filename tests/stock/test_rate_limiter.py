@@ -9,9 +9,8 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt import RateLimited, RateLimiter
+from redbolt import RateLimited, RateLimiter, rate_limiter
 from redbolt._base.clock import now_ns
-from redbolt._lock import rate_limiter
 from tests.support.actors import each_way
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
@@ -168,7 +167,6 @@ def test_a_key_that_holds_something_else_is_left_alone(new_limiter, valkey, comm
         ("5/10s", [5, 10]),
         ("5 per 2 hours", [5, 7200]),
         ((5, timedelta(days=1)), [5, 86_400]),
-        *[(text, [10, 1, 500, 60]) for text in ("10/s;500/min", "10/s, 500/min", "10/s,500/min")],
     ],
     ids=str,
 )
@@ -180,7 +178,7 @@ def test_spellings_of_a_limit(limit, expected):
 @pytest.mark.parametrize(
     "limits",
     [(), ("10",), ("0/s",), ("-1/s",), ("1.5/s",), ("1/0s",), ("1/month",), (10, 60), (["1/s"],), ((1.5, 1),),
-     ("1/s",) * 17, ("1" * 100_000,)],
+     ("1/s",) * 17, ("1/s; 9/h",), ("1" * 100_000,)],
     ids=lambda limits: str(limits)[:20],
 )  # fmt: skip
 def test_a_wrong_limit_is_refused(limits):

@@ -7,6 +7,7 @@ import pytest
 import redis
 
 import redbolt
+from redbolt._lock.stock import StockBase
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
@@ -96,3 +97,19 @@ def test_a_holder_does_not_wait_for_itself(new_stock, client, engine_kind, kind)
         pytest.raises(redbolt.LockError, match="itself"),
     ):
         new_stock(lock="lock:{article}").add({"chair": 1})
+
+
+@each_way
+@pytest.mark.parametrize("cart", [{"chair": 1}, {"chair": 1, "lamp": 1}], ids=len)
+def test_a_lock_that_is_lost_does_not_hide_the_result(new_stock, valkey, monkeypatch, cart):
+    stock, steps = new_stock(lock="lock:{article}"), StockBase._steps
+
+    def then_deleted(*call):
+        try:
+            return (yield from steps(*call))
+        finally:
+            raw(valkey, "DEL", "lock:chair")
+
+    monkeypatch.setattr(StockBase, "_steps", then_deleted)
+    raw(valkey, "SET", "lock:chair", "token")
+    assert stock.add(cart) == cart

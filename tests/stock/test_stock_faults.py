@@ -104,7 +104,7 @@ def test_a_server_that_is_down_has_changed_nothing(new_stock, valkey):
 
 def test_a_write_that_fails_is_not_reported_as_done(new_stock, valkey):
     raw(valkey, "XADD", "log", f"{2**64 - 1}-{2**64 - 1}", "a", "b")
-    with pytest.raises(OutcomeUnknown, match=r"changed in part.*exhausted"):
+    with pytest.raises(OutcomeUnknown, match=r"made in part.*exhausted"):
         new_stock(log="log").add({"chair": 1})
     assert raw(valkey, "GET", "stock:chair") == b"1"
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from typing import Any, ClassVar, Final
 
 from redbolt._base.clock import now_ns
@@ -16,14 +15,14 @@ from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
 from redbolt._redis.server_errors import Meaning, is_refusal, is_setup_fault, meaning_of
 from redbolt._redis.timeouts import longest_ns
-from redbolt.errors import LockError, quoted
+from redbolt.errors import quoted
+from redbolt.node import NodeLike
 
 __all__ = ["ScriptBase"]
 
 _RESOLVE_NS: Final = 10_000_000_000  # how long to ask for the outcome
 _PAUSE_NS: Final = 2_000_000
 _LONGEST_PAUSE_NS: Final = 100_000_000
-_FAILED: Final = re.compile(r"user_script|^ERR Error running script|script: [0-9a-f]{40}")
 
 
 class ScriptBase:
@@ -32,7 +31,11 @@ class ScriptBase:
     """
 
     _lock_type: ClassVar[type[LockBase]]
-    _lock: LockBase
+
+    def __init__(self, client: NodeLike, name: str | bytes, known: type, options: Any, **more: Any) -> None:
+        if unknown := options.keys() - known.__annotations__.keys():
+            raise TypeError(f"{type(self).__name__}() got an unexpected keyword argument {min(unknown)!r}")
+        self._lock = self._lock_type(client, name, 30, **options, **more)
 
     def __repr__(self) -> str:
         return repr(self._lock).replace(type(self._lock).__name__, type(self).__name__, 1)
@@ -57,7 +60,7 @@ class ScriptBase:
             NodesUnavailable, SetupError: the script was not executed, or that does not matter.
             OutcomeUnknown: it may have been executed, or too few replicas have confirmed that it was.
         """
-        spec = self._lock._profile.spec
+        spec, name = self._lock._profile.spec, self._lock._key
         waits = writes_receipt and bool(spec.confirmation)
         shortfall, in_doubt, refusals, pause_ns, started_ns = "", False, 0, _PAUSE_NS, 0
         while True:
@@ -70,7 +73,7 @@ class ScriptBase:
                 text = receipt.partition(b" ")[2].decode() if isinstance(receipt, bytes) else "LONG"
             if votes.verdict == GRANTED and text != "LONG":
                 if shortfall and text.startswith("DONE"):
-                    raise self._unknown(engine, votes, f"was made, but a failover can lose it: {shortfall}")
+                    raise self._unknown(f"was made, but a failover can lose it: {shortfall}")
                 return text
             started_ns = started_ns or votes.started_ns
             if votes.verdict == GRANTED:
@@ -81,27 +84,20 @@ class ScriptBase:
             elif _is_final(votes, text):
                 refusals += 1  # the second script would have found the receipt of a first one
                 if refusals > 1 and not in_doubt:
-                    raise self._refusal(engine, votes, text)
+                    message = f"cannot use {quoted(name)}: the server refuses it. Nothing was changed"
+                    raise spec.errors.SetupError(message, name, causes(engine, votes))
             elif votes.maybe_written:
                 in_doubt = writes_receipt
             if now_ns() >= started_ns + max(longest_ns(spec.node_timeout_ns), in_doubt * _RESOLVE_NS):
                 if in_doubt:
-                    raise self._unknown(engine, votes, "may have been made, and the server does not tell")
+                    raise self._unknown("may have been made", causes(engine, votes))
                 raise unavailable_error(engine, votes, self._lock._lock_spec, "cannot use")
             yield Sleep(now_ns() + pause_ns)
             pause_ns = min(2 * pause_ns, _LONGEST_PAUSE_NS)
 
-    def _refusal(self, engine: Sender, votes: Votes, text: str) -> LockError:
-        lock = self._lock
-        is_of_type = meaning_of(text.encode()) == Meaning.OTHER_TYPE
-        why = "one of its keys holds something else" if is_of_type else "the server refuses it"
-        message = f"cannot use {quoted(lock._key)}: {why}. Nothing was changed"
-        return lock._lock_errors.SetupError(message, lock._key, causes(engine, votes))
-
-    def _unknown(self, engine: Sender, votes: Votes, what: str) -> LockError:
-        lock = self._lock
-        message = f"a change of {quoted(lock._key)} {what}. A call with an id can be repeated safely"
-        return lock._lock_errors.OutcomeUnknown(message, lock._key, causes(engine, votes))
+    def _unknown(self, what: str, faults: Mapping[str, str] | None = None) -> Exception:
+        message = f"a change of {quoted(self._lock._key)} {what}. A call with an id can be repeated safely"
+        return self._lock._lock_errors.OutcomeUnknown(message, self._lock._key, faults)
 
 
 def _is_final(votes: Votes, text: str) -> bool:
@@ -109,5 +105,5 @@ def _is_final(votes: Votes, text: str) -> bool:
     if not votes.maybe_written:
         return is_setup_fault(text)
     meaning = meaning_of(text.encode())
-    is_of_script = meaning == Meaning.UNKNOWN and _FAILED.search(text) is not None
+    is_of_script = meaning == Meaning.UNKNOWN and "script:" in text
     return is_refusal(text.encode()) or meaning == Meaning.OTHER_TYPE or is_of_script

@@ -5,35 +5,33 @@ from __future__ import annotations
 import itertools
 import json
 import re
-import sys
 from collections import defaultdict
 from collections.abc import Generator, Mapping
 from functools import lru_cache
 from json.encoder import encode_basestring
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, Union
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, Unpack
+from uuid import UUID
 
 from redbolt._base import process
-from redbolt._base.arguments import Seconds, _encoded, milliseconds, seconds, whole
+from redbolt._base.arguments import Seconds, _encoded, milliseconds, whole
 from redbolt._base.durations import duration
-from redbolt._base.signatures import constructor_of
+from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import is_of_slot
 from redbolt._engine.drivers import Sender, Step
 from redbolt._holders.labels import place_label
+from redbolt._lock.base import LockBase
 from redbolt._lock.script_base import ScriptBase
-from redbolt._profile.keywords import EngineName
+from redbolt._profile.keywords import StockLockKeywords
 from redbolt._redis.commands import STOCK_AVAILABLE, STOCK_CANCEL, Command
 from redbolt._redis.keys import related_key
 from redbolt._redis.packing import MAX_PACKED, pack_arguments
 from redbolt.errors import LockError, quoted
 from redbolt.node import NodeLike
 
-if TYPE_CHECKING:
-    from uuid import UUID
-
 __all__ = ["NO_GOODS", "Article", "Locked", "Name", "StockBase"]
 
-Name: TypeAlias = Union[str, int, bytes, "UUID"]
+Name: TypeAlias = str | int | bytes | UUID
 """An article, the id of an order, or a customer. ``7`` and ``"7"`` are the same."""
 Article = TypeVar("Article", bound=Name)
 
@@ -74,17 +72,15 @@ def _text(value: object, what: str) -> bytes:
         return value.encode()
     if isinstance(value, bytes):
         value = value.decode(errors="surrogateescape")
-    elif "uuid" in sys.modules and isinstance(value, sys.modules["uuid"].UUID):
+    elif isinstance(value, UUID):
         value = str(value)
     elif not isinstance(value, str):
         try:
             return b"%d" % whole(value, what)
         except TypeError:
             raise TypeError(f"{what} must be a str, an int or a UUID, not {type(value).__name__}") from None
-    if not value:
-        raise ValueError(f"{what} must not be empty")
-    if len(encoded := _encoded(value, what)) > _LONGEST_NAME:
-        raise ValueError(f"{what} must have at most {_LONGEST_NAME} bytes")
+    if not 0 < len(encoded := _encoded(value, what)) <= _LONGEST_NAME:
+        raise ValueError(f"{what} must not be empty, nor longer than {_LONGEST_NAME} bytes")
     return encoded
 
 
@@ -93,10 +89,6 @@ def _quantity(value: object, what: str) -> bytes:
     if not 0 < number <= _MOST_QUANTITY:
         raise ValueError(f"{what} must be from 1 to 10**15" + (f", not {number}" if number <= 0 else ""))
     return b"%d" % number
-
-
-def _duration_ms(value: Seconds | str, what: str) -> bytes:
-    return b"%d" % milliseconds(duration(value, what), what)
 
 
 def _checked(settings: tuple[Any, ...], limit: int | None, ttl: Any, *goods: Any) -> Cart:
@@ -116,7 +108,7 @@ def _checked(settings: tuple[Any, ...], limit: int | None, ttl: Any, *goods: Any
         keep_ms,
         b"{%b}" % b",".join(pairs),
         b"" if limit is None else _quantity(limit, "limit"),
-        b"" if ttl is _NO_TTL else _duration_ms(ttl, "ttl"),
+        b"" if ttl is _NO_TTL else b"%d" % milliseconds(duration(ttl, "ttl"), "ttl"),
         *[word for name in names for word in (name, lines[name][1])],
     ]
     packed = pack_arguments([*keys, *values], more=3)
@@ -129,10 +121,22 @@ def _checked(settings: tuple[Any, ...], limit: int | None, ttl: Any, *goods: Any
 _checked_before = lru_cache(maxsize=1024, typed=True)(_checked)
 
 
+def _check_names(prefix: bytes, log: bytes | None, lock: bytes | None, in_cluster: bool) -> None:
+    tag = found[1] if (found := _TAG.match(prefix)) else b""
+    if lock and re.search(rb"\{[^}]*\}", lock.replace(_ARTICLE, b"").replace(tag, b"")):
+        raise ValueError(f"lock must name the article as {{article}}, and is {quoted(lock)}")
+    if lock == prefix + _ARTICLE:
+        raise ValueError("lock must not be the key of the count: write 'lock:{article}', for example")
+    for name in (prefix, log or prefix, lock or prefix) if in_cluster else ():
+        if not ((found := _TAG.match(name)) and found[1] == tag):
+            raise ValueError("in a cluster, prefix, log and lock need the same hash tag, such as '{shop}:'")
+
+
 class StockBase(ScriptBase):
     """The constructor of a stock, and its calls as steps."""
 
     @constructor_of("Stock")
+    @lists_options(LockBase)
     def __init__(
         self,
         client: NodeLike,
@@ -141,53 +145,16 @@ class StockBase(ScriptBase):
         keep: Seconds | str = "24h",
         log: str | bytes | None = None,
         lock: str | bytes | None = None,
-        blocking_timeout: Seconds | None = None,
-        replicas: int = 0,
-        replica_timeout: Seconds | None = None,
-        replica_fsync: bool = False,
-        node_timeout: Seconds | None = None,
-        engine: EngineName | None = None,
+        **options: Unpack[StockLockKeywords],
     ) -> None:
-        self._lock = self._lock_type(
-            client,
-            "*",
-            30,
-            prefix=prefix,
-            node_timeout=node_timeout,
-            engine=engine,
-            replicas=replicas,
-            replica_timeout=replica_timeout,
-            replica_fsync=replica_fsync,
-        )
-        self._prefix = start = self._lock._key[:-1]
-        if blocking_timeout is not None:
-            blocking_timeout = seconds(blocking_timeout, "blocking_timeout", zero=True)
-        self._blocking_timeout = blocking_timeout
-        self._log = None if log is None else _text(log, "log")
-        self._lock_name = None if lock is None else _text(lock, "lock")
-        self._check_names()
+        super().__init__(client, "*", StockLockKeywords, options, prefix=prefix)
+        start = self._lock._key[:-1]
+        log, lock = None if log is None else _text(log, "log"), None if lock is None else _text(lock, "lock")
+        _check_names(start, log, lock, is_of_slot(self._lock._engine))
         own = related_key("redbolt_stock", start)
         self._receipts, self._orders, holds = own + b":receipt:", own + b":order:", own + b":holds"
-        keys = holds, own + b":articles", own + b":bought", self._log or holds
-        self._settings = start, self._lock_name, _duration_ms(keep, "keep"), *keys
-
-    def _check_names(self) -> None:
-        prefix, lock = self._prefix, self._lock_name
-        tag = found[1] if (found := _TAG.match(prefix)) else b""
-        if lock is not None:
-            if re.search(rb"\{[^}]*\}", lock.replace(_ARTICLE, b"").replace(tag, b"")):
-                raise ValueError(f"lock must name the article as {{article}}, and is {quoted(lock)}")
-            if lock == prefix + _ARTICLE:
-                raise ValueError(f"lock must not be the key of the count: write {quoted(b'lock:' + lock)}")
-        if is_of_slot(self._lock._engine):
-            if not tag:
-                raise ValueError(
-                    f"in a cluster, all keys of a stock must be in one slot, and its prefix {quoted(prefix)}"
-                    " has no hash tag: begin it with one, as in '{shop}:stock:'"
-                )
-            for what, name in ("log", self._log), ("lock", lock):
-                if name is not None and not ((found := _TAG.match(name)) and found[1] == tag):
-                    raise ValueError(f"in a cluster, {what} must have the prefix's hash tag, {quoted(tag)}")
+        keys = holds, own + b":articles", own + b":bought", log or holds
+        self._settings = start, lock, b"%d" % milliseconds(duration(keep, "keep"), "keep"), *keys
 
     def _steps(
         self,
@@ -198,8 +165,8 @@ class StockBase(ScriptBase):
         customer: Name | None = None,
         limit: int | None = None,
         ttl: object = _NO_TTL,
-    ) -> Generator[Step, Any, Any]:
-        """Make a call. Returns the counts that it leaves; for a cancel, whether there were goods.
+    ) -> Generator[Step, Any, dict[Any, int]]:
+        """Make a call. Returns the counts that it leaves, or none if it has changed none.
 
         Raises:
             Locked: nothing was changed, since the lock of an article is held.
@@ -231,10 +198,7 @@ class StockBase(ScriptBase):
             idle.append(sender)
         word, _, details = answer.partition(" ")
         if word == "DONE":
-            counts = map(int, details.split())
-            return command is STOCK_CANCEL or dict(zip(goods.articles, counts, strict=True))
-        if word == "NONE":
-            return False
+            return dict(zip(goods.articles, map(int, details.split()), strict=False))
         if word == "CART":
             return (yield from self._steps(engine, command, json.loads(details), id))
         if word == "LOCKED":
@@ -258,9 +222,8 @@ class StockBase(ScriptBase):
             short = {article: -count for article, count in counts if count < 0}
             listed = [f"{lack} of {article!r}" for article, lack in itertools.islice(short.items(), 5)]
             goods = ", ".join(listed) + ", ..." * (len(short) > 5)
-            if word == "SHORT":
-                error = errors.OutOfStock(f"out of stock: the cart lacks {goods}", key)
-            else:
+            error = errors.OutOfStock(f"out of stock: the cart lacks {goods}", key)
+            if word == "LIMIT":
                 error = errors.OverLimit(f"customer {customer} would exceed the limit by {goods}", key)
             error.short = short
         elif word == "ENDED":
@@ -276,5 +239,5 @@ class StockBase(ScriptBase):
             name, kind = cart.keys[int(details) - 3], "a stream" if details == "6" else "a count"
             error = errors.SetupError(f"key {quoted(name)} does not hold {kind}. Nothing was changed", name)
         else:
-            error = errors.OutcomeUnknown(f"{quoted(key)} may be changed in part: {details or word}", key)
+            return self._unknown(f"may be made in part: {details or word}")
         return error

@@ -80,18 +80,23 @@ class CounterKeywords(_Server, total=False):
     sleep: Seconds
 
 
-class StockKeywords(TypedDict, total=False):
-    """Options of a `redbolt.Stock`."""
+class StockLockKeywords(TypedDict, total=False):
+    """The options that a `redbolt.Stock` shares with locks."""
 
-    keep: Seconds | str
-    log: str | bytes | None
-    lock: str | bytes | None
     blocking_timeout: Seconds | None
     replicas: int
     replica_timeout: Seconds | None
     replica_fsync: bool
     node_timeout: Seconds | None
     engine: EngineName | None
+
+
+class StockKeywords(StockLockKeywords, total=False):
+    """Options of a `redbolt.Stock`."""
+
+    keep: Seconds | str
+    log: str | bytes | None
+    lock: str | bytes | None
 
 
 class RateLimiterKeywords(_Blocking, total=False):

@@ -7,13 +7,13 @@ from typing import Self
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
-from redbolt._lock.rate_limiter import Admission, RateLimiterBase
 from redbolt.asyncio.lock import Lock
+from redbolt.rate_limiter import Admission, _Limiter
 
 __all__ = ["Admission", "RateLimiter"]
 
 
-class RateLimiter(RateLimiterBase):
+class RateLimiter(_Limiter):
     """`redbolt.RateLimiter` for tasks, with the same arguments and key. It is used by ``async with``.
 
     A task that is cancelled while it waits wastes its turn.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from redbolt._base.arguments import Seconds
@@ -12,6 +13,7 @@ from redbolt._lock.stock import NO_GOODS, Article, Locked, Name, StockBase
 from redbolt._redis.commands import STOCK_ADD, STOCK_AVAILABLE, STOCK_CANCEL, STOCK_CONFIRM, STOCK_TAKE
 from redbolt.asyncio.lock import Lock
 from redbolt.asyncio.multi import MultiLock
+from redbolt.errors import LockLost, ReleaseUnconfirmed
 
 __all__ = ["Stock"]
 
@@ -26,8 +28,7 @@ class Stock(StockBase):
 
     async def add(self, cart: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
         """As `redbolt.Stock.add`."""
-        left: dict[Article, int] = await self._run(STOCK_ADD, cart, id)
-        return left
+        return await self._run(STOCK_ADD, cart, id)
 
     async def take(
         self,
@@ -38,8 +39,7 @@ class Stock(StockBase):
         limit: int | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.take`."""
-        left: dict[Article, int] = await self._run(STOCK_TAKE, cart, id, customer, limit)
-        return left
+        return await self._run(STOCK_TAKE, cart, id, customer, limit)
 
     async def reserve(
         self,
@@ -51,8 +51,7 @@ class Stock(StockBase):
         limit: int | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.reserve`."""
-        left: dict[Article, int] = await self._run(STOCK_TAKE, cart, id, customer, limit, ttl)
-        return left
+        return await self._run(STOCK_TAKE, cart, id, customer, limit, ttl)
 
     async def confirm(self, id: Name) -> None:
         """As `redbolt.Stock.confirm`."""
@@ -68,18 +67,15 @@ class Stock(StockBase):
 
     async def available(self, article: Name) -> int:
         """As `redbolt.Stock.available`."""
-        count: int = (await self._run(STOCK_AVAILABLE, {article: 1}, None))[article]
-        return count
+        return (await self._run(STOCK_AVAILABLE, {article: 1}, None))[article]
 
-    async def _run(self, *call: Any) -> Any:
+    async def _run(self, *call: Any) -> dict[Any, int]:
         engine = loop_engine(self._lock._engine)
         try:
             return await run_async(self._steps(engine, *call), engine)
         except Locked as locked:
-            names = locked.args
-        while True:
-            async with MultiLock(*self._locks(names), blocking_timeout=self._blocking_timeout):
-                try:
-                    return await run_async(self._steps(engine, *call), engine)
-                except Locked as locked:  # a lease was lost
-                    names = locked.args
+            locks = MultiLock(*self._locks(locked.args), blocking_timeout=self._lock.blocking_timeout)
+        with suppress(LockLost, ReleaseUnconfirmed):  # the call has been made by then
+            async with locks:
+                left = await self._run(*call)
+        return left

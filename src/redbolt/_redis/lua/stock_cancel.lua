@@ -1,11 +1,11 @@
 -- include stock.lua
 -- Put the goods of an order back. An unknown id is recorded as cancelled, since its call may still be on its way.
--- reply: DONE, NONE if there was nothing to put back, or "CART cart" unless that was given, since its keys are needed
+-- reply: "DONE counts", with none if there was nothing to put back; or "CART cart" unless that was given, since its keys are needed
 T = tools()
 local record = call('get', ORDER)
 local order = record and T.load(record)
 if not order or order.state == 'cancelled' or order.state == 'expired' then
-  local reply = answer('NONE')
+  local reply = answer('DONE')
   if not order then
     T.save({state = 'cancelled', left = '', cart = '', customer = ''})
   end
@@ -15,8 +15,9 @@ elseif order.state == 'added' then
 elseif order.cart ~= cart then
   return answer('CART ' .. order.cart)
 end
+local sign = 1
 -- include stock_counts.lua
-local reply, is_held = answer('DONE'), order.state == 'reserved'
+local reply, is_held = answer('DONE ' .. left), order.state == 'reserved'
 order.state = 'cancelled'
 T.save(order)
 if is_held then

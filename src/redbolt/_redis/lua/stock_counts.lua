@@ -1,4 +1,4 @@
--- Read the counts of the cart into `counts`, with the goods of expired reservations put back, unless a lock is held.
+-- Unless a lock is held, put expired goods back. `left` is the counts after adding `sign` times the cart.
 for i = 7 + size, #KEYS do
   local token = redis.pcall('get', KEYS[i])
 -- A call of a Stock takes the lock only to get its turn, and reads nothing under it.
@@ -12,5 +12,10 @@ for i = 1, size do
   if not count then
     return answer('BAD ' .. 6 + i)
   end
-  counts[i] = count + (state and T.put_back(KEYS[6 + i], ARGV[3 + 2 * i], state) or 0)
+  count = count + (state and T.put_back(KEYS[6 + i], ARGV[3 + 2 * i], state) or 0) + sign * ARGV[4 + 2 * i]
+  if count > 4.5e15 and sign > 0 then
+    return answer('FULL ' .. i)
+  end
+  counts[i] = format('%d', count)
 end
+local left = table.concat(counts, ' ')
