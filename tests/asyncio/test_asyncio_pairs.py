@@ -14,7 +14,7 @@ import redbolt.asyncio
 
 PAIRS = (
     "Lock", "RedLock", "ReentrantLock", "Locker", "Lost", "FairLock", "FencedLock", "ReentrantRedLock",
-    "Semaphore", "PlainSemaphore", "CountDownLatch", "MultiLock", "ReadWriteLock",
+    "Semaphore", "PlainSemaphore", "CountDownLatch", "MultiLock", "ReadWriteLock", "Stock", "RateLimiter",
 )  # fmt: skip
 SAME = sorted(set(redbolt.__all__) - set(PAIRS) - {"close", "connect", "forget_result", "leader"})
 ASKED = {"acquire", "release", "extend", "reacquire", "locked", "owned", "holder"}
@@ -32,6 +32,8 @@ ASKING = {
     "CountDownLatch": {"wait", "count", "count_down", "set_count"},
     "MultiLock": {"acquire", "release", "extend", "locked"},
     "ReadWriteLock": set(),
+    "Stock": {"add", "take", "reserve", "confirm", "extend", "cancel", "available"},
+    "RateLimiter": {"acquire"},
 }
 """The methods that are awaited: they send commands to a server, or wait."""
 PLAIN = "not to be awaited"
