@@ -99,7 +99,7 @@ class Stock(StockBase):
         return self._run(STOCK_TAKE, cart, id, customer, limit, ttl)
 
     def confirm(self, id: Name) -> None:
-        """Sell the goods of a reservation. Does nothing if they are sold already.
+        """Sell the goods of the reservation ``id``. Does nothing if they are sold already.
 
         Raises:
             OrderEnded: the reservation has expired, was cancelled, or is not known.
@@ -107,7 +107,7 @@ class Stock(StockBase):
         self._run(STOCK_CONFIRM, NO_GOODS, id)
 
     def extend(self, id: Name, ttl: Seconds | str) -> None:
-        """Have a reservation end ``ttl`` from now. Does nothing if its goods are sold already.
+        """Have the reservation ``id`` end ``ttl`` from now. Does nothing if its goods are sold already.
 
         Raises:
             OrderEnded: the reservation has expired, was cancelled, or is not known.

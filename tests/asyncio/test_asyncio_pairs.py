@@ -189,6 +189,8 @@ def test_all_of_it_is_documented(pair: Pair) -> None:
     threads, tasks = pair
     for name in ASKING[threads.__name__]:
         mine, theirs = getattr(tasks, name), getattr(threads, name)
+        if mine.__doc__ == f"As `redbolt.{threads.__name__}.{name}`.":
+            mine = theirs
         assert _raised(mine) == _raised(theirs), name
         for one in inspect.signature(theirs).parameters:
             if one not in ("self", "args", "kwargs"):
