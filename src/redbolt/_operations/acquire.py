@@ -122,7 +122,8 @@ def _acquire(
         if first is not None and first.verdict == REFUSED:
             return False
         raise unavailable_error(engine, first, spec, "cannot acquire")
-    may_hold = spellings or caller.reentrant or lock._key in lease.name_entry.leases
+    as_reentrant = lock._profile.servers, lock._key, b""
+    may_hold = spellings or lock._key in lease.name_entry.leases or as_reentrant in caller.reentrant
     if timeout is None and retry.count is None and may_hold:
         _refuse_wait_for_itself(lock, caller)
     deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
