@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterable
 from types import TracebackType
@@ -50,6 +52,7 @@ class Leader(LeaderBase):
         self._waiter: Waiter | None = None
         self._watcher: threading.Thread | None = None
         self._thread = threading.Thread(target=self._work, name=f"redbolt leader {name!r}", daemon=True)
+        atexit.register(self._at_exit)
         self._thread.start()
 
     def wait(self, timeout: Seconds | None = None) -> bool:
@@ -91,14 +94,23 @@ class Leader(LeaderBase):
 
     def close(self) -> None:
         """Give up leadership and leave the election. Another candidate can take over at once."""
+        self._leave()
+        if self._holds is not None and not self._in_callback():
+            self._thread.join()
+
+    def _at_exit(self) -> None:
+        if self._pid == os.getpid():
+            self._leave()
+            if self._holds is not None or self._backend.has_leases:  # a standby may be winning right now
+                self._thread.join(HAND_OVER)
+
+    def _leave(self) -> None:
         self._closed = True
         self._changed.set()
         if (waiter := self._waiter) is not None:
             waiter.dismiss()
         with self._leading:
             self._leading.notify_all()
-        if self._holds is not None and not self._in_callback():
-            self._thread.join()
 
     def _in_callback(self) -> bool:
         return threading.current_thread() in (self._thread, self._watcher)
@@ -138,6 +150,7 @@ class Leader(LeaderBase):
             with self._leading:
                 self._leading.notify_all()
                 self._leading.wait_for(lambda: self._closed, self._pause)
+        atexit.unregister(self._at_exit)
 
     def _stand(self) -> bool:
         """Wait for leadership for a while."""
@@ -211,8 +224,8 @@ def leader(
             while me.wait():
                 ...  # a short step of the leader's work
 
-    A background thread campaigns for leadership, and does so again after losing it. If the leader dies,
-    another process leads after 30 seconds at most.
+    A background thread campaigns for leadership, and does so again after losing it. A leader resigns when
+    the interpreter exits. If it is killed, another process leads after 30 seconds at most.
 
     Args:
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum.

@@ -80,6 +80,10 @@ def once(
 
     With ``cron``, a call counts for the latest scheduled time, and may be early by a minute at most. With
     ``every``, it may be early by a tenth of the period. Early and late runs do not move those that follow.
+    A call more than ten minutes after the latest time of ``cron`` logs a warning.
+
+    A call does not wait for a run on another host. It waits for servers that do not answer, for one lease
+    length.
 
     Args:
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum. Or a function that

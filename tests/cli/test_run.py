@@ -169,6 +169,8 @@ def test_a_cron_schedule(node: LocalNode) -> None:
         assert (done.returncode, done.stdout) == (0, output)
     due_ms = int(raw(node, "GET", "redbolt_once:{report}").split()[1])
     assert time.gmtime(due_ms // 1000)[1:4] == (12, 31, 16)
+    far = redbolt_run("other", "--cron", f"0 {(time.gmtime().tm_hour + 12) % 24} * * *", "true")
+    assert "job 'other' was called at" in far.stderr
 
 
 @pytest.mark.slow

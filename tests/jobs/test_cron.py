@@ -3,7 +3,7 @@
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -12,6 +12,7 @@ import redbolt
 from redbolt._jobs.cron import Cron
 from tests.support import old_release
 from tests.support.clients import eventually, raw
+from tests.support.docs import blocks
 
 RECORD = "redbolt_once:{report}"
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -80,6 +81,80 @@ def test_the_next_run(cron, now, due):
     assert Cron(cron, "Europe/Berlin", 0).period_at(ms(f"2027-{now}")).due == ms(f"2027-{due}")
 
 
+@pytest.mark.parametrize(
+    ("zone", "cron", "now", "due"),
+    [
+        ("Pacific/Chatham", "*/50 3 * * *", "04-04 03:00+13:45", "04-04 03:00+12:45"),
+        ("Pacific/Chatham", "50 */3 * * *", "04-04 01:00+13:45", "04-04 03:50+12:45"),
+        ("Pacific/Chatham", "50 * * * *", "04-04 03:00+13:45", "04-04 02:50+12:45"),
+        ("Australia/Lord_Howe", "*/20 2 * * *", "10-03 01:00+10:30", "10-03 02:40+11"),
+        ("Europe/Berlin", "*/20 * * * *", "10-31 02:10+02", "10-31 02:20+02"),
+        ("Europe/Berlin", "30 * * * *", "03-28 01:40+01", "03-28 03:30+02"),
+    ],
+)
+def test_the_next_run_in_a_night_when_clocks_change(zone, cron, now, due):
+    assert Cron(cron, zone, 0).period_at(ms(f"2027-{now}")).due == ms(f"2027-{due}")
+
+
+def test_a_fixed_offset_of_pytz_is_not_utc():
+    class FixedOffset(tzinfo):
+        zone = None
+
+        def utcoffset(self, moment):
+            return timedelta(hours=8)
+
+        def dst(self, moment):
+            return timedelta(0)
+
+    period = Cron("0 2 * * *", FixedOffset(), 0).period_at(ms("2027-01-01 00:00Z"))
+    assert period.due == ms("2027-01-01 18:00Z")
+
+
+@pytest.mark.parametrize(
+    ("called", "latest"),
+    [
+        ("Thu 2027-01-07 01:58", "Wed 2027-01-06 02:00"),
+        ("Thu 2027-01-07 01:59", None),
+        ("Thu 2027-01-07 02:09", None),
+        ("Thu 2027-01-07 02:15", "Thu 2027-01-07 02:00"),
+        ("Fri 2027-01-08 02:00", "Thu 2027-01-07 02:00"),  # 4 is Friday for APScheduler
+    ],
+)
+def test_a_call_far_from_each_scheduled_time_is_logged(caplog, called, latest):
+    Cron("0 2 * * 0-4", "Asia/Shanghai", 0).warn_if_far("report", ms(f"{called[4:]}+08"))
+    both = f"called at {called}, but its latest scheduled time was {latest}"
+    assert [both in message for message in caplog.messages] == ([True] if latest else [])
+
+
+def test_a_scheduler_in_another_zone_skips_no_run_in_silence(job_of, engine_kind, valkey, travel, caplog):
+    job = job_of(redbolt.once(valkey.url, "report", engine=engine_kind, **YEARLY), bool)
+    for moment, result, warnings in (("2027-01-01 00:00Z", True, 0), ("2028-01-01 00:00+08", None, 1)):
+        travel(ms(moment))
+        assert (job(), caplog.text.count("job 'report' was called at")) == (result, warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scheduler", ["apscheduler", "celery"])
+def test_the_schedulers_of_the_docs_agree_with_their_jobs(valkey, travel, caplog, scheduler):
+    (code,) = (block.code for block in blocks("docs/jobs.md") if f"from {scheduler}" in block.code)
+    code, names = code.replace("redis://localhost:6379", valkey.url), {"__name__": "shop"}
+    code = code.replace('"clean-up"', '"report"').replace('print("cleaning up")', 'return "sent"')
+    exec(code.partition("scheduler.start()")[0].partition("\nreport()")[0], names)
+    now = datetime(2027, 1, 1, tzinfo=UTC)
+    for _ in range(10):
+        if scheduler == "celery":
+            job, schedule = names["report"], names["app"].conf.beat_schedule["report"]["schedule"]
+            local = now.astimezone(names["app"].timezone)
+            schedule.app, schedule.nowfun = names["app"], lambda local=local: local
+            now += schedule.remaining_estimate(local)
+        else:
+            (entry,) = names["scheduler"].get_jobs()
+            job, now = entry.func, entry.trigger.get_next_fire_time(None, now + timedelta(seconds=1))
+        travel(ms(now))
+        assert [job() == "sent", job() == "sent"] == [True, False], now
+    assert "was called at" not in caplog.text
+
+
 def test_only_a_success_counts(job_of, engine_kind, node):
     once = redbolt.once(lambda: node.url, "report", engine=engine_kind, **YEARLY)
     with pytest.raises(ZeroDivisionError):
@@ -142,6 +217,7 @@ def test_the_old_release_shares_lock_and_record(valkey):
         ({"cron": "0 24 * * *"}, "bad hour"),
         ({"cron": "0 0 30 2 *"}, "bad day"),
         ({"cron": "0 0 */31 2 1#5"}, "no date matches"),
+        ({"cron": "* 2 * 3 0L", "tz": BERLIN}, "no date matches"),
         ({"cron": "@daily", "tz": "Asia"}, "IANA"),
         ({"cron": "@daily", "tz": ""}, "IANA"),
         ({"cron": "@daily", "tz": 8}, "tzinfo"),

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from textwrap import dedent
 
@@ -295,6 +296,47 @@ def test_hosts_that_begin_at_the_same_moment(
     begun = time.monotonic()
     assert job() is None  # at once, since a quorum remembers the run
     assert time.monotonic() - begun < 5 * SLACK
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("schedule", [{"every": "24h"}, {"cron": "@yearly"}], ids=["every", "cron"])
+def test_a_stall_of_the_servers_does_not_lose_the_run(job_of, engine_kind, caplog, schedule, count) -> None:
+    with LocalNodes(count) as nodes, ThreadPoolExecutor(2) as hosts:
+        urls = [node.url for node in nodes] if count > 1 else nodes[0].url
+        job = job_of(redbolt.once(urls, "report", engine=engine_kind, node_timeout=1, **schedule), bool)
+        for node in nodes:
+            node.pause()
+        calls = [hosts.submit(job) for _ in range(2)]
+        eventually(lambda: caplog.text.count("job 'report' waits for its servers") == 2, 20 * SLACK)
+        for node in nodes:
+            node.resume()
+        assert {call.result() for call in calls} == {True, None}
+
+
+@pytest.mark.slow
+def test_a_token_that_is_left_from_an_outage_does_not_lose_the_run(job_of, valkey, monkeypatch) -> None:
+    """The attempt of another host arrives when the server answers again, and its undo a little later."""
+    real = redbolt._operations.once._pause
+    commands = iter([("SET", "report", "unanswered"), ("DEL", "report")])
+
+    def pause(longest):
+        valkey.resume()
+        raw(valkey, *next(commands, ("PING",)))
+        return real(longest)
+
+    monkeypatch.setattr("redbolt._operations.once._pause", pause)
+    job = job_of(redbolt.once(valkey.url, "report", cron="@yearly"), bool)
+    valkey.pause()
+    assert job()
+
+
+def test_the_wait_for_a_server_ends(job_of, engine_kind: str) -> None:
+    with LocalNodes() as nodes:
+        job = job_of(redbolt.once(nodes[0].url, "report", "24h", at_most=0.2, engine=engine_kind), bool)
+        nodes[0].kill()
+        with pytest.raises(redbolt.NodesUnavailable):
+            job()
 
 
 def test_what_cannot_work(valkey: LocalNode) -> None:

@@ -5,6 +5,8 @@ import json
 import queue
 import subprocess
 import sys
+import threading
+import time
 import uuid
 
 import pytest
@@ -130,6 +132,14 @@ def test_a_cron_job_is_run_shown_and_reset(url):
     assert row["next_run"].endswith("-12-31T16:00:00Z")
     assert command(url, "reset", "report")[0] == 0
     assert [job(), job()] == ["ran", None]
+
+
+def test_a_job_outlasts_a_stall_and_logs_a_far_call(zookeepers, url, caplog):
+    job = redbolt.once(url, "report", cron=f"0 {(time.gmtime().tm_hour + 12) % 24} * * *")(lambda: "ran")
+    zookeepers.pause()
+    threading.Timer(1.5, zookeepers.resume).start()  # an attempt takes a second at most
+    assert job() == "ran"
+    assert "job 'report' was called at" in caplog.text
 
 
 def test_the_lead_moves_after_a_loss_and_a_close(url):

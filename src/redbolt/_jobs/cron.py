@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import re
-from datetime import UTC, datetime, tzinfo
-from itertools import islice, pairwise
+import time
+from datetime import UTC, datetime, timedelta, tzinfo
+from itertools import islice, pairwise, takewhile
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from redbolt._operations.once import Period
+from redbolt.errors import quoted
 
 try:
     from cronsim import CronSim, CronSimError
@@ -19,6 +22,7 @@ except ModuleNotFoundError as error:
 
 __all__ = ["Cron"]
 
+_log = logging.getLogger("redbolt")
 _MACROS: Final = {
     "@hourly": "0 * * * *", "@daily": "0 0 * * *", "@midnight": "0 0 * * *", "@weekly": "0 0 * * 0",
     "@monthly": "0 0 1 * *", "@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *",
@@ -29,6 +33,7 @@ _FULL_NAME: Final = re.compile(
 )
 _MAX_LENGTH: Final = 500  # characters; enough to list every value of every field
 _MAX_EARLY_MS: Final = 60_000
+_MAX_LATE_MS: Final = 600_000  # without a warning; time zones differ by 15 minutes at least
 
 
 class Cron:
@@ -36,8 +41,9 @@ class Cron:
 
     def __init__(self, expression: str, tz: str | tzinfo | None, least_ms: int) -> None:
         self._expression, self._zone, self._least_ms = _normalized(expression), _zone(tz), least_ms
+        self._is_fixed = not any(field.startswith("*") for field in self._expression.split()[:2])
         try:
-            next(CronSim(self._expression, datetime.now(self._zone)))
+            self._after(int(time.time() * 1000))
         except (CronSimError, StopIteration) as error:
             raise ValueError(
                 f"cron {expression!r} is invalid: {str(error).lower() or 'no date matches'}. The fields are"
@@ -51,11 +57,42 @@ class Cron:
         # A record that is one run ahead stays valid: a clock may step back across a scheduled time.
         return Period(self._after(due_ms) - now_ms, self._least_ms, self._early_ms, due_ms)
 
+    def warn_if_far(self, name: str | bytes, now_ms: int) -> None:
+        """Log a call that is far from each scheduled time: its scheduler probably has another schedule."""
+        if self._after(now_ms - _MAX_LATE_MS) > now_ms + self._early_ms:
+            called = self._wall(now_ms // 1000)
+            _log.warning(
+                "job %s was called at %s, but its latest scheduled time was %s (cron %r in %s), so runs may"
+                " be skipped: give the job the time zone of its scheduler, and write weekdays by name",
+                quoted(name),
+                f"{called:%a %Y-%m-%d %H:%M}",
+                f"{next(CronSim(self._expression, called, reverse=True), called):%a %Y-%m-%d %H:%M}",
+                self._expression,
+                self._zone,
+            )
+
     def _after(self, time_ms: int) -> int:
         """The first scheduled time after this one."""
-        times = CronSim(self._expression, datetime.fromtimestamp(time_ms // 1000, self._zone))
-        # In the repeated hour at the end of summer time, the first results may be in the past.
-        return next(ms for time in times if (ms := int(time.timestamp()) * 1000) > time_ms)
+        # cronsim gets no zone: its search may never end where clocks do not change on the full hour.
+        now = time_ms // 1000
+        start = min(self._wall(now), self._wall(now + 86_400) - timedelta(days=1))  # clocks may go back soon
+        walls = takewhile(lambda wall: wall.year <= start.year + 50, CronSim(self._expression, start))
+        later: list[int] = []
+        while True:
+            times = self._times_of(next(walls))
+            later += [second for second in times if second > now]
+            if times and times[0] > now:
+                return min(later) * 1000
+
+    def _wall(self, second: int) -> datetime:
+        """What a clock in the zone shows at this time."""
+        return datetime.fromtimestamp(second, self._zone).replace(tzinfo=None)
+
+    def _times_of(self, wall: datetime) -> list[int]:
+        """When a match is due, by Debian's rules: a fixed time once, even if clocks skip or repeat it."""
+        both = (int(wall.replace(tzinfo=self._zone, fold=fold).timestamp()) for fold in (0, 1))
+        times = [second for second in both if self._wall(second) == wall]
+        return (times[:1] or self._times_of(wall + timedelta(minutes=1))) if self._is_fixed else times
 
 
 def _normalized(expression: object) -> str:
@@ -78,11 +115,11 @@ def _normalized(expression: object) -> str:
 def _shortest_step_ms(minutes: str) -> int:
     """The shortest time between two matches of a minute field."""
     times = islice(CronSim(f"{minutes} * * * *", datetime.fromtimestamp(0, UTC)), 61)
-    return min(later - time for time, later in pairwise(times)).seconds * 1000
+    return min(later - first for first, later in pairwise(times)).seconds * 1000
 
 
 def _zone(tz: object) -> tzinfo:
-    tz = getattr(tz, "zone", tz)  # a zone of pytz has wrong offsets unless pytz itself applies it
+    tz = getattr(tz, "zone", None) or tz  # a named zone of pytz has wrong offsets unless pytz applies it
     if isinstance(tz, tzinfo):
         return tz
     if tz in (None, "UTC", "utc"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
@@ -22,7 +23,7 @@ _log = logging.getLogger("redbolt")
 GRACE: Final = 0.5
 """Seconds that ``on_change(True)`` gets to return before ``on_change(False)`` may overlap it."""
 HAND_OVER: Final = 2.0
-"""Seconds that ``step_down`` waits for the release at most: ``on_change`` may be waiting for its caller."""
+"""Seconds that ``step_down`` and the exit wait for the release at most: ``on_change`` may never return."""
 _HEAD_START: Final = 2.0  # seconds that the other candidates get, beyond their longest pause of polling
 _STANDBY: Final = Retry(backoff=1.5, max_delay=3.0)  # where it has to poll, a standby may do so for months
 
@@ -55,6 +56,7 @@ class LeaderBase:
         # `holder` shows this call, and not a line of redbolt's thread or task.
         self.lock._token_label = place_label("leader")
         self._on_change = on_change
+        self._pid = os.getpid()  # a forked child inherits the exit handlers
         self._lease: Lease | None = None
         self._pause = 0.0  # seconds between the end of this lead and the next attempt
         self._failure: Exception | None = None  # of the latest attempt, if `wait` is to raise it

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Callable, Generator
 from typing import Any, Final, NamedTuple, Protocol
@@ -14,13 +15,15 @@ from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.layout import CommandCall, StringLayout, related_key
 from redbolt._redis.commands import ONCE_ACQUIRE, ONCE_RELEASE, ONCE_RESTS, SERVER_TIME
 from redbolt._redis.quorum import GRANTED, YES
-from redbolt.errors import NodesUnavailable
+from redbolt.errors import NodesUnavailable, quoted
 from redbolt.lease import Lease
 from redbolt.node import Node
 
 __all__ = ["OnceLayout", "Period", "Schedule", "acquire_run", "record_key"]
 
+_log = logging.getLogger("redbolt")
 _PAUSES: Final = (0.05, 0.1, 0.2)  # seconds at most, before the next try
+_OUTAGE_PAUSE: Final = 0.5
 
 
 class Period(NamedTuple):
@@ -42,12 +45,18 @@ class Period(NamedTuple):
         """A plain period is a `Schedule` that is the same at all times."""
         return self
 
+    def warn_if_far(self, name: str | bytes, now_ms: int) -> None:
+        """It has no times that a call could miss."""
+
 
 class Schedule(Protocol):
     """When a job runs."""
 
     def period_at(self, now_ms: int) -> Period:
         """The rules for a run that begins at this time of the servers, in milliseconds since 1970."""
+
+    def warn_if_far(self, name: str | bytes, now_ms: int) -> None:
+        """Log a call at this time if it is far from each scheduled time."""
 
 
 def record_key(key: bytes) -> bytes:
@@ -103,27 +112,55 @@ def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Generato
         raise unavailable_error(engine, votes, spec, "cannot acquire")
     times = sorted(int(text) for vote, text in votes.outcomes() if vote == YES)
     now_ms = times[(len(times) - 1) // 2]
+    layout.schedule.warn_if_far(spec.key, now_ms)
     layout.set_period(layout.schedule.period_at(now_ms), b"%d" % now_ms)
 
 
 def acquire_run(
     lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Generator[Step, Any, bool]]
 ) -> Generator[Step, Any, bool]:
-    """Acquire the lock for one run. It tries again on several servers, unless a quorum remembers a run: of
-    hosts that begin at the same moment each may get some of the servers, and nobody the quorum.
+    """Acquire the lock for one run. It waits for no holder, but for one lease length for the servers."""
+    spec, is_chosen, has_failed = lock._lock_spec, layout.is_ready, False
+    deadline_ns = now_ns() + spec.lease_ms * 1_000_000
+    while True:
+        try:
+            if not is_chosen:
+                yield from _choose_run(lock, layout, engine)
+                is_chosen = True
+            if spec.quorum > 1 or has_failed:
+                return (yield from _contend(lock, layout, engine, acquire))
+            return (yield from acquire())
+        except NodesUnavailable as error:
+            if now_ns() >= deadline_ns:
+                raise
+            if not has_failed:
+                _log.warning("job %s waits for its servers: %s", quoted(spec.key), error)
+            has_failed = True
+        yield _pause(_OUTAGE_PAUSE)
+
+
+def _contend(
+    lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Generator[Step, Any, bool]]
+) -> Generator[Step, Any, bool]:
+    """Try a few times, unless a quorum remembers a run. A refusal may come from a token that is about to be
+    undone: its host got only some of the servers, or got no answer in time.
     """
-    if not layout.is_ready:
-        yield from _choose_run(lock, layout, engine)
     memory, rest, options = layout.extra[0], layout.extra[1:], lock._profile.options
-    for pause in _PAUSES if options.quorum > 1 else ():
+    for pause in _PAUSES:
+        layout.began_ns = now_ns()
         try:
             if (yield from acquire()):
                 return True
         except NodesUnavailable:
-            pass
+            if options.quorum == 1:  # of several servers, it may be a split vote
+                raise
         votes = engine.votes()
         yield Round(votes, ONCE_RESTS, memory, rest, options.quorum, options.node_timeout_ns)
         if votes.verdict == GRANTED:
             return False
-        yield Sleep(now_ns() + int(random.uniform(0.2, 1) * pause * 1e9))
+        yield _pause(pause)
     return (yield from acquire())
+
+
+def _pause(longest: float) -> Sleep:
+    return Sleep(now_ns() + int(random.uniform(0.2, 1) * longest * 1e9))

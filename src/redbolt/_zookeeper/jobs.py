@@ -5,18 +5,21 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from kazoo.exceptions import NodeExistsError, NoNodeError
 from kazoo.protocol.serialization import CheckVersion, Create, GetData, SetData, Transaction
 
+from redbolt._base.clock import now_ns
 from redbolt._operations.once import Period, Schedule
 from redbolt._zookeeper.connection import Unavailable
 from redbolt._zookeeper.holding import SessionLock
 from redbolt._zookeeper.recipe import Contender, Waiter
-from redbolt.errors import ReleaseUnconfirmed, quoted
+from redbolt.errors import NodesUnavailable, ReleaseUnconfirmed, quoted
 
 __all__ = ["OnceLock", "clear_record", "read_record"]
+
+_CLEANUP_NS: Final = 2_000_000_000  # after an outage, nodes of unanswered attempts may still be in the way
 
 
 def _record_path(lock: SessionLock) -> str:
@@ -56,9 +59,18 @@ class OnceLock(SessionLock):
         return _record_path(self)
 
     def _take(self, data: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
-        super()._take(data, deadline_ns, waiter)
+        until_ns = now_ns() + self._session.timeout_ns
+        while True:
+            try:
+                super()._take(data, deadline_ns, waiter)
+                break
+            except NodesUnavailable:
+                if now_ns() >= until_ns:
+                    raise
+                deadline_ns = now_ns() + _CLEANUP_NS
         if (contender := waiter.granted) is None:
             return
+        self._schedule.warn_if_far(self.name, contender.created_ms)
         self._period = self._schedule.period_at(contender.created_ms)
         free_ms, self._due_ms, self._last_ms = self._answer(self._last_run)
         rest_ms = free_ms - contender.created_ms

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import inspect
 import logging
+import os
 from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import CancelledError
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, Unpack
 
@@ -18,6 +22,7 @@ from redbolt._holders.callers import ANYBODY
 from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt._lock.base import LockBase
 from redbolt._lock.redlock import QuorumLock
+from redbolt._operations.leases import undo
 from redbolt._profile.keywords import LeaderKeywords
 from redbolt.errors import LockError, quoted
 from redbolt.node import NodeLike
@@ -97,12 +102,25 @@ class Leader(LeaderBase):
     async def __aenter__(self) -> Self:
         if self._task is None:
             self._task = asyncio.create_task(self._work())
+            at_exit = partial(self._at_exit, self._task.get_loop())
+            atexit.register(at_exit)
+            self._task.add_done_callback(lambda _: atexit.unregister(at_exit))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
+
+    def _at_exit(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Resign if nobody has cancelled the task, as `asyncio.run` does."""
+        if self._pid != os.getpid():
+            return
+        if loop.is_running():  # in a daemon thread
+            with suppress(TimeoutError, CancelledError):
+                asyncio.run_coroutine_threadsafe(self.close(), loop).result(HAND_OVER)
+        elif self._lease is not None and self._backend.has_leases:  # its tasks will not run again
+            undo(self.lock, self._lease, self.lock._engine)
 
     # ---- in the task ----
 
