@@ -233,7 +233,7 @@ def test_addresses_with_typing_mistakes(
 ) -> None:
     """They led to the default server, or to a host that is called redis."""
     # Nothing is sent even if an address is accepted: it would not be a server of this test.
-    monkeypatch.setattr("redbolt._cli.redis_locks.find", lambda url, name: pytest.fail(f"asked {url}"))
+    monkeypatch.setattr("redbolt._admin.redis_locks.find", lambda url, name: pytest.fail(f"asked {url}"))
     done = call("who", "job", "--node", url)
     assert done.exit_code == 2
     assert problem in done.output

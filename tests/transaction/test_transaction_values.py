@@ -150,3 +150,38 @@ def test_text(engine_kind, valkey, caplog):
         for _ in range(2):
             assert lock.update(lambda tx: tx["state"], "state") == "payé".encode()
     assert ["decode=True" in message for message in caplog.messages] == [True]
+
+
+@in_both
+async def test_get_and_in(data):
+    keys = "key", "empty", "absent", STOCK, Field("hash", "new"), BUYER, Member("set", "other")
+
+    def check(tx):
+        assert [key in tx for key in keys] == [True, True, False, True, False, False, True]
+        assert [tx.get(key, 7) for key in keys] == [b"5", b"", 7, b"5", 7, False, True]
+        assert tx.get("absent") is None
+        for read in (tx.get, tx.__contains__):
+            with pytest.raises(KeyError, match="was not named"):
+                read("other")
+        tx["absent"] = 0
+        del tx["key"]
+        assert ("absent" in tx, "key" in tx, tx.get("key", 7)) == (True, False, 7)
+
+    fill(data)
+    data.ask("SET", "empty", "")
+    async with data.block(*keys) as tx:
+        check(tx)
+    data.ask("RENAME", "absent", "key")
+    data.ask("SET", "key", 5)
+    await awaited(data.lock().update(check, *keys))
+
+
+@in_both
+async def test_first_tries_got_misleading_errors(data):
+    with pytest.raises(AttributeError, match=r"name all keys in update\("):
+        await awaited(data.lock().update(lambda tx: tx.fetch("key")))
+    async with data.block() as tx:
+        with pytest.raises(ValueError, match=r"'TIME' has none.*your own client"):
+            tx.run("TIME")
+        with pytest.raises(TypeError, match="not iterable"):
+            list(tx)

@@ -112,6 +112,9 @@ def transactions(lock: redbolt.Lock | redbolt.MultiLock, decode: bool) -> None:
     with lock.transaction("k") as tx:
         assert_type(tx["k"], bytes | None)
         assert_type(tx[Member("k", 1)], bool)
+        assert_type(tx.get("k"), bytes | None)
+        assert_type(tx.get("k", 0), bytes | int)
+        assert_type(Member("k", 1) in tx, bool)
         assert_type(tx.fetch(Field("k", "f")), bytes | None)
         assert_type(tx.fetch("k", "l"), list[Any])
         int(tx["k"])  # type: ignore[arg-type]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 import sys
 import time
@@ -14,13 +15,14 @@ import click
 import redis
 
 import redbolt
+from redbolt import admin
+from redbolt._admin.backends import admin_for
+from redbolt._admin.held import Held
 from redbolt._backends import backend_of, is_zookeeper
-from redbolt._cli.admin import admin_for
-from redbolt._cli.held import Held
 from redbolt._cli.parameters import Duration, Name, json_option, node_option
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt._cli.run import run as run_command
-from redbolt.errors import RedboltError, quoted
+from redbolt.errors import NodesUnavailable, RedboltError, quoted
 
 __all__ = ["cli"]
 
@@ -28,6 +30,8 @@ FREE = 1
 """The exit code of ``who`` and ``unlock`` for a free lock, and of ``doctor`` if something is wrong."""
 _OPTIONS = {"timeout": "--ttl", "max_hold": "--max-hold", "cron": "--cron", "tz": "--tz"}
 """The options of ``run`` for arguments of a lock."""
+
+logging.getLogger("kazoo").addHandler(logging.NullHandler())  # the command reports faults itself
 
 
 def _show(as_json: bool, rows: Iterable[dict[str, Any]], line: Callable[[dict[str, Any]], str]) -> None:
@@ -163,7 +167,7 @@ def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     For an idle job, show its last and next run. The exit code is 1 if nobody holds the lock, and 69 if too
     few servers answer.
     """
-    found = [admin_for(url).find(url, name) for url in nodes]
+    found = [admin.who(url, name)[0] for url in nodes]
     _show_held(found, as_json)
     sys.exit(_code(found))
 
@@ -193,12 +197,12 @@ def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 
     failed = 0
     for url in nodes:
-        try:
-            rows = (held.as_dict() for held in admin_for(url).matching(url, pattern))
-            _show(as_json, rows, line)
-        except (RedboltError, redis.RedisError) as error:
-            _say(f"redbolt: {admin_for(url).address(url)}: {admin_for(url).reason(url, error)}", err=True)
-            failed += 1
+        for held in admin.ls(url, pattern):
+            if held.error and not held.name:
+                _say(f"redbolt: {held.node}: {held.error}", err=True)
+                failed += 1
+            else:
+                _show(as_json, [held.as_dict()], line)
     sys.exit(UNAVAILABLE if failed == len(nodes) else 0)
 
 
@@ -215,7 +219,7 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
     with suppress(KeyboardInterrupt):
         while True:
             for url in nodes:
-                held = admin_for(url).find(url, name)
+                [held] = admin.who(url, name)
                 now = held.token, held.kind, held.error, held.holds, held.next_run
                 if before.get(url) != now:
                     before[url] = now
@@ -238,7 +242,7 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
 
     Waiters are woken. The holder is not notified, and may keep working.
     """
-    found = [admin_for(url).find(url, name) for url in nodes]
+    found = [admin.who(url, name)[0] for url in nodes]
     if not any(one.kind for one in found):
         _show_held(found, as_json)
         sys.exit(_code(found))
@@ -288,9 +292,9 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     rows = [{"node": admin_for(url).address(url), "reset": False} for url in nodes]
     for url, row in zip(nodes, rows, strict=True):
         try:
-            row["reset"] = admin_for(url).reset_job(url, name)
-        except (RedboltError, redis.RedisError) as error:
-            row["error"] = admin_for(url).reason(url, error)
+            row["reset"] = admin.reset(url, name)
+        except NodesUnavailable as error:
+            [row["error"]] = error.causes.values()
     _show(as_json, rows, line)
     if sum("error" not in row for row in rows) <= len(rows) // 2:
         sys.exit(UNAVAILABLE)

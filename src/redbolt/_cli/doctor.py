@@ -12,8 +12,8 @@ from typing import Any
 import redis
 
 import redbolt
+from redbolt._admin.servers import Server, address, reason, servers
 from redbolt._backends import is_zookeeper
-from redbolt._cli.servers import Server, address, reason, servers
 from redbolt.errors import RedboltError
 
 __all__ = ["examine", "examine_nodes", "examine_server"]
@@ -38,7 +38,7 @@ def examine(urls: tuple[str, ...]) -> dict[str, Any]:
 def examine_nodes(url: str) -> list[dict[str, Any]]:
     """Examine the servers behind a URL."""
     if is_zookeeper(url):
-        from redbolt._cli import zookeeper
+        from redbolt._admin import zookeeper
 
         return [zookeeper.examine(url)]
     try:

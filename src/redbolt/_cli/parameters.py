@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 
 import click
 
+from redbolt._admin.backends import admin_for
 from redbolt._base.durations import duration
-from redbolt._cli.admin import admin_for
 from redbolt.errors import RedboltError
 
 __all__ = ["Duration", "Name", "Url", "json_option", "node_option"]
@@ -61,10 +61,21 @@ class Name(click.ParamType):  # type: ignore[type-arg]
         return str(value) if key.decode(errors="replace") == value else key
 
 
+def _check_variable(ctx: click.Context, param: click.Parameter, nodes: tuple[str, ...]) -> tuple[str, ...]:
+    """To click, an empty variable is one that is not set."""
+    if not nodes and not ctx.resilient_parsing:
+        raise click.UsageError("REDBOLT_NODE has only whitespace: set it to the URL of a server")
+    is_default = ctx.get_parameter_source("nodes") is click.core.ParameterSource.DEFAULT
+    if is_default and "REDBOLT_NODE" in os.environ and not ctx.resilient_parsing:
+        click.echo(f"redbolt: REDBOLT_NODE is empty, so the server is {_DEFAULT}", err=True)
+    return nodes
+
+
 def node_option(function: F) -> F:
     option = click.option(
         "--node", "-n", "nodes", multiple=True, type=Url(), envvar="REDBOLT_NODE", default=[_DEFAULT],
         metavar="URL", help=f"A server; several for a quorum. Or $REDBOLT_NODE. Default: {_DEFAULT}",
+        callback=_check_variable,
     )  # fmt: skip
     return option(function)
 

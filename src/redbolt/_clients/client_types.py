@@ -104,7 +104,10 @@ def refusal(thing: object) -> str:
             if hasattr(kind, "register_script") or "SentinelConnectionPool" in kind.__name__:
                 instead += ", or use redbolt.compat.redis_py.Lock, which has the client itself do the work"
             return f"a {kind.__name__} is not a node: {instead}"
-    return f"a node is a URL, a redis.Redis or valkey.Valkey client, or a redbolt.Node, not {kind.__name__}"
+    text = f"a node is a URL, a redis.Redis or valkey.Valkey client, or a redbolt.Node, not {kind.__name__}"
+    if hasattr(kind, "get_secret_value"):
+        return f"{text}: pass url.get_secret_value()"
+    return f"{text}: pass str(url)" if any(name.lower().endswith("url") for name in names) else text
 
 
 def is_cluster(client: object) -> bool:

@@ -12,6 +12,10 @@ __all__ = ["fake_settings", "is_fake"]
 class _NoConnection:
     """Fails on first use, since a module may create its locks before the test begins."""
 
+    def __init__(self, **settings: object) -> None:
+        if settings:  # from a pool of `redbolt.admin`, which is about to use it
+            self.connect()
+
     def connect(self) -> None:
         raise LookupError(
             "FakeRedis has no socket that a lock can use: add the pytest fixture redbolt_isolated"

@@ -17,6 +17,7 @@ from redis.connection import Connection, SSLConnection
 from redis.credentials import CredentialProvider
 from redis.exceptions import RedisError
 
+from redbolt._base.log import warn_once
 from redbolt._clients.client_types import (
     connection_modules,
     is_client,
@@ -86,13 +87,13 @@ def settings_of_url(url: str) -> dict[str, Any]:
     kind = settings.pop("connection_class", Connection)
     if url.startswith("unix://") and not settings.get("path"):
         raise ValueError("a unix:// URL needs the path of the socket")
+    dialer = None
     if kind is SSLConnection:
         settings = with_name_check(settings)
-        return _settings(settings, _honoured(_tried(_dialer(kind, settings, "TLS"), "the URL"), settings))
-    unknown = settings.keys() - _KNOWN - _NEUTRAL
-    if unknown:
+        dialer = _honoured(_tried(_dialer(kind, settings, "TLS"), "the URL"), settings)
+    elif unknown := settings.keys() - _KNOWN - _NEUTRAL:
         raise ValueError(f"the URL has options that a lock cannot honour: {option_names(url, unknown)}")
-    return _settings(settings, None)
+    return _settings({"host": "", **settings}, dialer)
 
 
 # ---- clients ----
@@ -296,6 +297,11 @@ def _settings(settings: Mapping[str, Any], dialer: Dialer | None) -> dict[str, A
             found[name] = _text(settings[name])
     if settings.get("path") is not None:
         found["path"] = os.fsdecode(settings["path"])
+    elif "host" in settings and not settings["host"]:
+        warn_once(
+            "a URL or client has an empty host, so its locks are on localhost and may not exclude other"
+            " machines: check the setting that names the host, or write localhost"
+        )
     for name in ("port", "db"):
         if settings.get(name) is not None:
             found[name] = _number(settings, name)

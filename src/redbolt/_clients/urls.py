@@ -28,6 +28,10 @@ _SEVERAL = (
     "it lists several servers where one is expected; for a quorum, pass a complete URL for each to RedLock"
     " (on the command line, a --node each), and for a cluster use cluster://host,host"
 )
+_SENTINELS = (
+    "it lists several servers where one is expected; sentinels go into one URL with the name of their"
+    " primary, as in sentinel://host1,host2,host3/name"
+)
 
 
 def split_urls(text: str) -> list[str]:
@@ -58,8 +62,10 @@ def normalized(url: str) -> str:
 
 def check_single(url: str) -> None:
     """Raise `ValueError` for a list of URLs."""
-    if len(split_urls(url)) > 1:
-        raise ValueError(f"not the URL of a node: {_SEVERAL}")
+    urls = split_urls(url)
+    if len(urls) > 1:
+        are_sentinels = all("sentinel" in one.partition("://")[0] for one in urls)
+        raise ValueError(f"not the URL of a node: {_SENTINELS if are_sentinels else _SEVERAL}")
 
 
 def read_url(url: str) -> dict[str, Any]:
@@ -85,6 +91,8 @@ def _problem(url: str) -> str:
     """Return what is wrong with a URL, or an empty string if it is valid."""
     scheme, _, rest = url.partition("://")
     if scheme not in ("redis", "rediss", "unix") or not url.startswith(f"{scheme}://"):
+        if url.startswith(("'", '"')):
+            return "it begins with a quote; remove the quotes, which `docker run --env-file` keeps"
         if "sentinel" in scheme:
             return "it points to sentinels; pass the URL of the server itself"
         return "it has to begin with redis://, rediss:// (for TLS) or unix://"

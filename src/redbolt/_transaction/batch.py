@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from contextvars import Context
 from dis import opmap
 from types import CoroutineType
-from typing import Any, Final, Protocol
+from typing import Any, Final, NoReturn, Protocol
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
@@ -108,6 +108,12 @@ class Run(Transaction):
             raise self._error  # type: ignore[misc]
         if len(errors) == 2:
             raise errors[0]  # type: ignore[misc]
+
+    @property
+    def fetch(self) -> NoReturn:
+        raise AttributeError(
+            "tx.fetch works only in 'with lock.transaction(...)': name all keys in update(function, key, ...)"
+        )
 
     def was_written(self) -> Any:
         return self._caller.perform(self._caller.was_written)

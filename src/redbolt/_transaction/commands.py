@@ -59,7 +59,10 @@ def check_command(words: Sequence[bytes]) -> None:
     if name in _NUMBERED:
         raise ValueError(f"{quoted(name)} cannot be part of a transaction: its keys are not at a fixed place")
     if len(words) < 2:
-        raise ValueError(f"{quoted(name)} needs a key: tx.run({quoted(name)}, key, ...)")
+        raise ValueError(
+            f"a command of a transaction needs a key, and {quoted(name)} has none: add it, or send a command"
+            " that takes no key by your own client"
+        )
     if len(words) > MAX_KEYS:
         raise ValueError(f"a command of a transaction has at most {MAX_KEYS} words, not {len(words)}")
 

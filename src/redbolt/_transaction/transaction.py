@@ -38,6 +38,8 @@ else:
 
     Text_co = TypeVar("Text_co", bound=bytes | str, covariant=True)
 
+_T = TypeVar("_T")
+
 
 class Transaction(ABC, Generic[Text_co]):
     """Reads and writes the data that a lock guards, in ``with lock.transaction(...)`` and in the function of
@@ -45,8 +47,9 @@ class Transaction(ABC, Generic[Text_co]):
 
     ``tx[key]`` is the value of a string as bytes (as text with ``decode=True``), or None if there is no such
     key. It can be read if the key was named at the start. A `Field` or a `Member` can stand in place of a
-    key. ``tx[key] = value`` and ``del tx[key]`` are carried out at the end, together with the release of the
-    lock: all of them, or none if the lock was lost. After an exception, nothing is written.
+    key. ``key in tx`` tells whether it exists. ``tx[key] = value`` and ``del tx[key]`` are carried out at the
+    end, together with the release of the lock: all of them, or none if the lock was lost. After an exception,
+    nothing is written.
 
     In annotations, write ``Transaction[bytes]``, or ``Transaction[str]`` with ``decode=True``.
 
@@ -56,6 +59,7 @@ class Transaction(ABC, Generic[Text_co]):
     """
 
     results: Sequence[Any] = ()
+    __iter__ = None  # else a loop asks for tx[0]
 
     def __init__(self, call: Call) -> None:
         self._call, self._keys, self._named, self._decode = call, call.keys, call.items, call.decode
@@ -105,6 +109,25 @@ class Transaction(ABC, Generic[Text_co]):
         if item[0] is SISMEMBER:
             return value == b"1"
         return value.decode() if self._decode and value is not None else value
+
+    @overload
+    def get(self, key: Member, default: object = None) -> bool: ...
+    @overload
+    def get(self, key: str | bytes | Field, default: None = None) -> Text_co | None: ...
+    @overload
+    def get(self, key: str | bytes | Field, default: _T) -> Text_co | _T: ...
+    def get(self, key: Key, default: object = None) -> Any:
+        """Return ``tx[key]``, or ``default`` if there is no such key or field. A `Member` is True or False.
+
+        Raises:
+            KeyError: the key was not named at the start, so it is unknown whether it exists.
+        """
+        value = self[key]
+        return default if value is None else value
+
+    def __contains__(self, key: Key) -> bool:
+        value = self[key]
+        return value is not None and value is not False
 
     # ---- writing ----
 

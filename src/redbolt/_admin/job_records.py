@@ -8,8 +8,9 @@ from typing import Any
 
 import redis
 
-from redbolt._cli.servers import server_for
+from redbolt._admin.servers import server_for
 from redbolt._operations.once import record_key
+from redbolt.node import NodeLike
 
 __all__ = ["read_record", "reset_job", "times_of"]
 
@@ -43,8 +44,7 @@ def times_of(record: bytes) -> list[str | None]:
     ]
 
 
-def reset_job(url: str, name: str | bytes) -> bool:
+def reset_job(target: NodeLike, key: bytes) -> bool:
     """Delete the record of a job. Returns whether there was one."""
-    key = name.encode() if isinstance(name, str) else name
-    with server_for(url, key) as server:
+    with server_for(target, key) as server:
         return bool(server.client.delete(record_key(key)))

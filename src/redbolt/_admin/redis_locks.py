@@ -9,12 +9,14 @@ from typing import Any
 import redis
 
 import redbolt
+from redbolt._admin.held import Held, set_holder, shown
+from redbolt._admin.job_records import read_record, reset_job, times_of
+from redbolt._admin.servers import address, reason, server_for, servers
+from redbolt._base.arguments import key_bytes
 from redbolt._base.tokens import read_label
-from redbolt._cli.held import Held, set_holder, shown
-from redbolt._cli.job_records import read_record, reset_job, times_of
-from redbolt._cli.servers import address, reason, server_for, servers
 from redbolt._profile.layout import related_key
 from redbolt._waiting.server_queue import keys_of_queue
+from redbolt.node import NodeLike
 
 __all__ = ["address", "evict", "find", "matching", "reason", "reset_job"]
 
@@ -31,18 +33,18 @@ _BEGINNING: dict[bytes, tuple[Any, ...]] = {
 _ABSENT = -2  # what PTTL returns if there is no such key
 
 
-def find(url: str, name: str | bytes) -> Held:
+def find(target: NodeLike, key: bytes) -> Held:
     """Ask the server behind a URL who holds a lock."""
-    key, node = name.encode() if isinstance(name, str) else name, address(url)
+    node = address(target)
     try:
-        with server_for(url, key) as server:
+        with server_for(target, key) as server:
             node = server.address
             [held] = read(server.client, node, [key])
             held.waiting = held.waiting or _count_waiting(server.client, key, held) or None
             held.rests_until, held.next_run, held.last_run = times_of(read_record(server.client, key))
             return held
     except redis.RedisError as error:
-        return Held(shown(key), node, error=reason(url, error))
+        return Held(shown(key), node, error=reason(target, error))
 
 
 def _count_waiting(client: Any, name: bytes, held: Held) -> int:
@@ -115,9 +117,9 @@ def _read_owner(client: Any, held: Held, name: bytes, fields: dict[bytes, bytes]
     held.others = size - 2 if held.kind == "read" and size > 2 else None  # without the mode and this one
 
 
-def matching(url: str, pattern: str | bytes) -> Iterator[Held]:
+def matching(target: NodeLike, pattern: bytes) -> Iterator[Held]:
     """The locks on the servers behind a URL whose keys match a pattern."""
-    with servers(url) as found:
+    with servers(target) as found:
         for node, client, _ in found:
             cursor = None
             while cursor != 0:
@@ -145,7 +147,7 @@ def evict(url: str, name: str | bytes, held: Held) -> bool:
     if held.kind == "lock":
         token = _whole_token(url, name, held) if held.guess else held.token
         return token is not None and bool(redbolt.RedLock([url], node_timeout=2).unlock(name, token))
-    if find(url, name).token != held.token:  # while the question was open
+    if find(url, key_bytes("", name)).token != held.token:  # while the question was open
         return False
     if held.kind == "reentrant":
         lock_type = redbolt.FairLock if held.waiting else redbolt.ReentrantLock

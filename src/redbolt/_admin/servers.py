@@ -1,4 +1,4 @@
-"""The servers behind the URLs that people type, as clients of redis-py."""
+"""The servers behind a URL or client, as clients of redis-py."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from redis.crc import key_slot
 
 from redbolt._clients.cluster import ClusterSeeds, read_slots
 from redbolt._clients.host_lists import Address
-from redbolt.node import Node
+from redbolt.node import Node, NodeLike, as_node
 
 __all__ = ["Server", "address", "reason", "server_for", "servers"]
 
@@ -36,24 +36,24 @@ class Server(NamedTuple):
         return not self.slots or any(first <= key_slot(key) <= last for first, last in self.slots)
 
 
-def address(url: str) -> str:
-    """The address in a URL, without its password."""
-    return Node.from_url(url).address
+def address(target: NodeLike) -> str:
+    """The address of a server, without its password."""
+    return as_node(target).address
 
 
-def reason(url: str, error: Exception) -> str:
+def reason(target: NodeLike, error: Exception) -> str:
     """The message of an error, without the passwords that some servers repeat."""
-    return Node.from_url(url).scrubbed(str(error)) or type(error).__name__
+    return as_node(target).scrubbed(str(error)) or type(error).__name__
 
 
 @contextmanager
-def servers(url: str) -> Iterator[list[Server]]:
+def servers(target: NodeLike) -> Iterator[list[Server]]:
     """The servers behind a URL: one, also behind Sentinel, or each primary of a cluster.
 
     Raises:
         redis.RedisError: they cannot be found.
     """
-    node = Node.from_url(url)
+    node = as_node(target)
     try:
         found = [Server(_text(node, place), _client(node, place), slots) for place, slots in _places(node)]
     except LookupError as error:
@@ -66,9 +66,9 @@ def servers(url: str) -> Iterator[list[Server]]:
 
 
 @contextmanager
-def server_for(url: str, key: bytes) -> Iterator[Server]:
+def server_for(target: NodeLike, key: bytes) -> Iterator[Server]:
     """The one of `servers` that has a key."""
-    with servers(url) as found:
+    with servers(target) as found:
         server = next((server for server in found if server.has(key)), None)
         if server is None:
             raise redis.ConnectionError("no server of the cluster has its slot")
@@ -104,6 +104,7 @@ def _client(node: Node, place: Address | None) -> redis.Redis:
         settings["host"], settings["port"] = place
     # Servers before Redis 6, and some proxies, know no other protocol.
     settings |= {"socket_timeout": _LIMIT, "socket_connect_timeout": _LIMIT, "protocol": 2}
+    settings["decode_responses"] = False
     # twemproxy closes the connection on CLIENT SETINFO.
     settings |= dict.fromkeys(
         ["driver_info"] if hasattr(redis, "DriverInfo") else ["lib_name", "lib_version"]

@@ -1,4 +1,4 @@
-"""The state of one lock on one server, as the command shows it."""
+"""The state of one lock on one server."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Held:
     """One lock on one server.
 
     Attributes:
-        name: its key.
+        name: its key, with the prefix.
         node: the address of the server.
         kind: "lock", "reentrant", "read" or "write"; None if the key is free or not a lock.
         token: the value that marks the holder.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
@@ -10,10 +9,10 @@ from functools import partial
 from typing import Any
 from urllib.parse import unquote_to_bytes
 
-from redbolt._cli.held import Held, set_holder, shown
-from redbolt._cli.job_records import times_of
+from redbolt._admin.held import Held, set_holder, shown
+from redbolt._admin.job_records import times_of
 from redbolt._zookeeper import recipe
-from redbolt._zookeeper.address import read_address
+from redbolt._zookeeper.address import ServersLike, read_address
 from redbolt._zookeeper.jobs import clear_record, read_record
 from redbolt.errors import LockError
 from redbolt.zookeeper import Lock
@@ -21,22 +20,21 @@ from redbolt.zookeeper import Lock
 __all__ = ["address", "evict", "examine", "find", "matching", "reason", "reset_job"]
 
 _LIMIT = 4.0  # seconds that the servers may take to answer
-logging.getLogger("kazoo").addHandler(logging.NullHandler())  # the command reports faults itself
 
 
-def address(url: str) -> str:
+def address(target: ServersLike) -> str:
     """The servers of a URL."""
-    return read_address(url).hosts
+    return read_address(target).hosts
 
 
-def reason(url: str, error: Exception) -> str:
+def reason(target: ServersLike, error: Exception) -> str:
     """The message of an error. ZooKeeper does not echo passwords."""
     return str(error)
 
 
-def find(url: str, name: str | bytes) -> Held:
+def find(target: ServersLike, key: bytes) -> Held:
     """Ask who holds a lock. Its token is the name of the node, which is unique in any library."""
-    lock = Lock(url, name, _LIMIT)
+    lock = Lock(target, key, _LIMIT)
     held = Held(shown(lock._key), lock._hosts)
     try:
         places, data, _ = lock._answer(partial(recipe.queue_of, lock._session, lock._folder))
@@ -59,13 +57,13 @@ def _holders(places: list[recipe.Position]) -> list[recipe.Position]:
     return places[: readers or 1]
 
 
-def matching(url: str, pattern: str | bytes) -> Iterator[Held]:
+def matching(target: ServersLike, pattern: bytes) -> Iterator[Held]:
     """The held locks whose names match a pattern."""
-    lock = Lock(url, "any", _LIMIT)
+    lock = Lock(target, "any", _LIMIT)
     for folder in sorted(lock._answer(partial(lock._session.children, lock._folder.rpartition("/")[0]))):
         name = unquote_to_bytes(folder)
-        if "." not in folder and fnmatchcase(name, os.fsencode(pattern)):
-            held = find(url, name)
+        if "." not in folder and fnmatchcase(name, pattern):
+            held = find(target, name)
             if held.kind or held.error:
                 yield held
 
@@ -81,9 +79,9 @@ def evict(url: str, name: str | bytes, held: Held) -> bool:
     return True
 
 
-def reset_job(url: str, name: str | bytes) -> bool:
+def reset_job(target: ServersLike, key: bytes) -> bool:
     """Clear the record of a job. Returns whether there was one."""
-    lock = Lock(url, name, _LIMIT)
+    lock = Lock(target, key, _LIMIT)
     if record := read_record(lock):
         clear_record(lock)
     return bool(record)

@@ -1,0 +1,1 @@
+"""Inspects and releases locks from outside, for `redbolt.admin` and the command."""

@@ -1,0 +1,101 @@
+"""What the commands ``redbolt who``, ``ls`` and ``reset`` do, as blocking functions."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any, TypeAlias
+
+from redis import RedisError
+
+from redbolt._admin.backends import admin_for
+from redbolt._admin.held import Held
+from redbolt._backends import is_zookeeper
+from redbolt._base.arguments import key_bytes
+from redbolt._base.redirects import redirects
+from redbolt._clients.client_types import ZooKeeperClient
+from redbolt._clients.urls import several_servers
+from redbolt.errors import NodesUnavailable, RedboltError, quoted
+from redbolt.lock import RedLock
+from redbolt.node import NodeLike, as_nodes, check_key
+
+__all__ = ["Held", "ls", "reset", "who"]
+
+_ServersLike: TypeAlias = NodeLike | Iterable[NodeLike] | ZooKeeperClient
+
+
+def who(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "") -> list[Held]:
+    """Ask each server who holds a lock, and when a job has run.
+
+    Args:
+        servers: one or several, as for `redbolt.connect`.
+        name: the name of the lock or job.
+        prefix: put before the name. Default: none.
+
+    Returns:
+        A `Held` for each server, in order. That of a server that does not answer has an ``error``.
+    """
+    nodes, key = _resolve(servers, name, prefix)
+    return [admin_for(node).find(node, key) for node in nodes]
+
+
+def ls(servers: _ServersLike, pattern: str | bytes = "*", *, prefix: str | bytes = "") -> Iterator[Held]:
+    """Yield the held locks whose names match a pattern, server by server.
+
+    A server that does not answer yields a `Held` with an ``error`` and an empty ``name``.
+
+    Args:
+        servers: one or several, as for `redbolt.connect`.
+        pattern: a glob pattern, such as ``"order:*"``. Default: all names.
+        prefix: put before the pattern; it has no wildcards. Default: none.
+    """
+    nodes, key = _resolve(servers, pattern, prefix)
+    start = len(key) - len(key_bytes("", pattern))
+    # SCAN and fnmatch both take a character in brackets literally.
+    key = re.sub(rb"[*?[\\]", rb"[\g<0>\g<0>]", key[:start]) + key[start:]
+    for node in nodes:
+        admin = admin_for(node)
+        try:
+            yield from admin.matching(node, key)
+        except (RedboltError, RedisError) as error:
+            yield Held("", admin.address(node), error=admin.reason(node, error))
+
+
+def reset(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "") -> bool:
+    """Forget the last run of a job, so that its next call runs. A run that is under way is not affected.
+
+    Args:
+        servers: one or several, as for `redbolt.connect`.
+        name: the name of the job; see `redbolt.once`.
+        prefix: put before the name. Default: none.
+
+    Returns:
+        Whether a run was recorded.
+
+    Raises:
+        NodesUnavailable: no majority of the servers has done it.
+    """
+    nodes, key = _resolve(servers, name, prefix)
+    done, causes = [], {}
+    for node in nodes:
+        admin = admin_for(node)
+        try:
+            done.append(admin.reset_job(node, key))
+        except (RedboltError, RedisError) as error:
+            causes[admin.address(node)] = admin.reason(node, error)
+    if len(done) <= len(nodes) // 2:
+        raise NodesUnavailable(f"job {quoted(key)} could not be reset on enough servers", key, causes)
+    return any(done)
+
+
+def _resolve(servers: Any, name: str | bytes, prefix: str | bytes) -> tuple[tuple[Any, ...], bytes]:
+    """The servers and the key that a lock with these arguments uses."""
+    key = key_bytes(prefix, name)
+    if is_zookeeper(servers):
+        return (servers,), key
+    several = several_servers(servers)
+    nodes = as_nodes((servers,) if several is None else several)
+    check_key(nodes, name, key)
+    if redirects:  # a test with isolated locks must not reach the real servers
+        nodes = RedLock(nodes, name, prefix=prefix)._engine.nodes
+    return nodes, key

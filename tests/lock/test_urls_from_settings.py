@@ -1,0 +1,77 @@
+"""URLs as the settings of applications deliver them. They are only read: nothing connects."""
+
+import click
+import pytest
+import redis
+from pydantic import RedisDsn, SecretStr
+
+from redbolt import Node
+from redbolt._base.log import warn_once
+from redbolt._cli.commands import cli
+from redbolt.node import as_node
+
+
+@pytest.mark.parametrize(
+    ("given", "warns"),
+    [
+        ("redis://:7000/0", True),
+        ("redis:///0", True),
+        ("rediss://:sesame@:7000", True),
+        ({"host": ""}, True),
+        ({"host": None}, True),
+        ("redis://localhost:7000", False),
+        ("redis://?host=example.org", False),
+        ("unix:///run/valkey.sock", False),
+        ("sentinel://example.org/main?sentinel_password=sesame", False),
+        ("cluster://example.org", False),
+        ({"port": 7000}, False),
+        ({"unix_socket_path": "/run/valkey.sock"}, False),
+    ],
+)
+def test_an_empty_host_meant_localhost_in_silence(given, warns, caplog):
+    warn_once.cache_clear()
+    for _ in range(2):
+        Node.from_url(given) if isinstance(given, str) else Node.from_client(redis.Redis(**given))
+    assert caplog.text.count("empty host") == warns
+    assert "sesame" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("value", "options", "warns"),
+    [
+        ("", [], True),
+        (None, [], False),
+        ("redis://one", [], False),
+        ("", ["-n", "one"], False),
+    ],
+)
+def test_an_empty_variable_meant_localhost_in_silence(value, options, warns, monkeypatch, capsys):
+    monkeypatch.delenv("REDBOLT_NODE", raising=False)
+    if value is not None:
+        monkeypatch.setenv("REDBOLT_NODE", value)
+    context = cli.commands["who"].make_context("who", ["job", *options])  # the command does not run
+    assert len(context.params["nodes"]) == 1
+    assert ("REDBOLT_NODE is empty" in capsys.readouterr().err) == warns
+
+
+def test_a_blank_variable_meant_no_server_and_a_free_lock(monkeypatch):
+    monkeypatch.setenv("REDBOLT_NODE", " ")
+    with pytest.raises(click.UsageError, match="only whitespace"):
+        cli.commands["who"].make_context("who", ["job"])
+
+
+@pytest.mark.parametrize(
+    ("given", "remedy"),
+    [
+        (RedisDsn("redis://:sesame@example.org/0"), r"pass str\(url\)"),
+        (SecretStr("redis://:sesame@example.org/0"), "get_secret_value"),
+        ('"redis://:sesame@example.org/0"', "remove the quotes"),
+        ("'sentinel://:sesame@example.org/main'", "remove the quotes"),
+        ("sentinel://:sesame@one/0;sentinel://:sesame@two/0", "sentinel://host1,host2,host3/name"),
+        ("redis://one;redis://two", "RedLock"),
+    ],
+)
+def test_a_refusal_names_the_remedy(given, remedy):
+    with pytest.raises((TypeError, ValueError), match=remedy) as caught:
+        as_node(given)
+    assert "sesame" not in str(caught.value)
