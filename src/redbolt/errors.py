@@ -62,9 +62,11 @@ class LockError(RedboltError, _redis.LockError):
     """An operation on a lock failed. Base class of the errors below.
 
     ``lock_name`` is the key of the lock. ``causes`` maps the address of a node to its reply, or to the reason
-    why it did not reply; it is empty if no request was sent.
+    why it did not reply; it is empty if no request was sent. ``result`` exists only if an
+    idempotent function has returned in the call that failed, and is what it returned.
     """
 
+    result: Any
     message: str | None
     lock_name: str | None
 
@@ -88,7 +90,8 @@ class LockError(RedboltError, _redis.LockError):
         self.message, self.lock_name = message, lock_name
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _rebuild, (type(self), self.args), self.__dict__
+        state = {name: value for name, value in vars(self).items() if name != "result"}  # it may not pickle
+        return _rebuild, (type(self), self.args), state
 
 
 def _rebuild(kind: type[LockError], args: tuple[object, ...]) -> LockError:

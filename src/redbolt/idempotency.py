@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import lru_cache, partial, wraps
 from inspect import iscoroutinefunction
 from typing import Any, ParamSpec, TypeVar, Unpack
 
@@ -13,10 +14,12 @@ from redbolt._base.signatures import lists_options
 from redbolt._idempotent.fingerprints import Fingerprint, fingerprint_maker
 from redbolt._idempotent.records import Codec, RecordFormat, record_key
 from redbolt._idempotent.runs import Server, lock_maker, read, read_async, run_once, run_once_async
+from redbolt._idempotent.values import find_class
 from redbolt._jobs.decorated import check_function, run_plain
-from redbolt._jobs.naming import LockName, name_maker
+from redbolt._jobs.naming import LockName, name_maker, name_shape
 from redbolt._lock.base import LockBase
 from redbolt._profile.keywords import IdempotentKeywords
+from redbolt.errors import LockError
 
 __all__ = ["Codec", "Fingerprint", "forget_result", "idempotent"]
 
@@ -44,12 +47,14 @@ def idempotent(
 
     Args:
         client: one server, as for `redbolt.Lock`, or a function that returns it.
-        name: the name of the lock and its result, as for `redbolt.locked`.
+        name: the name of the lock and its result, as for `redbolt.locked`. None or empty text in it is
+            refused.
         keep: how long the result is kept: seconds, a timedelta, or text. Default "24h".
         fingerprint: what must be equal in calls with the same name. True: all arguments but ``self`` or
             ``cls``. Or names of parameters, or a function that gets the arguments and returns data. None (the
             default): nothing is compared.
-        codec: an object with ``dumps`` and ``loads``, or a pair of such functions. None (the default): JSON.
+        codec: an object with ``dumps`` and ``loads``, or a pair of such functions. None (the default): JSON,
+            extended by decimals, times, UUIDs, dataclasses, pydantic models and more.
             The caller that runs the function gets the decoded value too, such as a list for a tuple.
         **options: further arguments of `redbolt.Lock`, such as ``blocking_timeout`` and ``prefix``.
 
@@ -57,43 +62,83 @@ def idempotent(
         FingerprintMismatch: from the decorated function: the name has run with other arguments.
         ResultUnavailable: from the decorated function: the function has run, but its result is too large or
             fails the codec.
-        LockError: from the decorated function: any error of `redbolt.Lock.transaction`.
+        LockError: from the decorated function: any error of `redbolt.Lock.transaction`. If the function has
+            returned in this call, each of these errors has the value as ``result``.
         ValueError, TypeError: an argument is invalid; the function has not run.
     """
     keep_seconds, records = duration(keep, "keep"), RecordFormat(codec)
-
-    def result_of(lock: Any, record: bytes, digest: bytes) -> Any:
-        return records.decode(record, digest, lock._key, lock._profile.options.errors)
 
     def decorate(function: Any) -> Any:
         if isinstance(function, staticmethod):
             return staticmethod(decorate(function.__func__))
         check_function(function, "redbolt.idempotent")
-        name_of, digest_of = name_maker(name, function), fingerprint_maker(fingerprint, function)
-        is_async = iscoroutinefunction(function)
-        lock_of = lock_maker(client, options, for_tasks=is_async)
+        name_of = name_maker(name, function, needs_ids=True)
+        digest_of, is_async = fingerprint_maker(fingerprint, function), iscoroutinefunction(function)
+        lock_of = lock_maker(client, options, for_tasks=is_async, check=partial(_claim, name, function))
+        find = partial(find_class, function, {})
 
-        def produce(args: tuple[Any, ...], kwargs: dict[str, Any], digest: bytes) -> bytes:
-            return records.encode(run_plain(function, args, kwargs), digest)
-
-        async def produce_async(args: tuple[Any, ...], kwargs: dict[str, Any], digest: bytes) -> bytes:
-            return records.encode(await function(*args, **kwargs), digest)
+        def result_of(lock: Any, record: bytes, digest: bytes) -> Any:
+            return records.decode(record, digest, lock._key, lock._profile.options.errors, find)
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            lock, digest = lock_of(name_of(args, kwargs)), digest_of(args, kwargs)
-            record = read(lock) or run_once(lock, partial(produce, args, kwargs, digest), keep_seconds)
-            return result_of(lock, record, digest)
+            lock, digest, returned = lock_of(name_of(args, kwargs)), digest_of(args, kwargs), []
+
+            def produce() -> bytes:
+                returned.append(run_plain(function, args, kwargs))
+                return records.encode(returned[0], digest)
+
+            try:
+                return result_of(lock, read(lock) or run_once(lock, produce, keep_seconds), digest)
+            except LockError as error:
+                _attach(error, returned)
+                raise
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            lock, digest = lock_of(name_of(args, kwargs)), digest_of(args, kwargs)
-            record = await read_async(lock) or await run_once_async(
-                lock, partial(produce_async, args, kwargs, digest), keep_seconds
-            )
-            return result_of(lock, record, digest)
+            lock, digest, returned = lock_of(name_of(args, kwargs)), digest_of(args, kwargs), []
+
+            async def produce() -> bytes:
+                returned.append(await function(*args, **kwargs))
+                return records.encode(returned[0], digest)
+
+            try:
+                record = await read_async(lock) or await run_once_async(lock, produce, keep_seconds)
+                return result_of(lock, record, digest)
+            except LockError as error:
+                _attach(error, returned)
+                raise
 
         return wraps(function)(call_async if is_async else call)
 
     return decorate
+
+
+def _attach(error: LockError, returned: list[Any]) -> None:
+    if returned:
+        error.result = returned[0]
+    else:
+        vars(error).pop("result", None)  # that of a function which ours has called
+
+
+@lru_cache(1024)
+def _users(*shape: object) -> list[str]:
+    """The functions whose names have this shape."""
+    return []
+
+
+def _claim(name: LockName, function: Any, lock: Any) -> None:
+    """Warn if another function has the same names on the server of this lock."""
+    function = getattr(function, "func", function)
+    called = getattr(function, "__qualname__", type(function).__name__)
+    user = f"{getattr(function, '__module__', '')}.{called}"
+    users = _users(name_shape(name), lock._key, lock._profile.servers)
+    if user not in users:
+        users.append(user)
+        if len(users) > 1:
+            logging.getLogger("redbolt").warning(
+                "%s and %s are idempotent under the same name %r, so one gets the result of the other and"
+                " does not run: give each its own name",
+                *(users[0], user, name),
+            )
 
 
 @lists_options(LockBase)

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 import redis
+from pydantic import Field, create_model
 
 import redbolt
 import redbolt.asyncio
@@ -27,6 +28,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import run
 
 RECORD = "redbolt_result:{pay:17}"
+SECRET = create_model("Secret", pin=(int, Field(1, exclude=True)))()  # has two digests
 
 
 @pytest.fixture
@@ -86,21 +88,23 @@ def test_a_codec(make, codec):
 
 def test_an_unusable_result_does_not_let_the_function_run_again(make):
     for value, codec, message in [
-        ({1}, None, "cannot be encoded .*set"),
+        (object(), None, "cannot be encoded .*object"),
         ("x" * (MAX_RESULT - 1), None, "190,001 bytes"),
         (1, (int, int), "returned int"),
         ("x", (str, int), "cannot be decoded"),
     ]:
         pay = make({message: value}.pop, codec=codec)
-        for _ in range(2):
-            with pytest.raises(ResultUnavailable, match=f"but its result.*{message}"):
+        for wanted in (value, "none"):
+            with pytest.raises(ResultUnavailable, match=f"but its result.*{message}") as caught:
                 pay(message)
+            assert getattr(caught.value, "result", "none") == wanted
+            assert not hasattr(pickle.loads(pickle.dumps(caught.value)), "result")
 
 
 def test_the_largest_result_fits_with_the_longest_name(make):
     name, value = "n" * (MAX_NAME - 4), "x" * (MAX_RESULT - 2)
     pay = make({name: value}.pop, fingerprint=True)
-    assert pay(name) == pay(name) == value
+    assert pay(name, more=SECRET) == pay(name, more=SECRET) == value
     with pytest.raises(ValueError, match="at most 4,000 bytes"):
         pay(name + "n")
 
@@ -118,8 +122,9 @@ def test_after_an_exception_the_next_caller_runs(make):
 
 
 def test_a_holder_that_lost_its_lease_stores_nothing(make, valkey):
-    with pytest.raises(LockLost):
+    with pytest.raises(LockLost) as caught:
         make(lambda _: raw(valkey, "DEL", "pay:17"))()
+    assert caught.value.result == 1
     assert raw(valkey, "GET", RECORD) is None
 
 

@@ -5,25 +5,28 @@ the canonical form of a value must never change.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
+from functools import partial
 from hashlib import sha256
 from pathlib import PurePath
 from typing import Any, TypeAlias
 from uuid import UUID
 
-from redbolt._jobs.naming import call_signature
+from redbolt._idempotent.values import is_model, wrapped
+from redbolt._jobs.naming import cached, call_signature
 
-__all__ = ["Fingerprint", "fingerprint_maker"]
+__all__ = ["Fingerprint", "fingerprint_maker", "matches"]
 
 Fingerprint: TypeAlias = bool | str | Iterable[str] | Callable[..., object] | None
 """True for all arguments, names of parameters, or a function that gets the arguments of the call."""
 _Maker: TypeAlias = Callable[[tuple[Any, ...], Mapping[str, Any]], bytes]
 _SMALL = 10**20
+_ADVICE = "pass fingerprint= the names of the other parameters, or a function that returns plain data"
 
 
 def fingerprint_maker(fingerprint: Fingerprint, function: Callable[..., Any]) -> _Maker:
@@ -31,13 +34,13 @@ def fingerprint_maker(fingerprint: Fingerprint, function: Callable[..., Any]) ->
     if fingerprint is None or fingerprint is False:
         return lambda args, kwargs: b""
     if callable(fingerprint):
-        return lambda args, kwargs: _digest(_canonical(fingerprint(*args, **kwargs)))
+        return lambda args, kwargs: _fingerprint([fingerprint(*args, **kwargs)])
     signature = call_signature(function)
     names = sorted(_chosen(fingerprint, signature))
     parameters = [signature.parameters[name] for name in names]
     defaults = [parameter.default for parameter in parameters]
 
-    @lru_cache
+    @cached
     def places(count: int, *keywords: str) -> list[Any]:
         """Where each value is among arguments and defaults. Binding is slow, and depends on no value."""
         bound = signature.bind(*range(count), **{word: at for at, word in enumerate(keywords, count)})
@@ -47,7 +50,7 @@ def fingerprint_maker(fingerprint: Fingerprint, function: Callable[..., Any]) ->
         ]
 
     def make(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        values, texts = (*args, *kwargs.values(), *defaults), []
+        values, chosen = (*args, *kwargs.values(), *defaults), []
         for place in places(len(args), *kwargs):
             if type(place) is int:
                 value = values[place]
@@ -55,8 +58,8 @@ def fingerprint_maker(fingerprint: Fingerprint, function: Callable[..., Any]) ->
                 value = {word: values[at] for word, at in place.items()}
             else:  # *args
                 value = [values[at] for at in place]
-            texts.append(_canonical(value))
-        return _digest(",".join(texts))
+            chosen.append(value)
+        return _fingerprint(chosen)
 
     return make
 
@@ -73,16 +76,39 @@ def _chosen(fingerprint: object, signature: inspect.Signature) -> list[str]:
     return names
 
 
-def _digest(text: str) -> bytes:
+def matches(stored: bytes, fingerprint: bytes) -> bool:
+    """Whether a call has the arguments of a record. Its exact digest decides, if it has one."""
+    at = -1 if b"+" in stored else 0
+    return not (stored and fingerprint) or stored.split(b"+")[at] == fingerprint.split(b"+")[at]
+
+
+def _fingerprint(values: list[Any]) -> bytes:
+    """A digest, or ``dumped+exact``. Earlier releases know only the first, which sees a model as its
+    `model_dump`. That can omit what the caller sent, such as the fields of a subclass, and add
+    what it did not.
+    """
+    models: list[type] = []
+    dumped = exact = _digest(values, models)
+    if not models:
+        return exact
+    with suppress(TypeError, ValueError):
+        dumped = _digest(values, None)
+    return exact if dumped == exact and not any(map(type.__subclasses__, models)) else dumped + b"+" + exact
+
+
+def _digest(values: list[Any], models: list[type] | None) -> bytes:
+    text = ",".join([_canonical(models, value) for value in values])
     return sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:32].encode()
 
 
-def _canonical(value: Any) -> str:
-    """Text that is the same for equal data, and differs otherwise."""
+def _canonical(models: list[type] | None, value: Any) -> str:
+    """Text that is the same for equal data, and differs otherwise. ``models`` collects the classes of models;
+    with None, they are dumped.
+    """
     if type(value) is int and -_SMALL < value < _SMALL:
         return str(value)
     if type(value) is not str and isinstance(value, Enum):
-        return _canonical(value.value)
+        return _canonical(models, value.value)
     if isinstance(value, str):
         return f"s{len(value)}:{value}"
     if value is None or isinstance(value, bool):
@@ -91,16 +117,46 @@ def _canonical(value: Any) -> str:
         return _number(Decimal(float.__repr__(value) if isinstance(value, float) else value))
     if isinstance(value, (bytes, bytearray, memoryview)):
         return f"b{value.hex()}"
+    text_of = partial(_canonical, models)
     if isinstance(value, (list, tuple)):
-        return f"[{','.join(map(_canonical, value))}]"
+        return f"[{','.join(map(text_of, value))}]"
     if isinstance(value, Mapping):
         # `items` of Django's, Werkzeug's and Starlette's forms gives only one value of a repeated field.
         get = getattr(type(value), "getlist", type(value).__getitem__)
-        pairs = [f"{_canonical(key)}={_canonical(get(value, key))}" for key in value]
+        pairs = [f"{text_of(key)}={text_of(get(value, key))}" for key in value]
         return f"{{{','.join(sorted(pairs))}}}"
     if isinstance(value, Set):
-        return f"<{','.join(sorted(map(_canonical, value)))}>"
-    return _canonical(_as_data(value))
+        return f"<{','.join(sorted(map(text_of, value)))}>"
+    if models is not None and is_model(type(value)):
+        return _model(models, value)
+    return text_of(_as_data(value))
+
+
+def _model(models: list[type], model: Any) -> str:
+    """The fields of a model, except for IDs, times and the like that a ``default_factory`` has made."""
+    kind, texts = type(model), {}
+    models.append(kind)
+    for name, value in (vars(model) | (model.model_extra or {})).items():
+        field = kind.model_fields.get(name)
+        if field is None and name not in (model.model_extra or ()):
+            continue  # a cached property
+        is_made = field and field.default_factory and name not in model.model_fields_set
+        # A collection or an object may have been filled afterwards.
+        has_parts = isinstance(value, Collection) or is_model(type(value)) or is_dataclass(value)
+        if is_made and (isinstance(value, (str, bytes)) or not has_parts):
+            continue
+        for mode in (None, "python", "json"):  # the model may know how to write a type that we do not
+            try:
+                texts[name] = _canonical(
+                    models, model.model_dump(mode=mode, include={name}) if mode else value
+                )
+                break
+            except (TypeError, ValueError) as error:
+                if mode == "json":
+                    raise TypeError(f"{kind.__name__}.{name} has no fingerprint: {_ADVICE}") from error
+    if kind.__pydantic_root_model__:
+        return texts.get("root", "")
+    return "{" + ",".join(sorted(f"{_canonical(None, name)}={text}" for name, text in texts.items())) + "}"
 
 
 def _number(value: Decimal) -> str:
@@ -118,13 +174,15 @@ def _as_data(value: Any) -> object:
         value = value.astimezone(UTC)
     if isinstance(value, (date, time)):
         return value.isoformat()
-    if isinstance(value, (UUID, PurePath, timedelta)):
+    if isinstance(value, (UUID, PurePath, timedelta)) or type(value).__module__ == "ipaddress":
         return str(value)
+    if inner := wrapped(type(value)):
+        return inner(value)
     if is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in fields(value) if field.compare}
     if hasattr(type(value), "model_dump"):  # pydantic
         return value.model_dump()
     raise TypeError(
-        f"a value of type {type(value).__name__} has no fingerprint that is the same in every process: pass"
-        " fingerprint= the names of the other parameters, or a function that returns plain data"
+        f"a value of type {type(value).__name__} has no fingerprint that is the same in every process:"
+        f" {_ADVICE}"
     )

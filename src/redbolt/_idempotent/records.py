@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from typing import Any, Final, Protocol, TypeAlias
 
 from redbolt._clients.valkey_errors import Errors
+from redbolt._idempotent.fingerprints import matches
+from redbolt._idempotent.values import pack, unpack
 from redbolt._redis.keys import RESULT
 from redbolt.errors import ResultUnavailable, quoted
 
@@ -26,7 +29,11 @@ class Serializer(Protocol):
 
 Codec: TypeAlias = Serializer | tuple[Callable[[Any], str | bytes], Callable[[Any], Any]]
 """An object with ``dumps`` and ``loads``, or a pair of such functions."""
-_JSON: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode, json.JSONDecoder().decode
+_JSON: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode, json.loads
+# Earlier releases compare the whole fingerprint field, and skip white space after JSON. So an exact digest
+# goes there, as a line of 128 spaces and tabs, and those releases still give the result to a retry.
+_TO_BLANKS, _TO_BITS = bytes.maketrans(b"01", b" \t"), bytes.maketrans(b" \t", b"01")
+_BLANKS: Final = re.compile(rb"\n[ \t]{128}")
 
 
 def record_key(key: bytes) -> bytes:
@@ -49,42 +56,59 @@ class RecordFormat:
                 f" not {codec!r}"
             )
         self._dumps, self._loads = pair
+        self._is_json = codec is None
 
     def encode(self, result: object, fingerprint: bytes) -> bytes:
         """The record of a result. If that cannot be stored, the record has the reason in its place."""
         try:
-            kind, data = b"bytes", self._dumps(result)
+            try:
+                kind, data = b"text", self._dumps(result)
+            except TypeError:
+                if not self._is_json:
+                    raise
+                kind, data = b"typed", self._dumps(pack(result))
             if isinstance(data, str):
-                kind, data = b"text", data.encode(errors="surrogatepass")
-            elif not isinstance(data, (bytes, bytearray)):
+                data = data.encode(errors="surrogatepass")
+            elif isinstance(data, (bytes, bytearray)):
+                kind = b"bytes"
+            else:
                 raise TypeError(f"the codec returned {type(data).__name__}, not str or bytes")
         except Exception as error:
             reason = f"cannot be encoded ({_described(error)}): return plain data, or pass a suitable codec="
         else:
             if len(data) <= MAX_RESULT:
+                if self._is_json and kind == b"text" and b"+" in fingerprint:
+                    fingerprint, exact = fingerprint.split(b"+")
+                    data += f"\n{int(exact, 16):0128b}".encode().translate(_TO_BLANKS)
                 return b":".join((kind, fingerprint, data))
             reason = f"has {len(data):,} bytes, more than {MAX_RESULT:,}: store it elsewhere and return an ID"
         return b":".join((b"error", fingerprint, reason.encode(errors="backslashreplace")))
 
-    def decode(self, record: bytes, fingerprint: bytes, key: bytes, errors: Errors) -> Any:
+    def decode(
+        self, record: bytes, fingerprint: bytes, key: bytes, errors: Errors, find: Callable[[str], Any]
+    ) -> Any:
         """The result in the record of the lock ``key``.
 
         Raises:
             FingerprintMismatch, ResultUnavailable: see these.
         """
         parts = record.split(b":", 2)
-        if len(parts) != 3 or parts[0] not in (b"text", b"bytes", b"error"):
+        if len(parts) != 3 or parts[0] not in (b"text", b"typed", b"bytes", b"error"):
             raise _unavailable(
                 errors, key, f"has an unknown format: check what writes {quoted(record_key(key))}"
             )
         kind, stored, data = parts
-        if fingerprint and stored and stored != fingerprint:
+        if stored and _BLANKS.fullmatch(data[-129:]):
+            stored, data = b"%b+%032x" % (stored, int(data[-128:].translate(_TO_BITS), 2)), data[:-129]
+        if not matches(stored, fingerprint):
             raise errors.FingerprintMismatch(
                 f"{quoted(key)} has already run with other arguments: repeat those, or use a new name", key
             )
         if kind == b"error":
             raise _unavailable(errors, key, data.decode(errors="replace"))
         try:
+            if kind == b"typed":
+                return unpack(json.loads(data), find)
             return self._loads(data.decode("utf-8", "surrogatepass") if kind == b"text" else data)
         except Exception as error:
             raise _unavailable(

@@ -29,9 +29,9 @@ Server: TypeAlias = NodeLike | Callable[[], NodeLike]
 
 
 def lock_maker(
-    client: Server, options: Mapping[str, Any], *, for_tasks: bool
+    client: Server, options: Mapping[str, Any], *, for_tasks: bool, check: Callable[[Any], object] = id
 ) -> Callable[[str | bytes], Any]:
-    """Return a function that creates the lock for a name."""
+    """Return a function that creates the lock for a name. ``check`` gets a lock of each server."""
 
     def prepare(server: Any, plain: str) -> Callable[[str | bytes], Any]:
         server, *more = (server,) if plain == "Lock" else server
@@ -41,7 +41,7 @@ def lock_maker(
                 " of a cluster or of sentinels"
             )
         make = partial(Backend().lock_types(for_tasks)["Lock"], server, **options)
-        make("name")  # checks the options
+        check(make("name"))  # also checks the options
         return make
 
     return ServerSource(client).bind(prepare)

@@ -10,9 +10,9 @@ from functools import lru_cache, partial
 from string import Formatter
 from typing import Any, TypeAlias
 
-from redbolt._jobs.unstable_names import has_address, is_unordered, warn_of_order
+from redbolt._jobs.unstable_names import check_part
 
-__all__ = ["LockName", "call_signature", "name_maker"]
+__all__ = ["LockName", "cached", "call_signature", "name_maker", "name_shape"]
 
 LockName: TypeAlias = str | bytes | Callable[..., str | bytes]
 """A name, which may contain the function's parameters in braces; or a function that gets the arguments of the
@@ -21,6 +21,16 @@ call.
 _Maker: TypeAlias = Callable[[tuple[Any, ...], Mapping[str, Any]], str | bytes]
 _FORMATTER = Formatter()
 _PLAIN = frozenset((str, int))  # their text needs no check
+
+
+class _Cached(partial[Any]):
+    def __reduce__(self) -> tuple[Any, ...]:
+        return cached, (inspect.unwrap(self.func),)
+
+
+def cached(function: Callable[..., Any]) -> Callable[..., Any]:
+    """`lru_cache` for a local function, in a form that cloudpickle can send along with a decorated one."""
+    return _Cached(lru_cache(function))
 
 
 def call_signature(function: Callable[..., Any]) -> inspect.Signature:
@@ -41,18 +51,19 @@ def call_signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-def name_maker(name: LockName, function: Callable[..., Any]) -> _Maker:
-    """Return a function that builds the name from the arguments of a call.
+def name_maker(name: LockName, function: Callable[..., Any], *, needs_ids: bool = False) -> _Maker:
+    """Return a function that builds the name from the arguments of a call. With ``needs_ids``, it refuses to
+    put None or empty text into the name.
 
     Raises:
         ValueError: the name has braces that do not name a parameter of the function.
     """
     if callable(name):
-        return partial(_from_function, name)
+        return partial(_from_function, name, needs_ids)
     if isinstance(name, bytes):
         return lambda args, kwargs: name
     signature = call_signature(function)
-    fields = [field for field, _ in _fields(name)]
+    fields = _fields(name)
     every = [parameter.kind for parameter in signature.parameters.values()]
     for field in fields:
         first = re.split(r"[.\[]", field)[0]
@@ -64,27 +75,36 @@ def name_maker(name: LockName, function: Callable[..., Any]) -> _Maker:
     if not fields:
         fixed = name.format()
         return lambda args, kwargs: fixed
-    return _from_template(name, signature)
+    return _from_template(name, signature, needs_ids)
+
+
+def name_shape(name: LockName) -> object:
+    """What is equal for templates that differ only in their fields."""
+    if isinstance(name, str):
+        return "".join(text + "{}" * (field is not None) for text, field, _, _ in _FORMATTER.parse(name))
+    return name if isinstance(name, bytes) or inspect.isroutine(name) else id(name)
 
 
 def _from_function(
-    name: Callable[..., str | bytes], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    name: Callable[..., str | bytes], needs_ids: bool, args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> str | bytes:
-    named = name(*args, **kwargs)
+    named, values = name(*args, **kwargs), (*args, *kwargs.values())
     text = named.decode(errors="replace") if isinstance(named, bytes) else str(named)
-    if "0x" in text or "{" in text:
-        origin = f"the name function {getattr(name, '__qualname__', type(name).__name__)}"
-        for value in (*args, *kwargs.values()):
-            if type(value) in (str, int):
-                continue
-            if has_address(text, value):
-                raise _address_error(origin, text, "an ID")
-            if issubclass(type(value), (dict, set, frozenset)) and str(value) in text:
-                warn_of_order(origin)
+    origin = f"the name function {getattr(name, '__qualname__', type(name).__name__)}"
+    if needs_ids:
+        texts = [value for value in values if type(value) is str]
+        ends_so = text.endswith("None") and any(value is None for value in values)
+        if (ends_so or "None" in text.split(":")) and not any("None" in one for one in texts):
+            raise _missing_id(origin, None)
+        if "" in texts and text.endswith(":"):
+            raise _missing_id(origin, "")
+    for value in values:
+        if type(value) not in _PLAIN:
+            check_part(origin, text, value, "an ID", is_shown=False)
     return named
 
 
-def _from_template(name: str, signature: inspect.Signature) -> _Maker:
+def _from_template(name: str, signature: inspect.Signature, needs_ids: bool) -> _Maker:
     every = signature.parameters.values()
     positional = [one.name for one in every if one.kind <= one.POSITIONAL_OR_KEYWORD]
     defaults = {one.name: one.default for one in every if one.default is not one.empty}
@@ -93,16 +113,20 @@ def _from_template(name: str, signature: inspect.Signature) -> _Maker:
     keywords = {one.name for one in every if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)}
     more_args = next((one.name for one in every if one.kind is one.VAR_POSITIONAL), None)
     more_kwargs = next((one.name for one in every if one.kind is one.VAR_KEYWORD and one.name in name), None)
-    braces = name.count("{{")
+    parts = [
+        (*part, f"{{{part[1]}}} in {name!r}", f"an attribute such as {{{part[1]}.id}}")
+        for part in _FORMATTER.parse(name)
+    ]
     numbered = _numbered(name, positional) if len(positional) == len(every) else None
 
-    @lru_cache
+    @cached
     def check_call(count: int, *given: str) -> None:
         """Binding is slow, and whether it succeeds depends only on the shape of the call."""
         signature.bind(*range(count), **dict.fromkeys(given))
 
     def make(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
-        if numbered and not kwargs and len(args) == len(positional) and _PLAIN.issuperset(map(type, args)):
+        is_plain = not kwargs and len(args) == len(positional) and _PLAIN.issuperset(map(type, args))
+        if numbered and is_plain and "" not in args:
             return numbered.format(*args)
         check_call(len(args), *kwargs)
         values = {**defaults, **kwargs, **unnamed}
@@ -111,10 +135,22 @@ def _from_template(name: str, signature: inspect.Signature) -> _Maker:
             values[more_args] = args[len(positional) :]
         if more_kwargs:
             values[more_kwargs] = {key: value for key, value in kwargs.items() if key not in keywords}
-        text = name.format_map(values)
-        if "0x" in text or "([" in text or text.count("{") > braces:  # as addresses and collections print
-            _check_fields(name, values)
-        return text
+        named = ""
+        for literal, field, form, conversion, origin, advice in parts:
+            named += literal
+            if field is None:
+                continue
+            value = values[field] if field.isidentifier() else _FORMATTER.get_field(field, (), values)[0]
+            if needs_ids and value is None:
+                raise _missing_id(origin, value)
+            shown = _FORMATTER.convert_field(value, conversion) if conversion else value
+            text = format(shown, form.format_map(values) if form else "")
+            if needs_ids and (not value if isinstance(value, (str, bytes)) else not text):
+                raise _missing_id(origin, value)
+            if type(value) not in _PLAIN:
+                check_part(origin, text, value, advice, is_shown=True)
+            named += text
+        return named
 
     return make
 
@@ -131,32 +167,14 @@ def _numbered(name: str, parameters: list[str]) -> str | None:
     return "".join(parts)
 
 
-def _check_fields(name: str, values: Mapping[str, Any]) -> None:
-    """Refuse a field that prints as a memory address, and warn of one whose order may vary."""
-    for field, conversion in _fields(name):
-        value = _FORMATTER.get_field(field, (), values)[0]
-        if type(value) in (str, int):
-            continue
-        origin = f"{{{field}}} in {name!r}"
-        text = format(_FORMATTER.convert_field(value, conversion))
-        if has_address(text, value):
-            raise _address_error(origin, text, f"an attribute such as {{{field}.id}}")
-        if is_unordered(value):
-            warn_of_order(origin)
-
-
-def _address_error(origin: str, text: str, advice: str) -> ValueError:
+def _missing_id(origin: str, value: object) -> ValueError:
     return ValueError(
-        f"{origin} puts a memory address into the lock name ({text:.200}), so the lock would exclude nobody:"
-        f" use {advice} that is the same in every process, or give the class a __str__"
+        f"{origin} puts {value!r} into the name, so all calls without an ID would share one result: reject"
+        " such a call, or pass a value that stands for it, such as 'all'"
     )
 
 
-@lru_cache(1024)
-def _fields(text: str) -> tuple[tuple[str, str | None], ...]:
-    """The fields with their conversions, also within a format: ``{order:{width}}`` has two."""
-    found: list[tuple[str, str | None]] = []
-    for _, field, form, conversion in _FORMATTER.parse(text):
-        if field is not None:
-            found += [(field, conversion), *_fields(form or "")]
-    return tuple(found)
+def _fields(text: str) -> list[str]:
+    """The fields, also within a format: ``{order:{width}}`` has two."""
+    parts = _FORMATTER.parse(text)
+    return [one for _, field, form, _ in parts if field is not None for one in (field, *_fields(form or ""))]

@@ -1,4 +1,4 @@
-"""Detects lock names that differ between callers who mean the same thing."""
+"""Detects lock names that differ for the same thing, or are equal for different things."""
 
 from __future__ import annotations
 
@@ -7,19 +7,50 @@ import logging
 import re
 from collections.abc import Iterator, Mapping, MappingView, Set
 from dataclasses import fields, is_dataclass
+from enum import Enum
 from functools import lru_cache
 from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Final
 
-__all__ = ["has_address", "is_unordered", "warn_of_order"]
+__all__ = ["check_part"]
 
 _log = logging.getLogger("redbolt")
 _HEX: Final = re.compile(r"0x[0-9a-fA-F]{6,16}(?![0-9a-fA-F])")
 _SEARCHED: Final = 2000  # objects, at most
 
 
-def has_address(text: str, source: object) -> bool:
+def check_part(origin: str, text: str, value: object, advice: str, *, is_shown: bool) -> None:
+    """Refuse a value that makes ``text`` useless as a name, and warn of one that has several spellings.
+    ``is_shown`` says that the text is made of the value; otherwise it may be.
+    """
+    if "0x" in text and _has_address(text, value):
+        raise ValueError(
+            f"{origin} puts a memory address into the lock name ({text:.200}), so the lock would exclude"
+            f" nobody: use {advice} that is the same in every process, or give the class a __str__"
+        )
+    if "*" * 10 in text and any(
+        hasattr(type(one), "get_secret_value") for one in islice(_reachable(value), _SEARCHED)
+    ):
+        raise ValueError(
+            f"{origin} puts the mask of a secret into the lock name, so all secrets would share one name: use"
+            " an ID, or a name function that hashes get_secret_value()"
+        )
+    kind = type(value)  # `isinstance` would evaluate a lazy object
+    if issubclass(kind, (bytes, bytearray)):
+        if ("b'" in text or 'b"' in text) and repr(value) in text:
+            _warn(origin, "bytes", "The same ID as text gives another name", "decode them")
+    elif issubclass(kind, Enum):
+        if f"{kind.__name__}." in text and str(value) in text:
+            _warn(origin, "an enum", "Its plain value gives another name", "use its .value")
+    elif ("{" in text or "([" in text) and (
+        _is_unordered(value) if is_shown else issubclass(kind, (dict, Set)) and str(value) in text
+    ):
+        advice = "use an ID, or a name function that sorts the items"
+        _warn(origin, "a dict or set", "Equal ones can print in different orders", advice)
+
+
+def _has_address(text: str, source: object) -> bool:
     """Whether a text shows the memory address of its source, or of an object in it. Data that merely looks
     like an address does not count.
     """
@@ -38,20 +69,17 @@ def _reachable(source: object) -> Iterator[object]:
                 queue.extend(gc.get_referents(item))
 
 
-def is_unordered(value: object, depth: int = 4) -> bool:
+def _is_unordered(value: object, depth: int = 4) -> bool:
     """Whether a value is or contains a dict or a set: equal ones can print in different orders."""
     if is_dataclass(value) and not isinstance(value, type):
         value = [getattr(value, field.name, None) for field in fields(value) if field.repr]
     if isinstance(value, (list, tuple)):
-        return depth > 0 and any(is_unordered(item, depth - 1) for item in value)
+        return depth > 0 and any(_is_unordered(item, depth - 1) for item in value)
     return isinstance(value, (Mapping, MappingView, Set))
 
 
 @lru_cache(1024)
-def warn_of_order(origin: str) -> None:
-    """Log, once for each origin of names, that a name depends on the order of a dict or a set."""
-    _log.warning(
-        "%s puts a dict or set into the lock name. Equal ones can print in different orders, and their"
-        " callers then do not exclude one another: use an ID, or a name function that sorts the items",
-        origin,
-    )
+def _warn(origin: str, what: str, problem: str, advice: str) -> None:
+    """Log once for each origin of names."""
+    message = "%s puts %s into the lock name. %s, and their callers then do not exclude one another: %s"
+    _log.warning(message, origin, what, problem, advice)

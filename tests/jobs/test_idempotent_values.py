@@ -1,0 +1,281 @@
+"""The IDs, results and models that applications give to `redbolt.idempotent`."""
+
+import json
+import pickle
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, StrEnum
+from functools import partial
+from ipaddress import ip_address, ip_interface
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from uuid import UUID, uuid4
+
+import cloudpickle
+import pytest
+from pydantic import (
+    BaseModel,
+    Field,
+    HttpUrl,
+    RootModel,
+    SecretStr,
+    computed_field,
+    create_model,
+    field_validator,
+)
+
+import redbolt
+from redbolt import FingerprintMismatch, ResultUnavailable
+from redbolt._jobs.naming import name_maker
+from tests.support import old_release
+from tests.support.clients import raw
+
+Shop = Enum("Shop", {"EU": "eu"}, type=str)
+State = Enum("State", {"PAID": 1})
+
+
+class Method(BaseModel):
+    currency: str = "EUR"
+
+
+class Card(Method):
+    number: str
+
+
+class Payment(BaseModel, extra="allow"):
+    method: Method = Method()
+    account: str = Field("ada", exclude=True)
+    tags: list[str] = Field(default_factory=list)
+
+
+class Stamped(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+
+    @computed_field
+    def label(self) -> str:
+        return self.id.hex
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    price: Decimal
+    state: "State"
+
+
+class Receipt(BaseModel, frozen=True):
+    number: int = Field(0, alias="receiptNumber")
+    payment: Payment
+    lines: dict[int, tuple[Line, ...]]
+    link: HttpUrl
+    code: SecretStr
+
+    @field_validator("number")
+    @classmethod
+    def changes_each_time(cls, number):
+        return number + 1
+
+
+@pytest.fixture
+def decorator(engine_kind, valkey):
+    return partial(redbolt.idempotent, valkey.url, name="pay:{order_id}", engine=engine_kind)
+
+
+@pytest.fixture
+def make(job_of, decorator):
+    numbers = count(1)
+    return lambda body=lambda _: next(numbers), **options: job_of(decorator(**options), body)
+
+
+def test_a_missing_id_is_refused(make):
+    for name, value in [
+        *(("pay:{order_id}", value) for value in (None, "", b"", SecretStr(""))),
+        ("pay:{order_id!r:>9}", ""),
+        ("pay:{order_id.key}", SimpleNamespace(key=None)),
+        (lambda order: f"pay-{order}", None),
+        (lambda order: f"pay:{order}", ""),
+        (lambda headers: f"pay:{headers.get('key')}:eu", {}),
+    ]:
+        with pytest.raises(ValueError, match="without an ID"):
+            make(pytest.fail, name=name)(value)
+    with pytest.raises(ValueError, match="without an ID"):
+        make(pytest.fail)(order_id="")
+
+
+def test_only_a_missing_id_is_refused(make, decorator):
+    pay = make()
+    assert [pay(value) for value in (0, False, "None", 0)] == [1, 2, 3, 1]
+    assert make(name=lambda order: f"pay:{order or 'all'}")(None) == 4
+    assert make(name=lambda order: f"pay:{order}")("None") == 3
+    assert name_maker("a:{b}:{c}", lambda b, c: 0)((None, ""), {}) == "a:None:"  # as for `locked`
+    with pytest.raises(ValueError, match="without an ID"):
+        decorator()(lambda order_id: 1)("")
+
+
+@pytest.mark.parametrize("name", ["a:{key}", "a:{key!r}", lambda key: f"a:{key}"])
+def test_a_masked_secret_is_refused(name):
+    name_of = name_maker(name, lambda key: 0)
+    with pytest.raises(ValueError, match="mask of a secret"):
+        name_of((SecretStr("x"),), {})
+    assert "*" * 10 in name_of(("*" * 10,), {})
+
+
+def test_a_value_with_two_spellings_warns_once_and_keeps_its_name(caplog):
+    for at, (value, warnings) in enumerate(
+        [
+            (Shop.EU, 1),
+            (State.PAID, 1),
+            (b"17", 1),
+            (StrEnum("Zone", ["eu"]).eu, 0),
+            (uuid4(), 0),
+            ("b'1'", 0),
+        ]
+    ):
+        function = partial(lambda key: f"a:{key}")
+        function.__qualname__ = f"spelling{at}"
+        for name in (f"a:{{spelling[{at}]}}", function):
+            caplog.clear()
+            name_of = name_maker(name, lambda spelling: 0)
+            argument = value if name is function else {at: value}
+            assert name_of((argument,), {}) == name_of((argument,), {}) == f"a:{value}"
+            assert len(caplog.records) == warnings
+
+
+def test_two_functions_with_one_template_warn(valkeys, caplog):
+    def charge(order_id): ...
+    async def ship(order): ...
+
+    start, url = uuid4().hex, valkeys[0].url
+    for _ in range(2):
+        redbolt.idempotent(url, start + ":{order_id}")(charge)
+    redbolt.idempotent(valkeys[1].url, start + ":{order}")(ship)
+    redbolt.idempotent(url, start + ":{order}", prefix="other:")(ship)
+    redbolt.idempotent(url, start + ":{order}:ship")(ship)
+    assert "same name" not in caplog.text
+    for _ in range(2):
+        redbolt.idempotent(url, start + ":{order.id}", blocking_timeout=5)(ship)
+    assert caplog.text.count("ship are idempotent under the same name") == 1
+
+
+def test_everyday_types_come_back(make):
+    values = [Decimal("1.10"), datetime.now(UTC), date.min, time(1), timedelta(-1, 2, 3), uuid4(), Path("a")]
+    values += [b"\xff", {1}, frozenset([(1,)]), ip_address("::1"), ip_interface("192.0.2.1/24")]
+    values += [{(1, 2): ["class", None], date.max: [], "list": (1.5, "\ud800")}]
+    for at, value in enumerate(values):
+        pay = make({at: {"detail": value}}.pop)
+        assert repr(pay(at)) == repr(pay(at)) == repr({"detail": value})
+
+
+def test_objects_come_back_as_the_classes_that_the_function_names(decorator):
+    receipt = Receipt(
+        receiptNumber=7,
+        payment=Payment(method=Card(number="1"), account="bob", note="extra"),
+        lines={1: (Line(Decimal("0.10"), State.PAID),)},
+        link="https://shop.example/7",
+        code="1234",
+    )
+    results = {1: [receipt]}
+
+    @decorator()
+    def annotated(order_id) -> "list[Receipt] | None":
+        return results.pop(order_id)
+
+    @decorator()
+    def in_body(order_id):
+        return RootModel[list[int]]([1]) if order_id == 3 else Line(Decimal(1), State.PAID)
+
+    assert annotated(1) == annotated(1) == [receipt]
+    assert annotated(1)[0].model_dump(exclude_unset=True) == receipt.model_dump(exclude_unset=True)
+    assert in_body(2) == in_body(2) == Line(Decimal(1), State.PAID)
+    assert in_body(3).root == [1]
+    assert decorator()(lambda order_id: None)(2) == {"price": Decimal(1), "state": 1}
+
+
+def test_a_record_cannot_choose_a_class(make, valkey):
+    raw(valkey, "SET", "redbolt_result:{pay:1}", 'typed::["class","decimal:Decimal","1"]')
+    raw(valkey, "SET", "redbolt_result:{pay:2}", 'typed::["eval","1"]')
+    assert make()(1) == "1"
+    with pytest.raises(ResultUnavailable, match="cannot be decoded"):
+        make()(2)
+
+
+def test_an_error_does_not_carry_the_result_of_an_inner_function(decorator):
+    inner = decorator(name="inner")(object)
+    with pytest.raises(ResultUnavailable) as caught:
+        decorator(name="outer")(lambda: inner())()
+    assert not hasattr(caught.value, "result")
+
+
+@pytest.mark.parametrize("codec", [None, json])
+def test_fingerprints_tell_what_the_caller_sent(make, codec):
+    def field(kind, value):
+        return create_model("Model", field=(kind, ...))(field=value)
+
+    filled = Payment()
+    filled.tags.append("a")
+    pay = make(fingerprint=True, codec=codec)
+    for at, (first, other) in enumerate(
+        [
+            (Payment(method=Card(number="1")), Payment(method=Card(number="2"))),
+            (field(Method, Method()), field(Method, Card(number="1"))),
+            (field(Method, Card(number="1")), field(Method, Method())),
+            (Payment(), Payment(account="bob")),
+            (Payment(), Payment(note=1)),
+            (Payment(), filled),
+            (Stamped(id=uuid4()), Stamped(id=uuid4())),
+            (field(HttpUrl, "https://a.example"), field(HttpUrl, "https://b.example")),
+            (field(list[SecretStr], ["a"]), field(list[SecretStr], ["b"])),
+            (field(complex, 2j), field(complex, 1j)),
+            (ip_address("::1"), ip_address("::2")),
+        ]
+    ):
+        assert pay(at, more=first) == pay(at, more=first)
+        with pytest.raises(FingerprintMismatch):
+            pay(at, more=other)
+    assert pay("made", more=[Stamped()]) == pay("made", more=[Stamped()])
+    assert pay("default", more=Payment()) == pay("default", more=Payment(account="ada", tags=[]))
+    helper = create_model("Model", session=(Any, Field(exclude=True)))
+    assert pay("helper", more=helper(session=object())) == pay("helper", more=helper(session=object()))
+
+
+BOTH = """
+import sys, decimal, uuid, redbolt
+from tests.jobs.test_idempotent_values import Card, Method, Payment, RootModel, Shop, Stamped
+url, who, start = sys.argv[1:]
+
+@redbolt.idempotent(url, "{start}:{shop}:{at}", fingerprint=True, node_timeout=30)
+def pay(start, shop, at, model):
+    return who if model else decimal.Decimal(1)
+
+models = [Method(), Payment(method=Card(number="1")), Stamped(id=uuid.UUID(int=1)), RootModel[int](1), None]
+for at, model in enumerate(models):
+    try:
+        print(pay(start, Shop.EU, at, model))
+    except redbolt.ResultUnavailable:
+        print("unavailable")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.optional
+def test_the_old_release_shares_names_fingerprints_and_results(valkey, monkeypatch, capsys):
+    def old(start):
+        return old_release.run("-c", BOTH, valkey.url, "old", start, release="d879968").decode().split()
+
+    def new(start):
+        monkeypatch.setattr("sys.argv", ["", valkey.url, "new", start])
+        exec(BOTH, {})
+        return capsys.readouterr().out.split()
+
+    assert old("first") == new("first") == ["old"] * 4 + ["unavailable"]
+    assert new("second") == ["new"] * 4 + ["1"]
+    assert old("second") == ["new"] * 4 + ["unavailable"]
+
+
+def test_cloudpickle_sends_a_decorated_function(decorator, valkey):
+    for decorate in (decorator(fingerprint=True), redbolt.locked(valkey.url, "pay:{order_id}")):
+        pay = decorate(lambda order_id: Decimal(order_id))
+        assert pay(order_id=1) == 1
+        assert pickle.loads(cloudpickle.dumps(pay))(order_id=2) == 2
