@@ -39,6 +39,7 @@ from redbolt.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedL
 from redbolt.retry import Retry
 
 if TYPE_CHECKING:
+    from redbolt import asyncio as asyncio
     from redbolt._transaction.keys import Field, Member
     from redbolt._transaction.transaction import Transaction
     from redbolt.decorator import locked
@@ -145,6 +146,8 @@ if not TYPE_CHECKING:  # a type checker that sees this function accepts any miss
 
     def __getattr__(name: str) -> Any:
         """Import the less common names on first use."""
+        if name == "asyncio":
+            return import_module("redbolt.asyncio")
         if name in _LATER:
             return getattr(import_module(_LATER[name]), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

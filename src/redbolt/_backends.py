@@ -6,8 +6,10 @@ import inspect
 import sys
 from collections.abc import Callable
 from functools import cache
+from importlib import import_module
 from typing import Any
 
+from redbolt._base.connected import Connected
 from redbolt._clients.urls import several_servers
 from redbolt._operations.once import OnceLayout, Schedule
 from redbolt._profile.layout import Layout
@@ -58,13 +60,8 @@ class ZooKeeper(Backend):
     has_leases = False
 
     def lock_types(self, for_tasks: bool = False) -> dict[str, Any]:
-        if for_tasks:
-            from redbolt.asyncio import zookeeper as tasks
-
-            return _by_name([tasks.Lock, tasks.ReentrantLock, tasks.Semaphore])
-        from redbolt import zookeeper
-
-        return _by_name([zookeeper.Lock, zookeeper.ReentrantLock, zookeeper.Semaphore])
+        module = import_module("redbolt.asyncio.zookeeper" if for_tasks else "redbolt.zookeeper")
+        return _by_name([module.Lock, module.ReentrantLock, module.Semaphore])
 
     def once_type(self, base: Any, schedule: Schedule) -> Any:
         from redbolt._zookeeper.jobs import OnceLock
@@ -108,6 +105,8 @@ def _by_name(classes: list[type]) -> dict[str, Any]:
 
 def is_zookeeper(servers: object) -> bool:
     """Whether it is a URL or a client of ZooKeeper. This does not import kazoo."""
+    if isinstance(servers, Connected):
+        return any(map(is_zookeeper, servers._nodes))
     if isinstance(servers, str):
         return servers.startswith(("zk://", "zks://", "zookeeper://", "zookeepers://"))
     return isinstance(servers, getattr(sys.modules.get("kazoo.client"), "KazooClient", ()))
@@ -120,6 +119,8 @@ def backend_of(servers: object) -> Backend:
 
 def servers_of(client: object) -> tuple[Any, str]:
     """The server or servers, for any number of locks, and the name of the class of plain locks there."""
+    if isinstance(client, Connected):
+        return client, "RedLock" if client._nodes[1:] else "Lock"
     several = None if is_zookeeper(client) else several_servers(client)
     return (client, "Lock") if several is None else (several, "RedLock")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import repeat
 from typing import Any, Generic, TypeVar, Unpack
@@ -15,8 +15,10 @@ import redbolt.read_write
 import redbolt.reentrant
 import redbolt.semaphore
 import redbolt.stock
-from redbolt._base.arguments import Seconds, _encoded
+from redbolt._base.arguments import Seconds
+from redbolt._base.connected import one_server
 from redbolt._base.signatures import lists_options
+from redbolt._connected_calls import WithDecorators, distinct_names, merged_options
 from redbolt._profile.keywords import (
     CounterKeywords,
     LockKeywords,
@@ -29,12 +31,9 @@ from redbolt._profile.keywords import (
     UnfencedKeywords,
 )
 from redbolt._profile.options import with_timeout, without_lease
-from redbolt.node import NodeLike
 from redbolt.rate_limiter import Limit
 
 __all__ = ["Servers"]
-
-_SEVERAL = "this lock is on one server, and there are several: use red_lock, or connect to one"
 
 # Each has the name of the class that it stands for, because `help` and the API reference show that name.
 Lock = TypeVar("Lock")
@@ -53,6 +52,7 @@ RateLimiter = TypeVar("RateLimiter")
 
 
 class Servers(
+    WithDecorators,
     Generic[
         Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLock, ReadWriteLock, Semaphore,
         PlainSemaphore, CountDownLatch, MultiLock, Stock, RateLimiter,
@@ -60,7 +60,7 @@ class Servers(
 ):  # fmt: skip
     """A subclass names the classes of its API. Their options have the defaults of those for threads."""
 
-    __slots__ = ("_nodes", "_options")
+    __slots__ = ()
 
     _lock: Callable[..., Lock]
     _red_lock: Callable[..., RedLock]
@@ -76,29 +76,19 @@ class Servers(
     _stock: Callable[..., Stock]
     _rate_limiter: Callable[..., RateLimiter]
 
-    def __init__(self, nodes: tuple[NodeLike, ...], options: Mapping[str, Any]) -> None:
-        self._nodes = nodes
-        self._options = options
-
     def __repr__(self) -> str:
         lock: Any = self.red_lock("name")
         return f"<Servers {', '.join(node.address for node in lock.nodes)}>"
-
-    def _one(self) -> NodeLike:
-        if len(self._nodes) > 1:
-            raise ValueError(_SEVERAL)
-        return self._nodes[0]
 
     @lists_options(redbolt.lock.Lock)
     def lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[LockKeywords]
     ) -> Lock:
         """Create a `Lock`."""
-        if len(self._nodes) > 1:  # as `_one`, without a call for each request
-            raise ValueError(_SEVERAL)
+        server = one_server(self) if len(self._nodes) > 1 else self._nodes[0]  # no call for each request
         if options or self._options:
-            return self._lock(self._nodes[0], name, **with_timeout(self._options, timeout, options))
-        return self._lock(self._nodes[0], name, timeout)
+            return self._lock(server, name, **with_timeout(self._options, timeout, options))
+        return self._lock(server, name, timeout)
 
     @lists_options(redbolt.lock.RedLock)
     def red_lock(
@@ -115,7 +105,7 @@ class Servers(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReentrantLock:
         """Create a `ReentrantLock`."""
-        return self._reentrant_lock(self._one(), name, **with_timeout(self._options, timeout, options))
+        return self._reentrant_lock(one_server(self), name, **with_timeout(self._options, timeout, options))
 
     @lists_options(redbolt.reentrant.ReentrantRedLock)
     def reentrant_red_lock(
@@ -129,21 +119,21 @@ class Servers(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> FairLock:
         """Create a `FairLock`."""
-        return self._fair_lock(self._one(), name, **with_timeout(self._options, timeout, options))
+        return self._fair_lock(one_server(self), name, **with_timeout(self._options, timeout, options))
 
     @lists_options(redbolt.reentrant.FencedLock)
     def fenced_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[LockKeywords]
     ) -> FencedLock:
         """Create a `FencedLock`."""
-        return self._fenced_lock(self._one(), name, **with_timeout(self._options, timeout, options))
+        return self._fenced_lock(one_server(self), name, **with_timeout(self._options, timeout, options))
 
     @lists_options(redbolt.read_write.ReadWriteLock)
     def read_write_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReadWriteLock:
         """Create a `ReadWriteLock`."""
-        return self._read_write_lock(self._one(), name, **with_timeout(self._options, timeout, options))
+        return self._read_write_lock(one_server(self), name, **with_timeout(self._options, timeout, options))
 
     @lists_options(redbolt.semaphore.Semaphore)
     def semaphore(
@@ -154,31 +144,33 @@ class Servers(
         **options: Unpack[SemaphoreKeywords],
     ) -> Semaphore:
         """Create a `Semaphore`."""
-        return self._semaphore(self._one(), name, permits, **with_timeout(self._options, timeout, options))
+        return self._semaphore(
+            one_server(self), name, permits, **with_timeout(self._options, timeout, options)
+        )
 
     @lists_options(redbolt.plain_semaphore.PlainSemaphore)
     def plain_semaphore(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> PlainSemaphore:
         """Create a `PlainSemaphore`. Lease options given to `connect` are ignored."""
         merged: dict[str, Any] = {**without_lease(self._options), **options}
-        return self._plain_semaphore(self._one(), name, **merged)
+        return self._plain_semaphore(one_server(self), name, **merged)
 
     @lists_options(redbolt.latch.CountDownLatch)
     def count_down_latch(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> CountDownLatch:
         """Create a `CountDownLatch`. Lease options given to `connect` are ignored."""
         merged: dict[str, Any] = {**without_lease(self._options), **options}
-        return self._count_down_latch(self._one(), name, **merged)
+        return self._count_down_latch(one_server(self), name, **merged)
 
     @lists_options(redbolt.lock.Lock)
     def multi_lock(
         self,
-        *names: str | bytes,
+        *names: str | bytes | Iterable[str | bytes],
         timeout: Seconds | None = None,
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
         **options: Unpack[MemberKeywords],
     ) -> MultiLock:
-        """Create a `MultiLock` of a `Lock` for each name."""
-        locks = map(partial(self.lock, **options), names, repeat(timeout))
+        """Create a `MultiLock` of a `Lock` for each name, or for each in a list. A name may appear twice."""
+        locks = map(partial(self.lock, **options), distinct_names(names), repeat(timeout))
         if blocking is None:
             blocking = self._options.get("blocking", True)
         if blocking_timeout is None:
@@ -188,21 +180,13 @@ class Servers(
     @lists_options(redbolt.stock.Stock)
     def stock(self, prefix: str | bytes = "stock:", **options: Unpack[StockKeywords]) -> Stock:
         """Create a `Stock`. The prefix given to `connect` precedes ``prefix``, ``log`` and ``lock``."""
-        merged = self._merged(StockKeywords, {**options, "prefix": prefix})
-        common = _encoded(self._options.get("prefix", ""), "prefix")
-        for name in "prefix", "log", "lock":
-            if merged.get(name) is not None:
-                merged[name] = common + _encoded(merged[name], name)
-        return self._stock(self._one(), **merged)
+        return self._stock(self, prefix, **merged_options(self, StockKeywords, options))
 
     @lists_options(redbolt.rate_limiter.RateLimiter)
     def rate_limiter(
         self, name: str | bytes, *limits: Limit, **options: Unpack[RateLimiterKeywords]
     ) -> RateLimiter:
         """Create a `RateLimiter`."""
-        return self._rate_limiter(self._one(), name, *limits, **self._merged(RateLimiterKeywords, options))
-
-    def _merged(self, keywords: type, own: Mapping[str, Any]) -> dict[str, Any]:
-        """The options given to `connect` that are among these keywords, and an object's own."""
-        common = {name: value for name, value in self._options.items() if name in keywords.__annotations__}
-        return {**common, **own}
+        return self._rate_limiter(
+            one_server(self), name, *limits, **merged_options(self, RateLimiterKeywords, options)
+        )

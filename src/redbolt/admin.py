@@ -12,6 +12,7 @@ from redbolt._admin.backends import admin_for
 from redbolt._admin.held import Held
 from redbolt._backends import is_zookeeper
 from redbolt._base.arguments import key_bytes
+from redbolt._base.connected import Connected, prefix_for
 from redbolt._base.redirects import redirects
 from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._clients.urls import several_servers
@@ -90,6 +91,9 @@ def reset(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "")
 
 def _resolve(servers: Any, name: str | bytes, prefix: str | bytes) -> tuple[tuple[Any, ...], bytes]:
     """The servers and the key that a lock with these arguments uses."""
+    if isinstance(servers, Connected):
+        prefix, servers = prefix_for(servers, prefix), servers._nodes
+        servers = servers if servers[1:] else servers[0]
     key = key_bytes(prefix, name)
     if is_zookeeper(servers):
         return (servers,), key

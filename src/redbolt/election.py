@@ -10,8 +10,7 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Final, Self, Unpack
 
-from redbolt._base.arguments import Seconds
-from redbolt._base.durations import duration
+from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._holders.callers import ANYBODY, calling_thread
@@ -65,7 +64,7 @@ class Leader(LeaderBase):
             SetupError: the latest attempt was refused, as for a wrong password. The candidate keeps trying.
             Exception: the latest attempt raised this unexpected error. The candidate keeps trying.
         """
-        limit = None if timeout is None else duration(timeout, "timeout", zero=True)
+        limit = None if timeout is None else seconds(timeout, "timeout", zero=True)
         if self._thread.is_alive():  # it does not exist in a child process
             with self._leading:
                 self._leading.wait_for(lambda: self.leads or self._closed or self._failure, limit)
@@ -73,7 +72,7 @@ class Leader(LeaderBase):
                 self._raise_failure()
         return self.leads
 
-    def step_down(self, pause: Seconds | str | None = None) -> None:
+    def step_down(self, pause: Seconds | None = None) -> None:
         """Yield leadership to another candidate, and rejoin after a pause. Does nothing on a standby.
 
         `leads` is false at once. The lock is released after ``on_change(False)``; outside of that callback,

@@ -8,8 +8,7 @@ from functools import lru_cache, partial, wraps
 from inspect import iscoroutinefunction
 from typing import Any, ParamSpec, TypeVar, Unpack
 
-from redbolt._base.arguments import Seconds
-from redbolt._base.durations import duration
+from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
 from redbolt._idempotent.fingerprints import Fingerprint, fingerprint_maker
 from redbolt._idempotent.records import Codec, RecordFormat, record_key
@@ -32,7 +31,7 @@ def idempotent(
     client: Server,
     name: LockName,
     *,
-    keep: Seconds | str = "24h",
+    keep: Seconds = "24h",
     fingerprint: Fingerprint = None,
     codec: Codec | None = None,
     **options: Unpack[IdempotentKeywords],
@@ -66,7 +65,7 @@ def idempotent(
             returned in this call, each of these errors has the value as ``result``.
         ValueError, TypeError: an argument is invalid; the function has not run.
     """
-    keep_seconds, records = duration(keep, "keep"), RecordFormat(codec)
+    keep_seconds, records = seconds(keep, "keep"), RecordFormat(codec)
 
     def decorate(function: Any) -> Any:
         if isinstance(function, staticmethod):

@@ -9,8 +9,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, Unpack, overload
 
 from redbolt._backends import backend_of, lock_types_for
-from redbolt._base.arguments import Seconds
-from redbolt._base.durations import duration
+from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
 from redbolt._jobs.decorated import Servers, ServerSource, check_function, guarded
 from redbolt._jobs.naming import LockName
@@ -33,12 +32,12 @@ _SHORT_HOLD: Final = 30.0  # seconds; a lock that may be held for less is not re
 def once(
     client: Servers,
     name: LockName,
-    every: Seconds | str | None = None,
+    every: Seconds | None = None,
     *,
     cron: str | None = None,
     tz: str | tzinfo | None = None,
-    at_least: Seconds | str = 0,
-    at_most: Seconds | str | None = None,
+    at_least: Seconds = 0,
+    at_most: Seconds | None = None,
     otherwise: None = None,
     **options: Unpack[OnceKeywords],
 ) -> SkippingDecorator[None]: ...
@@ -46,12 +45,12 @@ def once(
 def once(
     client: Servers,
     name: LockName,
-    every: Seconds | str | None = None,
+    every: Seconds | None = None,
     *,
     cron: str | None = None,
     tz: str | tzinfo | None = None,
-    at_least: Seconds | str = 0,
-    at_most: Seconds | str | None = None,
+    at_least: Seconds = 0,
+    at_most: Seconds | None = None,
     otherwise: T,
     **options: Unpack[OnceKeywords],
 ) -> SkippingDecorator[T]: ...
@@ -59,12 +58,12 @@ def once(
 def once(
     client: Servers,
     name: LockName,
-    every: Seconds | str | None = None,
+    every: Seconds | None = None,
     *,
     cron: str | None = None,
     tz: str | tzinfo | None = None,
-    at_least: Seconds | str = 0,
-    at_most: Seconds | str | None = None,
+    at_least: Seconds = 0,
+    at_most: Seconds | None = None,
     otherwise: Any = None,
     **options: Unpack[OnceKeywords],
 ) -> SkippingDecorator[Any]:
@@ -114,7 +113,7 @@ def once(
             " use Lock(..., fence=True) inside the job"
         )
     schedule, source = schedule_of(every, cron, tz, at_least), ServerSource(client)
-    longest = None if at_most is None else duration(at_most, "at_most")
+    longest = None if at_most is None else seconds(at_most, "at_most")
 
     def prepare(function: Callable[..., Any], servers: Any, plain: str) -> Callable[[str | bytes], Any]:
         backend, settings = backend_of(servers), {**options, "blocking": False}
@@ -142,7 +141,7 @@ def job_lock(
     base: Any,
     servers: Any,
     name: str | bytes,
-    every: Seconds | str | None,
+    every: Seconds | None,
     options: dict[str, Any],
     *,
     cron: str | None = None,

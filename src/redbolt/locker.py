@@ -15,6 +15,7 @@ from redbolt._base.arguments import (
     seconds,
     token_bytes,
 )
+from redbolt._base.connected import Connected, prefix_for
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.signatures import constructor_of
 from redbolt._clients.urls import several_servers
@@ -30,6 +31,13 @@ from redbolt.retry import Retry
 __all__ = ["Keys", "Locker", "token_of"]
 
 _DERIVED = ("_by_key", "_engine", "_odd_nodes", "engine_choice")  # rebuilt after unpickling
+
+
+class _Default(int):
+    """A number that the caller has not chosen."""
+
+
+_TRIES = _Default(3)
 
 
 def token_of(votes: Votes | None) -> str | None:
@@ -51,6 +59,11 @@ class Keys:
         engine: EngineName | None = None,
         restart_grace: Seconds | None = None,
     ) -> None:
+        if isinstance(client, Connected):
+            prefix, client = (
+                prefix_for(client, prefix),
+                client._nodes if client._nodes[1:] else client._nodes[0],
+            )
         if (several := several_servers(client)) is not None:
             nodes = as_nodes(several, self._blocks_threads)
             limit: float = REDLOCK_LIMIT
@@ -98,13 +111,15 @@ class Keys:
         return name
 
     def _acquire_arguments(
-        self, key: str | bytes, timeout: Seconds, retry_times: int, retry_delay: Seconds
-    ) -> tuple[bytes, int, Retry]:
-        """Check the arguments of an acquire. Return the key, the lease in ms and the retry policy."""
+        self, key: str | bytes, timeout: Seconds, tries: int, delay: Seconds, patience: Seconds | None
+    ) -> tuple[bytes, int, Retry, float | None]:
+        """Check the arguments of an acquire. Return the key, the lease in ms, the pauses and the limit."""
         process.check_process()
         name = self._name(key)
-        retry = Retry(check_tries(retry_times, "retry_times"), seconds(retry_delay, "retry_delay", zero=True))
-        return name, lease_ms(timeout, DRIFT_FACTOR), retry
+        limit = None if patience is None else seconds(patience, "blocking_timeout", zero=True)
+        count = None if tries is _TRIES and limit is not None else check_tries(tries, "retry_times")
+        retry = Retry(count, seconds(delay, "retry_delay", zero=True))
+        return name, lease_ms(timeout, DRIFT_FACTOR), retry, limit
 
     def _release(self, means: Sender, key: str | bytes, token: str | bytes) -> Generator[Step, Any, bool]:
         return self._by_key.release(means, self._name(key), token_bytes(token))
@@ -137,15 +152,22 @@ class Locker(Keys):
     """
 
     def acquire(
-        self, key: str | bytes, timeout: Seconds = 30, retry_times: int = 3, retry_delay: Seconds = 0.1
+        self,
+        key: str | bytes,
+        timeout: Seconds = 30,
+        retry_times: int = _TRIES,
+        retry_delay: Seconds = 0.1,
+        *,
+        blocking_timeout: Seconds | None = None,
     ) -> str | None:
         """Acquire the lock on a key.
 
         Args:
             key: name of the lock.
             timeout: length of the lease in seconds, default 30; rounded up to whole milliseconds.
-            retry_times: total number of tries, default 3.
+            retry_times: total number of tries. Default 3; with ``blocking_timeout``, no limit.
             retry_delay: seconds between two tries, default 0.1.
+            blocking_timeout: longest waiting time in seconds. Default None: only the tries count.
 
         Returns:
             The token, or None if another client held the lock at every try.
@@ -154,8 +176,10 @@ class Locker(Keys):
             NodesUnavailable, SetupError: the last try could not reach a quorum of nodes.
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
-        arguments = self._acquire_arguments(key, timeout, retry_times, retry_delay)
-        return self._by_key.acquire(self._engine, *arguments, token_of)
+        name, lease, retry, limit = self._acquire_arguments(
+            key, timeout, retry_times, retry_delay, blocking_timeout
+        )
+        return self._by_key.acquire(self._engine, name, lease, retry, token_of, limit)
 
     def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias, Union
 
+from redbolt._base.connected import Connected
 from redbolt._base.log import warn_once
 from redbolt._clients.client_types import GlideConfiguration, RedisClient, gives_settings, is_cluster, refusal
 from redbolt._clients.dialer import Dialer
@@ -21,8 +22,8 @@ from redbolt._clients.urls import several_servers
 
 __all__ = ["Node", "NodeLike", "as_node", "as_nodes", "check_key", "with_grace", "with_own_names"]
 
-NodeLike: TypeAlias = Union[str, "Node", RedisClient, GlideConfiguration]
-"""A URL, a `Node`, or a ``redis.Redis`` or ``valkey.Valkey``, also one for asyncio."""
+NodeLike: TypeAlias = Union[str, "Node", RedisClient, GlideConfiguration, Connected]
+"""A URL, a `Node`, the result of `connect`, or a ``redis.Redis`` or ``valkey.Valkey``, also for asyncio."""
 
 # A script, because the reply of INFO itself is long.
 _UPTIME = b"return tonumber(string.match(redis.call('INFO','server'),'uptime_in_seconds:(-?%d+)'))"

@@ -11,7 +11,6 @@ from typing import Any, Final, Self, TypeAlias, TypeVar, Unpack, cast
 
 from redbolt._base.arguments import Seconds, milliseconds, seconds_text, whole
 from redbolt._base.clock import now_ns
-from redbolt._base.durations import duration
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine.drivers import Sender, Sleep, Step, run, run_async
 from redbolt._lock.script_base import ScriptBase
@@ -24,7 +23,7 @@ from redbolt.node import NodeLike
 
 __all__ = ["Admission", "RateLimiter"]
 
-Limit: TypeAlias = str | tuple[int, Seconds | str]
+Limit: TypeAlias = str | tuple[int, Seconds]
 """``"10/s"``, ``"500 per minute"``, ``"5/10s"``, or a count and a period."""
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -63,8 +62,7 @@ def _checked(limits: tuple[Limit, ...]) -> tuple[int, tuple[bytes, ...]]:
     for count, period in parts:
         if not 0 < whole(count, "the count of a limit") <= _MOST_COUNT:
             raise ValueError("the count of a limit must be from 1 to 10**15")
-        what = "the period of a limit"
-        words += b"%d" % count, b"%d000" % milliseconds(duration(period, what), what)
+        words += b"%d" % count, b"%d000" % milliseconds(period, "the period of a limit")
     return min(count for count, _ in parts), tuple(words)
 
 

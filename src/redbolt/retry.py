@@ -50,6 +50,8 @@ class Retry:
             check_tries(self.count, "count")
         object.__setattr__(self, "delay", seconds(self.delay, "delay", zero=True))  # it may be a timedelta
         object.__setattr__(self, "max_delay", seconds(self.max_delay, "max_delay"))
+        if isinstance(self.backoff, str):
+            raise TypeError("backoff must be a number, not str")
         if self.backoff is not None and seconds(self.backoff, "backoff") < 1:
             raise ValueError(f"backoff must be at least 1, not {self.backoff}")
 

@@ -86,7 +86,7 @@ class Stock(StockBase):
         cart: Mapping[Article, int],
         *,
         id: Name,
-        ttl: Seconds | str = "15m",
+        ttl: Seconds = "15m",
         customer: Name | None = None,
         limit: int | None = None,
     ) -> dict[Article, int]:
@@ -106,7 +106,7 @@ class Stock(StockBase):
         """
         self._run(STOCK_CONFIRM, NO_GOODS, id)
 
-    def extend(self, id: Name, ttl: Seconds | str) -> None:
+    def extend(self, id: Name, ttl: Seconds) -> None:
         """Have a reservation end ``ttl`` from now. Does nothing if its goods are sold already.
 
         Raises:

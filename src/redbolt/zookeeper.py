@@ -12,13 +12,14 @@ not heard from the process for the session timeout. Waiters get it in order of a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, ClassVar, Generic, Self, TypeVar, Unpack, cast
 
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import lists_options
+from redbolt._connected_calls import WithDecorators, distinct_names, leader_method
 from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import calling_thread
 from redbolt._holders.calls import Calls, make_calls
@@ -31,6 +32,7 @@ from redbolt._zookeeper.holding import SessionLock, hold_count
 from redbolt._zookeeper.multi import MultiBase
 from redbolt._zookeeper.recipe import Contender
 from redbolt._zookeeper.session import close_sessions as close
+from redbolt.election import leader
 from redbolt.lease import Loss
 
 __all__ = [
@@ -233,7 +235,7 @@ _Semaphore = TypeVar("_Semaphore")
 _Multi = TypeVar("_Multi")
 
 
-class Servers(Generic[_Lock, _Reentrant, _ReadWrite, _Semaphore, _Multi]):
+class Servers(WithDecorators, Generic[_Lock, _Reentrant, _ReadWrite, _Semaphore, _Multi]):
     """Creates locks on the same servers; see `redbolt.connect`. Methods take the arguments of their class."""
 
     _types: ClassVar[dict[str, Any]] = {
@@ -244,17 +246,25 @@ class Servers(Generic[_Lock, _Reentrant, _ReadWrite, _Semaphore, _Multi]):
         "ReentrantLock": ReentrantLock,
     }
 
+    leader = leader_method(leader)
+
     def __init__(self, url: ServersLike, options: Mapping[str, Any]) -> None:
-        self._url, self._options = url, options
+        super().__init__((url,), options)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"_url": self._nodes[0], "_options": self._options}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        Servers.__init__(self, state["_url"], state["_options"])
 
     def __repr__(self) -> str:
-        return f"<Servers {read_address(self._url).hosts}>"
+        return f"<Servers {read_address(self._nodes[0]).hosts}>"
 
     def _make(
         self, type_name: str, timeout: Seconds | None, options: Mapping[str, Any], *arguments: Any
     ) -> Any:
         options = with_timeout(self._options, timeout, options)
-        return self._types[type_name](self._url, *arguments, **options)
+        return self._types[type_name](self._nodes[0], *arguments, **options)
 
     @lists_options(Lock)
     def lock(
@@ -294,14 +304,14 @@ class Servers(Generic[_Lock, _Reentrant, _ReadWrite, _Semaphore, _Multi]):
     @lists_options(Lock)
     def multi_lock(
         self,
-        *names: str | bytes,
+        *names: str | bytes | Iterable[str | bytes],
         timeout: Seconds | None = None,
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
         **options: Unpack[ZooKeeperMemberKeywords],
     ) -> _Multi:
         """A `MultiLock` of a `Lock` for each name."""
-        locks = [self.lock(name, timeout, **options) for name in names]
+        locks = [self.lock(name, timeout, **options) for name in distinct_names(names)]
         waiting = waiting_of_several(self._options, blocking, blocking_timeout)
         return cast(_Multi, self._types["MultiLock"](*locks, **waiting))
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from redbolt._base.durations import duration
+from redbolt._base.arguments import seconds
 
 
 @pytest.mark.parametrize(
@@ -20,12 +20,12 @@ from redbolt._base.durations import duration
     }.items(),
 )  # fmt: skip
 def test_the_usual_spellings(text, wanted):
-    assert duration(text, "every") == pytest.approx(wanted)
+    assert seconds(text, "every") == pytest.approx(wanted)
 
 
 def test_numbers_and_timedeltas():
-    assert duration(90, "every") == 90
-    assert duration(timedelta(hours=1), "every") == 3600
+    assert seconds(90, "every") == 90
+    assert seconds(timedelta(hours=1), "every") == 3600
 
 
 @pytest.mark.parametrize(
@@ -34,13 +34,13 @@ def test_numbers_and_timedeltas():
 )
 def test_what_is_no_duration(text):
     with pytest.raises(ValueError, match="every must be") as caught:
-        duration(text, "every")
+        seconds(text, "every")
     assert len(str(caught.value)) < 200
 
 
 def test_zero_only_where_it_makes_sense():
-    assert duration("0s", "at_least", zero=True) == 0
+    assert seconds("0s", "at_least", zero=True) == 0
     with pytest.raises(ValueError, match="above 0"):
-        duration("0s", "every")
+        seconds("0s", "every")
     with pytest.raises(TypeError, match="every must be a number of seconds or a timedelta, not list"):
-        duration([], "every")
+        seconds([], "every")

@@ -51,7 +51,7 @@ ARGUMENTS = {"semaphore": ("a", 3), "rate_limiter": ("a", "1/s"), "stock": ()}
 @both_apis
 def test_each_factory_accepts_the_options_that_it_shows(api):
     servers = api.connect(URL)
-    for name in [name for name in dir(servers) if not name.startswith("_")]:
+    for name in [name for name in dir(servers) if not name.startswith("_") and name not in api.__all__]:
         make = partial(getattr(servers, name), *ARGUMENTS.get(name, ("a",)))
         assert "prefix" in defaults(make)
         make(**defaults(make))

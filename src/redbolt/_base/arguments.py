@@ -12,8 +12,8 @@ __all__ = [
     "check_tries", "key_bytes", "lease_ms", "milliseconds", "seconds", "seconds_text", "token_bytes", "whole",
 ]  # fmt: skip
 
-Seconds: TypeAlias = SupportsFloat | timedelta
-"""A duration: a timedelta, or a number of seconds of any type, such as a ``Decimal`` or a numpy number."""
+Seconds: TypeAlias = SupportsFloat | timedelta | str
+"""A duration: a number of seconds of any type, a timedelta, or text such as ``"15m"``."""
 
 MAX_KEY = 65_536
 """Longest key and token that an engine packs, in bytes."""
@@ -43,6 +43,10 @@ def as_seconds(value: Any, what: str) -> float:
     number = value.total_seconds() if isinstance(value, timedelta) else _number(value)
     if number is not None:
         return number
+    if isinstance(value, str):
+        from redbolt._base.durations import parse_duration  # here: it compiles regular expressions
+
+        return parse_duration(value, what)
     hint = ""
     if isinstance(value, bool) and what == "sleep":  # the order of threading.Lock.acquire
         hint = (

@@ -7,9 +7,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from redbolt._base.arguments import Seconds, seconds
-
-__all__ = ["duration"]
+__all__ = ["parse_duration"]
 
 _UNITS: Final = {
     "ms": 0.001, "millisecond": 0.001, "s": 1, "sec": 1, "second": 1, "m": 60, "min": 60, "minute": 60,
@@ -24,19 +22,8 @@ _ISO = re.compile(
 _LONGEST = 100  # characters; no duration needs more
 
 
-def duration(value: Seconds | str, what: str, *, zero: bool = False) -> float:
-    """Convert a duration to seconds.
-
-    Args:
-        value: a number of seconds, a timedelta, or text: numbers with units, or a duration of ISO 8601.
-        what: the name of the argument, for errors.
-        zero: whether it may be 0.
-
-    Raises:
-        ValueError, TypeError: it is not a duration, or out of range.
-    """
-    if not isinstance(value, str):
-        return seconds(value, what, zero=zero)
+def parse_duration(value: str, what: str) -> float:
+    """The seconds of numbers with units, or of a duration of ISO 8601. ``what`` names the argument."""
     found = None if len(value) > _LONGEST else _parsed(value.strip().lower())
     if found is None:
         raise ValueError(f"{what} must be a duration such as '24h', '1h 30m' or '90s', not {value[:50]!r}")
@@ -44,7 +31,7 @@ def duration(value: Seconds | str, what: str, *, zero: bool = False) -> float:
         logging.getLogger("redbolt").warning(
             "%r means minutes, not months: write 'min', or use the cron schedule '@monthly'", value
         )
-    return seconds(found, what, zero=zero)
+    return found
 
 
 @lru_cache(maxsize=64)

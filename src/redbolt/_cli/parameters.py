@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import click
 
 from redbolt._admin.backends import admin_for
-from redbolt._base.durations import duration
+from redbolt._base.arguments import seconds
 from redbolt.errors import RedboltError
 
 __all__ = ["Duration", "Name", "Url", "json_option", "node_option"]
@@ -27,7 +27,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # click 8.1 has no t
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:
-            return duration(value, "it", zero=self._zero)
+            return seconds(value, "it", zero=self._zero)
         except (ValueError, TypeError) as error:
             self.fail(str(error), param, ctx)
 

@@ -9,6 +9,7 @@ from functools import lru_cache
 
 from redbolt._base.arguments import seconds_text
 from redbolt._base.tokens import clean
+from redbolt._holders.open_transaction import warn_if_in_transaction
 
 __all__ = ["Holder", "is_library", "label_for", "place_label"]
 
@@ -31,7 +32,9 @@ def is_library(module: str) -> bool:
 
 @lru_cache(1024)
 def label_for(caller: str, file: str, line: int | None) -> bytes:
-    """The label for a caller of this name at this place."""
+    """The label for a caller of this name at this place. So each place is checked once, not each acquire."""
+    if caller not in ("leader", "redbolt.Stock"):  # no code of the user runs under these locks here
+        warn_if_in_transaction()
     return b":%b:%b:%d" % (clean(caller, 24), clean(file.rpartition("/")[2], 40), line or 0)
 
 

@@ -11,6 +11,7 @@ from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 from redbolt._backends import servers_of
 from redbolt._clients.client_types import ZooKeeperClient, gives_settings
+from redbolt._holders.open_transaction import warn_if_in_transaction
 from redbolt._jobs.naming import LockName, call_signature, name_maker
 from redbolt.node import NodeLike
 
@@ -94,6 +95,7 @@ def guarded(
         except TypeError:
             call_signature(function).bind(*args, **kwargs)
             raise
+        warn_if_in_transaction()
         return make_lock(named)
 
     @wraps(function)

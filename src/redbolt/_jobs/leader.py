@@ -8,8 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from redbolt._backends import backend_of, servers_of
-from redbolt._base.arguments import Seconds
-from redbolt._base.durations import duration
+from redbolt._base.arguments import Seconds, seconds
 from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._holders.labels import place_label
 from redbolt.errors import LockError, SetupError, quoted
@@ -70,12 +69,12 @@ class LeaderBase:
         lease = self._lease
         return lease is not None and lease.held
 
-    def _resign(self, pause: Seconds | str | None = None) -> bool:
+    def _resign(self, pause: Seconds | None = None) -> bool:
         """Stop leading, and set the pause that follows. Returns whether there was a lead to end."""
-        seconds = self._default_pause() if pause is None else duration(pause, "pause", zero=True)
+        length = self._default_pause() if pause is None else seconds(pause, "pause", zero=True)
         if not self.leads:
             return False
-        self._pause, self._lease = seconds, None
+        self._pause, self._lease = length, None
         return True
 
     def _default_pause(self) -> float:

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from datetime import tzinfo
 
-from redbolt._base.arguments import Seconds, milliseconds
-from redbolt._base.durations import duration
+from redbolt._base.arguments import Seconds, milliseconds, seconds
 from redbolt._operations.once import Period, Schedule
 
 __all__ = ["schedule_of"]
 
 
 def schedule_of(
-    every: Seconds | str | None, cron: str | None, tz: str | tzinfo | None, at_least: Seconds | str = 0
+    every: Seconds | None, cron: str | None, tz: str | tzinfo | None, at_least: Seconds = 0
 ) -> Schedule:
     """The schedule for these arguments of `redbolt.once`."""
-    least_ms = int(duration(at_least, "at_least", zero=True) * 1000)
+    least_ms = int(seconds(at_least, "at_least", zero=True) * 1000)
     if cron is not None and every is None:
         from redbolt._jobs.cron import Cron  # needs an extra
 
@@ -26,5 +25,5 @@ def schedule_of(
         raise TypeError("tz needs cron: a period has no time zone")
     if isinstance(every, str) and ("*" in every or every.startswith("@")):
         raise ValueError(f"every must be a duration; for a cron expression write cron={every[:50]!r}")
-    every_ms = milliseconds(duration(every, "every"), "every")
+    every_ms = milliseconds(every, "every")
     return Period(every_ms, least_ms, every_ms // 10)

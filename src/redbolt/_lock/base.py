@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, ClassVar, Unpack
 
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds, token_bytes
+from redbolt._base.connected import Connected, one_server, prefix_for
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.signatures import NoOptions, constructor_of
 from redbolt._clients.valkey_errors import Errors
@@ -41,7 +42,7 @@ from redbolt.lease import Lease, Loss, Terms
 from redbolt.node import Node, NodeLike, _as_own, as_node, check_key
 from redbolt.retry import Retry
 
-__all__ = ["OPTIONS", "LockBase"]
+__all__ = ["OPTIONS", "LockBase", "with_prefix_of"]
 
 OPTIONS = (
     "timeout", "sleep", "blocking", "thread_local", "raise_on_release_error", "prefix", "node_timeout",
@@ -54,6 +55,11 @@ _log = logging.getLogger("redbolt")
 _NAMELESS = (
     "this lock was made without a name; give it one, or use lock(), unlock() and extend() with a resource"
 )
+
+
+def with_prefix_of(client: Connected, options: tuple[Any, ...]) -> tuple[Any, ...]:
+    """The options of a lock that was given the result of `connect`."""
+    return *options[:_PREFIX], prefix_for(client, options[_PREFIX]), *options[_PREFIX + 1 :]
 
 
 class LockBase(ABC):
@@ -125,6 +131,8 @@ class LockBase(ABC):
             replica_timeout, replica_fsync,
         )  # fmt: skip
         if engine == "pure" or not native.set_up_known(known, self, (client,), name, options):
+            if isinstance(client, Connected):
+                client, options = one_server(client), with_prefix_of(client, options)
             nodes = (as_node(client, self._blocks_threads),)  # only Python can read a cluster client
             if engine == "pure" or not native.set_up_known(known, self, nodes, name, options):
                 self._set_up(nodes, name, options)

@@ -9,12 +9,13 @@ from typing import Any, NoReturn, Unpack
 
 from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, token_bytes, whole
 from redbolt._base.clock import now_ns
+from redbolt._base.connected import Connected
 from redbolt._base.signatures import NoOptions, constructor_of
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Sender, Step
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._lock.attributes import unexpected
-from redbolt._lock.base import OPTIONS, LockBase
+from redbolt._lock.base import OPTIONS, LockBase, with_prefix_of
 from redbolt._operations.by_key import ByKey
 from redbolt._profile import native
 from redbolt._profile.keywords import EngineName, WaitingMethod
@@ -58,7 +59,7 @@ class QuorumLock(LockBase):
     @constructor_of("RedLock")
     def __init__(
         self,
-        clients: Iterable[NodeLike],
+        clients: Iterable[NodeLike] | Connected,
         name: str | bytes | None = None,
         timeout: Seconds | None = None,
         sleep: Seconds = 0.1,
@@ -96,6 +97,8 @@ class QuorumLock(LockBase):
             replica_timeout, replica_fsync, quorum, retry_count, retry_delay, clock_drift_factor,
         )  # fmt: skip
         if not native.set_up_known(known, self, clients, name, options):
+            if isinstance(clients, Connected):
+                options, clients = with_prefix_of(clients, options), clients._nodes
             self._set_up(as_nodes(clients, self._blocks_threads), name, options)
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, _encoded, milliseconds, whole
-from redbolt._base.durations import duration
+from redbolt._base.connected import prefix_for
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import is_of_slot
@@ -108,7 +108,7 @@ def _checked(settings: tuple[Any, ...], limit: int | None, ttl: Any, *goods: Any
         keep_ms,
         b"{%b}" % b",".join(pairs),
         b"" if limit is None else _quantity(limit, "limit"),
-        b"" if ttl is _NO_TTL else b"%d" % milliseconds(duration(ttl, "ttl"), "ttl"),
+        b"" if ttl is _NO_TTL else b"%d" % milliseconds(ttl, "ttl"),
         *[word for name in names for word in (name, lines[name][1])],
     ]
     packed = pack_arguments([*keys, *values], more=3)
@@ -142,19 +142,21 @@ class StockBase(ScriptBase):
         client: NodeLike,
         prefix: str | bytes = "stock:",
         *,
-        keep: Seconds | str = "24h",
+        keep: Seconds = "24h",
         log: str | bytes | None = None,
         lock: str | bytes | None = None,
         **options: Unpack[StockLockKeywords],
     ) -> None:
-        super().__init__(client, "*", StockLockKeywords, options, prefix=prefix)
-        start = self._lock._key[:-1]
-        log, lock = None if log is None else _text(log, "log"), None if lock is None else _text(lock, "lock")
+        common = _encoded(prefix_for(client, ""), "prefix")
+        start = common + _encoded(prefix, "prefix")
+        super().__init__(client, "*", StockLockKeywords, options, prefix=start)
+        log = None if log is None else common + _text(log, "log")
+        lock = None if lock is None else common + _text(lock, "lock")
         _check_names(start, log, lock, is_of_slot(self._lock._engine))
         own = related_key("redbolt_stock", start)
         self._receipts, self._orders, holds = own + b":receipt:", own + b":order:", own + b":holds"
         keys = holds, own + b":articles", own + b":bought", log or holds
-        self._settings = start, lock, b"%d" % milliseconds(duration(keep, "keep"), "keep"), *keys
+        self._settings = start, lock, b"%d" % milliseconds(keep, "keep"), *keys
 
     def _steps(
         self,

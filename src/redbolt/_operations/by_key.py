@@ -46,7 +46,13 @@ class ByKey:
         return LockSpec(key, lease_ms, self._quorum, drift, self._limit_ns, errors=self._errors)
 
     def acquire(
-        self, engine: Engine, key: bytes, lease_ms: int, retry: Retry, result: Callable[[Votes | None], T]
+        self,
+        engine: Engine,
+        key: bytes,
+        lease_ms: int,
+        retry: Retry,
+        result: Callable[[Votes | None], T],
+        limit: float | None = None,
     ) -> T:
         """Acquire a lock in this thread and return the value of ``result``. It is called with the votes of
         the granted attempt, or with None if the lock was not acquired.
@@ -59,7 +65,7 @@ class ByKey:
         """
         mine: list[Votes] = []
         try:
-            got = run(self.taking(engine, key, lease_ms, retry, mine), engine)
+            got = run(self.taking(engine, key, lease_ms, retry, mine, limit), engine)
             return result(mine[-1] if got else None)
         except BaseException:
             self.undo(engine, key, mine)
@@ -72,6 +78,7 @@ class ByKey:
         lease_ms: int,
         retry: Retry,
         mine: list[Votes],
+        limit: float | None = None,
     ) -> Generator[Step, Any, bool]:
         """Acquire a lock, and add the votes of each attempt that may have been granted to ``mine``. If the
         caller is interrupted while this runs, or before it has returned the result, it must call `undo`.
@@ -88,8 +95,16 @@ class ByKey:
 
         waiter = Waiter(spec, sender, accepts_handoff=False)
         queue, started_ns = Queue(self._engine), votes.started_ns
+        until_ns = None if limit is None else started_ns + int(limit * 1e9)
         turn = Turn(
-            sender, queue, waiter, retry, granted, started_ns=started_ns, deadline_ns=None, waiting="polling"
+            sender,
+            queue,
+            waiter,
+            retry,
+            granted,
+            started_ns=started_ns,
+            deadline_ns=until_ns,
+            waiting="polling",
         )
         return (yield from turn.wait(votes))
 

@@ -94,7 +94,7 @@ class StockLockKeywords(TypedDict, total=False):
 class StockKeywords(StockLockKeywords, total=False):
     """Options of a `redbolt.Stock`."""
 
-    keep: Seconds | str
+    keep: Seconds
     log: str | bytes | None
     lock: str | bytes | None
 

@@ -14,6 +14,7 @@ from kazoo.protocol.serialization import Exists
 
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds
 from redbolt._base.clock import now_ns
+from redbolt._base.connected import Connected, one_server, prefix_for
 from redbolt._base.signatures import NoOptions, constructor_of, lists_options
 from redbolt._base.tokens import read_label
 from redbolt._holders.blocks import Block
@@ -74,7 +75,7 @@ class ZooKeeperBase:
     @constructor_of("Lock")
     def __init__(
         self,
-        servers: str | KazooClient,
+        servers: str | KazooClient | Connected,
         name: str | bytes,
         timeout: Seconds | None = None,
         *,
@@ -96,6 +97,7 @@ class ZooKeeperBase:
             raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
         if not check_bool(thread_local, "thread_local") and self._is_reentrant:
             raise ValueError("thread_local must be True for a reentrant lock, which belongs to its caller")
+        servers, prefix = one_server(servers), prefix_for(servers, prefix)
         self._hosts, above, self._login, self._settings, default_timeout = read_address(servers)
         self.name = name
         self.timeout = default_timeout if timeout is None else seconds(timeout, "timeout")
@@ -272,7 +274,7 @@ class PermitsBase(ZooKeeperBase):
     @constructor_of("Semaphore")
     def __init__(
         self,
-        servers: str | KazooClient,
+        servers: str | KazooClient | Connected,
         name: str | bytes,
         permits: int,
         timeout: Seconds | None = None,
@@ -296,7 +298,7 @@ class ReadWriteBase(Generic[L]):
     @constructor_of("ReadWriteLock")
     def __init__(
         self,
-        servers: str | KazooClient,
+        servers: str | KazooClient | Connected,
         name: str | bytes,
         timeout: Seconds | None = None,
         **options: Unpack[ZooKeeperKeywords],

@@ -23,11 +23,12 @@ async def acquire_by_key(
     lease_ms: int,
     retry: Retry,
     result: Callable[[Votes | None], T],
+    limit: float | None = None,
 ) -> T:
     """As `ByKey.acquire`, in the running task."""
     mine: list[Votes] = []
     try:
-        got = await run_async(by_key.taking(engine, key, lease_ms, retry, mine), engine)
+        got = await run_async(by_key.taking(engine, key, lease_ms, retry, mine, limit), engine)
         return result(mine[-1] if got else None)
     except BaseException:
         by_key.undo(engine, key, mine)

@@ -14,8 +14,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, Unpack
 
-from redbolt._base.arguments import Seconds
-from redbolt._base.durations import duration
+from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._holders.callers import ANYBODY
@@ -64,7 +63,7 @@ class Leader(LeaderBase):
             SetupError: the latest attempt was refused, as for a wrong password. The candidate keeps trying.
             Exception: the latest attempt raised this unexpected error. The candidate keeps trying.
         """
-        limit = None if timeout is None else duration(timeout, "timeout", zero=True)
+        limit = None if timeout is None else seconds(timeout, "timeout", zero=True)
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 while not self.leads and self._task is not None:
@@ -72,7 +71,7 @@ class Leader(LeaderBase):
                     await self._changed.wait()
         return self.leads
 
-    def step_down(self, pause: Seconds | str | None = None) -> Awaitable[None]:
+    def step_down(self, pause: Seconds | None = None) -> Awaitable[None]:
         """Yield leadership to another candidate; see `redbolt.election.Leader.step_down`.
 
         The call itself ends leadership, so a plain callback can make it. Await the result to wait for the

@@ -6,7 +6,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt.asyncio._by_key import acquire_by_key
-from redbolt.locker import Keys, token_of
+from redbolt.locker import _TRIES, Keys, token_of
 
 __all__ = ["Locker"]
 
@@ -27,15 +27,22 @@ class Locker(Keys):
     _blocks_threads = False
 
     async def acquire(
-        self, key: str | bytes, timeout: Seconds = 30, retry_times: int = 3, retry_delay: Seconds = 0.1
+        self,
+        key: str | bytes,
+        timeout: Seconds = 30,
+        retry_times: int = _TRIES,
+        retry_delay: Seconds = 0.1,
+        *,
+        blocking_timeout: Seconds | None = None,
     ) -> str | None:
         """Acquire the lock on a key.
 
         Args:
             key: name of the lock.
             timeout: length of the lease in seconds, default 30; rounded up to whole milliseconds.
-            retry_times: total number of attempts, default 3.
+            retry_times: total number of attempts. Default 3; with ``blocking_timeout``, no limit.
             retry_delay: seconds between two attempts, default 0.1.
+            blocking_timeout: longest waiting time in seconds. Default None: only the attempts count.
 
         Returns:
             The token, or None if another holder kept the lock.
@@ -44,8 +51,12 @@ class Locker(Keys):
             NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        arguments = self._acquire_arguments(key, timeout, retry_times, retry_delay)
-        return await acquire_by_key(self._by_key, loop_engine(self._engine), *arguments, token_of)
+        name, lease, retry, limit = self._acquire_arguments(
+            key, timeout, retry_times, retry_delay, blocking_timeout
+        )
+        return await acquire_by_key(
+            self._by_key, loop_engine(self._engine), name, lease, retry, token_of, limit
+        )
 
     async def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.

@@ -7,10 +7,13 @@ from typing import Any, Unpack, cast
 
 from redbolt import _servers
 from redbolt._backends import is_zookeeper
+from redbolt._base.connected import Connected
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._clients.urls import several_servers
+from redbolt._connected_calls import leader_method
 from redbolt._profile.keywords import ConnectKeywords
+from redbolt.asyncio.election import leader
 from redbolt.asyncio.latch import CountDownLatch
 from redbolt.asyncio.lock import Lock, RedLock
 from redbolt.asyncio.multi import MultiLock
@@ -48,6 +51,7 @@ class Servers(
     _multi_lock = MultiLock
     _stock = Stock
     _rate_limiter = RateLimiter
+    leader = leader_method(leader)
 
 
 @lists_options(Lock, RedLock, Semaphore)
@@ -65,11 +69,14 @@ def connect(
             ``zk://host:2181`` the locks are those of `redbolt.asyncio.zookeeper`.
         **options: default options of each lock, for example ``prefix="shop:"``.
     """
+    if isinstance(servers, Connected):
+        nodes: tuple[Any, ...] = servers._nodes
+        return connect(nodes if nodes[1:] else nodes[0], **{**servers._options, **options})
     if is_zookeeper(servers):
         from redbolt.asyncio import zookeeper
 
         on_zookeeper: Callable[..., Any] = zookeeper.connect  # it checks the options itself
         return cast(Servers, on_zookeeper(servers, **options))
     several = several_servers(servers)
-    nodes: tuple[Any, ...] = (servers,) if several is None else several
+    nodes = (servers,) if several is None else several
     return Servers(nodes, options)

@@ -46,7 +46,7 @@ class Stock(StockBase):
         cart: Mapping[Article, int],
         *,
         id: Name,
-        ttl: Seconds | str = "15m",
+        ttl: Seconds = "15m",
         customer: Name | None = None,
         limit: int | None = None,
     ) -> dict[Article, int]:
@@ -57,7 +57,7 @@ class Stock(StockBase):
         """As `redbolt.Stock.confirm`."""
         await self._run(STOCK_CONFIRM, NO_GOODS, id)
 
-    async def extend(self, id: Name, ttl: Seconds | str) -> None:
+    async def extend(self, id: Name, ttl: Seconds) -> None:
         """As `redbolt.Stock.extend`."""
         await self._run(STOCK_CONFIRM, NO_GOODS, id, None, None, ttl)
 

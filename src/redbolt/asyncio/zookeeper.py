@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final, Self, TypeVar, Unpack
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import lists_options
+from redbolt._connected_calls import leader_method
 from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import Caller
 from redbolt._holders.calls import Calls, await_calls
@@ -29,6 +30,7 @@ from redbolt._zookeeper.base import PermitsBase, ReadWriteBase
 from redbolt._zookeeper.holding import SessionLock, hold_count
 from redbolt._zookeeper.multi import MultiBase
 from redbolt._zookeeper.recipe import Waiter
+from redbolt.asyncio.election import leader
 from redbolt.errors import LockError, LockLost
 from redbolt.zookeeper import Lost as ThreadLost
 from redbolt.zookeeper import Servers as ThreadServers
@@ -275,6 +277,7 @@ class Servers(ThreadServers[Lock, ReentrantLock, ReadWriteLock, Semaphore, Multi
         "MultiLock": MultiLock,
         "ReentrantLock": ReentrantLock,
     }
+    leader = leader_method(leader)  # type: ignore[assignment]
 
 
 @lists_options(Lock)

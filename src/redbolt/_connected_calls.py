@@ -1,0 +1,63 @@
+"""What the results of `connect` have on every backend: the decorators and the leader election as methods."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+from redbolt._base.connected import Connected
+from redbolt._profile.keywords import IdempotentKeywords, LeaderKeywords, LockedKeywords, OnceKeywords
+from redbolt.decorator import locked
+from redbolt.idempotency import idempotent
+from redbolt.jobs import once
+
+__all__ = ["WithDecorators", "distinct_names", "leader_method", "merged_options"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def merged_options(servers: Connected, keywords: type, own: Mapping[str, Any]) -> dict[str, Any]:
+    """The options given to `connect` that are among these keywords, and those of the call."""
+    common = {name: value for name, value in servers._options.items() if name in keywords.__annotations__}
+    return {**common, **own}
+
+
+def distinct_names(given: Iterable[Any]) -> list[Any]:
+    """Each name once, whether it is given alone or in a collection, as text or as bytes."""
+    names: dict[object, Any] = {}
+    for one in given:
+        for name in one if isinstance(one, Iterable) and not isinstance(one, (str, bytes)) else (one,):
+            names[name.encode(errors="surrogatepass") if isinstance(name, str) else name] = name
+    return list(names.values())
+
+
+def _method(function: F, keywords: type, inherits_timeout: bool = True) -> F:
+    """The function with the servers as its first argument, and their options as its defaults."""
+
+    @wraps(function)
+    def method(self: Connected, *arguments: Any, **options: Any) -> Any:
+        common = merged_options(self, keywords, {})
+        common.pop("timeout", None)
+        if inherits_timeout and "timeout" in self._options and len(arguments) < 2:
+            common["timeout"] = self._options["timeout"]
+        if options.get("busy", "wait") != "wait":  # it is not to wait, unless the call itself says so
+            common.pop("blocking_timeout", None)
+        return function(self, *arguments, **{**common, **options})
+
+    return cast(F, method)
+
+
+def leader_method(function: F) -> F:
+    """`leader` as a method. Like a job, it keeps its lock for as long as it takes."""
+    return _method(function, LeaderKeywords, inherits_timeout=False)
+
+
+class WithDecorators(Connected):
+    """The decorators, which serve functions and coroutine functions alike."""
+
+    __slots__ = ()
+
+    locked = _method(locked, LockedKeywords)
+    once = _method(once, OnceKeywords, inherits_timeout=False)
+    idempotent = _method(idempotent, IdempotentKeywords)
