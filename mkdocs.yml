@@ -102,6 +102,7 @@ nav:
       - api/jobs.md
       - api/connections.md
       - api/monitoring.md
+      - api/admin.md
       - api/errors.md
       - api/zookeeper.md
       - api/testing.md

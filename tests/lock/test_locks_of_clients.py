@@ -54,7 +54,7 @@ def test_a_client_that_changes_keys_is_refused(lock_type: Any) -> None:
         lambda prefix: lock_type.Lock(client, "name", prefix=prefix),
         lambda prefix: lock_type.ReentrantLock(client, "name", prefix=prefix),
         lambda prefix: lock_type.RedLock([client, "redis://127.0.0.1:2"], "name", prefix=prefix),
-        lambda prefix: lock_type.Locker(client, prefix=prefix)._acquire_arguments("name", 5, 1, 0),
+        lambda prefix: lock_type.Locker(client, prefix=prefix)._acquire_arguments("name", 5, 1, 0, None),
         lambda prefix: lock_type.RedLock([client], prefix=prefix)._resource("name"),
     ]
     for call in calls:

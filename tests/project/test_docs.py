@@ -62,7 +62,9 @@ def test_the_chinese_readme_has_the_links_of_the_english_one():
     assert set(english) - {"README.zh-CN.md"} == set(chinese) - {"README.md"}
 
 
-@pytest.mark.parametrize("name", ["redbolt", "redbolt.asyncio", "redbolt.local", "redbolt.compat.redis_py"])
+@pytest.mark.parametrize(
+    "name", ["redbolt", "redbolt.asyncio", "redbolt.admin", "redbolt.local", "redbolt.compat.redis_py"]
+)
 def test_the_api_reference_covers_every_export(name):
     text = "".join(page.read_text() for page in ROOT.glob("docs/api/*.md"))
     documented = [pkgutil.resolve_name(path) for path in re.findall(r"^::: (\S+)", text, re.MULTILINE)]

@@ -189,7 +189,7 @@ def test_a_policy_does_not_change() -> None:
         ({"delay": math.nan}, ValueError),
         ({"delay": math.inf}, ValueError),
         ({"delay": True}, TypeError),
-        ({"delay": "1"}, TypeError),
+        ({"delay": b"1"}, TypeError),
         ({"delay": None}, TypeError),
         ({"backoff": 0.5}, ValueError),
         ({"backoff": 0}, ValueError),
