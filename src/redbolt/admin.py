@@ -16,7 +16,8 @@ from redbolt._base.connected import Connected, prefix_for
 from redbolt._base.redirects import redirects
 from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._clients.urls import several_servers
-from redbolt.errors import NodesUnavailable, RedboltError, quoted
+from redbolt._clients.valkey_errors import errors_for_any_client
+from redbolt.errors import RedboltError, quoted
 from redbolt.lock import RedLock
 from redbolt.node import NodeLike, as_nodes, check_key
 
@@ -85,7 +86,8 @@ def reset(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "")
         except (RedboltError, RedisError) as error:
             causes[admin.address(node)] = admin.reason(node, error)
     if len(done) <= len(nodes) // 2:
-        raise NodesUnavailable(f"job {quoted(key)} could not be reset on enough servers", key, causes)
+        errors = errors_for_any_client()
+        raise errors.NodesUnavailable(f"job {quoted(key)} could not be reset on enough servers", key, causes)
     return any(done)
 
 

@@ -66,7 +66,7 @@ LINES = {
     "blocking=False": (6, lambda to: calls(to.client, blocking=False)),
     "blocking_timeout": (10, lambda to: calls(to.client, blocking_timeout=3)),
     "refused": (10, lambda to: refused(to.client)),
-    "locked": (7, lambda to: redbolt.locked(to.client, "{name}")(lambda name: None)),
+    "locked": (8, lambda to: redbolt.locked(to.client, "{name}")(lambda name: None)),
     "skip": (25, lambda to: redbolt.locked(to.client, "{name}", busy="skip")(lambda name: None)),
     "on_lost": (25, lambda to: block(redbolt.Lock, to.client, on_lost=print)),
     "lost": (25, lambda to: block(redbolt.Lock, to.client, inside=lambda lock: lock.lost.is_set())),

@@ -8,7 +8,6 @@ from typing import Any
 
 import redis
 
-import redbolt
 from redbolt._admin.held import Held, set_holder, shown
 from redbolt._admin.job_records import read_record, reset_job, times_of
 from redbolt._admin.servers import address, reason, server_for, servers
@@ -16,7 +15,10 @@ from redbolt._base.arguments import key_bytes
 from redbolt._base.tokens import read_label
 from redbolt._profile.layout import related_key
 from redbolt._waiting.server_queue import keys_of_queue
+from redbolt.lock import RedLock
 from redbolt.node import NodeLike
+from redbolt.read_write import ReadWriteLock
+from redbolt.reentrant import FairLock, ReentrantLock
 
 __all__ = ["address", "evict", "find", "matching", "reason", "reset_job"]
 
@@ -146,11 +148,11 @@ def evict(url: str, name: str | bytes, held: Held) -> bool:
     """Release a lock, if it still has this holder."""
     if held.kind == "lock":
         token = _whole_token(url, name, held) if held.guess else held.token
-        return token is not None and bool(redbolt.RedLock([url], node_timeout=2).unlock(name, token))
+        return token is not None and bool(RedLock([url], node_timeout=2).unlock(name, token))
     if find(url, key_bytes("", name)).token != held.token:  # while the question was open
         return False
     if held.kind == "reentrant":
-        lock_type = redbolt.FairLock if held.waiting else redbolt.ReentrantLock
+        lock_type = FairLock if held.waiting else ReentrantLock
         return lock_type(url, name).force_unlock()
-    sides = redbolt.ReadWriteLock(url, name)
+    sides = ReadWriteLock(url, name)
     return (sides.read if held.kind == "read" else sides.write).force_unlock()
