@@ -62,13 +62,13 @@ def constructors() -> None:
     redbolt.Redlock([URL], "a")  # type: ignore[attr-defined]
     aio.Redlock([URL], "a")  # type: ignore[attr-defined]
     redbolt.Lock(URL, "a", blocking_timout=2)  # type: ignore[call-arg]
-    redbolt.Lock(URL, "a", "5s")  # type: ignore[arg-type]
+    redbolt.Lock(URL, "a", b"5s")  # type: ignore[arg-type]
     redbolt.Lock(URL, "a", engine="fast")  # type: ignore[arg-type]
     redbolt.Lock(URL, "a", waiting="pubsub")  # type: ignore[arg-type]
     redbolt.Lock(URL, "a").acquire(timeout=2)  # type: ignore[call-arg]
     redbolt.RedLock([URL], "a", ttl=2)  # type: ignore[call-arg]
     redbolt.Semaphore(URL, "a", 3, blocking="no")  # type: ignore[arg-type]
-    redbolt.ReadWriteLock(URL, "a", "5s")  # type: ignore[arg-type]
+    redbolt.ReadWriteLock(URL, "a", b"5s")  # type: ignore[arg-type]
     aio.ReadWriteLock(URL, "a", ttl=2)  # type: ignore[call-arg]
     redbolt.MultiLock(aio.Lock(URL, "a"))  # type: ignore[arg-type]
     zookeeper.Lock(URL, "a", renew=True)  # type: ignore[call-arg]
@@ -133,3 +133,20 @@ async def tasks(lock: aio.Lock) -> None:
     assert_type(await aio.MultiLock(lock).update(read_bytes, "k"), bytes)
     await lock.acquire(timeout=2)  # type: ignore[call-arg]
     lock.release()  # type: ignore[unused-coroutine]
+
+
+async def stock_and_connections() -> None:
+    servers = redbolt.connect(URL)
+    redbolt.Lock(servers, "a", "5s")
+    redbolt.RedLock(servers, "a")
+    assert_type(servers.stock().take({"chair": 1}, id=17), dict[str, int])
+    assert_type(await aio.Stock(servers, replicas=1).reserve({7: 1}, id="a"), dict[int, int])
+    assert_type(servers.rate_limiter("sms", "10/s").acquire().retry_after, float)
+    redbolt.Stock(URL).reserve({"chair": 1})  # type: ignore[call-arg]
+
+    @servers.locked("order:{order}")
+    def ship(order: int) -> str:
+        return str(order)
+
+    assert_type(ship(1), str)
+    assert_type(servers.leader("a").leads, bool)

@@ -201,3 +201,15 @@ def test_a_blocking_reentrant_lock_warns_of_several_tasks(url, caplog, tasks, wa
     warn_once.cache_clear()
     asyncio.run(main())
     assert sum("redbolt.asyncio" in text for text in caplog.messages) == warnings
+
+
+def test_the_result_of_connect_is_a_server_and_has_the_decorators(url):
+    servers = redbolt.connect(url, prefix="shop:")
+    is_locked = zookeeper.Lock(url, "shop:a").locked
+    with zookeeper.Lock(servers, "a"):
+        assert is_locked()
+    assert servers.locked("a")(is_locked)()
+    assert [servers.once("a", "1h")(is_locked)() for _ in range(2)] == [True, None]
+    with servers.leader("a") as me:
+        assert me.wait(30)
+        assert is_locked()
