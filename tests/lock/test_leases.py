@@ -244,7 +244,7 @@ def test_counting_while_renewals_run(reentrant: Deployment) -> None:
         ({"max_hold": 0}, ValueError, "max_hold"),
         ({"max_hold": -1}, ValueError, "max_hold"),
         ({"max_hold": float("nan")}, ValueError, "max_hold"),
-        ({"max_hold": "60"}, TypeError, "max_hold"),
+        ({"max_hold": b"60"}, TypeError, "max_hold"),
         ({"max_hold": True}, TypeError, "max_hold"),
         ({"renew": 1}, TypeError, "renew must be a bool"),
         ({"renew": "yes"}, TypeError, "renew must be a bool"),

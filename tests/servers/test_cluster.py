@@ -506,7 +506,7 @@ def test_braces_that_are_no_hash_tag(engine_kind, name, cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_a_removed_server_and_a_missing_password(engine_kind, is_stopped) -> None:
+def test_a_removed_server_and_a_missing_password(engine_kind, is_stopped, clock) -> None:
     """The process was idle meanwhile, so no server has redirected it."""
     with LocalCluster(3, 0, node_timeout=10, config=("--cluster-allow-replica-migration", "no")) as small:
         gone, heir, other = small
@@ -521,6 +521,7 @@ def test_a_removed_server_and_a_missing_password(engine_kind, is_stopped) -> Non
         eventually(lambda: all(info(node)["cluster_state"] == "ok" for node in (heir, other)), 20)
         if is_stopped:
             gone.kill()
+        clock(1)  # slots that were read within a tenth of a second are not asked for again
         assert lock.acquire(blocking=False)
         assert raw(heir, "EXISTS", "b")
         lock.release()

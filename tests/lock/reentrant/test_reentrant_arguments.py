@@ -69,7 +69,7 @@ def test_acquire_fails_if_its_token_already_owns_the_key(spot: Spot) -> None:
         ({"timeout": -1}, ValueError, "timeout"),
         ({"timeout": 0.001}, ValueError, "no validity"),
         ({"timeout": float("nan")}, ValueError, "timeout"),
-        ({"timeout": "5"}, TypeError, "timeout"),
+        ({"timeout": b"5"}, TypeError, "timeout"),
         ({"timeout": True}, TypeError, "timeout"),
         ({"sleep": -1}, ValueError, "sleep"),
         ({"blocking": 1}, TypeError, "blocking"),
