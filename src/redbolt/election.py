@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Final, Self, Unpack
 
-from redbolt._base.arguments import Seconds
-from redbolt._base.durations import duration
+from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._holders.callers import ANYBODY, calling_thread
@@ -50,6 +51,7 @@ class Leader(LeaderBase):
         self._waiter: Waiter | None = None
         self._watcher: threading.Thread | None = None
         self._thread = threading.Thread(target=self._work, name=f"redbolt leader {name!r}", daemon=True)
+        atexit.register(self._at_exit)
         self._thread.start()
 
     def wait(self, timeout: Seconds | None = None) -> bool:
@@ -62,7 +64,7 @@ class Leader(LeaderBase):
             SetupError: the latest attempt was refused, as for a wrong password. The candidate keeps trying.
             Exception: the latest attempt raised this unexpected error. The candidate keeps trying.
         """
-        limit = None if timeout is None else duration(timeout, "timeout", zero=True)
+        limit = None if timeout is None else seconds(timeout, "timeout", zero=True)
         if self._thread.is_alive():  # it does not exist in a child process
             with self._leading:
                 self._leading.wait_for(lambda: self.leads or self._closed or self._failure, limit)
@@ -70,7 +72,7 @@ class Leader(LeaderBase):
                 self._raise_failure()
         return self.leads
 
-    def step_down(self, pause: Seconds | str | None = None) -> None:
+    def step_down(self, pause: Seconds | None = None) -> None:
         """Yield leadership to another candidate, and rejoin after a pause. Does nothing on a standby.
 
         `leads` is false at once. The lock is released after ``on_change(False)``; outside of that callback,
@@ -91,14 +93,23 @@ class Leader(LeaderBase):
 
     def close(self) -> None:
         """Give up leadership and leave the election. Another candidate can take over at once."""
+        self._leave()
+        if self._holds is not None and not self._in_callback():
+            self._thread.join()
+
+    def _at_exit(self) -> None:
+        if self._pid == os.getpid():
+            self._leave()
+            if self._holds is not None or self._backend.has_leases:  # a standby may be winning right now
+                self._thread.join(HAND_OVER)
+
+    def _leave(self) -> None:
         self._closed = True
         self._changed.set()
         if (waiter := self._waiter) is not None:
             waiter.dismiss()
         with self._leading:
             self._leading.notify_all()
-        if self._holds is not None and not self._in_callback():
-            self._thread.join()
 
     def _in_callback(self) -> bool:
         return threading.current_thread() in (self._thread, self._watcher)
@@ -138,6 +149,7 @@ class Leader(LeaderBase):
             with self._leading:
                 self._leading.notify_all()
                 self._leading.wait_for(lambda: self._closed, self._pause)
+        atexit.unregister(self._at_exit)
 
     def _stand(self) -> bool:
         """Wait for leadership for a while."""
@@ -211,8 +223,8 @@ def leader(
             while me.wait():
                 ...  # a short step of the leader's work
 
-    A background thread campaigns for leadership, and does so again after losing it. If the leader dies,
-    another process leads after 30 seconds at most.
+    A background thread campaigns for leadership, and does so again after losing it. A leader resigns when
+    the interpreter exits. If it is killed, another process leads after 30 seconds at most.
 
     Args:
         client: the server, as for `redbolt.Lock`; several of them decide by a quorum.

@@ -34,7 +34,7 @@ NO_SECONDS: list[tuple[Any, type[Exception]]] = [
     (10**40, ValueError),
     (False, TypeError),
     (True, TypeError),
-    ("1", TypeError),
+    ("soon", ValueError),
     (b"1", TypeError),
     (1 + 0j, TypeError),
     ([1], TypeError),
@@ -307,7 +307,7 @@ def test_an_extend_that_leaves_no_validity_is_rejected(untouched: Lock) -> None:
 
 WRONG_CALLS: list[tuple[Callable[[Any], object], type[Exception]]] = [
     (lambda lock: lock.acquire(sleep=-1), ValueError),
-    (lambda lock: lock.acquire(sleep="1"), TypeError),
+    (lambda lock: lock.acquire(sleep=b"1"), TypeError),
     (lambda lock: lock.acquire(blocking=1), TypeError),
     (lambda lock: lock.acquire(blocking_timeout=-1), ValueError),
     (lambda lock: lock.acquire(token=""), ValueError),
@@ -315,7 +315,7 @@ WRONG_CALLS: list[tuple[Callable[[Any], object], type[Exception]]] = [
     (lambda lock: lock.acquire(token=5), TypeError),
     (lambda lock: lock.acquire(token="t" * 65_537), ValueError),
     (lambda lock: lock.extend(0), ValueError),
-    (lambda lock: lock.extend("1"), TypeError),
+    (lambda lock: lock.extend(b"1"), TypeError),
     (lambda lock: lock.extend(1, 1), TypeError),
     (lambda lock: lock.extend(0.001, replace_ttl=True), ValueError),
 ]

@@ -206,7 +206,7 @@ def test_whole_seconds_cut_short_leases(node: LocalNode, a: Client) -> None:
 # ionelmc/python-redis-lock 73
 def test_odd_expiry_values_made_a_lock_without_expiry(node: LocalNode, a: Client) -> None:
     commands = raw(node, "INFO", "commandstats")
-    for odd in (0, -1, False, True, 0.0, math.nan, math.inf, -math.inf, "10", b"10"):
+    for odd in (0, -1, False, True, 0.0, math.nan, math.inf, -math.inf, "0", b"10"):
         with pytest.raises((ValueError, TypeError)) as caught:
             a(odd).acquire()
         assert not isinstance(caught.value, LockError)

@@ -202,7 +202,7 @@ def test_connections_by_a_clients_own_class_are_asked_too(valkeys: LocalNodes) -
         (9.9, ValueError, "restart_grace must not be shorter than a lease, 10 s"),
         (0, ValueError, "restart_grace"),
         (float("inf"), ValueError, "restart_grace"),
-        ("30", TypeError, "restart_grace"),
+        (b"30", TypeError, "restart_grace"),
         (True, TypeError, "restart_grace"),
     ],
 )

@@ -5,6 +5,8 @@ import json
 import queue
 import subprocess
 import sys
+import threading
+import time
 import uuid
 
 import pytest
@@ -132,6 +134,14 @@ def test_a_cron_job_is_run_shown_and_reset(url):
     assert [job(), job()] == ["ran", None]
 
 
+def test_a_job_outlasts_a_stall_and_logs_a_far_call(zookeepers, url, caplog):
+    job = redbolt.once(url, "report", cron=f"0 {(time.gmtime().tm_hour + 12) % 24} * * *")(lambda: "ran")
+    zookeepers.pause()
+    threading.Timer(1.5, zookeepers.resume).start()  # an attempt takes a second at most
+    assert job() == "ran"
+    assert "job 'report' was called at" in caplog.text
+
+
 def test_the_lead_moves_after_a_loss_and_a_close(url):
     changes = []
 
@@ -191,3 +201,15 @@ def test_a_blocking_reentrant_lock_warns_of_several_tasks(url, caplog, tasks, wa
     warn_once.cache_clear()
     asyncio.run(main())
     assert sum("redbolt.asyncio" in text for text in caplog.messages) == warnings
+
+
+def test_the_result_of_connect_is_a_server_and_has_the_decorators(url):
+    servers = redbolt.connect(url, prefix="shop:")
+    is_locked = zookeeper.Lock(url, "shop:a").locked
+    with zookeeper.Lock(servers, "a"):
+        assert is_locked()
+    assert servers.locked("a")(is_locked)()
+    assert [servers.once("a", "1h")(is_locked)() for _ in range(2)] == [True, None]
+    with servers.leader("a") as me:
+        assert me.wait(30)
+        assert is_locked()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from redbolt._backends import backend_of, servers_of
-from redbolt._base.arguments import Seconds
-from redbolt._base.durations import duration
+from redbolt._base.arguments import Seconds, seconds
 from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._holders.labels import place_label
 from redbolt.errors import LockError, SetupError, quoted
@@ -22,7 +22,7 @@ _log = logging.getLogger("redbolt")
 GRACE: Final = 0.5
 """Seconds that ``on_change(True)`` gets to return before ``on_change(False)`` may overlap it."""
 HAND_OVER: Final = 2.0
-"""Seconds that ``step_down`` waits for the release at most: ``on_change`` may be waiting for its caller."""
+"""Seconds that ``step_down`` and the exit wait for the release at most: ``on_change`` may never return."""
 _HEAD_START: Final = 2.0  # seconds that the other candidates get, beyond their longest pause of polling
 _STANDBY: Final = Retry(backoff=1.5, max_delay=3.0)  # where it has to poll, a standby may do so for months
 
@@ -55,6 +55,7 @@ class LeaderBase:
         # `holder` shows this call, and not a line of redbolt's thread or task.
         self.lock._token_label = place_label("leader")
         self._on_change = on_change
+        self._pid = os.getpid()  # a forked child inherits the exit handlers
         self._lease: Lease | None = None
         self._pause = 0.0  # seconds between the end of this lead and the next attempt
         self._failure: Exception | None = None  # of the latest attempt, if `wait` is to raise it
@@ -68,12 +69,12 @@ class LeaderBase:
         lease = self._lease
         return lease is not None and lease.held
 
-    def _resign(self, pause: Seconds | str | None = None) -> bool:
+    def _resign(self, pause: Seconds | None = None) -> bool:
         """Stop leading, and set the pause that follows. Returns whether there was a lead to end."""
-        seconds = self._default_pause() if pause is None else duration(pause, "pause", zero=True)
+        length = self._default_pause() if pause is None else seconds(pause, "pause", zero=True)
         if not self.leads:
             return False
-        self._pause, self._lease = seconds, None
+        self._pause, self._lease = length, None
         return True
 
     def _default_pause(self) -> float:

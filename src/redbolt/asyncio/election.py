@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import inspect
 import logging
+import os
 from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import CancelledError
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, Unpack
 
-from redbolt._base.arguments import Seconds
-from redbolt._base.durations import duration
+from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
 from redbolt._clients.client_types import ZooKeeperClient
 from redbolt._holders.callers import ANYBODY
 from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt._lock.base import LockBase
 from redbolt._lock.redlock import QuorumLock
+from redbolt._operations.leases import undo
 from redbolt._profile.keywords import LeaderKeywords
 from redbolt.errors import LockError, quoted
 from redbolt.node import NodeLike
@@ -59,7 +63,7 @@ class Leader(LeaderBase):
             SetupError: the latest attempt was refused, as for a wrong password. The candidate keeps trying.
             Exception: the latest attempt raised this unexpected error. The candidate keeps trying.
         """
-        limit = None if timeout is None else duration(timeout, "timeout", zero=True)
+        limit = None if timeout is None else seconds(timeout, "timeout", zero=True)
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 while not self.leads and self._task is not None:
@@ -67,7 +71,7 @@ class Leader(LeaderBase):
                     await self._changed.wait()
         return self.leads
 
-    def step_down(self, pause: Seconds | str | None = None) -> Awaitable[None]:
+    def step_down(self, pause: Seconds | None = None) -> Awaitable[None]:
         """Yield leadership to another candidate; see `redbolt.election.Leader.step_down`.
 
         The call itself ends leadership, so a plain callback can make it. Await the result to wait for the
@@ -97,12 +101,25 @@ class Leader(LeaderBase):
     async def __aenter__(self) -> Self:
         if self._task is None:
             self._task = asyncio.create_task(self._work())
+            at_exit = partial(self._at_exit, self._task.get_loop())
+            atexit.register(at_exit)
+            self._task.add_done_callback(lambda _: atexit.unregister(at_exit))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
+
+    def _at_exit(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Resign if nobody has cancelled the task, as `asyncio.run` does."""
+        if self._pid != os.getpid():
+            return
+        if loop.is_running():  # in a daemon thread
+            with suppress(TimeoutError, CancelledError):
+                asyncio.run_coroutine_threadsafe(self.close(), loop).result(HAND_OVER)
+        elif self._lease is not None and self._backend.has_leases:  # its tasks will not run again
+            undo(self.lock, self._lease, self.lock._engine)
 
     # ---- in the task ----
 

@@ -158,7 +158,12 @@ def test_the_documented_defaults() -> None:
         found = inspect.signature(verb).parameters.values()
         return {one.name: one.default for one in found if one.default is not one.empty}
 
-    assert defaults(Locker.acquire) == {"timeout": 30, "retry_times": 3, "retry_delay": 0.1}
+    assert defaults(Locker.acquire) == {
+        "timeout": 30,
+        "retry_times": 3,
+        "retry_delay": 0.1,
+        "blocking_timeout": None,
+    }
     assert defaults(Locker.release) == defaults(Locker.extend) == {}
     of_all = {"prefix": "", "node_timeout": None, "engine": None, "restart_grace": None}
     assert defaults(Locker.__init__) == of_all
