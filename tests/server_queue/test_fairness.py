@@ -106,7 +106,8 @@ def test_a_waiter_leaves_a_primary_that_is_frozen(engine_kind, waiting):
         old = group.primary
         [replica] = [node for node in group.servers if node is not old]
         raw(old, "SET", "name", "other", "PX", 60_000)
-        lock = redbolt.Lock(group.url, "name", 60, waiting=waiting, engine=engine_kind)
+        # An attempt that is under way to the old primary lasts its node timeout, by default up to 3 s.
+        lock = redbolt.Lock(group.url, "name", 60, waiting=waiting, engine=engine_kind, node_timeout=0.5)
         waiter = InBackground(lambda: lock.acquire() and not lock.release())
         eventually(lambda: lock.waiting.reason != "not waited yet" and raw(replica, "EXISTS", "name"))
         old.pause()
