@@ -107,11 +107,12 @@ def test_a_program_that_holds_the_gil_keeps_its_lock(valkeys: LocalNodes) -> Non
 
 def test_no_thread_of_python_renews(valkeys: LocalNodes, clock: Clock) -> None:
     before = set(sys._current_frames())
+    known = set(threading.enumerate())  # it keeps dummies of ended threads that earlier tests have started
     kept = keep(engine_of(*valkeys))
     clock(DUE)
     kept.renewed(1)
     assert set(sys._current_frames()) <= before
-    assert {thread.ident for thread in threading.enumerate()} <= before
+    assert set(threading.enumerate()) <= known
 
 
 # ---- when the agent wakes ----
