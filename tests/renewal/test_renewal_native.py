@@ -105,14 +105,21 @@ def test_a_program_that_holds_the_gil_keeps_its_lock(valkeys: LocalNodes) -> Non
     assert renewed >= 6
 
 
-def test_no_thread_of_python_renews(valkeys: LocalNodes, clock: Clock) -> None:
-    before = set(sys._current_frames())
-    known = set(threading.enumerate())  # it keeps dummies of ended threads that earlier tests have started
-    kept = keep(engine_of(*valkeys))
-    clock(DUE)
-    kept.renewed(1)
-    assert set(sys._current_frames()) <= before
-    assert set(threading.enumerate()) <= known
+ONE_THREAD = """
+import redbolt
+from redbolt._base import clock
+from tests.support.clients import eventually
+with redbolt.Lock(given[0], "name", engine="native", node_timeout=5) as lock:
+    clock.set_offset_ns(11 * 10**9)
+    eventually(lambda: lock.lease.renewal.renewed, 30)
+    print(len(sys._current_frames()))
+"""
+
+
+def test_no_thread_of_python_renews(valkey: LocalNode) -> None:
+    """In a process of its own: here, the pure engine's agent may start for what an earlier test has left."""
+    with command(ONE_THREAD, valkey.url) as process:
+        assert process.communicate(timeout=60) == ("1\n", "")
 
 
 # ---- when the agent wakes ----

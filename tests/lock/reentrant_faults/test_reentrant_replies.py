@@ -50,11 +50,11 @@ def test_scripts_are_forgotten_between_every_two_verbs(any_spot: Spot) -> None:
 
 
 def test_known_scripts_are_not_sent_again(spot: Spot, monitor: Monitor) -> None:
-    lock = spot.lock()
+    lock = spot.lock("known")  # an undo that an earlier test still owes is for "name", and is an EVAL
     warm(lock)
     monitor.seen()
     warm(lock)
-    sent = {words[0] for words in monitor.seen() if "name" in words}  # not a new connection's handshake
+    sent = {words[0] for words in monitor.seen() if "known" in words}
     assert sent & {"EVAL", "EVALSHA"} == {"EVALSHA"}
 
 
