@@ -11,10 +11,14 @@ from collections.abc import Callable
 from inspect import signature
 from typing import Any
 
-from opentelemetry.metrics import MeterProvider, get_meter_provider
-
 import redbolt
+from redbolt._base.extras import missing_extra
 from redbolt.monitoring import BOUNDS, Event, group_of, label_for, observe
+
+try:
+    from opentelemetry.metrics import MeterProvider, get_meter_provider
+except ModuleNotFoundError as error:
+    raise missing_extra(__name__, "opentelemetry", "opentelemetry-api") from error
 
 __all__ = ["export"]
 

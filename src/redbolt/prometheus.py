@@ -11,9 +11,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 
-from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
-
+from redbolt._base.extras import missing_extra
 from redbolt.monitoring import BOUNDS, Event, group_of, label_for, observe
+
+try:
+    from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
+except ModuleNotFoundError as error:
+    raise missing_extra(__name__, "prometheus_client", "prometheus-client") from error
 
 __all__ = ["export"]
 

@@ -231,5 +231,5 @@ def test_a_wrong_schedule_fails_before_a_server_is_needed(arguments, message):
 def test_the_missing_extra_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "cronsim", None)
     monkeypatch.delitem(sys.modules, "redbolt._jobs.cron")
-    with pytest.raises(ModuleNotFoundError, match="extra 'cron'"):
+    with pytest.raises(ModuleNotFoundError, match="pip install cronsim"):
         redbolt.once(lambda: 1 / 0, "report", cron="@daily")

@@ -231,13 +231,9 @@ def test_an_installation_without_a_compiler_says_how_to_get_the_native_engine(
 
 
 RECORDS = {
-    "from an index": ("pip", {}, "pip install --force-reinstall --no-cache-dir --no-binary redbolt redbolt"),
-    "from a wheel": (
-        "pip",
-        {"url": "file:///dist/redbolt-0.1.0-py3-none-any.whl", "archive_info": {}},
-        "pip install --force-reinstall --no-cache-dir --no-binary redbolt redbolt",
-    ),
-    "by uv": ("uv", {}, "uv pip install --reinstall --no-cache --no-binary redbolt redbolt"),
+    "from an index": ("pip", {}, None),
+    "from a wheel": ("pip", {"url": "file:///dist/redbolt-0.1.0-py3-none-any.whl", "archive_info": {}}, None),
+    "by uv": ("uv", {"url": "file:///c", "dir_info": {}}, "uv pip install --reinstall --no-cache /c"),
     "from a folder": (
         "pip",
         {"url": "file:///a%20b/c", "dir_info": {}},
@@ -263,7 +259,11 @@ RECORDS = {
 
 @pytest.mark.parametrize(("installer", "origin", "command"), RECORDS.values(), ids=RECORDS)
 def test_the_cure_suits_the_way_of_installation(
-    installer: str, origin: dict[str, object], command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    installer: str,
+    origin: dict[str, object],
+    command: str | None,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     info = tmp_path / "redbolt-0.1.0.dist-info"
     info.mkdir()
@@ -272,7 +272,8 @@ def test_the_cure_suits_the_way_of_installation(
     if origin:
         (info / "direct_url.json").write_text(json.dumps(origin))
     monkeypatch.syspath_prepend(tmp_path)
-    assert how_to_compile().endswith(f", then run `{command}`")
+    cure = f", then run `{command}`" if command else "again with pip, from source and with a C compiler"
+    assert how_to_compile().endswith(cure)
 
 
 def test_a_free_threaded_python_has_no_native_engine(monkeypatch: pytest.MonkeyPatch) -> None:

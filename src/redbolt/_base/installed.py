@@ -32,19 +32,17 @@ def how_to_compile() -> str:
         origin = json.loads(installed.read_text("direct_url.json") or "{}")
     except (metadata.PackageNotFoundError, OSError, ValueError):
         return f"{needed} `python setup.py build_ext --inplace` in the source tree"
-    if installer not in _COMMANDS and installer:
+    installer = installer or "pip"
+    if installer not in _COMMANDS or origin.get("url", ".whl").endswith(".whl"):  # no source is known
         return (
             f"it was not compiled; install redbolt again with {installer}, from source and with a C compiler"
         )
-    command = _COMMANDS[installer or "pip"]
-    return f"{needed} `{command} {_requirement(origin)}`"
+    return f"{needed} `{_COMMANDS[installer]} {_requirement(origin)}`"
 
 
 def _requirement(origin: dict[str, Any]) -> str:
     """The requirement that was given to the installer, from its record (PEP 610)."""
-    url = origin.get("url", "")
-    if not url or url.endswith(".whl"):  # this wheel is without the native engine, also on an index
-        return "--no-binary redbolt redbolt"
+    url = origin["url"]
     if "vcs_info" in origin:
         vcs = origin["vcs_info"]
         return shlex.quote(f"{vcs['vcs']}+{url}@{vcs.get('requested_revision') or vcs['commit_id']}")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import sys
 
+from redbolt._base.extras import missing_extra
+
 __all__ = ["main"]
 
 
@@ -15,7 +17,7 @@ def main() -> None:
     except ModuleNotFoundError as error:
         if error.name != "click":
             raise
-        sys.exit("redbolt: the command needs click: pip install click")
+        sys.exit(str(missing_extra("redbolt: the command", "click")))
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # not every encoding has all names
     cli(prog_name="redbolt")

@@ -10,15 +10,14 @@ from itertools import islice, pairwise, takewhile
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from redbolt._base.extras import missing_extra
 from redbolt._operations.once import Period
 from redbolt.errors import quoted
 
 try:
     from cronsim import CronSim, CronSimError
 except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        "cron schedules need the package cronsim: install redbolt with the extra 'cron'", name="cronsim"
-    ) from error
+    raise missing_extra("cron", "cronsim", "cronsim", "tzdata") from error
 
 __all__ = ["Cron"]
 

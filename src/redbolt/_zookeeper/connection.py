@@ -20,6 +20,7 @@ from kazoo.protocol.serialization import Create, Create2, Delete, Transaction
 from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 
 from redbolt._base.clock import now_ns
+from redbolt._base.extras import missing_extra
 from redbolt._zookeeper.address import Settings
 from redbolt._zookeeper.validity import Validity
 from redbolt.errors import SetupError
@@ -208,7 +209,7 @@ def _new_client(hosts: str, timeout: float, login: str, options: dict[str, Any])
         }
     if "sasl_options" in options:
         if not PURESASL_AVAILABLE:
-            raise SetupError("SASL needs pure-sasl: pip install 'kazoo[sasl]'")
+            raise SetupError(str(missing_extra("SASL", "puresasl", "pure-sasl")))
         options["sasl_options"] = dict(options["sasl_options"])
     handler = _Handler()
     retry = {**_RETRY, "sleep_func": handler.sleep_func}
