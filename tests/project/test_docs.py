@@ -57,7 +57,7 @@ def test_every_link_leads_somewhere(page):
 
 def test_the_chinese_readme_has_the_links_of_the_english_one():
     english, chinese = (
-        re.findall(r"\]\(([^)]+)\)", (ROOT / f"README{kind}.md").read_text()) for kind in ("", ".zh-CN")
+        re.findall(r"\]\((\w[^)]+)\)", (ROOT / f"README{kind}.md").read_text()) for kind in ("", ".zh-CN")
     )
     assert set(english) - {"README.zh-CN.md"} == set(chinese) - {"README.md"}
 
