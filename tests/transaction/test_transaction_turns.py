@@ -229,9 +229,9 @@ def test_one_request_commits_hands_off_and_reads(queue: Queued) -> None:
     assert raw(server, "GET", "number") == b"11"
     assert len(tokens) == 10
     assert calls(server, "DEL") == 11  # by the commits
-    assert calls(server, "GETRANGE", "HEXISTS") == (
-        0 if queue.data.lock_type == "Lock" else 11
-    )  # nobody reads again
+    # Nobody checks again. After a second of waiting, a process asks once what kind of key it waits for.
+    assert calls(server, "GETRANGE") <= 1
+    assert calls(server, "HEXISTS") == (0 if queue.data.lock_type == "Lock" else 11)
     assert queue.data.is_free()
 
 

@@ -109,7 +109,9 @@ class SlotEngine:
         found = re.search(REDIRECTION, text) if vote == FAULT else None
         if found is None:
             is_unsent = vote == FAULT and not votes.maybe_written and not is_setup_fault(text)
-            may_be_gone = is_unsent and (self._request_refresh() or self._moved_ns >= votes.started_ns)
+            # The slot may also have moved between the choice of the server and the start of the request.
+            has_moved = self._moved_ns + _FRESH_NS >= votes.started_ns
+            may_be_gone = is_unsent and (self._request_refresh() or has_moved)
             return (self.inner, _PAUSE_NS) if may_be_gone and now_ns() < until_ns else None
         what, slot, address = found.groups()
         target = None
