@@ -188,8 +188,8 @@ MUTANTS = (
         "blind delete: a release deletes whatever is there",
         Change(
             COMMANDS,
-            '((b"DELIFEQ", KEY, 1), (b"DELEX", KEY, b"IFEQ", 1), *script("release", 1)),\n    native=2,',
-            '((b"DEL", KEY), (b"DEL", KEY), *script("release", 1)),\n    native=2,',
+            '((b"DELIFEQ", KEY, 1), (b"DELEX", KEY, b"IFEQ", 1), *script("release", 1))',
+            '((b"DEL", KEY), (b"DEL", KEY), *script("release", 1))',
         ),
         tests=(f"{RULES}::test_a_release_does_not_delete_the_token_of_another_client",),
     ),
@@ -300,7 +300,7 @@ MUTANTS = (
     ),
     _both(
         "an exchange without a quorum is not taken back",
-        Change(COMMANDS, "    undo=19,\n    after=2,", "    undo=3,\n    after=2,"),
+        Change(COMMANDS, "undo=UNDO_HAND_OFF,", "undo=EXISTS,"),
         tests=(f"{RULES}::test_a_hand_off_that_only_a_minority_accepts_is_undone",),
     ),
     _both(

@@ -15,6 +15,7 @@ __all__ = [
     "Command",
     "Decoder",
     "Part",
+    "Variants",
     "in_cluster",
     "script",
     "script_of_any",
@@ -26,6 +27,7 @@ Part: TypeAlias = bytes | int
 argument stands for any number of further words, which `redbolt._redis.packing.pack_arguments` has joined. It
 is the last part and the last argument of its command.
 """
+Variants: TypeAlias = tuple[tuple[Part, ...], ...]
 
 KEY = 0
 _LUA = Path(__file__).parent / "lua"
@@ -56,9 +58,7 @@ class Command:
     """One command that a request sends to every node.
 
     ``variants`` are tried in order on each node. If a node does not know or permit a variant, the next one is
-    used for that node from then on. The last one works on all servers. ``native`` is the number of leading
-    variants that are plain commands, not scripts. Once a node has answered such a variant, it can be sent
-    without waiting for the reply.
+    used for that node from then on. The last one works on all servers.
 
     ``writes``: argument 1 is the token that the command writes or deletes. ``deletes``: the command deletes
     only a matching token, so it is safe to send at any time, also to an unresponsive node. ``tries``: the
@@ -70,13 +70,19 @@ class Command:
     index: int
     name: str
     decoder: Decoder
-    variants: tuple[tuple[Part, ...], ...]
-    native: int = 1
+    variants: Variants
     writes: bool = False
     deletes: bool = False
     tries: bool = False
     undo: int = -1
     after: int = 0
+
+    @property
+    def native(self) -> int:
+        """The number of leading variants that are plain commands, not scripts. Once a node has answered such
+        a variant, it can be sent without waiting for the reply.
+        """
+        return sum(variant[0] not in (b"EVALSHA", b"EVAL") for variant in self.variants)
 
     @property
     def begins(self) -> bool:
@@ -95,23 +101,23 @@ class Command:
         return -last if isinstance(last, int) and last < 0 else 0
 
 
-def script(name: str, *argv: Part, keys: tuple[Part, ...] = ()) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
+def script(name: str, *argv: Part, keys: tuple[Part, ...] = ()) -> Variants:
     return _variants(name, b"%d" % (1 + len(keys)), KEY, *keys, *argv)
 
 
-def unrepeatable(name: str, *argv: Part) -> tuple[tuple[Part, ...]]:
+def unrepeatable(name: str, *argv: Part) -> Variants:
     """A script that must not run twice, as one that adds to a number. It has only ``EVAL``: an error that a
     proxy makes up after the server has executed one variant would be answered with the next one.
     """
     return script(name, *argv)[1:]
 
 
-def script_of_any(name: str, *keys: Part) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
+def script_of_any(name: str, *keys: Part) -> Variants:
     """A script with any number of keys and arguments: argument 2 is how many keys, argument 3 the rest."""
     return _variants(name, 2, KEY, *keys, -3)
 
 
-def _variants(name: str, *words: Part) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
+def _variants(name: str, *words: Part) -> Variants:
     text = _code(f"{name}.lua")
     return _of_text(DERIVES_KEYS + text if b"is_apart(" in text else text, *words)
 
@@ -127,7 +133,7 @@ def _code(file: str) -> bytes:
     return b"\n".join(lines)
 
 
-def _of_text(text: bytes, *words: Part) -> tuple[tuple[Part, ...], tuple[Part, ...]]:
+def _of_text(text: bytes, *words: Part) -> Variants:
     sha = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
     return (b"EVALSHA", sha, *words), (b"EVAL", text, *words)
 
@@ -158,7 +164,7 @@ def in_cluster(commands: Sequence[Command]) -> dict[int, Command]:
     return found
 
 
-def _variants_in_cluster(command: Command) -> tuple[tuple[Part, ...], ...]:
+def _variants_in_cluster(command: Command) -> Variants:
     """The variants of a command for a cluster; none if they are the usual ones."""
     _, text, *words = command.variants[-1]
     if command.tries or not isinstance(text, bytes):
