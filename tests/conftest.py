@@ -8,8 +8,8 @@ import inspect
 import os
 import shutil
 import signal
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,7 +23,7 @@ from redbolt._holders import loss_notifier as losses
 from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.actors import Actors
-from tests.support.clients import Client, eventually, fd_count, thread_count
+from tests.support.clients import Client, agents, eventually, fd_count, thread_count
 from tests.support.event_loops import LOOPS
 from tests.support.resp import OK
 from tests.support.tasks import Tasks
@@ -96,17 +96,29 @@ def _five_valkeys() -> Iterator[LocalNodes]:
         yield nodes
 
 
-def _clean(nodes: LocalNodes) -> LocalNodes:
-    """Resume or restart the servers, empty them, and let the library connect to them without a delay."""
+@pytest.fixture
+def _used_servers() -> dict[LocalNode, int]:
+    """The shared servers that this test uses, and their process ids at its start."""
+    return {}
+
+
+def _revive(nodes: Iterable[LocalNode]) -> dict[LocalNode, int]:
+    """Resume or restart the servers, and let the library connect without a delay. Returns the process ids."""
     for node in nodes:
         if node.alive:
             node.resume()
         else:
             node.start(empty=True)
+    _forget_backoffs()
+    return {node: node.pid for node in nodes}
+
+
+def _clean(nodes: LocalNodes, used: dict[LocalNode, int]) -> LocalNodes:
+    used.update(_revive(nodes))
+    for node in nodes:
         with Client(node) as client:
             assert client.ask("FLUSHALL") == OK
             assert client.ask("SCRIPT", "FLUSH") == OK
-    _forget_backoffs()
     return nodes
 
 
@@ -116,9 +128,9 @@ def _forget_backoffs() -> None:
 
 
 @pytest.fixture
-def nodes(_five: LocalNodes) -> LocalNodes:
+def nodes(_five: LocalNodes, _used_servers: dict[LocalNode, int]) -> LocalNodes:
     """Five empty servers, of each kind in turn. A test may pause, kill and restart them."""
-    return _clean(_five)
+    return _clean(_five, _used_servers)
 
 
 @pytest.fixture
@@ -128,9 +140,9 @@ def node(nodes: LocalNodes) -> LocalNode:
 
 
 @pytest.fixture
-def valkeys(_five_valkeys: LocalNodes) -> LocalNodes:
+def valkeys(_five_valkeys: LocalNodes, _used_servers: dict[LocalNode, int]) -> LocalNodes:
     """Five empty Valkey servers, for tests in which the kind of server makes no difference."""
-    return _clean(_five_valkeys)
+    return _clean(_five_valkeys, _used_servers)
 
 
 @pytest.fixture
@@ -247,13 +259,21 @@ def _agents_running(_five_valkeys: LocalNodes) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _leaves_nothing(_agents_running: None) -> Iterator[None]:
-    """Check that the number of descriptors and threads returns to the baseline after every test."""
+def _leaves_nothing(_agents_running: None, _used_servers: dict[LocalNode, int]) -> Iterator[None]:
+    """Check that the number of descriptors and threads returns to the baseline after every test.
+
+    For a second, a closed engine tries to reach nodes to which it owes an undo. That must not go on in the
+    next test: the shared servers get their undos now, and for all other nodes the second is cut short.
+    """
     gc.collect()
     descriptors, threads = fd_count(), thread_count()
     yield
+    was_restarted = _revive(_used_servers) != _used_servers
     redbolt.close()
     gc.collect()
+    if was_restarted:
+        with suppress(AssertionError):  # a leak is reported below
+            eventually(lambda: not any(map(agents, KINDS)), 1)
 
     def settled() -> Any:
         assert fd_count() <= descriptors
@@ -263,9 +283,10 @@ def _leaves_nothing(_agents_running: None) -> Iterator[None]:
     try:
         eventually(settled, 0.05)
     except AssertionError:
-        redbolt.close()  # again, for connections that a background thread was using the first time
-        gc.collect()
         with _moved_clock() as move:
-            move(1)  # for a second, a closed engine tries to reach nodes to which it owes an undo
+            move(-1)  # so that the second is still over when the clock is reset
+            redbolt.close()  # again, for connections that a background thread was using the first time
+            gc.collect()
+            move(2)
             eventually(settled, 5, "descriptors and threads are back at the baseline")
     gc.freeze()  # pytest keeps a report of each test, and a scan of thousands takes longer than a test

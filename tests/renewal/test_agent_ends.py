@@ -6,30 +6,15 @@ import json
 import os
 import threading
 import time
-from pathlib import Path
 
 import pytest
 
 import redbolt
 from redbolt.local import LocalNode
 from tests.programs import finish, program
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, agents, eventually, raw
 
 only_linux = pytest.mark.skipif(not os.path.isdir("/proc/self/task"), reason="only Linux tells")
-
-
-def agents(engine_kind: str) -> set[int]:
-    """The ids of the background threads of an engine."""
-    if engine_kind == "pure":
-        return {thread.native_id or 0 for thread in threading.enumerate() if thread.name == "redbolt-agent"}
-    found = set()
-    for task in Path("/proc/self/task").iterdir():
-        try:
-            if (task / "comm").read_text() == "redbolt-agent\n":
-                found.add(int(task.name))
-        except OSError:
-            pass  # the thread has just ended
-    return found
 
 
 @pytest.fixture(autouse=True)

@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from redis import Redis
@@ -117,6 +118,20 @@ def thread_count() -> int:
         return len(os.listdir("/proc/self/task"))
     except FileNotFoundError:
         return threading.active_count()
+
+
+def agents(engine_kind: str) -> set[int]:
+    """The ids of the background threads of an engine."""
+    if engine_kind == "pure":
+        return {thread.native_id or 0 for thread in threading.enumerate() if thread.name == "redbolt-agent"}
+    found = set()
+    for task in Path("/proc/self/task").glob("*"):
+        try:
+            if (task / "comm").read_text() == "redbolt-agent\n":
+                found.add(int(task.name))
+        except OSError:
+            pass  # the thread has just ended
+    return found
 
 
 def eventually(predicate: Callable[[], T], timeout: float = 5.0, what: str = "") -> T:
