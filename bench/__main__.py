@@ -136,7 +136,7 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--plot",
         metavar="FILE.svg",
         type=Path,
-        help="draw how the durations of the cycles are distributed; with workers: sales against workers",
+        help="draw how the durations of the cycles are distributed; with workers: their sales and fairness",
     )
     args = parser.parse_args(argv)
     if args.rows and not args.tables:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Iterable
+from itertools import cycle
 from typing import Any
 
 import numpy as np  # type: ignore[import-not-found]
@@ -14,7 +16,7 @@ from matplotlib.textpath import TextPath  # type: ignore[import-not-found]
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter  # type: ignore[import-not-found]
 
 INK, FAINT, GRID = "#1f2328", "#656d76", "#e7eaee"
-BASELINE, OURS, PEER = "#8c959f", "#c8452f", "#4878a8"
+BASELINE, OURS, PEERS = "#8c959f", ("#c8452f", "#d98a00"), ("#3b73b9", "#1b9e77", "#8256b0")
 STYLE = {
     "font.family": "DejaVu Sans",
     "font.size": 9.5,
@@ -23,16 +25,21 @@ STYLE = {
     "xtick.color": FAINT,
     "svg.hashsalt": "redbolt",
 }
-ROW, HEAD, FOOT, GAP = 0.46, 1.05, 0.72, 0.9  # inches
+ROW, HEAD, FOOT, GAP = 0.46, 0.95, 0.72, 0.9  # inches
 PLOT, RIGHT = 6.0, 1.75
 BINS = 220
 BASELINE_ROW = "C baseline"
 
 
-def colour(row: str) -> str:
-    if row.startswith(BASELINE_ROW):
-        return BASELINE
-    return OURS if row.startswith(("redbolt", "with ", "async with ")) else PEER
+def colours(rows: Iterable[str]) -> dict[str, str]:
+    """Return the colour of each row: warm ones for redbolt, cool ones for its peers."""
+    ours, peers = cycle(OURS), cycle(PEERS)
+    return {
+        row: BASELINE
+        if row.startswith(BASELINE_ROW)
+        else next(ours if row.startswith(("redbolt", "with ", "async with ")) else peers)
+        for row in rows
+    }
 
 
 def shape(log_us: Any, edges: Any) -> Any:
@@ -53,10 +60,11 @@ def panel(axes: Any, data: dict[str, Any]) -> None:
     edges = np.linspace(np.log10(low), np.log10(high), BINS + 1)
     middles = 10 ** ((edges[1:] + edges[:-1]) / 2)
     beside = axes.get_yaxis_transform()
+    tints = colours(row["row"] for row in rows)
 
     for number, (row, (_, p99, p999)) in enumerate(zip(rows, marks, strict=True)):
-        base, tint = -number, colour(row["row"])
-        ours = tint == OURS
+        base, tint = -number, tints[row["row"]]
+        ours = tint in OURS
         height = 0.8 * shape(np.log10(np.asarray(row["took_ns"]) / 1e3), edges)
         seen = height > 0.004
         axes.fill_between(middles, base, base + height, where=seen, color=tint, alpha=0.3, lw=0, zorder=3)
@@ -74,9 +82,9 @@ def panel(axes: Any, data: dict[str, Any]) -> None:
             axes.axvline(row["p50_us"], color=BASELINE, lw=1.1, ls=(0, (5, 3)), zorder=2)
 
     note = {"transform": beside, "va": "center", "ha": "right", "size": 8.5, "color": FAINT}
-    axes.text(1.11, 1.12, "median us", **note)
-    axes.text(1.25, 1.12, "x baseline", **note)
-    axes.set_title(data["title"], loc="left", x=0, pad=10, size=11, weight="bold")
+    axes.text(1.11, 1.12, "median µs", **note)
+    axes.text(1.25, 1.12, "vs. C", **note)
+    axes.set_title(data["title"].partition(" (")[0], loc="left", x=0, pad=10, size=11, weight="bold")
     axes.set_xscale("log")
     axes.set_xlim(low, high)
     axes.set_ylim(-len(rows) + 0.75, 1.0)
@@ -92,13 +100,17 @@ def panel(axes: Any, data: dict[str, Any]) -> None:
 
 
 def duration(us: float, _: int) -> str:
-    return f"{us / 1000:g} ms" if us >= 1000 else f"{us:g} us"
+    return f"{us / 1000:g} ms" if us >= 1000 else f"{us:g} µs"
 
 
 def width(label: str) -> float:
     """Return the width of a row's name in inches."""
     font = FontProperties(family=STYLE["font.family"], weight="bold", size=STYLE["font.size"])
     return float(TextPath((0, 0), label, prop=font).get_extents().width) / 72
+
+
+def machine(data: dict[str, Any]) -> str:
+    return str(data["machine"]).rpartition(",")[0]  # without the kernel
 
 
 def figure(data: dict[str, Any]) -> Any:
@@ -117,39 +129,42 @@ def figure(data: dict[str, Any]) -> Any:
     def say(text: str, inches: float, **how: Any) -> None:
         drawn.text(0.025, 1 - inches / total, text, va="top", **how)
 
-    say("How long one uncontended acquire and release takes", 0.2, size=14, weight="bold")
-    say(data["machine"], 0.52, size=9, color=FAINT)
-    redbolt = data["redbolt"].partition(",")[0]  # both engines are shown
-    say(f"redbolt {redbolt}  |  {data['python']}  |  {data['servers']}", 0.7, size=9, color=FAINT)
+    say("How long it takes to acquire and release a free lock", 0.2, size=14, weight="bold")
+    say(f"Further left is faster. Measured on {machine(data)}.", 0.55, color=FAINT)
     legend = (
-        "Shape: density of the durations, each at its own scale. Thick line: median. Bar: p99. Dot: p99.9. "
-        "Dashed: median of the C baseline,\na program that sends the same commands over raw sockets. "
-        "The ratio is taken within a pass: median over the passes."
+        "The shapes show how often each duration occurred. Thick line: median. Bar: 99th percentile. "
+        "Dot: 99.9th.\nThe C baseline is a program that sends the same commands and does nothing else."
     )
     say(legend, total - 0.5, size=8, color=FAINT)
     return drawn
 
 
 def sales_figure(data: dict[str, Any]) -> Any:
-    """Draw one line per row: sales per second against the number of workers."""
-    drawn = Figure(figsize=(9, 5), layout="constrained")
-    axes = drawn.subplots()
-    curves = sorted(data["curves"].items(), key=lambda curve: -curve[1][-1][1])
-    for (row, points), marker in zip(curves, "os^Dv*PX<>", strict=False):
-        tint = BASELINE if "no lock" in row else colour(row)
-        axes.plot(*zip(*points, strict=True), marker=marker, color=tint, lw=1.3, label=row)
-    axes.set(xscale="log", yscale="log", xlabel="worker processes", ylabel="sales per second")
-    axes.set_xticks(sorted({workers for _, points in curves for workers, _ in points}))
-    axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-    for axis in (axes.xaxis, axes.yaxis):
-        axis.set_major_formatter("{x:,.0f}")
-    axes.minorticks_off()
-    axes.grid(color=GRID, lw=0.8)
-    axes.spines[["right", "top"]].set_visible(False)
-    axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
-    versions = f"redbolt {data['redbolt']}  |  {data['python']}  |  {data['servers'].partition(';')[0]}"
-    axes.set_title(f"{data['machine']}\n{versions}", loc="left", size=9, color=FAINT)
-    drawn.suptitle("Many workers sell one article", x=0.01, ha="left", size=14, weight="bold")
+    """Draw the speed and the fairness of each row against the number of workers."""
+    drawn = Figure(figsize=(9.5, 5.2), layout="constrained")
+    drawn.get_layout_engine().set(rect=(0, 0, 1, 0.86), wspace=0.06)
+    speed, fairness = drawn.subplots(1, 2)
+    for (row, tint), marker in zip(colours(data["curves"]).items(), "os^Dv", strict=False):
+        workers, sales, shares = zip(*data["curves"][row], strict=True)
+        speed.plot(workers, sales, marker=marker, color=tint, lw=1.6, label=row)
+        fairness.plot(workers, shares, marker=marker, color=tint, lw=1.6)
+    speed.set_yscale("log")
+    speed.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    speed.yaxis.set_major_formatter("{x:,.0f}")
+    fairness.set_ylim(-0.04, 1.04)
+    fairness.yaxis.set_major_formatter("{x:.0%}")
+    titles = "Speed: sales per second", "Fairness: slowest worker's sales ÷ fastest's"
+    for axes, title in zip((speed, fairness), titles, strict=True):
+        axes.set_title(title, loc="left", size=10, weight="bold")
+        axes.set(xscale="log", xlabel="worker processes")
+        axes.set_xticks(sorted({point[0] for points in data["curves"].values() for point in points}))
+        axes.xaxis.set_major_formatter("{x:.0f}")
+        axes.minorticks_off()
+        axes.grid(color=GRID, lw=0.8)
+        axes.spines[["right", "top"]].set_visible(False)
+    drawn.legend(loc="outside lower center", ncols=5, frameon=False)
+    drawn.text(0.01, 0.97, "Many workers sell one article", va="top", size=14, weight="bold")
+    drawn.text(0.01, 0.905, f"Higher is better. Measured on {machine(data)}.", va="top", color=FAINT)
     return drawn
 
 

@@ -282,8 +282,7 @@ def picture(
                 ratio = row["baseline"]["median"]
                 rows.append({"row": row["row"], "p50_us": row["p50_us"], "ratio": ratio, "took_ns": took_ns})
         drawn.append({"title": result["title"], "rows": rows})
-    shown = ("machine", "python", "redbolt", "servers")
-    return {**{name: head[name] for name in shown}, "panels": drawn}
+    return {"machine": head["machine"], "panels": drawn}
 
 
 def draw(interpreter: Path, data: Mapping[str, Any], file: Path) -> None:

@@ -274,7 +274,9 @@ class Blocks(Table):
         yield Form("@idempotent, repeated call, pure engine", pure, peer, 1, "pure")
         peer, awaiting = "redis-py: await client.get(key)", partial(calling, awaited=True)
         yield Form(peer, partial(awaiting, async_client.get, key))
-        repeated = partial(awaiting, decorator(async_client)(pay_async), 4)
+        repeated = partial(
+            awaiting, decorator(async_client, name=self.prefix + ":{request_id}")(pay_async), 4
+        )
         yield ours("async @idempotent, repeated call", repeated, 1, peer)
 
     def judge(self, name: str, slices: dict[str, list[Slice]]) -> Result:
@@ -404,6 +406,6 @@ def tables(setup: Setup) -> Iterator[Table]:
 
 
 def plotted(slices: dict[str, list[Slice]]) -> dict[str, list[Slice]]:
-    """Return the rows of `Blocks` that the plot shows: the usual line in its main forms."""
-    parts = Baseline.name, "with client.lock(name)", "with Lock(client, name)"
-    return {name: row for name, row in slices.items() if any(part in name for part in parts)}
+    """Return the rows of `Blocks` that the plot shows: the usual line, on both engines."""
+    shown = Baseline.name, REDIS_PY, PLAIN, f"{PLAIN}, pure engine"
+    return {name: row for name, row in slices.items() if name in shown}

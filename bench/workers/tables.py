@@ -28,6 +28,7 @@ __all__ = ["Workers", "curves", "tables"]
 
 FEW, MANY, DISTANT = 8, 32, 16
 PLOTTED = 1, 2, 4, FEW, 16, MANY
+CURVES = "Lock", TAKE, REDIS_PY, PEER, LUA
 DELAY = 0.0005
 WARM_UP = 0.15  # seconds of contention before each slice
 OVER_PEER, OVER_DISTANT_PEER = {"transaction": 3.0, "update": 3.0, "Lock": 1.25}, {"transaction": 3.0}
@@ -210,12 +211,12 @@ def tables(setup: Setup, short: bool, plotted: bool = False, can_delay: bool = F
     return chosen
 
 
-def curves(scenarios: Sequence[Scenario]) -> dict[str, list[tuple[int, float]]]:
-    """Return the points of the plot by row: workers, and sales per second."""
-    points: dict[str, list[tuple[int, float]]] = {}
+def curves(scenarios: Sequence[Scenario]) -> dict[str, list[tuple[int, float, float]]]:
+    """Return the points of the plot by row: workers, sales per second, and the least share."""
+    points: dict[str, list[tuple[int, float, float]]] = {}
     for table in scenarios:
         if isinstance(table, Workers) and not table.delay and not table.http:
-            for name in table.passes:
-                label = f"redbolt {name}" if name in OURS else name
-                points.setdefault(label, []).append((table.count, table.rate(name)))
+            for name in filter(table.passes.__contains__, CURVES):
+                label, row = f"redbolt {name}" if name in OURS else name, table.figures(name)
+                points.setdefault(label, []).append((table.count, row["sales"], row["share"]))
     return points
