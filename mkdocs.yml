@@ -1,6 +1,6 @@
 # The documentation as a site: `make docs`.
 site_name: redbolt
-site_description: Distributed locks for Python on Redis, Valkey and ZooKeeper
+site_description: Distributed locks for Python on Redis, Valkey, ZooKeeper, PostgreSQL and MySQL
 docs_dir: docs
 site_dir: build/site
 strict: true
@@ -109,6 +109,7 @@ nav:
       - api/compat.md
   - Background:
       - guarantees.md
+      - compatibility.md
       - performance.md
       - how-it-works.md
       - CONTRIBUTING.md

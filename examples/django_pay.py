@@ -17,7 +17,7 @@ servers: list[str] = []
 
 
 def pay(request: HttpRequest, order: int) -> JsonResponse:
-    with redbolt.Lock(servers[0], f"order:{order}"):
+    with redbolt.Lock(servers[0], f"lock:order:{order}"):
         if order in charged:
             return JsonResponse({"error": "this order is paid"}, status=409)
         charged.append(order)

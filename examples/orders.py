@@ -15,7 +15,7 @@ def main() -> None:
         url = nodes[0].url
         shop = redis.Redis.from_url(url, decode_responses=True)
 
-        @redbolt.locked(url, "order:{order}")
+        @redbolt.locked(url, "lock:order:{order}")
         def handle(order: int) -> str:
             if shop.hget("status", str(order)) == "shipped":
                 return "was shipped already"

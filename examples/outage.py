@@ -10,7 +10,7 @@ EACH = 50
 
 def main() -> None:
     with LocalNodes(5) as nodes:
-        lock = redbolt.RedLock([node.url for node in nodes], "counter", timeout=10)
+        lock = redbolt.RedLock([node.url for node in nodes], "lock:counter", timeout=10)
         count = 0
 
         def work() -> None:

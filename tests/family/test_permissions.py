@@ -8,6 +8,7 @@ import re
 import shutil
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -42,6 +43,10 @@ def knows(node: LocalNode, command: str) -> bool:
         return bool(raw(node, "ACL", "SETUSER", "clerk", f"+{command}"))
     except redis.ResponseError:
         return False
+
+
+def refused(node: LocalNode) -> set[str]:
+    return {entry[entry.index(b"object") + 1].decode() for entry in raw(node, "ACL", "LOG")}
 
 
 @contextmanager
@@ -122,7 +127,7 @@ def use(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: L
         use_further(lock_type, lock, other, node)
     thread.join(5 * SLACK)
     assert not thread.is_alive()
-    assert [entry["object"] for entry in raw(node, "ACL", "LOG") if isinstance(entry, dict)] == []
+    assert refused(node) <= {"redbolt_queue:{name}"}  # the rights of the queue are optional
 
 
 def use_further(lock_type: str, lock: Any, other: Any, node: LocalNode) -> None:
@@ -176,3 +181,20 @@ def test_a_lock_needs_each_command_on_valkey_or_on_redis(engine_kind: str, valke
     with LocalNodes(server="redis-server") as others:
         used = commands_used("Lock", engine_kind, valkey) | commands_used("Lock", engine_kind, others[0])
     assert set(COMMANDS["Lock"]) - used == set()
+
+
+@pytest.mark.parametrize("line", re.findall("^ACL SETUSER .*", PAGE.read_text(), re.M), ids=["lock", "pay"])
+def test_an_acl_line_works_as_printed(line: str, engine_kind: str, node: LocalNode) -> None:
+    raw(node, *line.split())
+    raw(node, "ACL", "LOG", "RESET")
+    user, name = line.split()[2], "pay:17" if "~pay:" in line else "lock:17"
+    url = node.url.replace("//", f"//{user}:secret@")
+    decorator = redbolt.idempotent if "~pay:" in line else redbolt.locked
+    call = decorator(url, name, engine=engine_kind, blocking_timeout=60, node_timeout=5)(lambda: 1)
+    with ThreadPoolExecutor(1) as pool, redbolt.Lock(node.url, name, local_queue=False):
+        waiter = pool.submit(call)
+        eventually(lambda: raw(node, "EXISTS", f"redbolt_queue:{{{name}}}"), what="the waiter has a ticket")
+    assert (waiter.result(), call()) == (1, 1)
+    assert decorator is redbolt.locked or redbolt.forget_result(url, name)
+    assert refused(node) <= {"delifeq", "delex"}
+    raw(node, "ACL", "DELUSER", user)

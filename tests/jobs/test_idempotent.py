@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import pickle
-import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +11,6 @@ from contextlib import ExitStack
 from decimal import Decimal
 from functools import partial
 from itertools import count
-from pathlib import Path
 
 import pytest
 import redis
@@ -226,20 +224,6 @@ def test_a_client_that_decodes_and_adds_a_prefix(make, valkey, caplog):
         assert raw(valkey, "EXISTS", "redbolt_result:{shop:pay:17}")
         assert redbolt.forget_result(client, "pay:17", prefix="shop:")
     assert "decode" not in caplog.text
-
-
-def test_the_documented_rights_suffice(make, valkey):
-    page = (Path(__file__).parents[2] / "docs/idempotent.md").read_text()
-    raw(valkey, *re.search("ACL SETUSER.*", page)[0].split())
-    raw(valkey, "ACL", "LOG", "RESET")
-    url = f"redis://shop:secret@{valkey.host}:{valkey.port}"
-    try:
-        pay = make(client=url)
-        assert [pay(), pay(), pay("{a}"), pay("{a}")] == [1, 1, 2, 2]
-        assert redbolt.forget_result(url, "pay:17")
-        assert "pay:" not in str(raw(valkey, "ACL", "LOG"))
-    finally:
-        raw(valkey, "ACL", "DELUSER", "shop")
 
 
 def test_wrong_arguments_fail_at_decoration(make, valkeys):

@@ -113,7 +113,7 @@ def test_prometheus_counts_the_locks_of_all_workers(recipe, tmp_path, monkeypatc
     with gunicorn(tmp_path, config) as url:
         asyncio.run(pay_all(url))
         scraped = httpx.get(f"{url}/metrics", timeout=LIMIT, trust_env=False).text
-    assert f'redbolt_hold_seconds_count{{lock="order:*",type="Lock"}} {REQUESTS}.0' in scraped
+    assert f'redbolt_hold_seconds_count{{lock="lock:order:*",type="Lock"}} {REQUESTS}.0' in scraped
 
 
 def test_django_redis_and_redbolt_exclude_each_other(recipe, valkey):
@@ -124,9 +124,9 @@ default = dict(BACKEND="django_redis.cache.RedisCache", LOCATION={valkey.url!r})
 settings.configure(CACHES=dict(default=default))
 
 def old_refund(order):
-    with cache.lock("order:17", sleep=0.005):
+    with cache.lock("lock:order:17", sleep=0.005):
         assert order_lock(order).locked()
-        assert not redbolt.Lock(get_redis_connection(), "order:17").locked()
+        assert not redbolt.Lock(get_redis_connection(), "lock:order:17").locked()
         work()
 
 list(ThreadPoolExecutor({WORKERS}).map(lambda call: call(17), [refund, old_refund] * {REQUESTS // 2}))
