@@ -28,7 +28,7 @@ OLDEST_TESTS ?= $(addsuffix .py,$(addprefix tests/lock/test_,errors node adoptio
 	tests/cli/test_cli.py tests/jobs/test_cron.py tests/zookeeper/test_zookeeper_leader.py \
 	$(addprefix tests/monitoring/test_exporters.py::test_,prometheus opentelemetry)
 
-.PHONY: setup bench bench-micro test test-rest test-all test-oldest test-types lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
+.PHONY: setup bench bench-micro test test-rest test-all test-oldest test-types test-windows lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
 .DEFAULT_GOAL := setup
 
 setup: $(VENV)/.core
@@ -84,6 +84,9 @@ build/pyright/node_modules: tests/type_checks/package.json tests/type_checks/pac
 test-types: setup build/pyright/node_modules
 	$(BIN)/mypy tests/type_checks/uses.py
 	build/pyright/node_modules/.bin/pyright --project tests/type_checks --pythonpath $(BIN)/python
+
+test-windows: setup
+	$(BIN)/python -m tests.windows $(ARGS)
 
 mutants: setup
 	$(BIN)/python -m tests.mutants $(ARGS)

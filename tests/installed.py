@@ -33,7 +33,7 @@ def wrong_engines(wanted: list[str]) -> str:
     choice = redbolt.engine()
     if choice.name != wanted[0]:
         return f"the engine is {choice}, not {wanted[0]}"
-    if "native" not in wanted and not re.search("run `.*redbolt|needs the GIL", choice.reason):
+    if "native" not in wanted and not re.search("install redbolt again|needs the GIL", choice.reason):
         return f"it does not say how to get the native engine: {choice.reason}"
     return ""
 

@@ -1,10 +1,5 @@
 """Distributed locks on Redis and Valkey."""
 
-import sys
-
-if sys.platform == "win32":
-    raise ImportError("redbolt runs on Linux and macOS, not on Windows: use WSL or a Linux container")
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import sys
 import sysconfig
 import threading
@@ -27,7 +28,7 @@ __all__ = ["LockLosses", "SourceLine"]
 
 _MOST: Final = 1000  # lines under a lock
 _OTHERS: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
-_PACKAGES: Final = (f"{redbolt.__path__[0]}/", f"{redis.__path__[0]}/")  # `pip --target` puts them anywhere
+_PACKAGES: Final = (redbolt.__path__[0] + os.sep, redis.__path__[0] + os.sep)  # `pip --target` moves them
 
 _WRITES: Final = frozenset(
     [
@@ -173,7 +174,7 @@ class SourceLine(NamedTuple):
     line: int
 
     def __str__(self) -> str:
-        return f"{self.file.rpartition('/')[2]}:{self.line}"
+        return f"{os.path.basename(self.file)}:{self.line}"
 
 
 def _is_users(frame: FrameType) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias, Union
 
 from redbolt._base.connected import Connected
 from redbolt._base.log import warn_once
+from redbolt._base.system import WINDOWS
 from redbolt._clients.client_types import GlideConfiguration, RedisClient, gives_settings, is_cluster, refusal
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
@@ -93,6 +94,8 @@ class Node:
                 raise ValueError(f"{name} must be from {least} to {most}, not {value}")
         if self.path is None and not self.host:
             raise ValueError("a node needs a host or the path of a unix socket")
+        if self.path is not None and WINDOWS:
+            raise ValueError("unix sockets do not work on Windows: give a host and a port")
         if self.path is not None and not 0 < len(self.path.encode()) <= 107:
             raise ValueError("the path of a unix socket must have from 1 to 107 bytes")
         protocol = self.protocol

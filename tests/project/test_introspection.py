@@ -2,8 +2,6 @@
 
 import inspect
 import pickle
-import runpy
-import sys
 from datetime import timedelta
 from functools import partial
 
@@ -94,9 +92,3 @@ def test_a_pickled_locker_releases_the_lock_of_the_original(engine_kind, valkey,
     token, copy = locker.acquire("a"), pickle.loads(pickle.dumps(locker))
     assert (copy.team, copy.engine_choice.name) == ("sales", engine_kind)
     assert copy.release("a", token)
-
-
-def test_the_import_on_windows_names_the_supported_systems(monkeypatch):
-    with monkeypatch.context() as patch, pytest.raises(ImportError, match=r"Linux and macOS.*WSL"):
-        patch.setattr(sys, "platform", "win32")
-        runpy.run_path(redbolt.__file__)

@@ -24,5 +24,5 @@ def test_a_missing_extra_names_its_packages(extra: str) -> None:
     module, use = USES[extra]
     code = f"import os, sys; os.environ['PATH'] = ''; sys.modules[{module!r}] = None; {use}"
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    packages = " ".join(re.split("[<>=]", one)[0] for one in PROJECT["optional-dependencies"][extra])
+    packages = " ".join(re.split("[<>=;]", one)[0] for one in PROJECT["optional-dependencies"][extra])
     assert run.stderr.endswith(f" needs the module {module}: run `pip install {packages}`\n")

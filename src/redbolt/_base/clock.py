@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Final
 
-from redbolt._base import process
+from redbolt._base import process, system
 
 __all__ = [
     "NEVER",
@@ -23,14 +21,8 @@ __all__ = [
 NEVER: Final = 1 << 62
 """A time that the clock never reaches (146 years). A duration can be added without overflowing 64 bits."""
 
-if hasattr(time, "CLOCK_BOOTTIME"):
-    _CLOCK_ID = time.CLOCK_BOOTTIME
-elif sys.platform == "darwin":  # here CLOCK_MONOTONIC stops during suspend, CLOCK_MONOTONIC_RAW does not
-    _CLOCK_ID = time.CLOCK_MONOTONIC_RAW
-else:
-    _CLOCK_ID = time.CLOCK_MONOTONIC
-
-_gettime_ns = time.clock_gettime_ns
+_CLOCK_ID = system.CLOCK_ID
+_gettime_ns = system.clock_gettime_ns
 _offset_ns = 0
 _moved = threading.Condition()
 _hooks: list[Callable[[int], None]] = []
@@ -71,7 +63,7 @@ def sleep_until(deadline_ns: int, unless: Callable[[], bool] | None = None) -> N
     """
     with _moved:
         while (left := deadline_ns - now_ns()) > 0 and not (unless is not None and unless()):
-            _moved.wait(min(left / 1e9, threading.TIMEOUT_MAX))
+            _moved.wait(min(left / 1e9, system.LONGEST_WAIT))
 
 
 def wake_sleepers() -> None:

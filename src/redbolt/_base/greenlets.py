@@ -4,12 +4,12 @@ blocks.
 
 from __future__ import annotations
 
-import select
 import threading
 from importlib import import_module
 from typing import Protocol
 
 from redbolt._base import process
+from redbolt._base.system import WINDOWS, select
 
 __all__ = ["Poll", "poll"]
 
@@ -24,7 +24,7 @@ class Poll(Protocol):
 
 def poll() -> Poll:
     """A `select.poll` for this program. Waiting with it blocks no other greenlet."""
-    library = process.patched_by()
+    library = "" if WINDOWS else process.patched_by()  # there it calls `select.select`, which they patch
     if library == "gevent":
         return _GeventPoll()
     if library == "eventlet":

@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import os
 
+from redbolt._base.system import files
+
 __all__ = ["Pipe"]
 
 
@@ -22,18 +24,18 @@ class Pipe:
         if self._stats and not self.is_ours():
             self.close()
         if not self._ends:
-            self._ends.extend(itertools.starmap(os.pipe, ((),)))  # in one call, which cannot be interrupted
+            self._ends.extend(itertools.starmap(files.pipe, ((),)))  # one call, which cannot be interrupted
         if not self._stats:
             for end in self._ends[0]:
-                os.set_blocking(end, False)
-            self._stats = {end: os.fstat(end) for end in self._ends[0]}
+                files.set_blocking(end, False)
+            self._stats = {end: files.fstat(end) for end in self._ends[0]}
         return self._ends[0][0]
 
     def is_ours(self) -> bool:
         """Whether both ends still refer to this pipe: a program may close them and reuse the numbers."""
         stats = self._stats
         try:
-            return bool(stats) and all(os.path.samestat(os.fstat(end), stats[end]) for end in stats)
+            return bool(stats) and all(os.path.samestat(files.fstat(end), stats[end]) for end in stats)
         except OSError:
             return False
 
@@ -41,14 +43,14 @@ class Pipe:
         """End the poll that runs, or else the next one."""
         if self.is_ours():
             try:
-                os.write(self._ends[0][1], b"\0")
+                files.write(self._ends[0][1], b"\0")
             except (OSError, IndexError):
                 pass  # the pipe is full, so the poll ends anyway; or it was just closed
 
     def drain(self) -> None:
         """Empty the pipe, so that the next poll waits again. It must be readable, or eventlet would block."""
         try:
-            os.read(self._ends[0][0], 65_536)
+            files.read(self._ends[0][0], 65_536)
         except BlockingIOError:
             pass
 
@@ -58,7 +60,7 @@ class Pipe:
             self._ends.clear()
         self._stats = {}
         while self._ends:
-            list(map(os.close, self._ends.pop()))  # both in one call, too
+            list(map(files.close, self._ends.pop()))  # both in one call, too
 
     def __bool__(self) -> bool:
         return bool(self._ends)

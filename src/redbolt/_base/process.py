@@ -13,6 +13,8 @@ import uuid
 from collections.abc import Callable, Hashable
 from typing import Any, Generic, TypeVar
 
+from redbolt._base.system import register_at_fork
+
 __all__ = [
     "ThreadLocal",
     "check_process",
@@ -196,4 +198,4 @@ def is_subinterpreter() -> bool:
     return bool(main != current)
 
 
-os.register_at_fork(after_in_child=forked)
+register_at_fork(after_in_child=forked)

@@ -20,4 +20,7 @@ def main() -> None:
         sys.exit(str(missing_extra("redbolt: the command", "click")))
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # not every encoding has all names
-    cli(prog_name="redbolt")
+    try:
+        cli(prog_name="redbolt", windows_expand_args=False)  # a pattern is for locks, not for files
+    except NotImplementedError as error:
+        sys.exit(f"redbolt: {error}")

@@ -15,6 +15,7 @@ from types import FrameType
 from typing import Any, Final
 
 from redbolt._backends import Backend
+from redbolt._base.system import require_posix
 from redbolt._cli.process_tree import ProcessTree
 from redbolt._cli.terminal import Terminal
 from redbolt.errors import LockError, LockNotOwned, quoted
@@ -28,8 +29,8 @@ UNAVAILABLE: Final = 69
 LOST: Final = 70
 """The exit code if the lock was lost while the command ran: EX_SOFTWARE."""
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126  # as shells have them
-_ENDING = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
-_FORWARDED = (*_ENDING, signal.SIGUSR1, signal.SIGUSR2)
+_ENDING = [one for one in signal.Signals if one.name in ("SIGTERM", "SIGHUP", "SIGINT", "SIGQUIT")]
+_FORWARDED = _ENDING + [one for one in signal.Signals if one.name in ("SIGUSR1", "SIGUSR2")]
 _KILL_AFTER: Final = 2.0  # seconds between TERM and KILL if the lock has another holder already
 
 
@@ -76,6 +77,7 @@ def run(
     Returns:
         The exit code: that of the command, or one of this module.
     """
+    require_posix("`redbolt run`", "start the command from a function under @redbolt.locked")
     for number in _caught(signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupted)
     code, acquired = 0, False

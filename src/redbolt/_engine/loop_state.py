@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.system import watcher_for
 from redbolt._engine import (
     READABLE,
     WRITABLE,
@@ -48,7 +49,7 @@ class Loop:
 
     __slots__ = (
         "__weakref__", "_alarms", "_cancelled", "_context", "_generator", "_numbers", "_rings", "_rings_ns",
-        "_sleepers", "engines", "generation", "ref", "waiting",
+        "_sleepers", "_watcher", "engines", "generation", "ref", "waiting",
     )  # fmt: skip
 
     def __init__(self, loop: AbstractEventLoop) -> None:
@@ -61,6 +62,7 @@ class Loop:
         self._rings: TimerHandle | None = None
         self._rings_ns = NEVER
         self._sleepers: dict[Future[None], Callable[[], bool] | None] = {}
+        self._watcher = watcher_for(loop)
         self.engines: dict[Engine, Any] = {}
         self.waiting: set[Future[Any]] = set()  # keeps futures and tasks that nothing else may refer to
 
@@ -103,11 +105,12 @@ class Loop:
             return
         inside = self._context.copy().run
         changed = events ^ before
+        watcher: Any = self._watcher or loop
         try:
             if changed & READABLE:
-                inside(loop.add_reader, fd, readable) if events & READABLE else loop.remove_reader(fd)
+                inside(watcher.add_reader, fd, readable) if events & READABLE else watcher.remove_reader(fd)
             if changed & WRITABLE:
-                inside(loop.add_writer, fd, writable) if events & WRITABLE else loop.remove_writer(fd)
+                inside(watcher.add_writer, fd, writable) if events & WRITABLE else watcher.remove_writer(fd)
         except RuntimeError:  # uvloop saw a socket error and stopped watching: read the error
             loop.call_soon(readable, context=self._context)
 

@@ -7,7 +7,6 @@ connections, and are freed as soon as no lock refers to them.
 
 from __future__ import annotations
 
-import os
 import threading
 import weakref
 from collections.abc import Callable, Hashable
@@ -16,6 +15,7 @@ from typing import Final
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
+from redbolt._base.system import register_at_fork
 from redbolt._engine.contract import Engine
 from redbolt.node import Node
 
@@ -188,6 +188,6 @@ def _new_mutex() -> None:
     _lock = threading.RLock()
 
 
-os.register_at_fork(before=_end_sweeper)
+register_at_fork(before=_end_sweeper)
 process.on_fork(_new_mutex)
 process.on_patch(_new_mutex)  # the old one cannot distinguish greenlets

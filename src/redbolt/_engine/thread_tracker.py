@@ -5,12 +5,12 @@ from __future__ import annotations
 import threading
 import weakref
 from contextlib import suppress
-from select import POLLIN, POLLOUT
 from types import SimpleNamespace
 from typing import Final
 
 from redbolt._base import clock, greenlets, process
 from redbolt._base.pipe import Pipe
+from redbolt._base.system import select
 from redbolt._engine.contract import READABLE, TRACKING_LOST, WRITABLE, Engine, Event, LoopConnections
 
 __all__ = ["ThreadTracker"]
@@ -84,7 +84,7 @@ class ThreadTracker:
                         self._pipe.drain()
                     elif index == _PIPE:
                         self._open_pipe()
-                    elif events & POLLOUT or wanted == WRITABLE:
+                    elif events & select.POLLOUT or wanted == WRITABLE:
                         connections.write(index)
                     else:
                         connections.read(index)
@@ -174,7 +174,7 @@ class ThreadTracker:
                 with suppress(KeyError):
                     self._poll.unregister(known)
         if events:
-            mask = (POLLIN if events & READABLE else 0) | (POLLOUT if events & WRITABLE else 0)
+            mask = (select.POLLIN if events & READABLE else 0) | (select.POLLOUT if events & WRITABLE else 0)
             self._poll.register(fd, mask)
             self._listened[fd] = index, events
 

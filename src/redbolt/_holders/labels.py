@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from dataclasses import dataclass
 from datetime import datetime
@@ -35,7 +36,7 @@ def label_for(caller: str, file: str, line: int | None) -> bytes:
     """The label for a caller of this name at this place. So each place is checked once, not each acquire."""
     if caller not in ("leader", "redbolt.Stock"):  # no code of the user runs under these locks here
         warn_if_in_transaction()
-    return b":%b:%b:%d" % (clean(caller, 24), clean(file.rpartition("/")[2], 40), line or 0)
+    return b":%b:%b:%d" % (clean(caller, 24), clean(os.path.basename(file), 40), line or 0)
 
 
 @dataclass(frozen=True)

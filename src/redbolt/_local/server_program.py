@@ -9,6 +9,7 @@ import subprocess
 from pathlib import Path
 
 from redbolt._base.extras import missing_extra
+from redbolt._base.system import require_posix
 
 
 def find_server(server: str | os.PathLike[str] | None = None) -> str:
@@ -24,7 +25,9 @@ def find_server(server: str | os.PathLike[str] | None = None) -> str:
 
     Raises:
         FileNotFoundError: no such program was found.
+        NotImplementedError: this is Windows.
     """
+    require_posix("a local server", "start Redis or Valkey in a container")
     candidates: list[str | None] = []
     if server in (None, "valkey"):
         candidates += [_embedded_server(), shutil.which("valkey-server")]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable, Hashable, Mapping
 from datetime import timedelta
@@ -11,6 +10,7 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
 from redbolt._base.redirects import redirects
+from redbolt._base.system import ENGINE_VARIABLE, ENVIRONMENT
 from redbolt._clients.sameness import servers_of
 from redbolt._engine import Engine, chosen, is_of_slot, on_close, on_idle
 from redbolt._engine.drivers import LockSpec
@@ -23,8 +23,6 @@ __all__ = ["Profile", "known", "profile_for"]
 
 _MOST: Final = 256
 _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes, timedelta, DefaultTimeout))
-# The dict behind it, since `os.environb.get` raises and catches two exceptions for a missing variable.
-_ENVIRONMENT: Final[Mapping[bytes, bytes]] = getattr(os.environb, "_data", os.environb)
 
 known: Final[dict[Hashable, Profile]] = {}
 """The cache of `profile_for`. ``_core/profiles.pxi`` builds the same keys, and adds an entry per class."""
@@ -147,7 +145,7 @@ def profile_for(
     if not _IMMUTABLE.issuperset(types):
         return make()
     # Equal nodes may differ in their timeouts. The profile keeps its nodes alive, and so their ids.
-    key = (kind, tuple(map(id, nodes)), options, types, _ENVIRONMENT.get(b"REDBOLT_ENGINE"), threading.local)
+    key = (kind, tuple(map(id, nodes)), options, types, ENVIRONMENT.get(ENGINE_VARIABLE), threading.local)
     profile = known.get(key)
     if profile is None:
         if len(known) >= _MOST:

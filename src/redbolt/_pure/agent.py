@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import os
-import select
 import sys
 import threading
 import time
@@ -18,6 +17,7 @@ from typing import Final, Protocol
 from redbolt._base import clock, greenlets, process
 from redbolt._base.clock import NEVER
 from redbolt._base.pipe import Pipe
+from redbolt._base.system import register_at_fork, select
 
 __all__ = ["AGENT", "Agent", "Job"]
 
@@ -264,4 +264,4 @@ def _is_there(thread: threading.Thread) -> bool:
 AGENT = Agent()
 process.on_fork(AGENT.after_fork)
 process.on_patch(AGENT.after_patch)
-os.register_at_fork(before=AGENT.before_fork)
+register_at_fork(before=AGENT.before_fork)

@@ -11,7 +11,6 @@ call that creates it; and ``busy`` tells whether a step was under way.
 
 from __future__ import annotations
 
-import select
 import socket
 from collections import deque
 from functools import partial
@@ -21,6 +20,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from redbolt import _engine
 from redbolt._base.clock import now_ns
+from redbolt._base.system import select
 from redbolt._pure import handshake
 from redbolt._pure.node_state import NodeState
 from redbolt._pure.opening import (

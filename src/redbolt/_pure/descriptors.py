@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import os
 from typing import Final, TypeAlias
+
+from redbolt._base.system import files
 
 __all__ = ["NOBODY", "Identity", "identity"]
 
@@ -16,7 +17,7 @@ NOBODY: Final[Identity] = (-1, -1)
 def identity(fd: int) -> Identity:
     """Return what a descriptor refers to now; NOBODY if it is closed."""
     try:
-        found = os.fstat(fd)
+        found = files.fstat(fd)
     except OSError:
         return NOBODY
     return found.st_dev, found.st_ino

@@ -8,7 +8,6 @@ object is only kept alive.
 from __future__ import annotations
 
 import errno
-import os
 import socket
 import ssl
 import sys
@@ -20,6 +19,7 @@ from types import FrameType
 from typing import Any
 
 from redbolt._base import process
+from redbolt._base.system import AF_UNIX, register_at_fork, strerror
 from redbolt._clients.dialer import Dialer
 from redbolt._pure.opening import is_to_itself, keep_alive
 from redbolt._pure.tls import TlsSocket
@@ -196,9 +196,9 @@ class Dialing:
                 raise _Unfit(f"{self._dialer.name} has no socket that a lock can use")
             if _has_unread(connection):
                 raise _Unfit(f"{self._dialer.name} has left something unread after connecting")
-            if sock.family != socket.AF_UNIX:
+            if sock.family != AF_UNIX:
                 if is_to_itself(sock):
-                    raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+                    raise ConnectionRefusedError(errno.ECONNREFUSED, strerror(errno.ECONNREFUSED))
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 # If the client has set keepalive, its settings are kept.
                 if not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
@@ -228,7 +228,7 @@ class Dialing:
         if module not in ("builtins", "redis", "socket", "ssl", "valkey") or not _names(error) & _OPEN:
             return f"{name} was raised by {self._dialer.name} while connecting"
         text = " ".join(self._node.scrubbed(str(error)).split())
-        if self._dialer.what == "TLS" and any(os.strerror(code) in text for code in _UNREADABLE):
+        if self._dialer.what == "TLS" and any(strerror(code) in text for code in _UNREADABLE):
             return f"[SSL: SETTINGS] {text[:_MOST_TEXT]}"
         return f"{name}: {text[:_MOST_TEXT]}"
 
@@ -277,5 +277,5 @@ def _in_child() -> None:
     _inherited.clear()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_inherited.clear)
+register_at_fork(before=_before_fork, after_in_parent=_inherited.clear)
 process.on_fork(_in_child)

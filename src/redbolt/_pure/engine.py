@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from redbolt import _engine
 from redbolt._base import greenlets, process
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.system import select
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import errors_for_any_client
 from redbolt._engine import TRACKING_LOST

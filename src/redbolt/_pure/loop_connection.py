@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import select
 from typing import TYPE_CHECKING
 
+from redbolt._base.system import select
 from redbolt._pure.connection import HANDSHAKE, NO_SIGNAL, READY, Connection
 from redbolt._pure.request import Request
 

@@ -7,7 +7,6 @@ agent undoes the requests that ran on them, and `LoopConnections` opens others.
 
 from __future__ import annotations
 
-import select
 import weakref
 from asyncio import Future
 from threading import get_ident
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.system import select
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import READABLE, TRACKING_LOST, WRITABLE, LoopAdapter
 from redbolt._engine.settings import AttemptSettings

@@ -7,12 +7,12 @@ it sends the commands in the outboxes of the others.
 
 from __future__ import annotations
 
-import select
 from collections import deque
 from typing import TYPE_CHECKING
 
 from redbolt._base import greenlets
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.system import select
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,

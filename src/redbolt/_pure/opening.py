@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import errno
-import os
-import select
 import socket
-import struct
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, select, strerror
 from redbolt._pure import descriptors
 from redbolt._pure.descriptors import NOBODY
 from redbolt._pure.resolve import Address, LookUp
@@ -35,9 +33,7 @@ RETIRED: Final = 6
 CLOSED: Final = 7
 
 _AGAIN_NS = 1_000_000
-_UNDER_WAY = frozenset((errno.EINPROGRESS, errno.EINTR))
 _LATER = frozenset((errno.EAGAIN, errno.EWOULDBLOCK))
-_RESET: Final = struct.pack("ii", 1, 0)
 _KEEP_ALIVE: Final = tuple(
     (getattr(socket, name), value)
     for names, value in (
@@ -160,7 +156,7 @@ class Opening:
                 self._identity = descriptors.identity(sock.fileno())
                 self.fd = sock.fileno()
                 sock.setblocking(False)
-                if family != socket.AF_UNIX:
+                if family != AF_UNIX:
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     keep_alive(sock)
                 error = sock.connect_ex(address)
@@ -170,30 +166,30 @@ class Opening:
             if error == 0:
                 self._finish_connect(now)
                 return
-            if error in _UNDER_WAY:
+            if error in CONNECTING_ERRORS:
                 left = count - self._next
                 if left:  # an address that does not answer leaves time for the others
                     end_ns = min(self.opened_ns + self.node_timeout_ns, self.connect_by_ns or NEVER)
                     self._switch_ns = now + max(0, end_ns - now) // (left + 1)
                 return
-            if error in _LATER and family == socket.AF_UNIX:  # the backlog of the server is full
+            if error in _LATER and family == AF_UNIX:  # the backlog of the server is full
                 self.shut_box()
                 self.again_ns = now + _AGAIN_NS
                 return
-            cause = os.strerror(error)
+            cause = strerror(error)
         self.end(cause)
 
     def _finish_connect(self, now: int) -> None:
         assert self.sock is not None
         error = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        if not error and self.sock.family != socket.AF_UNIX:
+        if not error and self.sock.family != AF_UNIX:
             try:
                 if is_to_itself(self.sock):
                     error = errno.ECONNREFUSED
             except OSError as problem:  # the connection was accepted, and reset at once
                 error = problem.errno or errno.ECONNRESET
         if error:
-            self._next_address(now, os.strerror(error))
+            self._next_address(now, strerror(error))
         else:
             self._switch_ns = 0
             self.place = self.node.first_address = (self.place + self._next - 1) % len(self._addresses)
@@ -237,7 +233,7 @@ class Opening:
         """Have `shut_box` reset the connection, and discard what was not delivered."""
         if self.sock is not None and not self.has_lost_its_socket():
             with suppress(OSError):
-                self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+                self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_RESET)
 
     def shut_box(self) -> None:
         """Close the socket, if its descriptor is still ours."""
@@ -269,10 +265,12 @@ def is_to_itself(sock: socket.SocketType) -> bool:
     """
     if sock.getsockname() != sock.getpeername():
         return False
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_RESET)
     return True
 
 
 def reason(problem: Exception) -> str:
     """Return why a socket call failed, in the system's words."""
-    return (problem.strerror if isinstance(problem, OSError) else None) or str(problem)
+    if isinstance(problem, OSError) and problem.errno:
+        return strerror(problem.errno, problem.strerror)
+    return str(problem)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from redbolt._base import process
+from redbolt._base.system import AF_UNIX
 from redbolt.node import Node
 
 __all__ = ["Address", "LookUp", "Resolver"]
@@ -74,7 +75,7 @@ class Resolver:
         found = LookUp()
         found.done = True
         if node.path is not None:
-            found.addresses = [(socket.AF_UNIX, node.path)]
+            found.addresses = [(AF_UNIX, node.path)]
             return found
         if node.discovery is not None:
             return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 
 from redbolt._base.clock import now_ns
+from redbolt._base.system import LONGEST_WAIT
 
 __all__ = ["WakeEvent"]
 
@@ -20,10 +21,10 @@ class WakeEvent:
 
     def wait(self, until_ns: int) -> bool:
         """Block until it is woken (True), or until the clock reads ``until_ns`` (False)."""
-        left = until_ns - now_ns()
-        if left <= 0:
-            return self._closed.acquire(blocking=False)
-        return self._closed.acquire(timeout=min(left / 1e9, threading.TIMEOUT_MAX))
+        while (left := until_ns - now_ns()) > 0:
+            if self._closed.acquire(timeout=min(left / 1e9, LONGEST_WAIT)):
+                return True
+        return self._closed.acquire(blocking=False)
 
     def wake(self) -> None:
         """End the wait that runs, or else the next one."""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
-import os
 import re
 
 from redis import exceptions
 from redis.exceptions import RedisError
 
+from redbolt._base.system import strerror
 from redbolt.node import Node
 
 __all__ = ["BEHIND", "error_of"]
@@ -62,7 +62,7 @@ def error_of(cause: str, node: Node) -> RedisError:
     if cause == "the server closed the connection":
         return exceptions.ConnectionError("Connection closed by server.")
     for code in errno.errorcode:
-        if os.strerror(code) == cause:
+        if strerror(code) == cause:
             if code in (errno.ECONNRESET, errno.EPIPE):
                 return exceptions.ConnectionError(f"Error while reading from {where} : {(code, cause)}")
             return exceptions.ConnectionError(f"Error {code} connecting to {where}. {cause}.")

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import threading
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable
 from typing import Any, Final, TypeAlias
 
+from redbolt._base.system import ENGINE_VARIABLE, ENVIRONMENT
 from redbolt._clients.client_types import gives_settings, is_pipeline
 from redbolt._engine import Engine, EngineChoice, chosen, on_close, on_idle
 from redbolt.compat.redis_py._library import Library, library_for
@@ -20,8 +20,6 @@ Route: TypeAlias = tuple[Library, Engine, EngineChoice, int, Node]
 _LIMIT: Final = 60.0  # seconds to wait for a reply if the client has no socket timeout
 _LONGEST_LIMIT: Final = 86_400.0
 _MOST: Final = 256  # entries of each cache
-# The dict behind it, since `os.environb.get` raises and catches two exceptions for a missing variable.
-_ENVIRONMENT: Final[Mapping[bytes, bytes]] = getattr(os.environb, "_data", os.environb)
 
 _libraries: dict[tuple[type, bool], Library] = {}  # for the classes of clients that have settings
 _routes: dict[Hashable, Route] = {}
@@ -45,7 +43,7 @@ def route_for(client: Any, for_asyncio: bool, kind: str | None) -> Route | None:
         return None
     # Equal nodes may differ in their timeouts. A route keeps its node alive, and so the id.
     # `threading.local` is replaced when threads become greenlets.
-    key = id(node), kind, _ENVIRONMENT.get(b"REDBOLT_ENGINE"), threading.local
+    key = id(node), kind, ENVIRONMENT.get(ENGINE_VARIABLE), threading.local
     route = _routes.get(key)
     if route is None and _suits_an_engine(node):
         limit_ns = int(min(node.socket_timeout or _LIMIT, _LONGEST_LIMIT) * 1e9)

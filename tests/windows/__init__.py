@@ -1,0 +1,1 @@
+"""The pure engine on Windows, tested under Wine."""
