@@ -747,27 +747,19 @@ cdef void conn_take(
         conn_decipher(e, cs, conn, chunk, size)
 
 
-cdef ssize_t conn_plain(Connection* conn, char* plain, size_t room) noexcept nogil:
-    """Decipher some of what was fed to the TLS session; see `rb_tls_read`. Send what TLS itself has to say. The mutex is
-    held.
-    """
-    cdef const char* output = NULL
-    cdef ssize_t size = rb_tls_read(conn.tls, plain, room)
-    cdef size_t length = rb_tls_output(conn.tls, &output)
-    if length:
-        conn_send(conn, output, length)
-    return size
-
-
 cdef void conn_decipher(Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size) noexcept nogil:
     """Process bytes that have arrived over TLS. The mutex is held."""
     cdef char[CHUNK] plain
     cdef char[CAUSE] cause
     cdef int64_t born_ns = conn.born_ns
-    if size:
-        rb_tls_feed(conn.tls, chunk, size)
+    cdef const char* output = NULL
+    cdef size_t length
+    rb_tls_feed(conn.tls, chunk, size)
     while conn.tls != NULL and conn.born_ns == born_ns:  # else it has ended, and may have been opened again
-        size = conn_plain(conn, plain, sizeof(plain))
+        size = rb_tls_read(conn.tls, plain, sizeof(plain))
+        length = rb_tls_output(conn.tls, &output)
+        if length:  # what TLS itself has to say
+            conn_send(conn, output, length)
         if size == 0:
             return
         if size > 0:

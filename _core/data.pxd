@@ -391,7 +391,7 @@ cdef struct LoopRequest:        # a request on loop connections
     int tries                   # it was started by `attempt`
     int64_t due_ns
     Text arguments              # the bytes that its arguments point to
-    LoopRequest* next           # in the list of running or decided requests, or in the free list
+    LoopRequest* next           # in the list of running or decided requests
     LoopRequest* previous
     LoopRequest* next_voted
     void* votes                 # the Votes to fill; NULL when that is done

@@ -187,15 +187,11 @@ cdef void run_request(Request* r) noexcept nogil:
         r.started_ns = rb_now_ns()
     fix_timeout(r)
     cs.running = r
-    if is_calm(r, &cs.conn[0]):
-        ask_alone(r, &cs.conn[0])
-    else:
-        make_undo(r)
-        for i in range(e.nodes):
-            begin_node(r, e.order[i])
+    make_undo(r)
+    for i in range(e.nodes):
+        begin_node(r, e.order[i])
     if r.waits:
-        if not (r.interrupted or r.forked):
-            wait_for_votes(r)
+        wait_for_votes(r)
         if r.forked:  # this is the child process, which owns no part of the request
             return
     finish_request(r)
@@ -213,102 +209,6 @@ cdef void make_undo(Request* r) noexcept nogil:
         if after and r.undo != NULL:
             r.undo.replaces = rb_hash(r.arg[after].bytes, r.arg[after].length)
 
-
-# ---- the shortcut for one node ----
-
-cdef bint is_calm(const Request* r, const Connection* conn) noexcept nogil:
-    """Whether the engine has a single node, with a ready connection that has no pending replies and on which the
-    node has answered this command before. One command may be queued, to be sent with this one.
-    """
-    cdef NodeState* node = r.engine.node[0]
-    if r.engine.nodes > 1 or conn.state != READY or conn.fed:
-        return False
-    if conn.slots > 1 or conn.slots != (conn.held_ns != 0) or (conn.slots == 0 and conn.out.length):
-        return False
-    if r.asking or not r.waits or r.behind or r.companion_count or not r.asked & r.maybe_written & 1 or r.node_timeout_ns < SLICE_NS:
-        return False
-    forget_lacks(node, r.started_ns)
-    if node.unresponsive or node.unconfirmed or conn.grants_ns or is_doubtful(node, conn):
-        return False
-    return is_proven(conn, r.command, node.variant[r.command]) and r.started_ns - conn.replied_ns <= TRUSTED_NS
-
-
-cdef void ask_alone(Request* r, Connection* conn) noexcept nogil:
-    """Send the command and wait for one of the usual replies. If another reply arrives, or none within one slice,
-    the request continues on the general path.
-    """
-    cdef char[CHUNK] chunk
-    cdef ssize_t size = -1
-    cdef int error = EAGAIN
-    cdef int vote = OPEN
-    cdef int queued, skip
-    cdef bint deciphered = False
-    pthread_mutex_lock(&conn.mutex)
-    queued = conn.slots
-    send_if_ready(r, conn)
-    pthread_mutex_unlock(&conn.mutex)
-    if r.sent and conn.out.length == 0:
-        size = recv(conn.fd, chunk, sizeof(chunk), 0)
-        error = errno
-    pthread_mutex_lock(&conn.mutex)
-    if size > 0 and conn.tls != NULL:
-        rb_tls_feed(conn.tls, chunk, size)
-        size = conn_plain(conn, chunk, sizeof(chunk))
-        deciphered = True
-    if size > 0 and conn.slots == queued + 1:
-        skip = FLAG_SIZE if queued and is_flag(chunk, size) and slot_at(conn, 0).undo == NULL else 0
-        if skip or not queued:
-            vote = usual_vote(prepared[r.command].decoder, chunk + skip, size - skip, &r.deleted)
-    if vote != OPEN:
-        conn.first = (conn.first + conn.slots) & (conn.room - 1)
-        conn.slots = 0
-        conn.backlog = 0
-        conn.replied_ns = r.started_ns
-        r.vote[0] = <uint8_t>vote
-    else:
-        make_undo(r)
-        if r.sent:
-            slot_at(conn, queued).undo = packed_keep(r.undo)
-        if deciphered:
-            if size > 0:
-                conn_take_replies(r.engine, r.conn_set, conn, chunk, size)
-            if conn.tls != NULL:  # the rest, or the error
-                conn_decipher(r.engine, r.conn_set, conn, NULL, 0)
-            send_if_ready(r, conn)
-        elif size >= 0 or (error != EAGAIN and error != EINTR):
-            conn_take(r.engine, r.conn_set, conn, chunk, size, error)
-            send_if_ready(r, conn)
-    pthread_mutex_unlock(&conn.mutex)
-    if size < 0 and not deciphered and r.sent and (error == EAGAIN or error == EINTR):
-        look_for_signals(r)
-
-
-cdef enum:
-    FLAG_SIZE = 4  # bytes of the reply 0 or 1
-
-
-cdef inline bint is_flag(const char* reply, size_t size) noexcept nogil:
-    """Whether the first reply is 0 or 1."""
-    return size > FLAG_SIZE and (memcmp(reply, b":1\r\n", FLAG_SIZE) == 0 or memcmp(reply, b":0\r\n", FLAG_SIZE) == 0)
-
-
-cdef inline int usual_vote(int decoder, const char* reply, size_t size, int* deleted) noexcept nogil:
-    """The vote for one of the usual replies, as `decode` returns it; OPEN for any other reply."""
-    if decoder == OK or decoder == FLAG:
-        if size == 5 and memcmp(reply, b"+OK\r\n", 5) == 0:
-            return YES
-        if size == 5 and memcmp(reply, b"$-1\r\n", 5) == 0:
-            return NO
-    if size == 4 and (decoder == FLAG or decoder == GONE):
-        if memcmp(reply, b":1\r\n", 4) == 0:
-            deleted[0] += decoder == GONE
-            return YES
-        if memcmp(reply, b":0\r\n", 4) == 0:
-            return YES if decoder == GONE else NO
-    return OPEN
-
-
-# ---- any number of nodes ----
 
 cdef void begin_node(Request* r, int i) noexcept nogil:
     cdef Engine_* e = r.engine
@@ -541,7 +441,6 @@ cdef void undo_on(Request* r, int i) noexcept nogil:
     """
     cdef Connection* conn = &r.conn_set.conn[i]
     cdef size_t most
-    make_undo(r)
     pthread_mutex_lock(&conn.mutex)
     most = conn.most_backlog
     conn.most_backlog = <size_t>-1
