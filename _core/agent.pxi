@@ -652,7 +652,6 @@ def before_fork():
 def set_clock_offset_ns(int64_t offset_ns):
     """Move the clock, for tests; see `redbolt._base.clock.set_offset_ns`."""
     rb_set_clock_offset_ns(offset_ns)
-    wake_all_events()
     with nogil:
         wake_loss_waiters()
         if rb_load(&agent_runs):

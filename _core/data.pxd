@@ -329,11 +329,6 @@ cdef struct RetiredConnection:
     PackedCommand** pending_undo
     RetiredConnection* next
 
-cdef struct LinkedEvent:        # a wake event in the list of all
-    rb_event wake_event
-    LinkedEvent* next
-    LinkedEvent* previous
-
 cdef struct Request:
     Engine_* engine
     uint64_t number

@@ -375,9 +375,6 @@ static inline int rb_event_set(rb_event *event) {
     return __atomic_load_n(&event->waiters, __ATOMIC_SEQ_CST) > 0;
 }
 
-/* Change the word, so that all waiters check again. */
-static inline void rb_event_change(rb_event *event) { __atomic_fetch_add(&event->word, 2, __ATOMIC_SEQ_CST); }
-
 static void rb_event_wake(rb_event *event, int how_many) {
 #if defined(__linux__)
     syscall(SYS_futex, &event->word, FUTEX_WAKE_PRIVATE, how_many, NULL, NULL, 0);
@@ -391,7 +388,7 @@ static void rb_event_wake(rb_event *event, int how_many) {
 
 /* Change the word, and wake all waiters. */
 static inline void rb_event_wake_all(rb_event *event) {
-    rb_event_change(event);
+    __atomic_fetch_add(&event->word, 2, __ATOMIC_SEQ_CST);
     if (__atomic_load_n(&event->waiters, __ATOMIC_SEQ_CST) > 0) rb_event_wake(event, INT_MAX);
 }
 

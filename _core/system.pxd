@@ -92,7 +92,6 @@ cdef extern from "portable.h" nogil:
     int rb_event_consume(rb_event*)
     void rb_event_sleep(rb_event*, uint32_t, int64_t)
     int rb_event_set(rb_event*)
-    void rb_event_change(rb_event*)
     void rb_event_wake_all(rb_event*)
     void rb_event_wake(rb_event*, int)
     uint32_t rb_random()

@@ -4,7 +4,6 @@ import threading
 
 cdef unsigned long main_thread = 0
 cdef int main_generation = 0
-cdef LinkedEvent* wake_events = NULL    # list of all wake events, guarded by the GIL
 
 
 cdef inline bint on_main_thread() except -1:
@@ -22,30 +21,16 @@ cdef class WakeEvent:
     A wake is kept until a thread waits; several wakes before that count as one.
     """
 
-    cdef LinkedEvent linked
+    cdef rb_event event
     cdef int generation
 
     def __cinit__(self):
-        global wake_events
-        rb_event_init(&self.linked.wake_event)
+        rb_event_init(&self.event)
         self.generation = rb_generation
-        self.linked.next = wake_events
-        if wake_events != NULL:
-            wake_events.previous = &self.linked
-        wake_events = &self.linked
-
-    def __dealloc__(self):
-        global wake_events
-        if self.linked.next != NULL:
-            self.linked.next.previous = self.linked.previous
-        if self.linked.previous != NULL:
-            self.linked.previous.next = self.linked.next
-        else:
-            wake_events = self.linked.next
 
     def wait(self, int64_t until_ns):
         """Sleep until woken (True; this consumes the wake), or until the clock reads ``until_ns`` (False)."""
-        cdef rb_event* wake_event = &self.linked.wake_event
+        cdef rb_event* wake_event = &self.event
         cdef int64_t most_ns
         cdef bint woken
         self.renew()
@@ -63,7 +48,7 @@ cdef class WakeEvent:
 
     def wake(self):
         """Make the `wait` that runs, or else the next one, return."""
-        cdef rb_event* wake_event = &self.linked.wake_event
+        cdef rb_event* wake_event = &self.event
         self.renew()
         if rb_event_set(wake_event):
             # Without the GIL, a hand-off takes 6 us with two threads, and 15 us with a hundred. With the GIL held it
@@ -74,7 +59,7 @@ cdef class WakeEvent:
     cdef void renew(self) noexcept:
         """In a forked child, reset the count of waiters: the parent's threads do not exist there."""
         if self.generation != rb_generation:
-            rb_event_reset(&self.linked.wake_event)
+            rb_event_reset(&self.event)
             self.generation = rb_generation
 
 
@@ -89,12 +74,3 @@ cdef bint event_wait(rb_event* wake_event, int64_t until_ns, int64_t most_ns) no
         return False
     rb_event_sleep(wake_event, word, min(left, most_ns))
     return rb_event_consume(wake_event)
-
-
-cdef void wake_all_events() noexcept:
-    """Wake all waiting threads, so that they read the clock again."""
-    cdef LinkedEvent* one = wake_events
-    while one != NULL:
-        rb_event_change(&one.wake_event)
-        rb_event_wake(&one.wake_event, 0x7FFFFFFF)
-        one = one.next

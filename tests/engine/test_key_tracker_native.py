@@ -117,26 +117,6 @@ def test_each_wake_ends_the_wait_of_one_thread() -> None:
         eventually(lambda left=left: sum(one.is_alive() for one in waiters) == left - 1)  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("on_main", [True, False])
-def test_a_moved_clock_ends_the_waits_that_are_over(clock: Callable[[float], None], on_main: bool) -> None:
-    gates = [_core.WakeEvent(), _core.WakeEvent()]
-    until, later = now_ns() + 100 * S, now_ns() + 1000 * S
-    longest = InBackground(lambda: gates[1].wait(later))
-    if on_main:
-        mover = threading.Timer(0.05, clock, (200,))
-        mover.start()
-        assert gates[0].wait(until) is False
-        mover.join()
-    else:
-        waiter = InBackground(lambda: gates[0].wait(until))
-        time.sleep(0.05)
-        clock(200)
-        assert waiter.result() is False
-    assert longest.is_alive()
-    gates[1].wake()
-    assert longest.result() is True
-
-
 @pytest.mark.timing
 def test_waiting_on_a_wake_event_uses_no_cpu_time() -> None:
     gate = _core.WakeEvent()
