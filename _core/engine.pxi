@@ -390,7 +390,7 @@ cdef int prepare_try(
         r.arg[r.args].bytes = digits
         r.arg[r.args].length = rb_digits(digits, <uint64_t>settings.lease_ms)
         r.args += 1
-        r.valid_ns = validity_end(0, settings.lease_ms, settings.drift_ns)
+        r.valid_ns = validity_end_ns(0, settings.lease_ms, settings.drift_ns)
         r.undo_life_ns = settings.lease_ms * MS
     else:
         r.valid_ns = MAX_NS >> 1

@@ -408,7 +408,7 @@ cdef class LoopConnections:
                 self.reentrant &= ~bit_of(i)
                 self.listen(i, conn.fd, events)
                 conn.listened = events
-        self.wants_ns = min(self.wants_ns, loop_due(self.e, cs))
+            self.wants_ns = min(self.wants_ns, connect_due(self.e, cs, conn))
         if self.wants_ns < self.timers_ns:
             due_ns = self.wants_ns
             self.run_timers_by(due_ns)

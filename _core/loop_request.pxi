@@ -408,24 +408,14 @@ cdef void look_at_limits(Engine_* e, ConnectionSet* cs, Connection* conn, int64_
     cdef int64_t due
     cdef long long silent_ms
     if conn.state < READY:
-        due = conn.opened_ns + node_timeout_ns
-        if now >= due:
+        if now >= conn.opened_ns + node_timeout_ns:
             snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(node_timeout_ns // MS))
             node_is_unresponsive(node, cause)
             conn_fail(e, cs, conn, cause, conn.state < HANDSHAKE)
             agent_due(now)
             return
-        if node.connect_ns and conn.state < HANDSHAKE:
-            due = min(due, conn.opened_ns + node.connect_ns)
-            if now >= due:
-                snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(node.connect_ns // MS))
-                conn_fail(e, cs, conn, cause, True)
-                return
-        if conn.state < HANDSHAKE and conn.fd < 0:  # it waits for a name lookup, or for room in a socket's backlog
-            due = min(due, now + MS)
-        if conn.step_ns:
-            due = min(due, conn.step_ns)
-        next_ns[0] = min(next_ns[0], due)
+        give_up_connecting(e, cs, conn, now)
+        next_ns[0] = min(next_ns[0], connect_due(e, cs, conn))
         return
     if conn.slots == 0:
         return
@@ -490,21 +480,17 @@ cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:
     return next_ns
 
 
-cdef int64_t loop_due(Engine_* e, ConnectionSet* cs) noexcept nogil:
-    """When to check the connections that are being made."""
-    cdef Connection* conn
-    cdef int64_t due = MAX_NS
-    cdef int i
-    for i in range(e.nodes):
-        conn = &cs.conn[i]
-        if CLOSED < conn.state < READY:
-            due = min(due, conn.opened_ns + most_connecting_ns(cs, conn))
-            if conn.step_ns:
-                due = min(due, conn.step_ns)
-            if conn.state < HANDSHAKE and e.node[i].connect_ns:
-                due = min(due, conn.opened_ns + e.node[i].connect_ns)
-            if conn.state < HANDSHAKE and conn.fd < 0:  # waits for a name lookup, or for room in a socket's backlog
-                due = min(due, rb_now_ns() + MS)
+cdef int64_t connect_due(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
+    """When to check a connection, if it is being made."""
+    if not CLOSED < conn.state < READY:
+        return MAX_NS
+    cdef int64_t due = conn.opened_ns + most_connecting_ns(cs, conn)
+    if conn.step_ns:
+        due = min(due, conn.step_ns)
+    if conn.state < HANDSHAKE and e.node[conn.node].connect_ns:
+        due = min(due, conn.opened_ns + e.node[conn.node].connect_ns)
+    if conn.state < HANDSHAKE and conn.fd < 0:  # waits for a name lookup, or for room in a socket's backlog
+        due = min(due, rb_now_ns() + MS)
     return due
 
 

@@ -25,7 +25,7 @@ cdef enum:              # redbolt._redis.server_errors.Meaning
     SETUP = 6
 
 
-cdef inline int verdict_of(int yes, int no, int still_open, int nodes, int quorum) noexcept nogil:
+cpdef inline int verdict(int yes, int no, int still_open, int nodes, int quorum) noexcept nogil:
     if yes >= quorum:
         return GRANTED
     if no > nodes - quorum:
@@ -35,15 +35,15 @@ cdef inline int verdict_of(int yes, int no, int still_open, int nodes, int quoru
     return WAITING
 
 
-cdef inline int64_t validity_end(int64_t started_ns, int64_t lease_ms, int64_t drift_ns) noexcept nogil:
+cpdef inline int64_t validity_end_ns(int64_t started_ns, int64_t lease_ms, int64_t drift_ns) noexcept nogil:
     return started_ns + lease_ms * 1_000_000 - drift_ns
 
 
-cdef inline int64_t renewal_due(int64_t ends_ns, int64_t lease_ms) noexcept nogil:
+cpdef inline int64_t renewal_due_ns(int64_t ends_ns, int64_t lease_ms) noexcept nogil:
     return ends_ns - lease_ms * 2_000_000 // 3
 
 
-cdef inline int64_t renewed_life(
+cpdef inline int64_t renewed_life_ms(
     int64_t now_ns, int64_t lease_ms, int64_t drift_ns, int64_t until_ns
 ) noexcept nogil:
     if until_ns - now_ns >= lease_ms * 1_000_000:  # the sum below could overflow
@@ -51,11 +51,11 @@ cdef inline int64_t renewed_life(
     return min(lease_ms, (until_ns - now_ns + drift_ns) // 1_000_000)
 
 
-cdef inline int64_t give_up(int64_t valid_until_ns, int64_t lease_ms, int64_t node_timeout_ns) noexcept nogil:
+cpdef inline int64_t give_up_ns(int64_t valid_until_ns, int64_t lease_ms, int64_t node_timeout_ns) noexcept nogil:
     return valid_until_ns - min(node_timeout_ns, lease_ms * 125_000)
 
 
-cdef inline int64_t renewal_pause(int failures, int64_t lease_ms) noexcept nogil:
+cpdef inline int64_t renewal_pause_ns(int failures, int64_t lease_ms) noexcept nogil:
     cdef int64_t doubled = <int64_t>10_000_000 << min(failures, 10)
     return min(doubled, min(<int64_t>1_000_000_000, lease_ms * 100_000))
 
@@ -126,14 +126,14 @@ cdef bint is_rejection(const char* text, size_t length) noexcept nogil:
 cdef inline bint is_worth_repeating(int meaning, const char* text, size_t length) noexcept nogil:
     if starts_with(text, length, b"MOVED ") or starts_with(text, length, b"ASK "):
         return False
-    return meaning == UNKNOWN or is_passing(meaning)
+    return meaning == UNKNOWN or passes(meaning)
 
 
-cdef inline bint wants_next(int meaning, bint answered) noexcept nogil:
+cpdef inline bint wants_next_variant(int meaning, bint answered) noexcept nogil:
     return meaning == VARIANT or meaning == VARIANT_NOW or (meaning == UNKNOWN and not answered)
 
 
-cdef inline bint is_passing(int meaning) noexcept nogil:
+cpdef inline bint passes(int meaning) noexcept nogil:
     return meaning == VARIANT_NOW or meaning == PASSING or meaning == OTHER_SERVER
 
 
@@ -148,49 +148,9 @@ cdef inline bint starts_with(const char* text, size_t length, const char* head) 
     return length >= size and memcmp(text, head, size) == 0
 
 
-def verdict(int yes, int no, int still_open, int nodes, int quorum):
-    """The same as `redbolt._redis.quorum.verdict`, for the test that compares both."""
-    return verdict_of(yes, no, still_open, nodes, quorum)
-
-
-def validity_end_ns(int64_t started_ns, int64_t lease_ms, int64_t drift_ns):
-    """The same as `redbolt._redis.quorum.validity_end_ns`, for the test that compares both."""
-    return validity_end(started_ns, lease_ms, drift_ns)
-
-
-def renewal_due_ns(int64_t ends_ns, int64_t lease_ms):
-    """The same as `redbolt._redis.quorum.renewal_due_ns`, for the test that compares both."""
-    return renewal_due(ends_ns, lease_ms)
-
-
-def renewed_life_ms(int64_t now_ns, int64_t lease_ms, int64_t drift, int64_t until_ns):
-    """The same as `redbolt._redis.quorum.renewed_life_ms`, for the test that compares both."""
-    return renewed_life(now_ns, lease_ms, drift, until_ns)
-
-
-def give_up_ns(int64_t valid_until_ns, int64_t lease_ms, int64_t node_timeout_ns):
-    """The same as `redbolt._redis.quorum.give_up_ns`, for the test that compares both."""
-    return give_up(valid_until_ns, lease_ms, node_timeout_ns)
-
-
-def renewal_pause_ns(int failures, int64_t lease_ms):
-    """The same as `redbolt._redis.quorum.renewal_pause_ns`, for the test that compares both."""
-    return renewal_pause(failures, lease_ms)
-
-
 def meaning_of(bytes error not None):
     """The same as `redbolt._redis.server_errors.meaning_of`, for the test that compares both."""
     return meaning_in(error, len(error))
-
-
-def wants_next_variant(int meaning, bint answered):
-    """The same as `redbolt._redis.server_errors.wants_next_variant`, for the test that compares both."""
-    return bool(wants_next(meaning, answered))
-
-
-def passes(int meaning):
-    """The same as `redbolt._redis.server_errors.passes`, for the test that compares both."""
-    return bool(is_passing(meaning))
 
 
 def rejects(bytes error not None):

@@ -51,7 +51,7 @@ cdef inline int64_t too_late_ns(const RenewedLease* k) noexcept nogil:
     """When the lease is lost if it is not renewed before."""
     if k.command < 0:
         return k.valid_until_ns
-    return give_up(k.valid_until_ns, k.lease_ms, k.node_timeout_ns)
+    return give_up_ns(k.valid_until_ns, k.lease_ms, k.node_timeout_ns)
 
 
 cdef inline int64_t capped_validity(const RenewedLease* k, int64_t started_ns, int64_t valid_until_ns) noexcept nogil:
@@ -61,8 +61,8 @@ cdef inline int64_t capped_validity(const RenewedLease* k, int64_t started_ns, i
 
 cdef bint gains(const RenewedLease* k, int64_t now) noexcept nogil:
     """Whether a renewal that begins at ``now`` would extend the validity."""
-    cdef int64_t ttl_ms = renewed_life(now, k.lease_ms, k.drift_ns, k.until_ns)
-    cdef int64_t end = capped_validity(k, now, validity_end(now, ttl_ms, k.drift_ns))
+    cdef int64_t ttl_ms = renewed_life_ms(now, k.lease_ms, k.drift_ns, k.until_ns)
+    cdef int64_t end = capped_validity(k, now, validity_end_ns(now, ttl_ms, k.drift_ns))
     return ttl_ms > 0 and end >= k.valid_until_ns + MS
 
 
@@ -70,7 +70,7 @@ cdef int64_t gains_from_ns(const RenewedLease* k) noexcept nogil:
     """When a renewal first extends the validity; MAX_NS if the lease is valid for as long as it may be held."""
     if k.until_ns - 2 * MS < k.valid_until_ns:
         return MAX_NS
-    return k.valid_until_ns + MS - min(k.max_validity_ns, validity_end(0, k.lease_ms, k.drift_ns))
+    return k.valid_until_ns + MS - min(k.max_validity_ns, validity_end_ns(0, k.lease_ms, k.drift_ns))
 
 
 cdef int64_t usually_due_ns(const RenewedLease* k) noexcept nogil:
@@ -78,7 +78,7 @@ cdef int64_t usually_due_ns(const RenewedLease* k) noexcept nogil:
     not get the token: the first renewal writes it there.
     """
     cdef int64_t ends_ns = k.started_ns + k.length_ms * MS
-    cdef int64_t due = renewal_due(ends_ns, k.lease_ms)
+    cdef int64_t due = renewal_due_ns(ends_ns, k.lease_ms)
     cdef int64_t sure_ns = k.valid_until_ns + max(k.drift_ns, (k.drift_ns // k.lease_ms + 1) * k.length_ms)
     if sure_ns < ends_ns:
         due = min(due, k.started_ns + (sure_ns - k.started_ns) // 3)
@@ -153,7 +153,7 @@ cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) 
     elif what == NOTE:
         c = capped_validity(k, a, c)
         if k.sent and k.round_started_ns > a:  # a renewal came after it
-            c = min(c, validity_end(k.round_started_ns, k.ttl_ms, k.drift_ns))
+            c = min(c, validity_end_ns(k.round_started_ns, k.ttl_ms, k.drift_ns))
         rb_store64(&k.started_ns, a)
         rb_store64(&k.length_ms, b)
         rb_store64(&k.valid_until_ns, c)
@@ -273,7 +273,7 @@ cdef Renewal new_renewal(Engine engine, RenewedLease* k, WakeEvent wake_event):
     if wake_event is not None:
         wake_event.renew()
         renewal.wake_event = wake_event
-        k.wake_event = &wake_event.linked.wake_event
+        k.wake_event = &wake_event.event
     begun = change_now(k, BEGIN)
     if begun == -1:
         raise MemoryError()

@@ -117,7 +117,7 @@ cdef void begin_renewal(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil
     cdef bint opened
     k.request = rb_next(&last_request_number)
     k.round_started_ns = now
-    k.ttl_ms = renewed_life(now, k.lease_ms, k.drift_ns, k.until_ns)
+    k.ttl_ms = renewed_life_ms(now, k.lease_ms, k.drift_ns, k.until_ns)
     rb_store64(&k.round_ends_ns, min(now + k.node_timeout_ns, too_late_ns(k)))
     k.running = 1
     k.granted = 0
@@ -225,19 +225,19 @@ cdef void count_voted(Engine_* e) noexcept nogil:
 
 
 cdef void count_renewal_votes(Engine_* e, RenewedLease* k) noexcept nogil:
-    cdef int verdict = verdict_of(rb_bits(k.yes), rb_bits(k.no), rb_bits(k.open), e.nodes, k.quorum)
-    if verdict == GRANTED:
+    cdef int outcome = verdict(rb_bits(k.yes), rb_bits(k.no), rb_bits(k.open), e.nodes, k.quorum)
+    if outcome == GRANTED:
         renewal_granted(e, k)
-    elif verdict == REFUSED:
+    elif outcome == REFUSED:
         lose(e, k, LEASE_GONE)
         forget_token(e, k)
-    elif verdict == UNDECIDED:
+    elif outcome == UNDECIDED:
         renewal_failed(e, k)
 
 
 cdef void renewal_granted(Engine_* e, RenewedLease* k) noexcept nogil:
     cdef int64_t now = rb_now_ns()
-    cdef int64_t valid_until_ns = validity_end(k.round_started_ns, k.ttl_ms, k.drift_ns)
+    cdef int64_t valid_until_ns = validity_end_ns(k.round_started_ns, k.ttl_ms, k.drift_ns)
     valid_until_ns = capped_validity(k, k.round_started_ns, valid_until_ns)
     if now >= k.valid_until_ns or now >= valid_until_ns:
         lose(e, k, why_over(k))
@@ -254,13 +254,13 @@ cdef void renewal_granted(Engine_* e, RenewedLease* k) noexcept nogil:
 
 
 cdef void renewal_failed(Engine_* e, RenewedLease* k) noexcept nogil:
-    cdef int64_t pause_ns = renewal_pause(k.failures, k.lease_ms)
+    cdef int64_t pause_ns = renewal_pause_ns(k.failures, k.lease_ms)
     k.running = 0
     k.failures += 1
     rb_add(&k.failed, 1)
     forget_waiting(k)
     if k.sent:  # a node may still execute it
-        k.max_validity_ns = min(k.max_validity_ns, validity_end(0, k.ttl_ms, k.drift_ns))
+        k.max_validity_ns = min(k.max_validity_ns, validity_end_ns(0, k.ttl_ms, k.drift_ns))
     k.retry_ns = rb_now_ns() + pause_ns // 2 + rb_random() % (pause_ns // 2 + 1)
     await_quorum(e, k)
     plan(e, k)

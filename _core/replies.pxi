@@ -40,7 +40,7 @@ cdef int decode_error(int meaning, int decoder, bint answered) noexcept nogil:
             return YES
         if decoder == SAME or decoder == FLAG:
             return NO
-    return FALL_BACK if wants_next(meaning, answered) else FAULT
+    return FALL_BACK if wants_next_variant(meaning, answered) else FAULT
 
 
 cdef int decode(const rb_reply* reply, int decoder, const Bytes* token, int* deletes_one) noexcept nogil:
@@ -89,7 +89,7 @@ cdef void on_refused_subscription(Engine_* e, ConnectionSet* cs, Connection* con
     conn.channels = 0
     if not is_error(&conn.reply):
         conn_fail(e, cs, conn, b"a reply that does not belong to the command", False)
-    elif is_passing(error_meaning(&conn.reply)):
+    elif passes(error_meaning(&conn.reply)):
         conn.alone = 1
         conn_fail(e, cs, conn, text, False)
     else:
@@ -100,7 +100,7 @@ cdef void on_refused_step(Engine_* e, ConnectionSet* cs, Connection* conn, int c
     """Process an error reply to a handshake command that ends the connection."""
     cdef NodeState* node = e.node[conn.node]
     cdef int meaning = error_meaning(&conn.reply)
-    if conn.kind and is_passing(meaning):
+    if conn.kind and passes(meaning):
         conn.alone = 1
     elif command == HANDSHAKE_HELLO and is_without_hello(meaning, text, strlen(text)):
         do_without(node, conn, HANDSHAKE_HELLO)
@@ -306,7 +306,7 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
             conn_fail(e, cs, conn, text, False)
             return
         elif is_error(reply) and reply_slot.command == HANDSHAKE_NAME:
-            if not is_passing(error_meaning(reply)):
+            if not passes(error_meaning(reply)):
                 node.no_name = 1
                 note_lack(node)
         elif is_error(reply) and reply_slot.command != HANDSHAKE_PING:

@@ -293,7 +293,7 @@ cdef void count_votes(Request* r) noexcept nogil:
             still_open += 1
         else:
             r.faults += 1
-    r.verdict = verdict_of(r.yes, r.no, still_open, asked, r.quorum)
+    r.verdict = verdict(r.yes, r.no, still_open, asked, r.quorum)
 
 
 cdef void wait_for_votes(Request* r) noexcept nogil:
@@ -353,18 +353,18 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
                 pthread_mutex_lock(&conn.mutex)
                 conn_advance(e, cs, conn, events)
                 conn_next_step(e, cs, conn)
-                give_up_connecting(r, conn)
+                give_up_connecting(e, cs, conn, rb_now_ns())
                 send_if_ready(r, conn)
                 pthread_mutex_unlock(&conn.mutex)
 
 
-cdef void give_up_connecting(Request* r, Connection* conn) noexcept nogil:
+cdef void give_up_connecting(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now) noexcept nogil:
     """Close a connection that was not made within the node's connect timeout. The connection's mutex is held."""
     cdef char[CAUSE] cause
-    cdef int64_t node_timeout_ns = r.engine.node[conn.node].connect_ns
-    if node_timeout_ns and CLOSED < conn.state < HANDSHAKE and rb_now_ns() >= conn.opened_ns + node_timeout_ns:
+    cdef int64_t node_timeout_ns = e.node[conn.node].connect_ns
+    if node_timeout_ns and CLOSED < conn.state < HANDSHAKE and now >= conn.opened_ns + node_timeout_ns:
         snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(node_timeout_ns // MS))
-        conn_fail(r.engine, r.conn_set, conn, cause, True)
+        conn_fail(e, cs, conn, cause, True)
 
 
 cdef int await_one(Request* r, Connection* conn) noexcept nogil:
