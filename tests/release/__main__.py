@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tests.release.tools import ROOT, SETTINGS, TOOLS, Failure, pythons, run, supported
-from tests.release.wheels import DIST, build_sdist, build_wheel, engine_of, install, install_again
+from tests.release.wheels import DIST, build_sdist, build_wheel, engine_of, install, install_again, run_readme
 
 ACTIONLINT = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12"
 PLATFORMS = [
@@ -99,6 +99,7 @@ def check_installed(python: str, wheel: Path, folder: Path, tests: bool, *engine
     needed = SETTINGS["dependency-groups"]["installed"]
     binary = ("--only-binary", ":all:")
     interpreter = install(python, folder / "installed", *binary, f"{wheel}[embedded]", *needed, **NO_COMPILER)
+    run_readme(interpreter, folder)
     (folder / "tests").symlink_to(ROOT / "tests")
     (folder / "pyproject.toml").symlink_to(ROOT / "pyproject.toml")
     options = () if tests else ("--collect-only",)  # that imports all of it
@@ -126,11 +127,12 @@ def check_choice(python: str) -> str:
 
 
 def check_repository(python: str, installer: str) -> str:
-    """Install from a git URL, as from GitHub."""
+    """Install from a git URL, as from GitHub, and run the README's programs."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         interpreter = install(python, folder / "installed", "pip")
-        install_again(interpreter, installer, f"git+file://{ROOT}")
+        install_again(interpreter, installer, f"redbolt[embedded] @ git+file://{ROOT}")
+        run_readme(interpreter, folder)
         if not (choice := engine_of(interpreter, folder)).startswith("native"):
             raise Failure(f"the engine is {choice}")
     return choice

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 import tarfile
@@ -10,6 +11,7 @@ import tempfile
 import zipfile
 from pathlib import Path
 
+from redbolt.local import LocalNodes
 from tests.release.tools import ROOT, SETTINGS, TOOLS, Failure, run, uv
 
 DIST = ROOT / "dist"
@@ -93,3 +95,15 @@ def install_again(interpreter: Path, installer: str, *what: str | Path) -> None:
 def engine_of(python: Path, folder: Path) -> str:
     """What ``redbolt.engine()`` says in an environment."""
     return run(python, "-c", "import redbolt; print(redbolt.engine())", cwd=folder).strip()
+
+
+def run_readme(python: Path, folder: Path) -> None:
+    """Run the programs of the README in an environment. A comment behind a ``print`` is its output."""
+    programs = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    if not programs:
+        raise Failure("the README has no programs")
+    with LocalNodes() as nodes:
+        for program in programs:
+            printed = run(python, "-c", program.replace("redis://localhost:6379", nodes[0].url), cwd=folder)
+            if not all(line in printed for line in re.findall(r"print\(.*\)  # (.*)", program)):
+                raise Failure(f"a program of the README printed {printed!r}:\n{program}")

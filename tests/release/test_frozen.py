@@ -1,0 +1,41 @@
+"""A program that is packed by PyInstaller works without special options."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from redbolt.local import LocalNodes
+
+PROGRAM = """
+import asyncio, sys, redbolt
+url = sys.argv[1]
+with redbolt.Lock(url, "lock", node_timeout=60).transaction("key") as tx:
+    tx["key"] = 1
+async def work():
+    return redbolt.engine().name
+print(asyncio.run(redbolt.locked(url, "other", node_timeout=60)(work)()))
+"""
+UNUSED = (
+    "numpy",
+    "gevent",
+    "eventlet",
+    "opentelemetry",
+    "setuptools",
+    "django",
+)  # they slow the build down
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_packed_program_finds_its_scripts_and_both_engines(tmp_path):
+    (tmp_path / "app.py").write_text(PROGRAM)
+    pack = [sys.executable, "-m", "PyInstaller", *(f"--exclude-module={name}" for name in UNUSED), "app.py"]
+    subprocess.run(pack, cwd=tmp_path, env=os.environ | {"PYINSTALLER_CONFIG_DIR": str(tmp_path)}, check=True)
+    with LocalNodes() as nodes:
+        for engine in ("native", "pure"):
+            command = tmp_path / "dist/app/app", nodes[0].url
+            assert (
+                subprocess.check_output(command, env={"REDBOLT_ENGINE": engine}, text=True) == f"{engine}\n"
+            )
