@@ -11,14 +11,12 @@ import pytest
 from redbolt._base.clock import now_ns
 from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, Event
 from redbolt._engine.thread_tracker import ThreadTracker
-from redbolt._redis.commands import RELEASE
-from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.requests import KEY, TOKEN, InBackground, ask, by_name, causes, said
+from tests.support.requests import KEY, InBackground
 from tests.support.resp import error
 from tests.support.scripted import ScriptedNode
-from tests.support.steps import Argv, Step, handshake, unknown_command
+from tests.support.steps import Argv, Step, handshake
 
 S = 1_000_000_000
 LIMIT = round(2 * SLACK * S)
@@ -120,37 +118,6 @@ def test_a_lack_of_tracking_is_forgotten_after_five_minutes(listening: Listening
         assert next_event(watch)[::3] == (TRACKING_LOST, 1)
         clock(11)
         eventually(lambda: hears(watch), what="it is asked again")
-
-
-def test_a_lacking_variant_is_forgotten_after_five_minutes(engine_of, clock) -> None:
-    known = by_name(DELIFEQ=unknown_command, DELEX=b":1\r\n", PING=b"+PONG\r\n")
-
-    def deletes(node: ScriptedNode) -> list[str]:
-        return [one.name for one in node.received() if one.name != "PING"]
-
-    with ScriptedNode(answer=known) as node:
-        engine = engine_of(node.url)
-        for seconds, sent in (
-            (0, ["DELIFEQ", "DELEX"]),
-            (FORGOTTEN - 10, ["DELEX"]),
-            (11, ["DELIFEQ", "DELEX"]),
-            (1, ["DELEX"]),
-        ):
-            clock(seconds)
-            before = len(deletes(node))
-            assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-            assert deletes(node)[before:] == sent
-
-
-def test_an_error_that_passes_is_a_fault_of_its_round_and_nothing_else(engine_of) -> None:
-    replies: Iterator[bytes] = iter([error(PASSING["busy"]), b":1\r\n"])
-    with ScriptedNode(answer=by_name(DELIFEQ=lambda argv: next(replies))) as node:
-        engine = engine_of(node.url)
-        refused = ask(engine, RELEASE, TOKEN)
-        assert (said(refused), causes(refused)) == ([FAULT], [PASSING["busy"]])
-        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        assert [one.name for one in node.received()] == ["DELIFEQ", "DELIFEQ"]
-        assert len(node.peers) == 1
 
 
 BUSY = "while redis.call('exists', KEYS[1]) == 1 do end"

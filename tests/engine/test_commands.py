@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 import pytest
 
-import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Settings, Votes
 from redbolt._redis.commands import (
@@ -29,13 +28,13 @@ from redbolt._redis.commands import (
     SET_TIME,
     Command,
 )
-from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, UNDECIDED, YES, drift_ns
+from redbolt._redis.quorum import FAULT, GRANTED, NO, UNDECIDED, YES, drift_ns
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.requests import KEY, LIMIT, anew, ask, attempt, by_name, causes, said
 from tests.support.resp import NIL, OK, command, error, push
 from tests.support.scripted import Received, ScriptedNode
-from tests.support.steps import Argv, Step, expect, expect_end, hang_up, ignore_rest, send, serve, split
+from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, send, serve, split
 
 OWNER = b"client:1"
 CHANNEL = b"redisson_lock__channel:{name}"
@@ -95,7 +94,6 @@ def uses(key: bytes = KEY, owner: bytes = OWNER, channel: bytes = CHANNEL, latch
 
 USES = uses()
 SCRIPTS = [use for use in USES if use.call]
-BY_DIGEST = [use for use in SCRIPTS if use.program is not ADD_TIME]
 TRIES = [use for use in USES if use.program.tries]
 USED: dict[Command, Use] = {use.program: use for use in USES}
 
@@ -303,52 +301,6 @@ def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of,
             eventually(lambda engine=engine: not engine.pending(OWNER), what="it is undone")  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("use", BY_DIGEST, ids=str)
-def test_a_fallback_may_be_cut_anywhere(engine_of, use: Use) -> None:
-    for position in anew(range(1, len(NO_SCRIPT), 4)):
-        refusal = split(NO_SCRIPT, position, pause=0.0003)
-        with ScriptedNode(answer=by_name(EVALSHA=refusal, EVAL=split(b":1\r\n", 1, 3, pause=0.0003))) as node:
-            assert said(perform(engine_of(node.url), use)) == [YES]
-            assert [one.name for one in node.received()] == ["EVALSHA", "EVAL"]
-
-
-@pytest.mark.parametrize("use", BY_DIGEST, ids=str)
-def test_a_user_who_may_run_whole_scripts_alone(engine_of, use: Use) -> None:
-    denied = error("NOPERM User worker has no permissions to run the 'evalsha' command")
-    with ScriptedNode(answer=by_name(EVALSHA=denied, EVAL=b":1\r\n")) as node:
-        engine = engine_of(node.url)
-        for _ in range(3):
-            assert said(perform(engine, use)) == [YES]
-        assert [one.name for one in node.received()] == ["EVALSHA", "EVAL", "EVAL", "EVAL"]
-
-
-@pytest.mark.parametrize("use", SCRIPTS, ids=str)
-def test_if_every_variant_fails_the_last_error_is_the_cause(engine_of, use: Use) -> None:
-    denied = "NOPERM User worker has no permissions to run the 'eval' command"
-    with ScriptedNode(answer=by_name(EVALSHA=error(denied), EVAL=error(denied))) as node:
-        votes = perform(engine_of(node.url), use)
-        assert (said(votes), causes(votes)) == ([FAULT], [denied])
-
-
-@pytest.mark.parametrize("use", USES, ids=str)
-def test_a_quorum_decides(engine_of, use: Use) -> None:
-    """Two of three nodes say yes, or no; the third does not reply."""
-    no = NIL if use.program is ACQUIRE_FOREVER else b":0\r\n"
-    deletes = use.program.deletes
-    for reply, verdict in anew([(yes_to(use.program), GRANTED), (no, GRANTED if deletes else REFUSED)]):
-        word = name_of(use.program)
-        with (
-            ScriptedNode(answer=by_name(**{word: reply})) as a,
-            ScriptedNode(answer=by_name(**{word: None, "EVAL": None})) as silent,
-            ScriptedNode(answer=by_name(**{word: reply})) as b,
-        ):
-            engine = engine_of(a.url, silent.url, b.url)
-            votes = perform(engine, use)
-            assert votes.verdict == verdict
-            assert votes.deleted == (2 if deletes and reply != no else 0)
-            engine.close()
-
-
 # ---- arguments ----
 
 
@@ -550,44 +502,7 @@ def test_what_writes_no_token_is_not_pending(engine_of, use: Use) -> None:
         engine.close()
 
 
-@pytest.mark.parametrize("program", [RELEASE, REENTRANT_UNDO], ids=lambda program: program.name)
-def test_an_undo_sends_the_given_delete_command(engine_of, program: Command) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        extra = (CHANNEL,) if program is REENTRANT_UNDO else ()
-        engine.undo(KEY, OWNER, -1, program, extra)
-        use = USED[ACQUIRE_FOREVER if program is RELEASE else REENTRANT_ACQUIRE]
-        eventually(lambda: undos(node, use))
-        eventually(lambda: not engine.pending(OWNER))
-        assert len(node.peers) == 1
-
-
-def test_an_undo_is_sent_only_to_the_maybe_written_nodes(engine_of) -> None:
-    with (
-        ScriptedNode(answer=by_name(EVAL=b":1\r\n")) as a,
-        ScriptedNode(answer=by_name(EVAL=b":1\r\n")) as b,
-    ):
-        engine = engine_of(a.url, b.url)
-        engine.undo(KEY, OWNER, 0b10, REENTRANT_UNDO, (CHANNEL,))
-        eventually(lambda: undos(b, USED[REENTRANT_ACQUIRE]))
-        ask(engine, EXISTS)
-        eventually(lambda: a.received("EXISTS"))
-        assert [one.name for one in a.received()] == ["EXISTS"]
-
-
 # ---- post ----
-
-
-def test_what_is_posted_goes_along_with_the_next_command(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, DEL=b":1\r\n", EXISTS=b":0\r\n")) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        engine.post(DELETE_RECEIPT, LATCH, ())
-        votes = ask(engine, EXISTS)
-        assert said(votes) == [NO]  # the yes to DEL is not counted
-        assert [one.argv for one in node.received()][1:] == [(b"DEL", LATCH), (b"EXISTS", KEY)]
-        assert len(node.peers) == 1
 
 
 def test_what_is_posted_goes_out_alone_if_nothing_else_does(engine_of) -> None:
@@ -606,26 +521,6 @@ def test_what_is_posted_goes_out_alone_if_nothing_else_does(engine_of) -> None:
                 USED[REENTRANT_FORCE_UNLOCK].script,
                 *USED[REENTRANT_FORCE_UNLOCK].call,
             )  # a posted EVALSHA could not fall back to EVAL
-
-
-def test_what_is_posted_to_a_node_without_a_connection_is_lost(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        engine = engine_of(node.url)
-        engine.post(DELETE_RECEIPT, LATCH, ())
-        attempt(engine)
-        ask(engine, EXISTS)
-        assert [one.name for one in node.received()] == ["SET", "EXISTS"]
-
-
-@pytest.mark.parametrize("reply", [b":0\r\n", error("BUSY no time"), error(WRONGTYPE)], ids=repr)
-def test_the_reply_to_what_was_posted_is_no_vote(engine_of, reply: bytes) -> None:
-    script = [expect("EXISTS"), send(b":1\r\n"), expect("DEL"), expect("EXISTS"), send(reply + b":1\r\n")]
-    with ScriptedNode([*script, expect_end()]) as node:
-        engine = engine_of(node.url)
-        assert said(ask(engine, EXISTS)) == [YES]
-        engine.post(DELETE_RECEIPT, LATCH, ())
-        assert said(ask(engine, EXISTS)) == [YES]
-        engine.close()
 
 
 # ---- on real servers ----
@@ -658,14 +553,6 @@ def hash_is(node: LocalNode, count: bytes, least_ms: int, most_ms: int) -> None:
     assert least_ms < raw(node, "PTTL", KEY) <= most_ms
 
 
-def test_reentrant_acquire_succeeds_only_if_the_lock_is_free(engine: Engine, node: LocalNode) -> None:
-    assert said(try_once(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)) == [YES]
-    hash_is(node, b"1", 9_000, 10_000)
-    for owner in (OWNER, b"another"):
-        assert said(try_once(engine, REENTRANT_ACQUIRE, owner, CHANNEL, lease_ms=99_000)) == [NO]
-    hash_is(node, b"1", 9_000, 10_000)
-
-
 def test_reentrant_set_count_sets_count_and_ttl_only_for_the_owner(engine: Engine, node: LocalNode) -> None:
     assert said(ask(engine, REENTRANT_SET_COUNT, OWNER, b"20000", b"1")) == [NO]  # no key is created
     assert raw(node, "EXISTS", KEY) == 0
@@ -675,13 +562,6 @@ def test_reentrant_set_count_sets_count_and_ttl_only_for_the_owner(engine: Engin
     for count in (b"2", b"2", b"1"):
         assert said(ask(engine, REENTRANT_SET_COUNT, OWNER, b"20000", count)) == [YES]
         hash_is(node, count, 19_000, 20_000)
-
-
-def test_holds_asks_for_the_owner(engine: Engine, node: LocalNode) -> None:
-    assert said(ask(engine, REENTRANT_IS_OWNER, OWNER)) == [NO]
-    try_once(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
-    assert said(ask(engine, REENTRANT_IS_OWNER, OWNER)) == [YES]
-    assert said(ask(engine, REENTRANT_IS_OWNER, b"another")) == [NO]
 
 
 def test_leave_keeps_its_answer_for_a_repetition(engine: Engine, node: LocalNode, heard) -> None:
@@ -713,14 +593,6 @@ def test_abandon_deletes_what_is_the_owners(engine: Engine, node: LocalNode, hea
     assert raw(node, "EXISTS", KEY) == 0
     assert heard() == MESSAGE
     assert ask(engine, REENTRANT_UNDO, OWNER, CHANNEL).deleted == 0
-
-
-def test_force_deletes_whosever_it_is(engine: Engine, node: LocalNode, heard) -> None:
-    assert said(ask(engine, REENTRANT_FORCE_UNLOCK, CHANNEL)) == [NO]
-    try_once(engine, REENTRANT_ACQUIRE, b"another", CHANNEL)
-    assert said(ask(engine, REENTRANT_FORCE_UNLOCK, CHANNEL)) == [YES]
-    assert raw(node, "EXISTS", KEY) == 0
-    assert heard() == MESSAGE
 
 
 def test_keep_makes_a_key_without_an_end(engine: Engine, node: LocalNode) -> None:
@@ -768,17 +640,3 @@ def test_a_key_of_another_type_is_left_alone(engine: Engine, node: LocalNode, us
         assert votes.deleted == 0
     assert raw(node, "LRANGE", KEY, 0, -1) == [b"a", b"b"]
     assert raw(node, "PTTL", KEY) == -1
-
-
-@pytest.mark.parametrize("use", TRIES, ids=str)
-def test_a_try_of_a_stopped_server_is_undone_when_it_wakes(engine: Engine, node: LocalNode, use: Use) -> None:
-    assert said(perform(engine, use, b"another key")) == [YES]
-    node.pause()
-    try:
-        assert perform(engine, use, limit=SOON).verdict == UNDECIDED
-        assert engine.pending(OWNER)
-    finally:
-        node.resume()
-    eventually(lambda: not engine.pending(OWNER))
-    assert raw(node, "KEYS", "*") == [b"another key"]
-    redbolt.close()

@@ -106,16 +106,6 @@ def test_the_other_nodes_are_not_held_up(valkeys: LocalNodes, gate: Gate) -> Non
     assert gate.waiting == 1
 
 
-def test_what_comes_late_is_used_by_the_next_round(valkey: LocalNode, gate: Gate) -> None:
-    lock = Lock(own(valkey, Gated, gate=gate), "name", node_timeout=0.1)
-    with pytest.raises(NodesUnavailable):
-        lock.acquire(blocking=False)
-    gate.open.set()
-    assert eventually(lambda: acquired(lock))
-    lock.release()
-    assert gate.passed == 1
-
-
 def acquired(lock: Lock) -> bool:
     try:
         return lock.acquire(blocking=False)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import socket
 import threading
@@ -21,7 +20,7 @@ from tests.support.clients import SLACK, eventually, thread_count
 from tests.support.requests import TOKEN, InBackground, anew, ask, attempt, by_name, causes, said
 from tests.support.resp import NIL, OK
 from tests.support.scripted import ScriptedNode
-from tests.support.steps import Argv, expect, send, serve, sleep, split, tell, wait
+from tests.support.steps import Argv, expect, send, serve, split, tell, wait
 
 E = 0.15 * SLACK
 SILENT = b""  # no reply
@@ -94,27 +93,6 @@ def test_a_round_ends_with_its_verdict(engine_of, replies: list[bytes], verdict:
         assert silent <= ({OPEN} if verdict is not None else {FAULT})
 
 
-def test_validity_counts_from_before_the_first_byte(engine_of) -> None:
-    with ScriptedNode([expect("SET"), sleep(0.05), send(OK), serve(by_name())]) as node:
-        engine = engine_of(node.url)
-        votes = attempt(engine, lease=10.0)
-        assert votes.ended_ns - votes.started_ns >= 50_000_000
-        assert votes.valid_until_ns == votes.started_ns + 10_000_000_000 - 102_000_000
-        engine.close()
-
-
-def test_a_grant_that_comes_after_the_end_of_its_validity_is_none(engine_of) -> None:
-    with ScriptedNode(
-        [expect("SET"), sleep(0.05), send(OK), expect("EVAL"), send(b":1\r\n"), serve(by_name())]
-    ) as node:
-        engine = engine_of(node.url)
-        votes = attempt(engine, lease=0.05)
-        assert votes.verdict == UNDECIDED
-        assert said(votes) == [FAULT]
-        eventually(lambda: node.received("EVAL"))
-        engine.close()
-
-
 # ---- only its own replies count ----
 
 LATE: dict[str, tuple[Command, bytes, Command, bytes, bytes]] = {
@@ -155,21 +133,6 @@ def test_a_late_reply_is_no_vote(
             assert votes.verdict == REFUSED, f"cut at {position}"
             assert said(votes)[1:] == [NO, NO]
             engine.close()
-
-
-def test_a_late_delete_reply_is_not_counted_in_the_next_round(engine_of) -> None:
-    with ExitStack() as stack:
-        _, engine = scripted(
-            stack,
-            engine_of,
-            [expect(), send(b":0\r\n"), expect(), send(b":0\r\n"), serve(by_name())],
-            [expect(), send(b":0\r\n"), expect(), send(b":0\r\n"), serve(by_name())],
-            [expect(), expect(), send(b":1\r\n:0\r\n"), serve(by_name())],
-        )
-        assert ask(engine, RELEASE, b"old", quorum=2).deleted == 0
-        votes = ask(engine, RELEASE, b"new", quorum=3)
-        assert (said(votes), votes.deleted) == ([YES] * 3, 0)
-        engine.close()
 
 
 def test_the_reply_to_an_undo_is_no_vote(engine_of) -> None:
@@ -217,30 +180,6 @@ def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
 # ---- threads ----
 
 
-@pytest.mark.timing
-def test_another_thread_runs_while_a_reply_is_held_back(engine_of) -> None:
-    with ScriptedNode([expect("SET"), sleep(0.2), send(OK), serve(by_name())]) as node:
-        engine = engine_of(node.url)
-        gaps, stop = [time.monotonic()], threading.Event()
-
-        def count() -> None:
-            while not stop.is_set():
-                gaps.append(time.monotonic())
-
-        counter = InBackground(count)
-        started = time.monotonic()
-        votes = attempt(engine)
-        ended = time.monotonic()
-        stop.set()
-        counter.result()
-        assert said(votes) == [YES]
-        assert ended - started >= 0.2
-        inside = [moment for moment in gaps if started < moment < ended]
-        assert len(inside) > 1000
-        assert max(later - earlier for earlier, later in itertools.pairwise(inside)) < 0.1 * SLACK
-        engine.close()
-
-
 def test_a_round_starts_no_threads(engine_of) -> None:
     during: list[int] = []
 
@@ -257,14 +196,6 @@ def test_a_round_starts_no_threads(engine_of) -> None:
         during.clear()
         attempt(engine, quorum=5)
         assert max(during) <= before
-
-
-def test_connections_are_used_again(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        engine = engine_of(node.url)
-        for _ in range(50):
-            attempt(engine, token=None)
-        assert len(node.peers) == 1
 
 
 def test_each_thread_that_is_in_a_round_has_connections_of_its_own(engine_of) -> None:
@@ -284,15 +215,6 @@ def test_each_thread_that_is_in_a_round_has_connections_of_its_own(engine_of) ->
             connections.append(len(node.peers))
         assert connections[0] >= 4
         assert connections[-1] == connections[1], connections
-
-
-def test_a_closed_engine_can_be_used_again(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        engine.close()
-        assert said(attempt(engine)) == [YES]
-        assert [one.connection for one in node.received("SET")] == [0, 1]
 
 
 def test_a_forked_child_makes_connections_of_its_own(engine_of) -> None:
@@ -360,11 +282,6 @@ def test_a_refused_connection_is_reported_at_once(engine_of) -> None:
 def test_a_missing_unix_socket_is_reported_at_once(engine_of, tmp_path: Path) -> None:
     votes = attempt(engine_of(f"unix://{tmp_path}/none"), limit=5.0)
     assert (said(votes), causes(votes)) == ([FAULT], ["No such file or directory"])
-
-
-def test_a_host_name_is_resolved_and_all_its_addresses_are_tried(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        assert said(attempt(engine_of(f"redis://localhost:{node.port}"), limit=5.0)) == [YES]
 
 
 @pytest.mark.timing

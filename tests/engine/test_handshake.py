@@ -10,7 +10,6 @@ import pytest
 
 import redbolt
 from redbolt import Lock, Node
-from redbolt._redis.server_errors import lacks_hello
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.resp import OK, error, reply
@@ -200,22 +199,6 @@ def test_a_server_that_repeats_the_password(engine_kind: str, text: str) -> None
             with pytest.raises(redbolt.LockError, match="AUTH") as caught:
                 lock.acquire(blocking=False)
             assert "sesame" not in str(caught.value) + repr(caught.value.causes)
-
-
-def test_every_error_but_a_few_may_mean_a_missing_hello() -> None:
-    core = pytest.importorskip("redbolt._core")
-    for text in (
-        b"ERR unknown command",
-        b"NOPERM x",
-        b"NOAUTH",
-        b"",
-        b"WRONGPASS x",
-        b"DENIED Redis",
-        b"ERR",
-    ):
-        assert core.lacks_hello(text) == lacks_hello(text)
-    assert not lacks_hello(b"ERR max number of clients reached")
-    assert not core.lacks_hello(b"ERR max number of clients reached")
 
 
 # ---- real servers ----

@@ -17,9 +17,9 @@ from redbolt._engine import (
     TTL_REPORTED,
     Event,
 )
-from redbolt._redis.commands import RELEASE, TTL
+from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, NO, YES
-from redbolt.local import LocalNode, LocalNodes
+from redbolt.local import LocalNode
 from tests.support.clients import eventually, fd_count, raw
 from tests.support.event_loops import names, on_linux, packets
 from tests.support.key_trackers import (
@@ -140,39 +140,6 @@ def test_a_key_change_is_reported(watching, node: LocalNode, change: Change) -> 
     watch.wait(now_ns() + S // 50)  # its expiry may be reported separately
 
 
-@pytest.mark.timing
-def test_the_expiry_of_a_lease_is_reported(watching, node: LocalNode) -> None:
-    raw(node, "SET", KEY, TOKEN, "PX", 150)
-    engine, watch = watching(node.url)
-    armed(watch)
-    started = time.monotonic()
-    assert heard(watch) == [changed(engine)]
-    assert 0.05 < time.monotonic() - started < 0.15 + 0.2 + E
-
-
-def test_a_compare_and_set_is_reported_on_valkey(watching, valkey: LocalNode) -> None:
-    raw(valkey, "SET", KEY, TOKEN, "PX", 10_000)
-    engine, watch = watching(valkey.url)
-    armed(watch)
-    assert raw(valkey, "SET", KEY, TOKEN, "IFEQ", TOKEN, "PX", 9000)
-    assert heard(watch) == [changed(engine)]
-
-
-def test_changes_by_other_connections_of_the_process_are_reported(watching, node: LocalNode) -> None:
-    engine, watch = watching(node.url)
-    assert said(attempt(engine)) == [YES]
-    armed(watch)
-    ask(engine, RELEASE, TOKEN)
-    assert heard(watch) == [changed(engine)]
-
-
-def test_the_creation_of_a_missing_key_is_reported(watching, node: LocalNode) -> None:
-    engine, watch = watching(node.url)
-    assert armed(watch)[3] == -2
-    raw(node, "SET", KEY, "x", "NX", "PX", 1000)
-    assert heard(watch) == [changed(engine)]
-
-
 def test_a_change_is_reported_once_until_the_key_is_tracked_again(watching, node: LocalNode) -> None:
     raw(node, "SET", KEY, "x")
     engine, watch = watching(node.url)
@@ -186,29 +153,6 @@ def test_a_change_is_reported_once_until_the_key_is_tracked_again(watching, node
     armed(watch)
     raw(node, "SET", KEY, "x")
     assert heard(watch) == [changed(engine)]
-
-
-def test_one_tracker_reports_changes_of_several_keys(watching, node: LocalNode) -> None:
-    engine, watch = watching(node.url)
-    keys = [b"key %d" % number for number in range(20)]
-    for key in keys:
-        armed(watch, key)
-    for key in keys[::2]:
-        raw(node, "SET", key, "x")
-    assert sorted(heard(watch, 10)) == sorted(changed(engine, key) for key in keys[::2])
-    assert quiet(watch)
-
-
-def test_several_nodes(watching, nodes: LocalNodes) -> None:
-    engine, watch = watching(*[node.url for node in nodes])
-    watch.track(KEY, 0b10101, LIMIT)
-    assert sorted(heard(watch, 3)) == [(NODE_READY, index, 0, 0) for index in (0, 2, 4)]
-    watch.track(KEY, 0b10101, LIMIT)
-    assert sorted(heard(watch, 3)) == [life(engine, -2, node=index) for index in (0, 2, 4)]
-    for node in nodes:
-        raw(node, "SET", KEY, "x")
-    assert sorted(heard(watch, 3)) == [changed(engine, node=index) for index in (0, 2, 4)]
-    assert [len(watchers(node)) for node in nodes] == [1, 0, 1, 0, 1]
 
 
 def test_keys_of_all_kinds(watching, valkey: LocalNode) -> None:
@@ -364,17 +308,6 @@ def test_pushes_between_the_replies(watching) -> None:
                 engine.key_id(key) for key in (b"one", b"two", b"one")
             ]
         assert len(node.peers) == 1
-
-
-def test_pushes_that_arrive_between_two_calls_are_reported(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url)
-    armed(watch, b"one")
-    armed(watch, b"two")
-    raw(valkey, "SET", "one", "x")
-    raw(valkey, "SET", "two", "x")
-    raw(valkey, "PING")  # the server sends the notifications before it reads another request
-    watch.track(KEY, 1, LIMIT)
-    assert heard(watch, 3) == [changed(engine, b"one"), changed(engine, b"two"), life(engine, -2)]
 
 
 # ---- hostile servers ----

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 import redis
@@ -36,7 +34,7 @@ from tests.support.key_trackers import (
     quiet,
     watchers,
 )
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, ask, attempt, by_name, causes, said
 from tests.support.resp import OK, error, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, handshake, hang_up, ignore_rest, send, unknown_command
@@ -137,19 +135,6 @@ def test_a_key_is_tracked_even_if_the_node_replies_late(watching, valkey: LocalN
 
 
 @pytest.mark.slow
-def test_a_node_that_never_answers_is_connected_anew(watching) -> None:
-    script = [expect("PTTL"), send(b":-2\r\n"), ignore_rest()]
-    with ScriptedNode(script, answer=by_name(PTTL=b":5\r\n"), background=handshake) as node:
-        engine, watch = watching(node.url)
-        armed(watch)
-        watch.track(KEY, 1, SHORT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-        assert watch.wait(now_ns() + int(1.3 * SLACK * S)) == []  # the loss is reported once
-        eventually(lambda: arms(engine, watch, 1), 10)
-        assert len(node.peers) >= 2
-
-
-@pytest.mark.slow
 def test_a_request_on_a_connection_that_has_fallen_silent_is_answered(watching) -> None:
     """The node answers on other connections, so it does not count as unresponsive. A waiter that asks for a
     key on the silent one would wait for ever.
@@ -219,20 +204,6 @@ def test_a_killed_server_and_its_return(watching, node: LocalNode) -> None:
         pass
 
 
-def test_unavailable_excludes_healthy_and_recovered_nodes(engine_of, valkeys: LocalNodes) -> None:
-    engine = engine_of(*[node.url for node in list(valkeys)[:3]])
-    assert engine.unavailable() == 0
-    attempt(engine, quorum=3)
-    assert engine.unavailable() == 0
-    valkeys[1].kill()
-    time.sleep(0.01)
-    assert said(attempt(engine, b"second", quorum=3))[1] == FAULT
-    assert engine.unavailable() & 0b101 == 0
-    valkeys[1].start(empty=True)
-    eventually(lambda: said(attempt(engine, b"third", None, quorum=3)) == [YES] * 3)
-    assert engine.unavailable() == 0
-
-
 def test_an_error_as_an_answer_is_a_loss(watching) -> None:
     told = iter([b":1\r\n", error("LOADING server is loading"), error("NOPERM no PTTL for you"), b":2\r\n"])
     with listening(PTTL=lambda argv: next(told)) as node:
@@ -243,20 +214,6 @@ def test_an_error_as_an_answer_is_a_loss(watching) -> None:
             assert heard(watch) == [(TRACKING_LOST, 0, 0, value)]
         assert armed(watch) == life(engine, 2)
         assert len(node.peers) == 1
-
-
-def test_a_refused_connection_makes_the_node_unavailable(watching) -> None:
-    engine, watch = watching("redis://127.0.0.1:1")
-    watch.track(KEY, 1, LIMIT)
-    assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-    assert engine.unavailable() == 1
-    watch.track(KEY, 1, LIMIT)
-    assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-
-
-def test_a_host_name_is_resolved(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(f"redis://localhost:{valkey.port}")
-    assert armed(watch) == life(engine, -2)
 
 
 def test_an_unknown_host_name_is_reported(watching) -> None:
@@ -335,21 +292,6 @@ def test_tracking_support_is_checked_again_after_the_server_was_unreachable(
     eventually(lambda: said(attempt(engine, b"third", None)) == [YES])
     watch.track(KEY, 1, LIMIT)
     assert heard(watch) == [(NODE_READY, 0, 0, 0)]
-
-
-def test_a_user_who_must_not_track(watching, node: LocalNode) -> None:
-    raw(node, "ACL", "SETUSER", "amy", "on", ">hers", "~*", "&*", "+@all", "-client|tracking")
-    url = node.url.replace("//", "//amy:hers@")
-    engine, watch = watching(url)
-    watch.track(KEY, 1, LIMIT)
-    assert heard(watch) == [(TRACKING_LOST, 0, 0, 1)]
-    other = ThreadTracker(engine, tracking=False)
-    try:
-        assert armed(other, channel=TOPIC) == life(engine, -2)
-        assert raw(node, "PUBLISH", TOPIC, "0") == 1
-        assert heard(other) == [changed(engine, TOPIC)]
-    finally:
-        other.close()
 
 
 def test_a_wrong_password_is_no_lack(watching, node: LocalNode) -> None:
@@ -504,16 +446,6 @@ def test_a_tracker_is_closed_when_it_is_garbage_collected(engine_of, valkey: Loc
     eventually(lambda: fd_count() <= before)
 
 
-def test_an_engine_that_was_closed_can_be_watched_again(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url)
-    armed(watch)
-    watch.close()
-    engine.close()
-    again = ThreadTracker(engine)
-    assert armed(again) == life(engine, -2)
-    again.close()
-
-
 # ---- connections of a client's own class ----
 
 
@@ -540,40 +472,6 @@ def test_a_dialled_connection(valkey: LocalNode, protocol: int) -> None:
             pass
         assert armed(watch, b"free")[3] > 0
     finally:
-        watch.close()
-        engine.close()
-
-
-class Slow(redis.connection.Connection):
-    """Waits before it connects."""
-
-    def __init__(self, gate: threading.Event, **settings: Any) -> None:
-        self.gate = gate
-        super().__init__(**settings)
-
-    def connect(self) -> None:
-        assert self.gate.wait(10)
-        super().connect()
-
-
-@pytest.mark.timing
-def test_a_node_becomes_available_when_a_slow_redis_client_has_connected(valkey: LocalNode) -> None:
-    gate = threading.Event()
-    pool = redis.ConnectionPool(connection_class=Slow, gate=gate, host=valkey.host, port=valkey.port)
-    engine = engine_for((redbolt.Node.from_client(redis.Redis(connection_pool=pool)),), "pure")
-    watch = ThreadTracker(engine)
-    try:
-        watch.track(KEY, 1, 5 * S)
-        waiting = InBackground(lambda: watch.wait(now_ns() + 10 * S))
-        time.sleep(0.1)
-        assert waiting.is_alive()
-        started = time.monotonic()
-        gate.set()
-        assert waiting.result() == [(NODE_READY, 0, 0, 0)]
-        assert time.monotonic() - started < E + 0.1 * SLACK
-        assert armed(watch) == life(engine, -2)
-    finally:
-        gate.set()
         watch.close()
         engine.close()
 

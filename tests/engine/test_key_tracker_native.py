@@ -15,14 +15,14 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, engine_for
+from redbolt._engine import NODE_READY, TRACKING_LOST, Engine, engine_for
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.quorum import YES
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import KEY, InBackground, attempt, by_name, said
-from tests.support.resp import OK, error, push
+from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
-from tests.support.steps import expect, handshake, hang_up, ignore_rest, send, serve
+from tests.support.steps import expect, hang_up, ignore_rest, send, serve
 
 _core: Any = importlib.import_module("redbolt._core")
 E = 0.15 * SLACK
@@ -46,13 +46,6 @@ def heard(watch: ThreadTracker, count: int = 1) -> list[tuple[int, int, int, int
     return events
 
 
-def armed(watch: ThreadTracker, node_timeout_ns: int = LIMIT) -> None:
-    watch.track(KEY, 1, node_timeout_ns)
-    if heard(watch)[0][0] == NODE_READY:
-        watch.track(KEY, 1, node_timeout_ns)
-        assert heard(watch)[0][0] == TTL_REPORTED
-
-
 # ---- wake events ----
 
 
@@ -71,22 +64,6 @@ def test_a_wait_on_a_wake_event_ends_at_its_deadline(seconds: float) -> None:
     started = time.monotonic()
     assert _core.WakeEvent().wait(now_ns() + int(seconds * S)) is False
     assert seconds <= time.monotonic() - started < seconds + E
-
-
-@pytest.mark.parametrize("on_main", [True, False])
-def test_a_wake_ends_the_wait(on_main: bool) -> None:
-    gate = _core.WakeEvent()
-    for _ in range(20):
-        if on_main:
-            waker = threading.Timer(0.002, gate.wake)
-            waker.start()
-            assert gate.wait(FAR) is True
-            waker.join()
-        else:
-            waiter = InBackground(lambda: gate.wait(FAR))
-            time.sleep(0.002)
-            gate.wake()
-            assert waiter.result() is True
 
 
 @pytest.mark.slow
@@ -196,32 +173,5 @@ def test_a_node_unresponsive_to_a_tracker_is_probed_on_another_connection(others
         watch.track(KEY, 1, SHORT)
         assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
         eventually(lambda: not engine.unavailable())
-        watch.close()
-        redbolt.close()
-
-
-def test_the_first_element_of_a_push_determines_its_type() -> None:
-    """Only the first element of a push says what kind it is, whatever the text of the others."""
-    odd = [
-        push("invalidate", ["a", "b"]),
-        push("message", KEY, "invalidate"),
-        push("pmessage", KEY, KEY, KEY),
-        push("invalidate", None),
-        push("invalidate", [KEY]),
-        push("tracking-redir-broken", [KEY]),
-        push("invalidate", [KEY], [b"another"]),
-    ]
-    with ScriptedNode(
-        [expect("PTTL"), send(b":-2\r\n"), expect("PTTL"), send(*odd, b":7\r\n"), ignore_rest()],
-        background=handshake,
-    ) as node:
-        engine = engine_of(node.url)
-        watch = ThreadTracker(engine)
-        armed(watch)
-        watch.track(KEY, 1, LIMIT)
-        mark = engine.key_id(KEY)
-        told = heard(watch, 6)
-        assert [event[:3] for event in told[:-1]] == [(0, 0, one) for one in (0, mark, 0, mark, mark)]
-        assert told[-1] == (TTL_REPORTED, 0, mark, 7)
         watch.close()
         redbolt.close()

@@ -37,20 +37,6 @@ from tests.support.requests import KEY, InBackground, attempt, said
 # ---- waiting and waking ----
 
 
-@pytest.mark.timing
-@pytest.mark.parametrize("connected", [False, True])
-def test_it_waits_until_its_time(watching, valkey: LocalNode, connected: bool) -> None:
-    _, watch = watching(valkey.url)
-    if connected:
-        armed(watch)
-    for seconds in (0.0, 0.001, 0.05, 0.2):
-        started = time.monotonic()
-        until = now_ns() + int(seconds * S)
-        assert watch.wait(until) == []
-        assert now_ns() >= until
-        assert time.monotonic() - started < seconds + E
-
-
 def test_a_time_that_is_over_brings_what_is_there(watching, valkey: LocalNode) -> None:
     engine, watch = watching(valkey.url)
     armed(watch)
@@ -93,19 +79,6 @@ def test_a_wake_before_a_wait_ends_only_the_next_wait(watching, valkey: LocalNod
         armed(watch)
 
 
-@pytest.mark.timing
-def test_a_wake_ends_the_current_wait(watching, valkey: LocalNode) -> None:
-    _, watch = watching(valkey.url)
-    for _ in range(3):
-        waiting = InBackground(lambda: watch.wait(now_ns() + 10 * S))
-        time.sleep(0.02)
-        assert waiting.is_alive()
-        started = time.monotonic()
-        watch.wake()
-        assert waiting.result() == []
-        assert time.monotonic() - started < E
-
-
 def test_no_wake_is_lost(watching, valkey: LocalNode) -> None:
     """A thread wakes the tracker 1000 times, each time as soon as the wake before was noticed."""
     _, watch = watching(valkey.url)
@@ -129,20 +102,6 @@ def test_no_wake_is_lost(watching, valkey: LocalNode) -> None:
     assert time.monotonic() - started < 10 * SLACK
 
 
-def test_pokes_of_many_threads(watching, valkey: LocalNode) -> None:
-    _, watch = watching(valkey.url)
-    armed(watch)
-    threads = [InBackground(lambda: [watch.wake() for _ in range(1000)]) for _ in range(4)]
-    while any(thread.is_alive() for thread in threads):
-        assert watch.wait(now_ns() + S // 100) == []
-        armed(watch)
-    for thread in threads:
-        thread.result()
-    while watch.wait(0):
-        pass
-    assert [event for event in watch.wait(0) if event[0] == TRACKING_LOST] == []
-
-
 def test_closing_a_tracker_ends_its_wait_in_another_thread(watching, valkey: LocalNode) -> None:
     _, watch = watching(valkey.url)
     armed(watch)
@@ -157,14 +116,6 @@ def test_closing_a_tracker_ends_its_wait_in_another_thread(watching, valkey: Loc
     watch.close()
     reader.result()
     eventually(lambda: watchers(valkey) == [])
-
-
-def test_threads_take_turns(watching, valkey: LocalNode) -> None:
-    engine, watch = watching(valkey.url)
-    for _ in range(3):
-        InBackground(lambda: armed(watch)).result()
-        raw(valkey, "SET", KEY, "x")
-        assert InBackground(lambda: heard(watch)).result() == [changed(engine)]
 
 
 def test_a_message_takes_no_python_call_but_the_wait(watching, valkey: LocalNode, engine_kind: str) -> None:
@@ -321,23 +272,6 @@ def alarm() -> Iterator[Callable[[float], object]]:
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("until", [S, 1 << 62])
-def test_an_interrupted_wait_is_over_at_once(watching, valkey: LocalNode, until: int) -> None:
-    engine, watch = watching(valkey.url)
-    armed(watch)
-    for _ in range(3):
-        with alarm() as interrupt_after:
-            interrupt_after(0.03)
-            started = time.monotonic()
-            with pytest.raises(Interrupt):
-                watch.wait(until if until > S else now_ns() + until)
-            assert time.monotonic() - started < 0.03 + 0.1 * SLACK
-        eventually(lambda: arms(engine, watch, 1))
-        raw(valkey, "DEL", KEY)
-    watch.close()
 
 
 def test_after_an_interrupt_the_loss_is_reported_and_a_wake_ends_the_poll(

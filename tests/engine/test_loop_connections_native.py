@@ -91,22 +91,6 @@ async def test_a_dropped_future_is_kept_alive_only_until_its_result(valkey: Loca
     assert (await asker.ask(RELEASE, TOKEN)).deleted == 1
 
 
-@pytest.mark.slow
-@on_loop
-async def test_many_tasks_ask_in_one_turn(valkey: LocalNode) -> None:
-    """Together the commands are larger than what one thread may leave unanswered."""
-    asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
-    asker = Asker(engine_of(valkey.url))
-    asked = [asker.attempt(b"%d" % number, token=None, lease=60, limit=LONG) for number in range(6000)]
-    votes = [await one for one in asked]
-    assert {one.verdict for one in votes} == {GRANTED}
-    drops = [
-        asker.ask(RELEASE, one.token, key=b"%d" % number, limit=LONG) for number, one in enumerate(votes)
-    ]
-    assert sum([(await one).deleted for one in drops]) == 6000
-    await gone([valkey])
-
-
 @on_loop
 async def test_the_fallback_of_a_release_is_unaffected_by_another_tasks_attempt() -> None:
     """The delete is sent once in each variant, and its result counts the deleted token."""

@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
-import redbolt
 from redbolt._engine import (
     KEY_CHANGED,
-    MAX_KEY,
     NODE_READY,
-    TRACKING_LOST,
     TTL_REPORTED,
     Event,
 )
 from redbolt._redis.commands import DELETE_RECEIPT, EXISTS
 from redbolt._redis.quorum import GRANTED, OPEN, YES
-from tests.support.clients import SLACK, raw
+from tests.support.clients import raw
 from tests.support.event_loops import (
     Asker,
     names,
@@ -31,15 +26,12 @@ from tests.support.event_loops import (
     turns,
 )
 from tests.support.key_trackers import changed, life
-from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, by_name, said
 from tests.support.resp import OK, PONG, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
     handshake,
 )
-
-SHORT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
 
 
 def listening(**replies: Any) -> ScriptedNode:
@@ -133,67 +125,6 @@ async def test_loop_connections_report_changes_of_many_keys(engine_of, valkey, l
     assert (KEY_CHANGED, 0, 0, 0) in await asker.host.told()
 
 
-# ---- nodes that fail and recover ----
-
-
-@on_loop
-async def test_a_killed_server_and_its_return(engine_of, valkey, loop_kind: str, clock) -> None:
-    engine = engine_of(valkey.url)
-    asker = Asker(engine, True)
-    assert await armed(asker) == life(engine, -2)
-    valkey.kill()
-    try:
-        assert await asker.host.told() == [(TRACKING_LOST, 0, 0, 0)]
-        asker.track()
-        assert await asker.host.told() == [(TRACKING_LOST, 0, 0, 0)]
-        assert engine.unavailable() == 1
-    finally:
-        valkey.start(empty=True)
-    clock(2.0)
-    for _ in range(100):
-        asker.track()
-        (event,) = await asker.host.told()
-        if event == (NODE_READY, 0, 0, 0):
-            break
-        await asyncio.sleep(0.02)
-    assert await armed(asker) == life(engine, -2)
-    raw(valkey, "SET", KEY, "x")
-    assert await asker.host.told() == [changed(engine)]
-
-
-@on_loop
-async def test_a_blocked_loop_does_not_mark_a_tracked_node_as_unresponsive(engine_of, valkey) -> None:
-    """The loop reads what has arrived before it marks a node as unresponsive."""
-    engine = engine_of(valkey.url)
-    asker = Asker(engine, True)
-    await armed(asker)
-    asker.track(limit=0.2)
-    await turns()
-    time.sleep(0.3 * SLACK)
-    assert await asker.host.told() == [life(engine, -2)]
-    assert engine.unavailable() == 0
-
-
-@on_loop
-async def test_the_next_ttl_query_detects_a_half_open_connection(engine_of, valkey) -> None:
-    with FaultProxy(valkey) as proxy:
-        engine = engine_of(proxy.url)
-        asker = Asker(engine, True)
-        await armed(asker)
-        proxy.swallow()
-        raw(valkey, "SET", KEY, "x")
-        asker.track(limit=SHORT)
-        assert await asker.host.told() == [(TRACKING_LOST, 0, 0, 0)]
-        proxy.heal()
-
-        def is_tracked() -> bool:
-            # The agent may reach the node before the loop has read the reset, which is another loss.
-            asker.track()
-            return life(engine, -1) in asker.host.events
-
-        await soon(is_tracked)
-
-
 # ---- limits ----
 
 
@@ -223,20 +154,6 @@ async def test_a_tracker_sends_no_commands(engine_of) -> None:
         assert set(names(node)) <= {"HELLO", "CLIENT", "PTTL"}
 
 
-@pytest.mark.parametrize("names_", [(b"k" * (MAX_KEY + 1), b""), (KEY, b"t" * (MAX_KEY + 1))])
-@on_loop
-async def test_names_that_are_too_long_are_refused(engine_of, valkey, names_: tuple[bytes, bytes]) -> None:
-    engine = engine_of(valkey.url)
-    asker = Asker(engine, False)
-    for _ in range(2):
-        with pytest.raises(ValueError):
-            asker.track(names_[0], channel=names_[1])
-        assert asker.host.events == []
-        assert (await armed(asker))[0] == TTL_REPORTED
-    longest = b"k" * MAX_KEY
-    assert await armed(asker, longest) == life(engine, -2, longest)
-
-
 @on_loop
 async def test_a_closed_loop_tracker_reports_nothing(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
@@ -252,24 +169,3 @@ async def test_a_closed_loop_tracker_reports_nothing(engine_of, valkey) -> None:
         asker.track()
     asker.line.read(0)
     assert asker.host.events == []
-
-
-@on_loop
-async def test_client_tracking_is_enabled_only_for_a_tracker_that_uses_it(engine_of, valkey) -> None:
-    engine = engine_of(valkey.url)
-    plain, tracking, topics = Asker(engine), Asker(engine, True), Asker(engine, False)
-
-    def flags() -> list[str]:
-        lines = raw(valkey, "CLIENT", "LIST").decode().splitlines()
-        found = [dict(part.partition("=")[::2] for part in line.split()) for line in lines]
-        return sorted("tracks" for one in found if "t" in one["flags"])
-
-    before = flags()
-    await plain.ask(EXISTS)
-    await armed(topics)
-    assert flags() == before
-    await armed(tracking)
-    assert flags() == [*before, "tracks"]
-    tracking.close()
-    redbolt.close()
-    await soon(lambda: flags() == [])

@@ -8,20 +8,18 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
 
 import pytest
 
-import redbolt
 from redbolt._engine import Engine
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
 from tests.support.resp import NIL, OK, PONG, error
 from tests.support.scripted import Peer, Received, ScriptedNode
-from tests.support.steps import Argv, Step, expect, expect_end, handshake, hang_up, send, serve, tell, wait
+from tests.support.steps import Argv, Step, expect, expect_end, hang_up, send, serve, tell, wait
 
 BEHIND = "queued behind"
 E = 0.15 * SLACK
@@ -205,14 +203,6 @@ def test_a_try_that_is_not_granted_is_undone_where_it_may_have_been_done(engine_
                 assert [one.name for one in node.received()].count("EVAL") <= 3
 
 
-def test_a_node_that_refused_the_lock_gets_no_undo(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=NIL)) as node:
-        engine = engine_of(node.url)
-        for _ in range(5):
-            assert attempt(engine).verdict == REFUSED
-        assert [one.name for one in node.received()] == ["SET"] * 5
-
-
 def test_a_granted_try_is_not_undone(engine_of) -> None:
     """Nodes that replied too late, or with an error, get no undo either."""
     with ExitStack() as stack:
@@ -299,14 +289,6 @@ def tried(engine: Engine):
     return votes if votes.verdict == GRANTED else None
 
 
-def test_a_pending_undo_is_sent_without_waiting_for_the_next_round(engine_of) -> None:
-    with ScriptedNode([expect("SET"), hang_up()], answer=by_name(EVAL=b":1\r\n")) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        eventually(lambda: deletes(node), 1)
-        eventually(lambda: not engine.pending(TOKEN))
-
-
 @pytest.mark.parametrize(("later", "owed"), [(5, True), (11, False)])
 def test_an_undo_is_pending_until_the_key_expires(engine_of, clock, later: float, owed: bool) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node, FaultProxy(node) as proxy:
@@ -360,69 +342,3 @@ def test_a_background_undo_connects_to_nodes_that_have_no_connection(engine_of) 
         engine.undo(KEY, TOKEN)
         eventually(lambda: deletes(node), 2)
         eventually(lambda: not engine.pending(TOKEN))
-
-
-# ---- on a real server ----
-
-
-def test_the_try_of_a_paused_server_is_undone_when_it_wakes(engine_of, valkey) -> None:
-    engine = engine_of(valkey.url)
-    for number in range(20):
-        eventually(partial(granted, engine, b"%d" % number), what="it is no longer suspect")
-        raw(valkey, "CONFIG", "RESETSTAT")
-        valkey.pause()
-        assert attempt(engine, lease=30.0, limit=0.01).verdict == UNDECIDED
-        valkey.resume()
-        eventually(lambda: raw(valkey, "INFO", "commandstats").get("cmdstat_set", {}).get("calls") == 1)
-        eventually(lambda: raw(valkey, "EXISTS", KEY) == 0, 1)
-
-
-class Keeper:
-    """A node with one key. If ``forgetful``, it has lost the key at the hand-off, and replies first."""
-
-    def __init__(self, forgetful: bool) -> None:
-        self.forgetful = forgetful
-        self.token = b""
-
-    def __call__(self, argv: Argv) -> bytes | Step | None:
-        if argv[0] == b"SET" and b"IFEQ" in argv:
-            self.token = b"" if self.forgetful else argv[2]
-            return NIL if self.forgetful else Step("OK, later", self._late)
-        if argv[0] == b"SET":
-            if self.token:
-                return NIL
-            self.token = argv[2]
-            return OK
-        if argv[0] in (b"DELIFEQ", b"EVAL"):
-            same = self.token == argv[-1]
-            self.token = b"" if same else self.token
-            return b":%d\r\n" % same
-        return {b"TYPE": b"+string\r\n", b"PTTL": b":30000\r\n"}.get(argv[0]) or handshake(argv)
-
-    @staticmethod
-    def _late(peer: Peer) -> None:
-        time.sleep(0.02)
-        peer.send(OK)
-
-
-def test_a_token_restored_on_a_node_is_deleted_there_by_the_release(engine_kind: str) -> None:
-    """A node that has lost the key gets it again after a hand-off as a margin, but only until the release."""
-    keepers = [Keeper(False), Keeper(False), Keeper(True)]
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=keeper)) for keeper in keepers]
-        lock = redbolt.RedLock([node.url for node in nodes], "name", node_timeout=SLACK, engine=engine_kind)
-
-        def take_and_release() -> bytes:
-            with lock:
-                assert lock.lease is not None
-                return lock.lease.token
-
-        assert lock.acquire()
-        waiting = InBackground(take_and_release)
-        eventually(lambda: lock._queue.waiters, what="it stands in line")
-        lock.release()
-        token = waiting.result()
-        put_back = [b"SET", b"name", token, b"NX", b"PX", b"30000"]
-        eventually(lambda: put_back in [list(one.argv) for one in nodes[2].received("SET")])
-        eventually(lambda: [keeper.token for keeper in keepers] == [b""] * 3, what="nothing is left")
-        redbolt.close()

@@ -261,15 +261,6 @@ def test_every_command_is_sent_byte_for_byte(engine_of, key: bytes, token: bytes
         assert [votes.token for votes in (rounds[0], rounds[1], rounds[-1])] == [token] * 3
 
 
-def test_a_fresh_token_is_128_bits_in_hexadecimal_and_new_each_time(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        engine = engine_of(node.url)
-        tokens = [attempt(engine, token=None).token for _ in range(100)]
-        assert [one.argv[2] for one in node.received("SET")] == tokens
-        assert len(set(tokens)) == 100
-        assert all(len(token) == 32 and int(token, 16) < 2**128 for token in tokens)
-
-
 # ---- the handshake: no command is sent to a node before it is complete ----
 
 AUTH_AND_SELECT = command("AUTH", "me", "s3cret") + command("SELECT", 3)

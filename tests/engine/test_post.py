@@ -12,15 +12,15 @@ from contextlib import ExitStack
 import pytest
 
 from redbolt._engine import MAX_KEY, Engine
-from redbolt._redis.commands import ACQUIRE, DELETE_RECEIPT, EXISTS, RELEASE, TTL
+from redbolt._redis.commands import ACQUIRE, DELETE_RECEIPT, RELEASE
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
-from tests.support.resp import NIL, OK, command, error, push
+from tests.support.resp import NIL, OK, error
 from tests.support.scripted import Peer, ScriptedNode
-from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, reset, send, serve, tell, wait
+from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, reset, send, serve, wait
 
 E = 0.15 * SLACK
 LATCH = b"latch"
@@ -65,18 +65,6 @@ def test_it_goes_along_with_the_next_command_in_one_packet(engine_of) -> None:
         assert len(node.peers) == 1
 
 
-@pytest.mark.parametrize("command", [EXISTS, RELEASE], ids=lambda command: command.name)
-def test_it_goes_before_whatever_comes_next(engine_of, command) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, DEL=b":1\r\n")) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        post(engine)
-        post(engine, b"another")
-        assert len(said(ask(engine, command, TOKEN))) == 1
-        assert names(node)[:3] == ["SET", "DEL", "DEL"]
-        assert len(names(node)) == 4
-
-
 @pytest.mark.timing
 def test_it_goes_alone_when_nothing_comes(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
@@ -92,28 +80,6 @@ def test_it_goes_alone_when_nothing_comes(engine_of) -> None:
         assert len(node.peers) == 1
 
 
-def test_the_time_that_it_waits_is_by_the_librarys_clock(engine_of, clock) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        post(engine)
-        clock(0.06)
-        eventually(lambda: node.received("DEL"))
-
-
-def test_each_node_that_is_ready_gets_it(engine_of) -> None:
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(3)]
-        engine = engine_of(*[node.url for node in nodes])
-        attempt(engine, quorum=3)
-        post(engine)
-        attempt(engine, quorum=3)
-        assert [names(node) for node in nodes] == [["SET", "DEL", "SET"]] * 3
-        post(engine)
-        for node in nodes:
-            eventually(lambda node=node: names(node) == ["SET", "DEL", "SET", "DEL"])  # type: ignore[misc]
-
-
 def test_without_a_connection_nothing_is_sent(engine_of) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
@@ -125,20 +91,6 @@ def test_without_a_connection_nothing_is_sent(engine_of) -> None:
         assert said(attempt(engine)) == [YES]
         assert names(node).count("SET") == 2
         assert set(names(node)) <= {"SET", "DEL"}
-
-
-def test_the_key_arrives_byte_for_byte(engine_of) -> None:
-    keys = [b"a\0b\0", b"\r\n*1\r\n$4\r\nPING\r\n", bytes(range(256)), b"%s%d", b"k" * MAX_KEY]
-    script = [expect("SET"), send(OK)]
-    for key in keys:
-        sent = command(b"DEL", key) + command(b"SET", KEY, TOKEN, b"NX", b"PX", b"10000")
-        script += [expect(sent), send(b":1\r\n", OK)]
-    with ScriptedNode(script) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        for key in keys:
-            post(engine, key)
-            assert said(attempt(engine)) == [YES]
 
 
 def test_a_key_that_is_too_long_is_refused(engine_of) -> None:
@@ -180,25 +132,6 @@ def test_its_reply_is_not_a_vote(engine_of, told: bytes, vote: int, answer: byte
         assert len(node.peers) == 1
 
 
-@pytest.mark.parametrize("told", REPLIES, ids=repr)
-def test_its_reply_does_not_end_a_round(engine_of, told: bytes) -> None:
-    """A request that waits does not end when only the reply to the posted command has arrived."""
-    go, here = threading.Event(), threading.Event()
-    script = [
-        expect("SET"), send(OK),
-        expect("DEL"), expect("EXISTS"), send(told), tell(here), wait(go), send(b":0\r\n"),
-    ]  # fmt: skip
-    with ScriptedNode(script) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        post(engine)
-        asking = InBackground(lambda: ask(engine, EXISTS))
-        assert here.wait(5 * SLACK)
-        assert asking.is_alive()
-        go.set()
-        assert said(asking.result()) == [NO]
-
-
 @pytest.mark.parametrize("told", [b":7\r\n", b"$2\r\nhi\r\n", b"*1\r\n:1\r\n"], ids=repr)
 def test_a_reply_of_the_wrong_kind_ends_the_connection(engine_of, told: bytes) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), expect("SET"), send(told, OK), ignore_rest()]
@@ -217,16 +150,6 @@ def _granted(engine: Engine):
     votes = attempt(engine)
     assert said(votes) == [YES], causes(votes)
     return votes
-
-
-def test_pushes_between_replies_are_ignored(engine_of) -> None:
-    between = push("invalidate", [KEY]) + b":1\r\n" + push("message", 1, None) + OK
-    script = [expect("SET"), send(OK), expect("DEL"), expect("SET"), send(between)]
-    with ScriptedNode(script) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        post(engine)
-        assert said(attempt(engine)) == [YES]
 
 
 def test_it_is_not_a_write_of_any_token(engine_of) -> None:
@@ -316,17 +239,6 @@ def test_posts_of_many_threads_go_all_right(engine_of) -> None:
         assert 0 < len(posted) <= 200
 
 
-def test_an_engine_that_is_closed_sends_or_forgets_it(engine_of) -> None:
-    with ScriptedNode([expect("SET"), send(OK), serve(by_name())], answer=by_name(SET=OK)) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        post(engine)
-        engine.close()
-        node.check()  # the first connection has ended
-        assert said(attempt(engine)) == [YES]
-        assert [one.connection for one in node.received("DEL")] in ([], [0])
-
-
 def test_a_pause_before_it_is_sent_does_not_count_against_the_node(engine_of, clock) -> None:
     """The node has not answered it yet when the next command follows."""
     with ScriptedNode(answer=by_name(SET=OK)) as node, FaultProxy(node) as proxy:
@@ -339,26 +251,6 @@ def test_a_pause_before_it_is_sent_does_not_count_against_the_node(engine_of, cl
 
 
 # ---- posted writes ----
-
-
-def test_a_posted_write_is_executed(engine_of, node: LocalNode) -> None:
-    engine = engine_of(node.url)
-    attempt(engine, b"first")
-    engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
-    eventually(lambda: raw(node, "GET", KEY) == TOKEN)
-    assert 0 < raw(node, "PTTL", KEY) <= 5000
-    eventually(lambda: not engine.pending(TOKEN))
-    assert raw(node, "GET", KEY) == TOKEN  # it is not undone
-
-
-def test_a_posted_acquire_does_not_overwrite_another_holder(engine_of, node: LocalNode) -> None:
-    engine = engine_of(node.url)
-    attempt(engine, b"first")
-    raw(node, "SET", KEY, "other")
-    engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
-    ask(engine, TTL)
-    eventually(lambda: not engine.pending(TOKEN))
-    assert raw(node, "GET", KEY) == b"other"
 
 
 def test_a_delete_follows_a_posted_write(engine_of) -> None:

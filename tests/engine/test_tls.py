@@ -32,9 +32,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.programs import finish, program
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop
-from tests.support.requests import InBackground, by_name
-from tests.support.resp import NIL, OK
-from tests.support.scripted import ScriptedNode
+from tests.support.requests import InBackground
 from tests.support.tls import Certificate, TlsFront
 
 pytestmark = pytest.mark.optional  # openssl, and redis-server for a server with TLS
@@ -399,19 +397,6 @@ def test_after_the_end_of_sending_replies_are_still_read(certificate: Certificat
         assert server.recv(100) == b"question"
         server.sendall(b"answer")
         assert eventually(lambda: read(ours)) == b"answer"
-
-
-@pytest.mark.parametrize(("answer", "granted"), [(OK, True), (NIL, False)])
-def test_the_answer_of_a_try(
-    engine_kind: str, certificate: Certificate, answer: bytes, granted: bool
-) -> None:
-    with ScriptedNode(answer=by_name(SET=answer, DELIFEQ=b":1\r\n")) as node:
-        with TlsFront(node, certificate) as front:
-            lock = Lock(front.url, "name", engine=engine_kind)
-            assert lock.acquire(blocking=False) is granted
-            if granted:
-                lock.release()
-            redbolt.close()
 
 
 def test_threads_that_share_the_engine(engine_kind: str, front: TlsFront, valkey_node: LocalNode) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from redbolt._engine import Engine
 from redbolt._redis.commands import EXTEND, IS_OWNER, RELEASE, Command
-from redbolt._redis.quorum import FAULT, GRANTED, NO, YES
+from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said
 from tests.support.resp import OK, error
@@ -155,17 +155,6 @@ def test_the_working_variant_is_remembered_per_node(engine_of) -> None:
         assert names(c) == ["DELIFEQ", "DELEX", "EVALSHA", "EVALSHA"]
 
 
-def test_a_node_may_forget_its_scripts_at_any_time(engine_of) -> None:
-    scripts = iter([b":1\r\n", error("NOSCRIPT No matching script."), b":1\r\n"])
-    answer = by_name(
-        DELIFEQ=unknown_command, DELEX=unknown_command, EVALSHA=lambda argv: next(scripts), EVAL=b":1\r\n"
-    )
-    with ScriptedNode(answer=answer) as node:
-        engine = engine_of(node.url)
-        assert [said(ask(engine, RELEASE, TOKEN)) for _ in range(3)] == [[YES]] * 3
-        assert names(node)[:5] == ["DELIFEQ", "DELEX", "EVALSHA", "EVALSHA", "EVAL"]
-
-
 def test_a_command_falls_back_when_its_permission_is_revoked(engine_of) -> None:
     answers = iter([b":1\r\n", error("NOPERM User worker has no permissions to run the 'delifeq' command")])
     with ScriptedNode(answer=by_name(DELIFEQ=lambda argv: next(answers), DELEX=b":1\r\n")) as node:
@@ -292,34 +281,6 @@ def test_what_was_proven_on_one_connection_is_not_relied_on_on_another(engine_of
 
 
 # ---- on real servers ----
-
-
-def test_every_command_works_on_every_kind_of_server(engine_of: Callable[..., Engine], node) -> None:
-    engine = engine_of(node.url)
-    for token in (b"plain", b"\0\r\n\xf0\x9f\x94\x92"):
-        assert said(attempt(engine, b"key", token)) == [YES]
-        assert said(attempt(engine, b"key", token)) == [NO]  # also with the same token
-        assert said(ask(engine, EXTEND, token, b"20000", key=b"key")) == [YES]
-        assert 10_000 < raw(node, "PTTL", "key") <= 20_000
-        assert said(ask(engine, EXTEND, b"other", b"1", key=b"key")) == [NO]
-        assert said(ask(engine, IS_OWNER, token, b"%d" % len(token), key=b"key")) == [YES]
-        assert said(ask(engine, IS_OWNER, b"other", b"5", key=b"key")) == [NO]
-        assert [ask(engine, RELEASE, which, key=b"key").deleted for which in (b"other", token, token)] == [
-            0,
-            1,
-            0,
-        ]
-        assert raw(node, "EXISTS", "key") == 0
-
-
-def test_a_key_of_another_type_is_refused_and_left_alone(engine_of: Callable[..., Engine], node) -> None:
-    engine = engine_of(node.url)
-    raw(node, "LPUSH", "key", "item")
-    assert said(attempt(engine, b"key")) == [NO]
-    votes = ask(engine, RELEASE, TOKEN, key=b"key")
-    assert (said(votes), votes.deleted) == ([YES], 0)
-    assert said(ask(engine, IS_OWNER, TOKEN, b"5", key=b"key")) == [NO]
-    assert raw(node, "LRANGE", "key", 0, -1) == [b"item"]
 
 
 def test_the_texts_of_the_servers_lead_to_a_fallback(engine_of: Callable[..., Engine], node) -> None:

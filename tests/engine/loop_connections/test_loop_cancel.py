@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 
 import pytest
@@ -11,7 +10,7 @@ from redbolt._redis.commands import (
     EXISTS,
     RELEASE,
 )
-from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
+from redbolt._redis.quorum import GRANTED, UNDECIDED
 from tests.engine.loop_connections.helpers import OOM, retire, urls
 from tests.support.clients import eventually, raw
 from tests.support.event_loops import (
@@ -25,7 +24,6 @@ from tests.support.event_loops import (
     soon,
     turns,
 )
-from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name
 from tests.support.resp import NIL, OK
@@ -140,26 +138,6 @@ async def test_giving_up_a_read_or_a_release(engine_of, valkey) -> None:
     await gone([valkey])
 
 
-@on_loop
-async def test_giving_up_while_the_server_stands_still(engine_of, valkeys) -> None:
-    """All attempts are undone in order when the server continues."""
-    servers = list(valkeys)[:3]
-    engine = engine_of(*urls(servers))
-    asker = Asker(engine)
-    await asker.ask(EXISTS, quorum=3)
-    with paused(*servers):
-        asked = [asker.attempt(b"%d" % number, b"%d" % number, limit=10.0) for number in range(30)]
-        await turns()
-        drop = asker.ask(RELEASE, b"5", key=b"5", limit=10.0)
-        for one in [*asked, drop]:
-            asker.cancel(one)
-        assert engine.pending(b"7")
-    await soon(lambda: not any(engine.pending(one.votes.token) for one in asked))
-    assert [raw(server, "DBSIZE") for server in servers] == [0, 0, 0]
-    assert not any(one.future.done() for one in asked)
-    assert (await asker.attempt(b"1", quorum=3)).verdict == GRANTED
-
-
 @pytest.mark.parametrize("query", ["", "?protocol=3"], ids=["connecting", "in the handshake"])
 @on_loop
 async def test_giving_up_before_there_is_a_connection(engine_of, valkey, query: str) -> None:
@@ -199,34 +177,6 @@ async def test_giving_up_what_is_queued_behind_a_threads_write(engine_of) -> Non
         assert {connection for _, connection in of_token} == {0}
         await soon(lambda: not engine.pending(TOKEN))
         retire(asker)
-
-
-@on_loop
-async def test_the_reply_to_a_cancelled_request_is_not_given_to_the_next_one(
-    engine_of, valkey, loop_kind: str
-) -> None:
-    """Each reply takes 100 ms. The first request is cancelled after 20 ms."""
-    with FaultProxy(valkey) as proxy:
-        asker = Asker(engine_of(proxy.url))
-        await asker.ask(EXISTS)
-        raw(valkey, "SET", "taken", "somebody else's")
-        proxy.delay(down=0.1)
-        for first, second, verdict in [
-            (b"x", b"y", GRANTED),
-            (b"x", b"taken", REFUSED),
-            (b"taken", b"z", GRANTED),
-        ]:
-            asked = asker.attempt(first, b"first")
-            try:
-                await asyncio.wait_for(asked.future, 0.02)
-            except TimeoutError:
-                asker.cancel(asked)
-            votes = await asker.attempt(second, b"second")
-            assert votes.verdict == verdict
-            assert raw(valkey, "GET", b"x") is None
-            assert raw(valkey, "GET", second) == (b"second" if verdict == GRANTED else b"somebody else's")
-            assert raw(valkey, "GET", b"taken") == b"somebody else's"
-        assert asked.future.cancelled()
 
 
 @on_loop

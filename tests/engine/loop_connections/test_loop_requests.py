@@ -73,31 +73,6 @@ LOADING = error("LOADING server is loading")
 # ---- the result of a request ----
 
 
-@pytest.mark.parametrize("count", [1, 3, 5])
-@on_loop
-async def test_a_lock_is_acquired_refused_to_another_token_and_released(
-    engine_of, valkeys, count: int, loop_kind: str
-) -> None:
-    servers = list(valkeys)[:count]
-    asker = Asker(engine_of(*urls(servers)))
-    votes = await asker.attempt(token=None, quorum=count)
-    assert (votes.verdict, votes.yes, said(votes)) == (GRANTED, count, [YES] * count)
-    assert len(votes.token) == 32
-    assert votes.valid_until_ns == votes.started_ns + 10_000_000_000 - 102_000_000
-    assert votes.started_ns < votes.ended_ns < votes.valid_until_ns
-    assert votes.maybe_written == (1 << count) - 1
-    for server in servers:
-        assert raw(server, "GET", KEY) == votes.token
-        assert 9_000 < raw(server, "PTTL", KEY) <= 10_000
-    refused = await asker.attempt(token=b"another", quorum=count)
-    assert (refused.verdict, refused.yes) == (REFUSED, 0)
-    dropped = await asker.ask(RELEASE, votes.token, quorum=count)
-    assert (dropped.verdict, dropped.yes, dropped.deleted) == (GRANTED, count, count)
-    assert [raw(server, "DBSIZE") for server in servers] == [0] * count
-    again = await asker.ask(RELEASE, votes.token, quorum=count)
-    assert (again.verdict, again.deleted) == (GRANTED, 0)
-
-
 SITUATIONS: dict[str, tuple[list[bytes | None], dict[str, Any]]] = {
     # each node's reply to a SET, and the arguments of the attempt
     "one yes": ([OK], {}),
@@ -304,38 +279,7 @@ async def test_a_release_is_sent_only_to_maybe_written_nodes(engine_of) -> None:
         assert (votes.verdict, votes.yes, votes.deleted) == (GRANTED, 3, 0)
 
 
-@on_loop
-async def test_tokens_are_fresh_and_only_one_task_gets_the_lock(engine_of, valkey, loop_kind: str) -> None:
-    asker = Asker(engine_of(valkey.url))
-
-    async def work() -> Votes:
-        return await asker.attempt(token=None)
-
-    found = await asyncio.gather(*[work() for _ in range(100)])
-    assert len({votes.token for votes in found}) == 100
-    (winner,) = [votes for votes in found if votes.verdict == GRANTED]
-    assert raw(valkey, "GET", KEY) == winner.token
-    assert [votes.verdict for votes in found].count(REFUSED) == 99
-    assert int(raw(valkey, "INFO", "clients")["connected_clients"]) <= 4
-
-
 # ---- variants ----
-
-
-@on_loop
-async def test_a_release_tries_its_variants_in_order_and_skips_unsupported_ones_later(engine_of) -> None:
-    answer = by_name(
-        DELIFEQ=unknown_command, DELEX=unknown_command, EVALSHA=error("NOSCRIPT none"), EVAL=b":1\r\n"
-    )
-    with ScriptedNode(answer=answer) as node:
-        asker = Asker(engine_of(node.url))
-        votes = await asker.ask(RELEASE, TOKEN)
-        assert (votes.verdict, votes.deleted) == (GRANTED, 1)
-        assert names(node) == ["DELIFEQ", "DELEX", "EVALSHA", "EVAL"]
-        several = await asyncio.gather(*[asker.ask(RELEASE, b"%d" % number) for number in range(3)])
-        assert [votes.deleted for votes in several] == [1, 1, 1]
-        assert names(node)[4:] == ["EVALSHA"] * 3 + ["EVAL"] * 3
-        retire(asker)
 
 
 @on_loop

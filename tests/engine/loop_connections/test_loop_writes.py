@@ -10,7 +10,6 @@ from unittest.mock import ANY
 
 import pytest
 
-from redbolt._engine import Engine
 from redbolt._redis.commands import (
     ACQUIRE,
     DELETE_RECEIPT,
@@ -18,17 +17,13 @@ from redbolt._redis.commands import (
     EXTEND,
     HAND_OFF,
     IS_OWNER,
-    REENTRANT_UNDO,
     RELEASE,
     Command,
 )
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.engine.loop_connections.helpers import (
-    CHANNEL,
     OOM,
-    OWNER,
-    WRONG,
     is_delete,
     nodes_saying,
     retire,
@@ -51,7 +46,6 @@ from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_na
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
-    Argv,
     Step,
     bytewise,
     expect,
@@ -151,19 +145,6 @@ async def test_the_time_limit_of_a_request_that_waits_begins_again_with_replies(
 
 
 @on_loop
-async def test_each_turn_is_flushed_once_and_an_idle_one_never(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        asker = Asker(engine_of(node.url))
-        await asker.attempt()
-        for _ in range(5):
-            before = asker.host.flushes, len(asker.host.listens)
-            await asyncio.gather(asker.attempt(), asker.attempt(b"other"))
-            assert (asker.host.flushes, len(asker.host.listens)) == (before[0] + 1, before[1])
-        await turns(10)
-        assert asker.host.flushes == before[0] + 1
-
-
-@on_loop
 async def test_timers_cost_little(engine_of) -> None:
     """Consecutive requests mostly have the same timeout, so not every request sets a timer."""
     with ScriptedNode(answer=by_name(SET=OK)) as node:
@@ -171,58 +152,6 @@ async def test_timers_cost_little(engine_of) -> None:
         for _ in range(50):
             await asker.attempt(limit=20.0)
         assert len(asker.host.looks) < 25
-
-
-@on_loop
-async def test_replies_received_together_are_delivered_in_one_loop_iteration(
-    engine_of, loop_kind: str
-) -> None:
-    count = 100
-    replies = [OK if number % 3 else NIL for number in range(count)]
-    script = [expect("SET"), send(OK), *[expect("SET")] * count, send(*replies), ignore_rest()]
-    with ScriptedNode(script) as node:
-        asker = Asker(engine_of(node.url))
-        await asker.attempt()
-        loop = asyncio.get_running_loop()
-        turn = 0
-        told: list[int] = []
-
-        def tick() -> None:
-            nonlocal turn
-            turn += 1
-            if len(told) < count:
-                loop.call_soon(tick)
-
-        asked = [asker.attempt(token=b"%d" % number) for number in range(count)]
-        for one in asked:
-            one.future.add_done_callback(lambda _: told.append(turn))
-        tick()
-        found = [(await one).verdict for one in asked]
-        await turns()
-        assert found == [GRANTED if reply == OK else REFUSED for reply in replies]
-        assert len(told) == count
-        assert max(told) - min(told) <= 1  # a request that waits alone gets its result one iteration earlier
-        retire(asker)
-
-
-def mixed(argv: Argv) -> bytes:
-    """A reply that depends on the number in the key."""
-    return [OK, NIL, OOM, WRONG][int(argv[1]) % 4]
-
-
-@on_loop
-async def test_each_gets_its_own_reply(engine_of, loop_kind: str) -> None:
-    with ScriptedNode(answer=by_name(SET=mixed)) as node:
-        asker = Asker(engine_of(node.url))
-        expected = {0: GRANTED, 1: REFUSED, 2: UNDECIDED, 3: UNDECIDED}
-
-        async def work(number: int) -> None:
-            await asyncio.sleep(number % 7 / 1000)
-            votes = await asker.attempt(b"%d" % number, b"token %d" % number)
-            assert votes.verdict == expected[number % 4]
-
-        await asyncio.gather(*[work(number) for number in range(200)])
-        assert len(node.peers) == 1
 
 
 @on_loop
@@ -307,16 +236,6 @@ async def test_an_undo_is_sent_without_waiting_for_the_loop(engine_of, valkey, w
         InBackground(lambda: asker.line.undo(KEY, votes.token)).result()
     eventually(lambda: not raw(valkey, "EXISTS", KEY), 2)  # the loop does not run meanwhile
     assert (await asker.attempt(token=b"next")).verdict == GRANTED
-
-
-@on_loop
-async def test_an_undo_deletes_only_its_own_token(engine_of, valkey) -> None:
-    asker = Asker(engine_of(valkey.url))
-    raw(valkey, "SET", KEY, "somebody else's")
-    asker.line.undo(KEY, TOKEN)
-    asker.line.undo(b"hash", OWNER, -1, REENTRANT_UNDO, (CHANNEL,))
-    assert (await asker.attempt(token=b"next")).verdict == REFUSED
-    assert raw(valkey, "GET", KEY) == b"somebody else's"
 
 
 # ---- order of the writes for a token ----
@@ -463,51 +382,3 @@ async def test_a_loop_and_threads_undo_each_others_attempts_in_order(engine_of, 
             asker.cancel(one)
     await gone(servers)
     await soon(lambda: not any(map(engine.pending, tokens)))
-
-
-@on_loop
-async def test_lines_of_two_loops_and_threads_share_an_engine(engine_of, valkey) -> None:
-    engine = engine_of(valkey.url)
-    asker = Asker(engine)
-    wins: list[bytes] = []
-
-    async def compete(asker: Asker) -> None:
-        for _ in range(50):
-            votes = await asker.attempt(token=None)
-            if votes.verdict == GRANTED:
-                wins.append(votes.token)
-                assert raw(valkey, "GET", KEY) == votes.token
-                assert (await asker.ask(RELEASE, votes.token)).deleted == 1
-
-    def elsewhere() -> None:
-        other = asyncio.new_event_loop()
-        try:
-            other.run_until_complete(there())
-        finally:
-            other.close()
-
-    async def there() -> None:
-        away = Away(engine)
-        await compete(away)
-        away.close()
-
-    def in_a_thread() -> None:
-        for _ in range(50):
-            votes = attempt(engine, token=None)
-            if votes.verdict == GRANTED:
-                assert ask(engine, RELEASE, votes.token).deleted == 1
-
-    threads = [InBackground(elsewhere), InBackground(in_a_thread)]
-    await compete(asker)
-    for thread in threads:
-        await asyncio.to_thread(thread.result)
-    assert len(set(wins)) == len(wins) > 0
-    await gone([valkey])
-
-
-class Away(Asker):
-    """An `Asker` in another event loop than the test's. Its creator closes it."""
-
-    def __init__(self, engine: Engine) -> None:
-        super().__init__(engine)
-        self.leave()

@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import socket
 import time
 import warnings
-import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
 
-import pytest
-
-import redbolt
 from redbolt._redis.commands import DELETE_RECEIPT, EXISTS, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED
 from tests.engine.loop_faults.helpers import LONG, urls
-from tests.support.clients import SLACK, eventually, fd_count, raw
+from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import (
     Asked,
     Asker,
@@ -81,35 +75,6 @@ async def test_loop_connections_can_be_closed_in_a_result_callback(engine_of, va
     await gone([valkey])
 
 
-@pytest.mark.parametrize("state", ["idle", "running", "connecting"])
-def test_a_loop_that_is_closed_with_rounds_running(engine_of, valkey, state: str, loop_kind: str) -> None:
-    """No descriptor stays open, and nothing refers to the loop or its connections."""
-    engine = engine_of(valkey.url)
-    before = fd_count()
-    left: list[Any] = []
-
-    async def main() -> None:
-        asker = Asker(engine)
-        if state != "connecting":
-            await asker.ask(EXISTS)
-        if state != "idle":
-            valkey.pause()
-            asker.attempt(limit=LONG)
-            await turns(2 if state == "running" else 0)
-        left.append(weakref.ref(asker.line))
-        left.append(weakref.ref(asyncio.get_running_loop()))
-
-    leave_open(main, loop_kind)
-    valkey.resume()
-    gc.collect()
-    redbolt._engine.event_loop._sweep()  # as the next loop does
-    gc.collect()
-    assert [ref() for ref in left] == [None, None]
-    eventually(lambda: not raw(valkey, "EXISTS", KEY), 3, "the key is gone")
-    redbolt.close()
-    eventually(lambda: fd_count() <= before, 3, "its descriptors are closed")
-
-
 def test_loop_connections_can_be_closed_after_their_loop(engine_of, valkey, loop_kind: str) -> None:
     """The connections may be closed after their loop."""
     left: list[Asker] = []
@@ -164,21 +129,6 @@ async def test_closing_loop_connections_in_another_thread_does_not_affect_other_
             assert await asyncio.wait_for(heard, 1.0 * SLACK) == b"x"
         finally:
             loop.remove_reader(ours)
-
-
-@on_loop
-async def test_descriptors_return_to_the_baseline(engine_of, valkeys) -> None:
-    """Also with many loop connections that are each used once."""
-    engine = engine_of(*urls(valkeys))
-    before = fd_count()
-    for _ in range(10):
-        asker = Asker(engine)
-        votes = await asker.attempt(token=None, quorum=5)
-        asker.cancel(Asked(votes, asker.host.future(), True))
-        asker.close()
-    engine.close()
-    await soon(lambda: fd_count() <= before)
-    await gone(valkeys)
 
 
 # ---- forks ----

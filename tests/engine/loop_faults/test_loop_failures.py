@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import socket
 import threading
 import time
@@ -19,18 +18,17 @@ import redbolt
 from redbolt._engine import MAX_REPLY, engine_for
 from redbolt._redis.commands import EXISTS, IS_OWNER, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
-from tests.engine.loop_faults.helpers import LONG, STILL, Beat, retire, urls
+from tests.engine.loop_faults.helpers import LONG, STILL, Beat, retire
 from tests.support.clients import SLACK, raw
 from tests.support.event_loops import (
     Asker,
     gone,
     on_loop,
     soon,
-    thread_try,
     turns,
 )
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, TOKEN, InBackground, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, by_name, causes, said
 from tests.support.resp import NIL, OK, PONG
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
@@ -43,7 +41,6 @@ from tests.support.steps import (
     send,
     wait,
 )
-from tests.support.tls import Certificate, TlsFront
 
 # ---- connections that end ----
 
@@ -90,47 +87,6 @@ async def test_a_connection_that_has_ended_meanwhile_is_replaced_in_the_next_rou
         for _ in range(3):
             assert (await asker.attempt()).verdict == GRANTED
         retire(asker)
-
-
-@pytest.mark.parametrize("keep", [0, 1, 4])
-@on_loop
-async def test_a_truncated_reply_is_a_fault_and_leaves_a_pending_undo(engine_of, valkey, keep: int) -> None:
-    """The server has executed the SET. The undo is sent on the next connection, whatever opens it."""
-    with FaultProxy(valkey) as proxy:
-        engine = engine_of(proxy.url)
-        asker = Asker(engine)
-        await asker.ask(EXISTS)
-        proxy.cut_reply(keep, "SET")
-        votes = await asker.attempt()
-        assert (votes.verdict, said(votes), votes.maybe_written) == (UNDECIDED, [FAULT], 1)
-        await gone([valkey])
-        await soon(lambda: not engine.pending(TOKEN))
-
-
-@on_loop
-async def test_a_killed_node_and_its_return(engine_of, valkeys, clock, loop_kind: str) -> None:
-    engine = engine_of(*urls(valkeys[:3]))
-    asker = Asker(engine)
-    await asker.ask(EXISTS, quorum=3)
-    valkeys[2].kill()
-    try:
-        async with Beat():
-            for _ in range(10):
-                votes = await asker.attempt(token=None, quorum=3)
-                assert said(votes)[:2] == [YES, YES]
-                assert said(votes)[2] == FAULT
-    finally:
-        valkeys[2].start()
-    clock(5.0)
-
-    async def is_back() -> bool:
-        votes = await asker.attempt(token=b"next", quorum=3)
-        await asker.ask(RELEASE, b"next", quorum=2)
-        return votes.verdict == GRANTED
-
-    while not await is_back():
-        await asyncio.sleep(0.02)
-    await gone(valkeys[:3])
 
 
 @pytest.mark.parametrize("how", ["decided", "given up"])
@@ -305,41 +261,6 @@ async def test_host_names_are_resolved_without_blocking_the_loop(engine_of, valk
     await asker.ask(RELEASE, TOKEN, quorum=1)
 
 
-@on_loop
-async def test_a_password_is_sent_first(engine_of, valkey) -> None:
-    raw(valkey, "CONFIG", "SET", "requirepass", "secret")
-    try:
-        url = valkey.url.replace("redis://", "redis://:secret@")
-        asker = Asker(engine_of(url))
-        assert (await asker.attempt()).verdict == GRANTED
-        assert (await asker.ask(RELEASE, TOKEN)).deleted == 1
-        wrong = Asker(engine_of(valkey.url.replace("redis://", "redis://:wrong@")))
-        votes = await wrong.attempt()
-        assert said(votes) == [FAULT]
-        assert "wrong" not in causes(votes)[0] or "WRONGPASS" in causes(votes)[0]
-    finally:
-        raw(url, "CONFIG", "SET", "requirepass", "")
-
-
-@pytest.mark.slow
-@on_loop
-async def test_tls(tmp_path: Path, valkey, loop_kind: str) -> None:
-    """Only the pure engine supports TLS. A thread makes the handshake, and all decrypted data is read."""
-    with TlsFront(valkey, Certificate(tmp_path)) as front:
-        node = redbolt.Node.from_url(f"rediss://localhost:{front.port}?ssl_ca_certs={front.ca}")
-        asker = Asker(engine_for((node,), "pure"))
-        async with Beat():
-            assert (await asker.attempt()).verdict == GRANTED
-            assert (await asker.ask(RELEASE, TOKEN)).deleted == 1
-        found = await asyncio.gather(*[asker.attempt(b"%d" % number, limit=8) for number in range(300)])
-        assert {votes.verdict for votes in found} == {GRANTED}
-        given_up = asker.attempt()
-        await turns(1)
-        asker.cancel(given_up)
-        assert (await asker.attempt(token=b"next")).verdict == GRANTED
-        retire(asker)
-
-
 class Slow(redis.connection.Connection):
     """Waits before it connects."""
 
@@ -369,63 +290,3 @@ async def test_a_node_becomes_available_when_a_slow_redis_client_has_connected(v
             await asyncio.sleep(0.01)
     assert raw(valkey, "KEYS", "*") == [KEY]
     retire(asker)
-
-
-# ---- all faults together ----
-
-
-@pytest.mark.slow
-@on_loop
-async def test_nothing_is_left_of_many_tasks_that_are_cancelled(engine_of, valkeys, loop_kind: str) -> None:
-    """Tasks are cancelled at random moments, proxies lose some replies, and a thread uses the same engine."""
-    servers = list(valkeys)[:3]
-    chance = random.Random(7)
-    with ExitStack() as stack:
-        proxies = [stack.enter_context(FaultProxy(server)) for server in servers]
-        engine = engine_of(*urls(proxies))
-        asker = Asker(engine)
-        held: list[bytes] = []
-        tokens: list[bytes] = []
-
-        async def work(number: int) -> None:
-            key = b"key %d" % (number % 5)
-            for count in range(6):
-                token = b"%d/%d" % (number, count)
-                tokens.append(token)
-                asked = asker.attempt(key, token, limit=1.0)
-                try:
-                    votes = await asked
-                except asyncio.CancelledError:
-                    asker.cancel(asked)
-                    raise
-                if votes.verdict == GRANTED:
-                    holders = [raw(server, "GET", key) for server in servers]
-                    assert holders.count(token) >= 2, (token, holders)
-                    held.append(token)
-                    drop = asker.ask(RELEASE, token, key=key, limit=1.0)
-                    try:
-                        await drop
-                    except asyncio.CancelledError:
-                        asker.cancel(drop)
-                        raise
-                await asyncio.sleep(chance.random() * 0.005)
-
-        def in_a_thread() -> None:
-            for count in range(40):
-                token = b"thread/%d" % count
-                if thread_try(engine, key=b"key 0", token=token, limit=1.0).verdict == GRANTED:
-                    engine.undo(b"key 0", token)
-
-        thread = InBackground(in_a_thread)
-        tasks = [asyncio.create_task(work(number)) for number in range(30)]
-        for task in tasks[::2]:
-            await asyncio.sleep(chance.random() * 0.004)
-            if chance.random() < 0.3:
-                chance.choice(proxies).drop_reply(then="reset")
-            task.cancel()
-        results = await asyncio.gather(*tasks, return_exceptions=True)
-        assert not [one for one in results if isinstance(one, Exception)], results
-        await asyncio.to_thread(thread.result)
-        assert held
-        await gone(servers, timeout=10)
-        await soon(lambda: not any(map(engine.pending, tokens)), 10)

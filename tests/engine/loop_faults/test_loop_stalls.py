@@ -11,7 +11,6 @@ from contextlib import ExitStack
 
 import pytest
 
-from redbolt._engine import READABLE, WRITABLE
 from redbolt._redis.commands import EXISTS, EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, YES
 from tests.engine.loop_faults.helpers import LONG, Beat, retire, urls
@@ -24,9 +23,8 @@ from tests.support.event_loops import (
     turns,
 )
 from tests.support.faults import paused
-from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, by_name, causes, said
-from tests.support.resp import NIL, OK, PONG, error, push
+from tests.support.resp import OK, PONG
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import (
     expect,
@@ -79,28 +77,6 @@ async def test_a_stopped_node_of_five_costs_its_limit_at_most_once(
     assert votes.verdict == GRANTED, causes(votes)
     await asker.ask(RELEASE, votes.token, quorum=5)
     await gone(valkeys)
-
-
-@pytest.mark.timing
-@on_loop
-async def test_a_node_that_swallows_everything_costs_its_limit_at_most_once(engine_of, valkeys) -> None:
-    """All connections look open, also those that are opened later."""
-    with FaultProxy(valkeys[0]) as proxy:
-        engine = engine_of(proxy.url, valkeys[1].url, valkeys[2].url)
-        asker = Asker(engine)
-        await asker.ask(EXISTS, quorum=3)
-        proxy.swallow()
-        async with Beat():
-            started = time.monotonic()
-            for _ in range(20):
-                votes = await asker.attempt(token=None, quorum=3, limit=SHORT)
-                assert said(votes) == [FAULT, YES, YES]
-            took = time.monotonic() - started
-            assert SHORT * SLACK <= took < (SHORT + 0.5) * SLACK
-        proxy.heal()
-        await soon(lambda: engine.unavailable() == 0)
-        assert (await asker.attempt(token=b"next", quorum=3)).yes == 3
-    await asker.ask(RELEASE, b"next", quorum=3)
 
 
 @on_loop
@@ -198,27 +174,6 @@ async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine
         retire(asker)
 
 
-@pytest.mark.parametrize(
-    "late", [OK, NIL, error("LOADING server is loading"), push("invalidate", None) + OK], ids=repr
-)
-@on_loop
-async def test_any_late_reply_makes_an_unresponsive_node_available_to_the_loop(
-    engine_of, late: bytes
-) -> None:
-    go = threading.Event()
-    first = [expect("SET"), expect("EVAL"), wait(go), send(late, b":0\r\n"), serve(by_name(SET=OK))]
-    with ScriptedNode(first, answer=silent) as node:
-        engine = engine_of(node.url)
-        asker = Asker(engine)
-        votes = await asker.attempt(limit=SHORT)
-        assert engine.unavailable() == 1
-        go.set()
-        await soon(lambda: engine.unavailable() == 0)
-        assert votes.verdict == UNDECIDED
-        assert (await asker.attempt(token=b"next")).verdict == GRANTED
-        retire(asker)
-
-
 @on_loop
 async def test_loop_connections_replace_an_unresponsive_connection(engine_of, clock) -> None:
     """The loop stops listening before the connection is retired. Its undos are sent on another connection at
@@ -278,29 +233,6 @@ async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_com
     keys = sorted(one.votes.token[:3] for one in asked[3:-3])
     await soon(lambda: sorted(raw(valkey, "KEYS", "*")) == keys)
     await soon(lambda: not any(engine.pending(one.votes.token) for one in asked))
-
-
-@on_loop
-async def test_unsent_data_is_sent_when_the_socket_is_writable_again(
-    engine_of, valkey, loop_kind: str
-) -> None:
-    """The rest is sent when the loop reports that the socket is writable. No caller is blocked."""
-    asker = Asker(engine_of(valkey.url))
-    await asker.ask(EXISTS)
-    fd = asker.host.heard[0][0]
-    narrow(fd)
-    token = b"t" * 60_000
-    keys = [b"%d" % number for number in range(4)]
-    with paused(valkey):
-        async with Beat():
-            asked = [asker.attempt(key, token, limit=LONG) for key in keys]
-            await turns()
-            assert asker.host.listens[-1] == (0, fd, READABLE | WRITABLE)
-            asker.cancel(asked[3])
-    assert [(await one).verdict for one in asked[:3]] == [GRANTED] * 3
-    await soon(lambda: asker.host.listens[-1] == (0, fd, READABLE))
-    assert (await asker.attempt(b"next")).verdict == GRANTED
-    assert sorted(raw(valkey, "KEYS", "*")) == [b"0", b"1", b"2", b"next"]
 
 
 def narrow(fd: int) -> None:

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-import random
-import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from functools import partial
 from types import CodeType, FrameType, FunctionType
 from typing import Any
@@ -23,7 +20,7 @@ from redbolt._pure.request import key_id_of
 from redbolt._redis.commands import ACQUIRE, EXISTS, RELEASE
 from redbolt._redis.quorum import GRANTED, YES
 from tests.engine.pure.helpers import engine_of, now
-from tests.support.clients import SLACK, Client, eventually, fd_count, raw, thread_count
+from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, said
 from tests.support.resp import NIL as NIL_REPLY
 from tests.support.resp import OK
@@ -39,17 +36,6 @@ def interrupt(*_: object) -> None:
     raise Interrupt
 
 
-@contextmanager
-def alarm() -> Iterator[Callable[[float], None]]:
-    """Yield a function that raises an `Interrupt` after a number of seconds; 0 cancels it."""
-    before = signal.signal(signal.SIGALRM, interrupt)
-    try:
-        yield lambda seconds: signal.setitimer(signal.ITIMER_REAL, seconds) and None
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
-
-
 def nothing_left(clients: list[Client], key: bytes) -> bool:
     return all(client.ask("EXISTS", key) == b":0\r\n" for client in clients)
 
@@ -60,38 +46,6 @@ def clients(valkeys: Any) -> Iterator[list[Client]]:
     yield clients
     for client in clients:
         client.socket.close()
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("nodes", [1, 5])
-def test_interrupts_at_random_moments_leave_nothing(valkeys: Any, clients: list[Client], nodes: int) -> None:
-    """Tokens are deleted within 150 ms, and no descriptor, thread or unnoticed lock remains."""
-    engine = engine_of(*(node.url for node in valkeys[:nodes]))
-    chance = random.Random(nodes)
-    ask(engine, RELEASE, TOKEN)
-    engine.undo(KEY, TOKEN)  # starts the agent
-    eventually(lambda: not engine.pending(TOKEN))
-    before = fd_count(), thread_count()
-    with alarm() as interrupt_after:
-        for number in range(300):
-            key = b"key %d" % number
-            took = dropped = None
-            try:
-                interrupt_after(1e-6 + chance.random() * 0.0006 * nodes)
-                while True:
-                    took, dropped = engine.votes(), None
-                    engine.attempt(took, key, None, Settings(10_000, nodes // 2 + 1, 0, 10**9))
-                    dropped = engine.votes()
-                    engine.round(
-                        dropped, RELEASE, key, (took.token,), nodes // 2 + 1, 10**9, took.maybe_written
-                    )
-            except Interrupt:
-                interrupted = time.monotonic()
-            if took is not None and took.verdict == GRANTED and (dropped is None or not dropped.token):
-                engine.undo(key, took.token)  # the attempt had returned, or the release had not begun
-            while not nothing_left(clients[:nodes], key):
-                assert time.monotonic() - interrupted < 0.15 * SLACK
-    eventually(lambda: (fd_count(), thread_count()) == before)
 
 
 class At:
@@ -288,23 +242,6 @@ def can_be_armed(watch: Any) -> bool:
             elif what in (NODE_READY, TRACKING_LOST):
                 watch.track(b"fine", 1 << index, 10**9)
     return heard == {0, 1}
-
-
-@pytest.mark.timing
-def test_an_interrupted_wait_is_over_at_once(valkey: Any) -> None:
-    engine = engine_of(valkey.url)
-    ask(engine, EXISTS)
-    valkey.pause()
-    with alarm() as interrupt_after:
-        interrupt_after(0.05)
-        started = time.monotonic()
-        with pytest.raises(Interrupt):
-            attempt(engine, limit=5.0)
-        assert time.monotonic() - started < 0.05 + 0.1 * SLACK
-    assert engine.pending(TOKEN)
-    valkey.resume()
-    eventually(lambda: not engine.pending(TOKEN))
-    assert raw(valkey, "EXISTS", KEY) == 0
 
 
 def test_an_interrupt_while_sending_does_not_garble_the_stream(valkey: Any) -> None:

@@ -1,74 +1,27 @@
-"""The pure engine and its nodes: failure and recovery, authentication, variants and addresses."""
+"""The pure engine and its nodes: failure and recovery, variants and addresses."""
 
 from __future__ import annotations
 
 import socket
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-import redbolt._pure
 from redbolt._base.clock import NEVER
 from redbolt._pure import node_state, resolve
 from redbolt._pure.agent import AGENT
-from redbolt._pure.connection import MOST_BACKLOG
-from redbolt._redis.commands import EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE
+from redbolt._redis.commands import EXISTS, EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.engine.pure.helpers import engine_of
-from tests.support.clients import SLACK, eventually, fd_count, raw
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
-from tests.support.resp import NIL as NIL_REPLY
-from tests.support.resp import OK, PONG, error
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, causes, said
+from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
-from tests.support.steps import expect, expect_end, hang_up, ignore_rest, send, wait
+from tests.support.steps import expect, expect_end, send, wait
 
 # ---- nodes that fail and recover ----
-
-
-def test_a_restarted_node_is_connected_in_the_same_round(valkey: Any) -> None:
-    engine = engine_of(valkey.url)
-    assert said(attempt(engine)) == [YES]
-    valkey.kill()
-    valkey.start(empty=True)
-    time.sleep(0.003)
-    assert said(attempt(engine)) == [YES]
-
-
-def test_a_paused_node_delays_only_one_round_and_is_used_again_when_it_replies(valkeys: Any) -> None:
-    engine = engine_of(*(node.url for node in valkeys[:3]))
-    attempt(engine, quorum=3)
-    ask(engine, RELEASE, TOKEN, quorum=3)
-    valkeys[1].pause()
-    votes = attempt(engine, b"other", None, quorum=3, limit=0.05)
-    assert said(votes)[1] == FAULT
-    assert causes(votes)[1].startswith("no answer within")
-    started = time.monotonic()
-    for _ in range(20):
-        votes = attempt(engine, b"other", None, quorum=3, limit=5.0)
-        assert causes(votes)[1].startswith("left out until it answers again: no answer within")
-    assert time.monotonic() - started < 1.0 * SLACK
-    valkeys[1].resume()
-    eventually(lambda: attempt(engine, b"last", b"last", quorum=3).verdict == GRANTED)
-    eventually(lambda: raw(valkeys[1], "EXISTS", "other") == 0)
-
-
-def test_an_unresponsive_connection_is_replaced(valkey: Any, clock: Callable[[float], None]) -> None:
-    engine = engine_of(valkey.url)
-    attempt(engine)
-    valkey.pause()
-    attempt(engine, b"other", b"other", limit=0.05)
-    (old,) = engine._pool.connections
-    clock(1.1)
-    eventually(lambda: old in engine._pool.retired)
-    clock(0.6)
-    eventually(lambda: len(engine._pool.connections) > 1)
-    valkey.resume()
-    eventually(lambda: old not in engine._pool.connections)
-    eventually(lambda: not engine.pending(b"other"))
-    assert raw(valkey, "EXISTS", "other") == 0
 
 
 def test_a_dead_node_leaves_no_maintenance_scheduled(valkey: Any) -> None:
@@ -140,118 +93,7 @@ def test_an_undo_that_turns_out_to_be_unnecessary_is_no_error(
     assert raw(valkey, "EXISTS", KEY) == 1
 
 
-def test_unanswered_bytes_are_bounded() -> None:
-    with ScriptedNode(answer=by_name(EVAL=None, DELIFEQ=None, SET=OK)) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        big = b"x" * 60_000
-        told = [causes(ask(engine, RELEASE, big, limit=0.001))[0] for _ in range(12)]
-        assert told[-1] == "too many unanswered commands"
-        assert max(conn.backlog for conn in engine._pool.connections) <= MOST_BACKLOG + 70_000
-        engine.close()
-
-
-def test_retired_connections_are_read_to_their_end() -> None:
-    """If a connection is closed with an unread reply, it is reset, and the commands sent on it are lost."""
-    script = [expect("SET"), send(NIL_REPLY), expect("EVAL"), expect_end(), send(b":0\r\n"), hang_up()]
-    with ScriptedNode(script) as node:
-        engine = engine_of(node.url)
-        attempt(engine)
-        engine.undo(KEY, TOKEN)
-        eventually(lambda: node.received("EVAL"))
-        engine.close()
-        node.check()
-        eventually(lambda: not engine._pool.connections)
-        assert not engine.pending(TOKEN)
-
-
-def test_a_closed_engine_sends_its_pending_undos_and_closes_all_connections(valkeys: Any) -> None:
-    engine = engine_of(*(node.url for node in valkeys[:3]))
-    assert attempt(engine).verdict == GRANTED
-    engine.undo(KEY, TOKEN)
-    engine.close()
-    eventually(lambda: all(raw(node, "EXISTS", KEY) == 0 for node in valkeys[:3]))
-    eventually(lambda: not engine._pool.connections and not engine._pool.conn_sets)
-    assert attempt(engine).verdict == GRANTED
-
-
-def test_a_server_that_hangs_up_on_ping_is_not_pinged_again() -> None:
-    with ScriptedNode(
-        [expect("SET"), ignore_rest()], [expect("PING"), hang_up()], answer=by_name(SET=OK)
-    ) as node:
-        engine = engine_of(node.url)
-        assert said(attempt(engine, limit=0.02)) == [FAULT]
-        node.peers[0].hang_up()
-        eventually(lambda: said(attempt(engine, b"other", b"other")) == [YES])
-        assert len(node.received("PING")) == 1
-
-
-def test_a_new_connection_to_an_unresponsive_node_starts_with_ping() -> None:
-    with ScriptedNode([expect("SET"), ignore_rest()], answer=by_name(SET=OK, PING=PONG)) as node:
-        engine = engine_of(node.url)
-        assert said(attempt(engine, limit=0.02)) == [FAULT]
-        node.peers[0].hang_up()
-        eventually(lambda: said(attempt(engine, b"other", b"other")) == [YES])
-        second = [one.name for one in node.received() if one.connection == 1]
-        assert second[:2] == ["PING", "EVAL"]
-
-
-# ---- authentication ----
-
-
-def test_the_password_is_in_no_cause() -> None:
-    echo = "ERR unknown command 'AUTH', with args beginning with: 's3cret'"
-    with ScriptedNode([expect("AUTH"), send(error(echo)), ignore_rest()]) as node:
-        votes = attempt(engine_of(node.url.replace("//", "//:s3cret@")))
-        assert said(votes) == [FAULT]
-        assert causes(votes) == ["ERR unknown command 'AUTH'"]
-
-
-def test_nothing_is_sent_before_the_database_is_selected() -> None:
-    with ScriptedNode([expect("SELECT"), send(error("ERR DB index is out of range")), ignore_rest()]) as node:
-        votes = attempt(engine_of(f"{node.url}/99"))
-        assert causes(votes) == ["ERR DB index is out of range"]
-        assert [one.name for one in node.received()] == ["SELECT"]
-
-
 # ---- variants, on real servers ----
-
-
-def test_a_restricted_user_releases_and_extends_by_what_is_left_to_it(valkey: Any) -> None:
-    for forbidden in (["-delifeq"], ["-delifeq", "-evalsha"], ["-evalsha", "-eval"]):
-        raw(valkey, "ACL", "SETUSER", "app", "reset", "on", ">pw", "~*", "+@all", *forbidden)
-        engine = engine_of(valkey.url.replace("//", "//app:pw@"))
-        assert said(attempt(engine)) == [YES]
-        assert said(ask(engine, EXTEND, TOKEN, b"5000")) == [YES]
-        votes = ask(engine, RELEASE, TOKEN)
-        assert (said(votes), votes.deleted) == ([YES], 1)
-        redbolt.close()
-
-
-def test_scripts_may_be_flushed_between_any_two_commands(node: Any) -> None:
-    engine = engine_of(node.url)
-    for _ in range(3):
-        assert said(attempt(engine)) == [YES]
-        raw(node, "SCRIPT", "FLUSH")
-        assert said(ask(engine, EXTEND, TOKEN, b"5000")) == [YES]
-        raw(node, "SCRIPT", "FLUSH")
-        assert said(ask(engine, IS_OWNER, TOKEN, b"6")) == [YES]
-        votes = ask(engine, RELEASE, TOKEN)
-        assert (said(votes), votes.deleted) == ([YES], 1)
-        assert causes(ask(engine, TYPE)) == ["none"]
-
-
-def test_an_extension_that_was_answered_too_late_is_still_done_by_script() -> None:
-    """The caller no longer waits when the node replies that it does not know the command."""
-    go = threading.Event()
-    script = [expect("SET"), wait(go), send(error("ERR syntax error")), expect("EVAL"), send(b":1\r\n")]
-    with ScriptedNode([*script, ignore_rest()]) as node:
-        engine = engine_of(node.url)
-        assert said(ask(engine, EXTEND, TOKEN, b"5000", limit=0.02)) == [FAULT]
-        go.set()
-        eventually(lambda: node.received("EVAL"))
-        eventually(lambda: not engine.pending(TOKEN))
-        engine.close()
 
 
 def test_an_extension_is_not_repeated_after_a_release() -> None:
@@ -348,15 +190,3 @@ def test_the_backlog_of_a_unix_socket_may_be_full(tmp_path: Any) -> None:
         engine.close()
         for one in accepted:
             one.close()
-
-
-@pytest.mark.timing
-def test_repeated_attempts_on_a_closed_port_fail_fast_and_leak_no_sockets() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-    engine = engine_of(f"redis://127.0.0.1:{port}")
-    started = time.monotonic()
-    for _ in range(200):
-        assert causes(attempt(engine)) == ["Connection refused"]
-    assert time.monotonic() - started < 0.5 * SLACK
-    assert fd_count() < 200

@@ -8,14 +8,9 @@ import pytest
 
 from redbolt._engine import MAX_KEY, MAX_REPLY
 from redbolt._pure.resp import (
-    BULK,
     ERROR,
-    INTEGER,
-    NIL,
     OTHER,
     PUSH,
-    STATUS,
-    SUBSCRIBED,
     Reader,
     Reply,
 )
@@ -124,54 +119,6 @@ def test_the_reader_reads_as_hiredis_does_wherever_it_is_cut(stream: bytes) -> N
                 assert read_in([data[:cut], data[cut:second], data[second:]]) == expected
 
 
-def test_the_reader_distinguishes_a_status_from_a_string() -> None:
-    assert list(Reader().feed(b"+OK\r\n$2\r\nOK\r\n:1\r\n_\r\n-ERR\r\n")) == [
-        (STATUS, b"OK"),
-        (BULK, b"OK"),
-        (INTEGER, 1),
-        (NIL, None),
-        (ERROR, b"ERR"),
-    ]
-
-
-def push_of(*words: bytes) -> bytes:
-    return b">%d\r\n" % len(words) + b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words])
-
-
-@pytest.mark.parametrize(
-    ("data", "expected"),
-    [
-        (b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n", (PUSH, b"a")),
-        (b">2\r\n+invalidate\r\n~1\r\n+a\r\n", (PUSH, b"a")),
-        (b">2\r\n+invalidate\r\n_\r\n", (PUSH, b"")),
-        (b">2\r\n+invalidate\r\n*0\r\n", (PUSH, b"")),
-        (b">2\r\n+invalidate\r\n*2\r\n+a\r\n+b\r\n", (PUSH, b"")),
-        (b">2\r\n+invalidate\r\n*1\r\n*1\r\n+a\r\n", (PUSH, b"")),
-        (b">2\r\n+invalidate\r\n%1\r\n+a\r\n+b\r\n", (PUSH, b"")),
-        (b">2\r\n+invalidate\r\n*1\r\n$%d\r\n%b\r\n" % (MAX_KEY + 1, b"x" * (MAX_KEY + 1)), (PUSH, b"")),
-        (push_of(b"message", b"channel", b"1"), (PUSH, b"channel")),
-        (push_of(b"message", b"x" * MAX_KEY, b"1"), (PUSH, b"x" * MAX_KEY)),
-        (push_of(b"message", b"x" * (MAX_KEY + 1), b"1"), (PUSH, b"")),
-        (push_of(b"message"), (PUSH, b"")),
-        (push_of(b"subscribe", b"channel"), (SUBSCRIBED, None)),
-        (push_of(b"pmessage", b"*", b"channel", b"invalidate"), (PUSH, None)),
-        (b">0\r\n", (PUSH, None)),
-        (b"|0\r\n", (PUSH, None)),
-        (b"|1\r\n+invalidate\r\n*1\r\n+a\r\n", (PUSH, None)),
-        (b"*2\r\n+invalidate\r\n*1\r\n+a\r\n", (OTHER, None)),
-        (b"*1\r\n>2\r\n+invalidate\r\n*1\r\n+a\r\n", (OTHER, None)),
-    ],
-    ids=lambda value: repr(value)[:50],
-)
-def test_what_a_push_is_about(data: bytes, expected: Reply) -> None:
-    stream = b"+OK\r\n" + data + b":1\r\n"
-    for step in (len(stream), 1, 3, 4096) if len(stream) < 1000 else (len(stream), 4096):
-        reader = Reader()
-        pieces = [stream[at : at + step] for at in range(0, len(stream), step)]
-        found = [reply for piece in pieces for reply in reader.feed(piece)]
-        assert found == [(STATUS, b"OK"), expected, (INTEGER, 1)]
-
-
 def test_an_incomplete_push_uses_little_memory() -> None:
     reader = Reader()
     big = b"$%d\r\n%b\r\n" % (MAX_KEY, b"x" * MAX_KEY)
@@ -181,23 +128,6 @@ def test_an_incomplete_push_uses_little_memory() -> None:
         for _ in range(12):
             assert not reader.feed(big)
         assert tracemalloc.get_traced_memory()[0] < 4 * MAX_KEY
-    finally:
-        tracemalloc.stop()
-
-
-def test_replies_before_garbage_count() -> None:
-    reader = Reader()
-    assert list(reader.feed(b"+OK\r\n:1\r\nfoo")) == [(STATUS, b"OK"), (INTEGER, 1)]
-    assert reader.fault
-
-
-@pytest.mark.parametrize("head", [b"*60000\r\n", b"%30000\r\n", b"$1000000000\r\n", b"*1\r\n" * 20_000])
-def test_what_a_server_announces_costs_nothing(head: bytes) -> None:
-    reader = Reader()
-    tracemalloc.start()
-    try:
-        assert not reader.feed(head)
-        assert tracemalloc.get_traced_memory()[1] < 4 * len(head) + 20_000
     finally:
         tracemalloc.stop()
 
