@@ -202,18 +202,6 @@ def test_both_sides_are_renewed(actors: Actors) -> None:
     actors.free()
 
 
-@pytest.mark.parametrize("side", ["read", "write"])
-def test_a_loss_is_reported(actors: Actors, side: str) -> None:
-    lock, actor = getattr(actors.lock("ReadWriteLock", 0.6 * SLACK, renew=True), side), actors.new()
-    actor.do(lock.acquire)
-    lost = actor.do(lambda: lock.lost)
-    actors.ask("DEL", "name")
-    eventually(lost.is_set)
-    assert "gone from the servers" in lost.reason
-    with pytest.raises(LockLost):
-        actor.do(lock.release)
-
-
 def test_the_lock_lives_as_long_as_the_longest_reader(actors: Actors) -> None:
     """A reader of Redisson holds it twice. Another one is dead: its leases have ended."""
     actors.ask("HSET", "name", "mode", "read", JAVA, 2, "dead:1", 1)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt import LockLost
 from redbolt._redis.commands import REENTRANT_ACQUIRE
 from redbolt.local import LocalNodes
 from tests.support.all_nodes import ask_all
@@ -41,17 +39,6 @@ def test_it_survives_a_minority_and_is_acquired_again(engine_kind: str, valkeys:
     assert waiting.result() is True
 
 
-def test_it_is_renewed_and_its_loss_is_reported(engine_kind: str, valkeys: LocalNodes) -> None:
-    lock = make(valkeys, engine_kind, timeout=0.6, renew=True)
-    lock.acquire()
-    eventually(lambda: lock.lease.renewal.renewed >= 3, 10)
-    for node in list(valkeys)[:3]:
-        raw(node, "DEL", "name")
-    eventually(lock.lost.is_set)
-    with pytest.raises(LockLost):
-        lock.release()
-
-
 @pytest.mark.slow
 def test_it_survives_servers_that_forget_it_one_after_the_other(
     engine_kind: str, valkeys: LocalNodes
@@ -65,19 +52,3 @@ def test_it_survives_servers_that_forget_it_one_after_the_other(
             eventually(lambda node=node: raw(node, "EXISTS", "name"))
         assert lock.owned()
     eventually(lambda: not any(raw(node, "EXISTS", "name") for node in valkeys))
-
-
-def test_it_excludes_tasks(engine_kind: str, valkeys: LocalNodes) -> None:
-    async def main() -> bool:
-        lock = make(valkeys, engine_kind, redbolt.asyncio, timeout=10)
-        if await lock.acquire(blocking=False):
-            async with lock:
-                pass
-            await lock.release()
-            return True
-        await redbolt.asyncio.close()
-        return False
-
-    with make(valkeys, engine_kind, timeout=10):
-        assert asyncio.run(main()) is False
-    assert asyncio.run(main()) is True

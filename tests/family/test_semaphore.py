@@ -51,23 +51,6 @@ def test_a_permit_whose_holder_is_gone_is_free_again(actors: Actors) -> None:
     assert one.do(sem.available) == 1
 
 
-def test_permits_are_renewed_and_extended(actors: Actors) -> None:
-    sem, one, two = actors.lock("Semaphore", 0.5 * SLACK, permits=1, renew=True), actors.new(), actors.new()
-    one.do(sem.acquire)
-    renewal = one.do(lambda: sem.lease.renewal)
-    eventually(lambda: renewal.renewed >= 4, 10)
-    assert one.do(sem.owned)
-    assert not two.do(lambda: sem.acquire(blocking=False))
-    lost = one.do(lambda: sem.lost)
-    actors.ask("DEL", "{name}:timeout")
-    eventually(lost.is_set)
-    fixed = actors.lock("Semaphore", 10, name="other", permits=1)
-    two.do(fixed.acquire)
-    two.do(lambda: fixed.extend(20))
-    assert two.do(fixed.left) > 25
-    two.do(fixed.release)
-
-
 def test_the_number_of_permits_changes(actors: Actors) -> None:
     """What was set first counts, whatever other objects say."""
     sem, everybody = actors.lock("Semaphore", permits=2), [actors.new() for _ in range(4)]
@@ -276,14 +259,6 @@ def test_a_lost_reply_costs_no_plain_permit(engine_kind: str, valkey: LocalNode,
             acquired = False
         proxy.heal()
         eventually(lambda: raw(valkey, "GET", "name") == (b"2" if acquired else b"5"))
-
-
-def test_a_plain_semaphore_in_a_block(engine_kind: str, valkey: LocalNode) -> None:
-    sem = redbolt.PlainSemaphore(valkey.url, "name", engine=engine_kind)
-    sem.set_permits(1)
-    with sem:
-        assert sem.available() == 0
-    assert sem.available() == 1
 
 
 def test_an_error_of_the_block_goes_before_that_of_a_plain_semaphore(

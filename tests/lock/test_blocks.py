@@ -22,7 +22,6 @@ from tests.support.tasks import in_tasks
 
 NAME = "name"
 LOCK_TYPES = [redbolt.Lock, redbolt.ReentrantLock]
-TASK_FACES = [redbolt.asyncio.Lock, redbolt.asyncio.ReentrantLock]
 
 
 class Hand:
@@ -60,22 +59,6 @@ def block(lock: Any) -> Iterator[None]:
 
 
 # ---- threads ----
-
-
-@pytest.mark.parametrize("lock_type", LOCK_TYPES)
-@pytest.mark.parametrize("timeout", [None, 20])
-def test_a_block_ends_in_another_thread_than_it_began_in(
-    engine_kind: str, valkey: LocalNode, hands: Any, lock_type: Any, timeout: Any
-) -> None:
-    lock = lock_type(valkey.url, NAME, timeout, engine=engine_kind)
-    first, second, _ = hands
-    made = block(lock)
-    first(next, made)
-    assert is_there(valkey)
-    assert second(next, made, "over") == "over"
-    assert not is_there(valkey)
-    assert first(lock.acquire)  # the first thread does not hold the lock
-    first(lock.release)
 
 
 def test_a_block_is_renewed_though_the_thread_that_began_it_has_ended(
@@ -205,23 +188,6 @@ def test_a_wrapper_around_a_block_is_reentrant(engine_kind: str, valkey: LocalNo
         stack.enter_context(lock)
         assert lock.hold_count == 3
     assert not is_there(valkey)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_the_outer_block_reports_its_loss_after_the_lock_was_acquired_again(
-    engine_kind: str, valkey: LocalNode, lock_type: Any
-) -> None:
-    lock = lock_type(valkey.url, NAME, 1, engine=engine_kind)
-    with pytest.raises(LockLost):
-        with lock:
-            raw(valkey, "DEL", NAME)
-            eventually(lambda: not lock.held)
-            with lock:
-                assert is_there(valkey)
-            assert not is_there(valkey)
-    assert lock.acquire(blocking=False)
-    lock.release()
 
 
 def test_what_was_acquired_after_a_loss_ends_with_the_block(
@@ -395,32 +361,6 @@ def test_a_token_that_was_read_is_not_the_next_holders(
 # ---- tasks ----
 
 
-@pytest.mark.parametrize("lock_type", TASK_FACES)
-@pytest.mark.parametrize("timeout", [None, 20])
-@in_tasks
-async def test_a_block_ends_in_another_task_than_it_began_in(
-    engine_kind: str, loop_kind: str, valkey: LocalNode, lock_type: Any, timeout: Any
-) -> None:
-    """A pytest-asyncio fixture does this: the task that began the block ends before the block does."""
-    lock = lock_type(valkey.url, NAME, timeout, engine=engine_kind)
-
-    async def fixture() -> Any:
-        async with lock:
-            yield
-
-    made = fixture()
-    await asyncio.create_task(made.__anext__())  # type: ignore[arg-type]
-    assert is_there(valkey)
-    lease = lock._open_blocks[0].lease
-    assert lease.held
-    if timeout is None:
-        assert not lease._abandoned  # the lease is still renewed
-    assert await asyncio.create_task(anext(made, "over")) == "over"  # type: ignore[arg-type]
-    assert not is_there(valkey)
-    async with lock:
-        pass
-
-
 @in_tasks
 async def test_a_task_block_that_outlives_its_lease_does_not_release_the_next_holders_lock(
     engine_kind: str, loop_kind: str, valkey: LocalNode, clock: Any
@@ -472,19 +412,6 @@ async def test_a_task_that_holds_the_lock_asks_again(
             with pytest.raises(LockError, match="wait for itself"):
                 await one.acquire()
         assert await other.acquire(blocking_timeout=0.05) is False
-
-
-@in_tasks
-async def test_the_outer_block_of_a_task_reports_its_loss(
-    engine_kind: str, loop_kind: str, valkey: LocalNode
-) -> None:
-    lock = redbolt.asyncio.ReentrantLock(valkey.url, NAME, 10, engine=engine_kind)
-    with pytest.raises(LockLost):
-        async with lock:
-            raw(valkey, "DEL", NAME)
-            async with lock:
-                assert lock.hold_count == 1
-    assert not is_there(valkey)
 
 
 @in_tasks

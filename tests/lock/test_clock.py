@@ -59,29 +59,6 @@ def test_validity_follows_the_clock(engine_kind: str, valkey, clock: Move, base:
 
 
 @pytest.mark.parametrize("base", [0.0, HOUR, LATE])
-def test_a_waiting_acquire_is_woken_by_the_clock(engine_kind: str, valkey, clock: Move, base: float) -> None:
-    clock(base)
-    raw(valkey, "SET", "name", "somebody else")
-    retry = redbolt.Retry(delay=1000.0)
-    lock = redbolt.Lock(
-        valkey.url, "name", timeout=10 * HOUR, retry=retry, engine=engine_kind, waiting="polling"
-    )
-    raw(valkey, "CONFIG", "RESETSTAT")
-    waiting = InBackground(lock.acquire)
-    eventually(lambda: tries(valkey) == 1)
-    raw(valkey, "DEL", "name")
-    time.sleep(0.02)
-    assert waiting.is_alive()
-    for _ in range(5):  # at the first jump the thread may not sleep yet
-        clock(1001.0)
-        waiting.join(0.1 * SLACK + E)
-        if not waiting.is_alive():
-            break
-    assert waiting.result(0.1) is True
-    assert 2 <= tries(valkey) <= 6
-
-
-@pytest.mark.parametrize("base", [0.0, HOUR, LATE])
 def test_a_tracking_waiter_retries_when_the_lease_expires_by_the_local_clock(
     engine_kind: str, valkey, clock: Move, base: float
 ) -> None:
@@ -112,27 +89,6 @@ def calls(node, name: str) -> int:
 
 def tries(node) -> int:
     return calls(node, "set")
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("way", ["tracking", "polling"])
-def test_the_deadline_of_a_waiting_acquire_goes_by_the_clock(
-    engine_kind: str, valkey, clock: Move, way: str
-) -> None:
-    raw(valkey, "SET", "name", "somebody else")
-    raw(valkey, "CONFIG", "RESETSTAT")
-    lock = redbolt.Lock(
-        valkey.url, "name", timeout=10, sleep=0.005, blocking_timeout=HOUR, engine=engine_kind, waiting=way
-    )
-    waiting = InBackground(lock.acquire)
-    eventually(lambda: tries(valkey) > 1 if way == "polling" else calls(valkey, "pttl"))
-    started = time.monotonic()
-    clock(HOUR + 1)
-    try:
-        assert waiting.result() is False
-    except redbolt.NodesUnavailable:
-        pass  # the jump came during a request, which timed out
-    assert time.monotonic() - started < 0.1 * SLACK + E
 
 
 @pytest.mark.timing

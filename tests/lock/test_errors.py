@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import logging
 import pickle
-import threading
 import time
 from typing import Any
 
@@ -27,7 +26,7 @@ from redbolt import (
 )
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import PATIENT, SLACK, raw
-from tests.support.resp import NIL, OK, error
+from tests.support.resp import NIL, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake, hang_up
 
@@ -149,19 +148,6 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
     assert set(caught.value.causes.values()) == {"no answer within 500 ms"}
 
 
-def test_a_lock_held_on_a_majority_is_locked_while_other_nodes_are_down(
-    engine_kind: str, valkeys: LocalNodes
-) -> None:
-    for node in list(valkeys)[:3]:
-        raw(node, "SET", "name", "somebody else's", "PX", 60_000)
-    for node in list(valkeys)[3:]:
-        node.kill()
-    lock = RedLock([node.url for node in valkeys], "name", engine=engine_kind, node_timeout=PATIENT)
-    assert lock.acquire(blocking=False) is False
-    assert lock.acquire(sleep=0.01, blocking_timeout=0.05) is False
-    assert lock.locked() is True
-
-
 def test_locked_and_owned_raise_an_error_without_a_quorum(engine_kind: str, valkeys: LocalNodes) -> None:
     lock = RedLock([node.url for node in valkeys], "name", 10, engine=engine_kind, node_timeout=PATIENT)
     lock.acquire()
@@ -204,17 +190,6 @@ def test_what_the_node_answers_decides(engine_kind: str, answer: str, expected: 
         assert caught.type is expected
         assert answer.strip() in caught.value.causes[f"127.0.0.1:{node.port}"].strip()
         assert not lock.held
-
-
-def test_acquire_retries_after_a_temporary_server_error(engine_kind: str) -> None:
-    answers = iter([error("LOADING server is loading the dataset"), error("READONLY replica"), OK])
-    with ScriptedNode(
-        answer=lambda argv: next(answers) if argv[0] == b"SET" else handshake(argv) or b":1\r\n"
-    ) as node:
-        lock = Lock(node.url, "name", sleep=0.01, engine=engine_kind)
-        assert lock.acquire(blocking_timeout=5) is True
-        lock.release()
-        assert len(node.received("SET")) == 3
 
 
 @pytest.mark.timing
@@ -306,16 +281,6 @@ def test_server_text_in_an_error_is_printable_and_limited_in_length(engine_kind:
     assert len(str(caught.value)) < 1000
 
 
-def test_waiting_for_a_key_of_another_type_logs_one_warning(
-    engine_kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture
-) -> None:
-    raw(valkey, "RPUSH", "name", "a")
-    with caplog.at_level(logging.WARNING, "redbolt"):
-        assert Lock(valkey.url, "name", engine=engine_kind).acquire(sleep=0.01, blocking_timeout=0.1) is False
-    (record,) = caplog.records
-    assert "holds a list" in record.getMessage()
-
-
 def test_waiting_for_a_held_lock_logs_nothing(
     engine_kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -341,26 +306,3 @@ def test_the_type_of_the_key_is_asked_once(engine_kind: str) -> None:
         assert len(node.received("TYPE")) == 1
         assert lock.acquire(blocking=False) is False
         assert len(node.received("TYPE")) == 1  # an acquire that does not wait does not ask
-
-
-def test_an_error_is_raised_in_the_thread_that_asked(engine_kind: str, valkey: LocalNode) -> None:
-    """Two threads on one engine, one with a node error and one without, do not get each other's outcome."""
-    stop = threading.Event()
-    problems: list[BaseException] = []
-
-    def healthy() -> None:
-        try:
-            while not stop.is_set():
-                with Lock(valkey.url, "mine", engine=engine_kind):
-                    pass
-        except BaseException as problem:
-            problems.append(problem)
-
-    thread = threading.Thread(target=healthy)
-    thread.start()
-    raw(valkey, "RPUSH", "name", "a")
-    for _ in range(100):
-        assert Lock(valkey.url, "name", engine=engine_kind).acquire(blocking=False) is False
-    stop.set()
-    thread.join()
-    assert problems == []

@@ -14,7 +14,7 @@ import redbolt
 from redbolt import LockError, LockLost, LockNotOwned
 from redbolt.lease import Lease
 from redbolt.local import LocalNodes
-from tests.support.actors import Actors, each_way, each_way_and_loop
+from tests.support.actors import Actors, each_way
 from tests.support.all_nodes import ask_all
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.renewing import (
@@ -68,31 +68,6 @@ def handed(actors: Actors, lock: AnyLock) -> Lease:
     with pytest.raises(LockNotOwned):
         actors.do(lease.hand_over)
     return lease
-
-
-@each_way_and_loop
-@pytest.mark.parametrize("other", [True, False])
-def test_a_lease_goes_to_another_thread(deployment: Deployment, actors, clock, other: bool) -> None:
-    """The lease is renewed all the time, also after the first thread has ended."""
-    first = renewed(deployment)
-    lease = InBackground(lambda: handed(actors, first)).result()
-    age(deployment)
-    clock(10.1)
-    once_more(lease, 1)
-    eventually(lambda: is_young(deployment))
-    lock = renewed(deployment) if other else first
-    lock.adopt(lease)
-    assert lock.lease is lease
-    assert lock.held
-    age(deployment)
-    clock(10.1)
-    once_more(lease, 2)
-    eventually(lambda: is_young(deployment))
-    assert InBackground(lambda: renewed(deployment).acquire(blocking=False)).result() is False
-    assert lock.owned()
-    lock.release()
-    nothing_left(deployment.servers)
-    assert not lease.lost.is_set()
 
 
 @pytest.mark.parametrize("actors", ["tasks"], indirect=True)

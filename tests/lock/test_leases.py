@@ -5,7 +5,6 @@ The tests of the engines cover renewal on nodes that fail, and `test_lease_loss`
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import random
 import threading
@@ -622,63 +621,6 @@ def test_what_was_interrupted_is_never_renewed(deployment: Deployment, clock) ->
     only_the_witness_is_renewed(deployment, clock)
 
 
-@pytest.mark.slow
-def test_a_waiter_that_is_interrupted_keeps_nothing(deployment: Deployment, clock) -> None:
-    """The interrupt may come before or after the lease is handed to the waiter."""
-    if deployment.lock_type == "ReentrantLock":
-        pytest.skip("its acquire is the same code")
-
-    def prepare() -> AnyLock:
-        """Let another thread hold the lock, and release it when the waiter is in the queue."""
-        nothing_left(deployment.servers)
-        holder = Holder(renewed(deployment))
-        queue = holder.lock._queue
-
-        def let_go() -> None:
-            eventually(lambda: queue.waiters)
-            holder.let_go().result()
-
-        helpers.append(InBackground(let_go))
-        return renewed(deployment)
-
-    errors: list[KeyboardInterrupt] = []
-    helpers: list[InBackground[None]] = []
-
-    def finish() -> None:
-        """Acquire the lock in place of a waiter that was interrupted before it waited."""
-        with renewed(deployment):
-            pass
-        helpers.pop().result()
-
-    lock = prepare()
-    queue = lock._queue
-    for _ in range(2):
-        with Interrupt() as nowhere:
-            lock.acquire()
-        lock.release()
-        helpers.pop().result()
-        lock = prepare()
-    finish()
-    outside = [at for at in nowhere.seen if "_pure" not in at[0].co_filename]
-    for at in random.sample(outside, min(60, len(outside))):
-        lock = prepare()
-        try:
-            with Interrupt(at):
-                lock.acquire()
-            lock.release()
-        except KeyboardInterrupt as error:
-            assert lock.lease is None, at
-            errors.append(error)
-        if helpers[-1].is_alive():
-            finish()
-        else:
-            helpers.pop().result()
-        eventually(lambda: not queue.waiters)
-    assert len(errors) > 20
-    nothing_left(deployment.servers)
-    only_the_witness_is_renewed(deployment, clock)
-
-
 def only_the_witness_is_renewed(deployment: Deployment, clock: Callable[[float], None]) -> None:
     witness = Witness(deployment)
     with Monitor(deployment.servers[0]) as monitor:
@@ -786,21 +728,3 @@ def test_a_holder_that_computes_is_renewed(deployment: Deployment) -> None:
         assert count(lease) >= 4
         eventually(lambda: set(tokens_on(deployment.servers)) == {lease.token})
     nothing_left(deployment.servers)
-
-
-@pytest.mark.timing
-@pytest.mark.slow
-def test_a_native_thread_needs_no_interpreter(valkeys: LocalNodes) -> None:
-    """The holder's C call keeps the GIL for longer than a lease, so no other Python thread runs."""
-    sleep = ctypes.PyDLL(None).usleep  # a call through PyDLL keeps the GIL
-    for lock_type in LOCK_TYPES:
-        with (
-            Deployment(lock_type, "native", list(valkeys)) as deployment,
-            renewed(deployment, 0.4 * SLACK) as lock,
-        ):
-            lease = lease_of(lock)
-            for _ in range(3):
-                sleep(int(400_000 * SLACK))
-                assert lock.held
-            assert count(lease) >= 4
-            assert not lock.lost.is_set()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -212,24 +212,13 @@ def test_ttl_ms_is_the_ttl_of_the_key(engine_kind: str) -> None:
             if ttl_ms > 3:
                 manager.lock("order:1", ttl_ms)
             else:
-                with ExitStack() as stack:  # so short that it may have expired when the reply arrives
-                    stack.enter_context(_ignored(NodesUnavailable))
+                with suppress(NodesUnavailable):  # so short that it may have expired when the reply arrives
                     manager.lock("order:1", ttl_ms)
             assert node.received("SET")[-1].argv[3:] == (b"NX", b"PX", b"%d" % ttl_ms)
         manager.extend("order:1", "token", 777)
         assert node.received("SET")[-1].argv == (
             b"SET", b"order:1", b"token", b"IFEQ", b"token", b"PX", b"777",
         )  # fmt: skip
-
-
-class _ignored:
-    def __init__(self, kind: type[Exception]) -> None:
-        self._kind = kind
-
-    def __enter__(self) -> None: ...
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> bool:
-        return kind is not None and issubclass(kind, self._kind)
 
 
 @each_way

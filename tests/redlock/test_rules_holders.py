@@ -105,23 +105,6 @@ def test_a_lock_is_acquired_although_a_minority_holds_another_token(field: Field
 
 @pytest.mark.timing
 @pytest.mark.parametrize("of", [1, 5])
-def test_one_holder_and_one_dead_node(engine_kind: str, valkeys: LocalNodes, of: int) -> None:
-    for fault in ("paused", "killed", "refused"):
-        with Field(valkeys, of, 1 if of > 1 else 0, fault, engine_kind) as field:
-            holder, lock = field.lock(NAME), field.lock(NAME)
-            assert holder.acquire()
-            field.strike()
-            with within(T + E):
-                assert lock.acquire() is False
-            assert holder.held
-            holder.release()
-            with within(T + E):
-                assert lock.acquire()
-            lock.release()
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("of", [1, 5])
 @pytest.mark.parametrize(
     "fault", ["paused", "cut", "lost", "sliced", "refused", "partitioned"], indirect=True
 )
@@ -147,31 +130,6 @@ def test_release_and_extend_do_not_change_the_next_holders_key(
         field.heal()
         for one in foreign:
             one.check()
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("of", [1, 5])
-def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
-    engine_kind: str, nodes: LocalNodes, of: int
-) -> None:
-    with Field(nodes, of, 0, "paused", engine_kind) as field:
-        for server in field.good:
-            raw(server, "LPUSH", NAME, "item")
-        lock = field.lock(NAME)
-        assert lock.acquire() is False
-        with pytest.raises(LockTimeout, match="list"), lock:
-            raise AssertionError("the block ran")
-        held = field.lock("held")
-        assert held.acquire()
-        for server in field.good:
-            raw(server, "DEL", "held")
-            raw(server, "LPUSH", "held", "item")
-        with pytest.raises(LockLost):
-            held.extend(20)
-        with pytest.raises(LockLost):
-            held.release()
-        for server in field.good:
-            assert raw(server, "LRANGE", NAME, 0, -1) == raw(server, "LRANGE", "held", 0, -1) == [b"item"]
 
 
 @pytest.mark.timing

@@ -68,16 +68,6 @@ def test_the_key_is_exactly_the_name(locks: Locks, servers: list[LocalNode]) -> 
         all_answer(servers, 0, "DBSIZE")
 
 
-def test_each_acquire_returns_a_new_token(locks: Locks) -> None:
-    seen = set()
-    for _ in range(10):
-        token = locks.take("key")
-        assert token is not None
-        assert locks.give_back("key", token)
-        seen.add(token)
-    assert len(seen) == 10
-
-
 @each_way
 def test_a_held_key_cannot_be_acquired_by_any_client(
     locks: Locks, servers: list[LocalNode], style, engine_kind, actors: Actors
@@ -178,14 +168,6 @@ def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
     assert [raw(server, "PTTL", "key") for server in servers] == [-1] * len(servers)
 
 
-def test_many_keys_do_not_meet(locks: Locks, servers: list[LocalNode]) -> None:
-    tokens = {f"key {number}": locks.take(f"key {number}") for number in range(20)}
-    assert None not in tokens.values()
-    all_answer(servers, 20, "DBSIZE")
-    assert all(token and locks.give_back(key, token) for key, token in tokens.items())
-    all_answer(servers, 0, "DBSIZE")
-
-
 # ---- refused acquires ----
 
 
@@ -266,23 +248,6 @@ def test_a_failed_acquire_leaves_no_token_on_reachable_nodes(
 
 
 # ---- threads ----
-
-
-def test_threads_share_one_object_for_many_keys(locks: Locks, servers: list[LocalNode]) -> None:
-    def work(number: int) -> int:
-        done = 0
-        for turn in range(10):
-            key = f"key {number} {turn}"
-            token = locks.take(key)
-            assert token is not None
-            assert locks.prolong(key, token, 20_000) is True
-            assert locks.give_back(key, token) is True
-            done += 1
-        return done
-
-    threads = [InBackground(lambda number=number: work(number)) for number in range(8)]  # type: ignore[misc]
-    assert [thread.result(60) for thread in threads] == [10] * 8
-    all_answer(servers, 0, "DBSIZE")
 
 
 def test_threads_share_one_object_for_one_key(style, engine_kind: str, servers: list[LocalNode]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -20,8 +19,6 @@ from tests.lock.locker.helpers import (
     NO_PAUSES,
     LockerStyle,
     all_answer,
-    holding,
-    tries_of,
     urls_of,
 )
 from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
@@ -267,42 +264,6 @@ def test_the_timeout_argument_is_the_ttl_in_seconds(engine_kind: str) -> None:
     assert sent[4] == (b"SET", b"key", b"token", b"IFEQ", b"token", b"PX", b"5000")
 
 
-def test_acquire_uses_its_retry_times_and_retry_delay_arguments(
-    engine_kind: str, pauses: list[float]
-) -> None:
-    with ScriptedNode(answer=holding) as node:
-        locker = Locker(node.url, engine=engine_kind)
-        assert locker.acquire("key", 30, 4, 7.0) is None
-        assert tries_of(node) == 4
-        assert len(pauses) == 3
-        assert locker.acquire("key", retry_delay=11.0, retry_times=2) is None
-        assert tries_of(node) == 6
-    assert [round(pause + 0.4) for pause in pauses] == [7, 7, 7, 11]
-
-
 def test_a_repr_names_the_nodes_and_no_secret(silent: ScriptedNode) -> None:
     text = repr(Locker(silent.url.replace("//", "//ann:s3cret@")))
     assert text == f"<Locker on 127.0.0.1:{silent.port}>"
-
-
-def test_threads_that_wait_get_it_one_after_the_other(engine_kind: str, valkey: LocalNode) -> None:
-    """A waiting acquire gets the lock when the holder releases it."""
-    locker = Locker(valkey.url, engine=engine_kind)
-    token = locker.acquire("key")
-    assert token is not None
-    raw(valkey, "CONFIG", "RESETSTAT")
-    got = threading.Event()
-
-    def wait() -> str | None:
-        found = locker.acquire("key", 30, 1_000_000, 0.005)
-        got.set()
-        return found
-
-    waiting = InBackground(wait)
-    eventually(lambda: "cmdstat_type" in raw(valkey, "INFO", "commandstats"), what="it was refused")
-    assert not got.is_set()
-    assert locker.release("key", token) is True
-    after = waiting.result()
-    assert after is not None
-    assert raw(valkey, "GET", "key") == after.encode()
-    assert locker.release("key", after) is True

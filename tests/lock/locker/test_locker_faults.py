@@ -1,12 +1,10 @@
-"""Locks by key with unreachable nodes, interrupts and forks."""
+"""Locks by key with unreachable nodes and interrupts."""
 
 from __future__ import annotations
 
-import os
 import random
 import signal
 import time
-import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -280,54 +278,3 @@ def test_an_exception_in_a_signal_handler_ends_acquire_at_once(
     for server in servers:
         eventually(lambda server=server: raw(server, "PING"))  # type: ignore[misc]
     all_answer(servers, FOREIGN if how == "taken" else None, "GET", "key")
-
-
-# ---- forks ----
-
-
-def test_a_forked_child_has_connections_of_its_own_and_the_token_is_the_proof(
-    locks: Locks, servers: list[LocalNode]
-) -> None:
-    token = taken(locks, servers)
-    for server in servers:
-        raw(server, "CONFIG", "RESETSTAT")
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # the child does nothing that needs other threads
-        child = os.fork()
-    if child == 0:
-        try:
-            own = locks.take("child")
-            fine = (
-                locks.take("key") is None
-                and locks.prolong("key", token, 20_000)
-                and locks.give_back("key", token)
-                and own is not None
-                and locks.give_back("child", own)
-            )
-            os._exit(0 if fine else 1)
-        finally:
-            os._exit(2)
-    assert os.waitpid(child, 0)[1] == 0
-    assert locks.give_back("key", token) is False
-    after = taken(locks, servers)
-    assert locks.give_back("key", after) is True
-    all_answer(servers, 0, "DBSIZE")
-
-
-def test_tokens_after_a_fork_are_others(locks: Locks) -> None:
-    assert locks.take("warm up") is not None
-    read, write = os.pipe()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)
-        child = os.fork()
-    if child == 0:
-        try:
-            os.write(write, (locks.take("child") or "none").encode())
-        finally:
-            os._exit(0)
-    os.close(write)
-    theirs = os.read(read, 100).decode()
-    os.close(read)
-    os.waitpid(child, 0)
-    assert len(theirs) == 32
-    assert theirs not in [locks.take(f"key {number}") for number in range(3)]

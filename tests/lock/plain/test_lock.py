@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import re
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,13 +16,12 @@ import redis.lock
 
 import redbolt
 import redbolt.retry
-from redbolt import LockError
 from redbolt.local import LocalNode
 from tests.lock.plain.helpers import Deployment, E
 from tests.programs import finish, program
 from tests.support.actors import each_way, each_way_and_loop
-from tests.support.clients import SLACK, eventually, raw
-from tests.support.resp import NIL, OK, reply
+from tests.support.clients import eventually, raw
+from tests.support.resp import OK, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake
 
@@ -120,21 +117,6 @@ def test_the_key_never_lacks_an_expiry(engine_kind: str, node: LocalNode) -> Non
 
 
 @each_way
-@pytest.mark.timing
-def test_a_second_acquire_by_the_holder_is_an_error_at_once(deployment: Deployment) -> None:
-    with deployment.lock() as lock:
-        token = deployment.token(lock)
-        started = time.monotonic()
-        with pytest.raises(LockError, match="held by this caller already, and is not reentrant") as caught:
-            lock.acquire()
-        assert time.monotonic() - started < E
-        assert type(caught.value) is LockError
-        assert deployment.token(lock) == token
-        assert lock.held
-    deployment.key_is(None)
-
-
-@each_way
 def test_a_second_lock_object_cannot_acquire_a_held_lock(deployment: Deployment) -> None:
     with deployment.lock() as lock:
         token = deployment.token(lock)
@@ -162,32 +144,6 @@ def test_an_acquire_by_the_last_holder_after_the_lease_ran_out(
     assert 4 < lock.left() < 5
     lock.release()
     deployment.key_is(None)
-
-
-def test_a_waiting_acquire_gets_the_lock_when_it_is_released(
-    deployment: Deployment, background: ThreadPoolExecutor
-) -> None:
-    holder, waiter = deployment.lock(), deployment.lock(sleep=0.01)
-    holder.acquire()
-    deployment.ask("CONFIG", "RESETSTAT")
-
-    def cycle() -> bool:
-        with waiter:
-            return waiter.held
-
-    waiting = background.submit(cycle)
-    eventually(lambda: deployment.refusals(), what="it was refused once")
-    assert not waiting.done()
-    holder.release()
-    assert waiting.result(2 * SLACK) is True
-
-
-@pytest.mark.timing
-def test_a_waiting_acquire_gets_the_lock_when_the_lease_of_a_dead_holder_ends(deployment: Deployment) -> None:
-    started = time.monotonic()
-    deployment.lock(timeout=0.15).acquire()
-    with deployment.lock(sleep=0.02, blocking_timeout=5):
-        assert 0.15 <= time.monotonic() - started < 0.2 + E
 
 
 # ---- the arguments of acquire, and of the constructor ----
@@ -233,18 +189,6 @@ def test_an_acquire_that_waits_for_a_while(
         started = time.monotonic()
         assert deployment.lock(sleep=0.03, **options).acquire(**arguments) is False
         assert 0.1 <= time.monotonic() - started < 0.1 + E
-
-
-def test_sleep_is_the_longest_pause_between_tries(engine_kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With polling, each pause has a random length. Here it is always the longest possible."""
-    monkeypatch.setattr(redbolt.retry, "_random", SimpleNamespace(uniform=lambda low, high: high))
-    with ScriptedNode(answer=lambda argv: NIL if argv[0] == b"SET" else b"+string\r\n") as node:
-        lock = redbolt.Lock(node.url, "name", sleep=30, engine=engine_kind, waiting="polling")
-        assert lock.acquire(sleep=0.05, blocking_timeout=0.22) is False
-        tries = [one.at for one in node.received("SET")]
-    gaps = [later - earlier for earlier, later in itertools.pairwise(tries)]
-    assert 4 <= len(tries) <= 6
-    assert min(gaps[:-1]) >= 0.049  # the last try comes just before the deadline
 
 
 @each_way

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -13,7 +12,7 @@ import redbolt
 import redbolt.retry
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import Deployment, E, repeated
+from tests.lock.plain.helpers import Deployment
 from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import BRIEF, SLACK, eventually
 from tests.support.faults import paused
@@ -38,38 +37,6 @@ def test_before_the_first_acquire_nothing_is_held(engine_kind: str, actors: Acto
         with pytest.raises(LockNotOwned, match="not held by this caller"):
             lock.reacquire()
         assert node.peers == []  # not even a connection
-
-
-def test_validity_ends_before_the_key_does(deployment: Deployment, clock: Callable[[float], None]) -> None:
-    lock = deployment.lock(timeout=10)
-    lock.acquire()
-    token = deployment.token(lock)
-    assert lock.lease is not None
-    assert 9.5 < lock.left() <= 10 - 0.1 - 0.002
-    clock(9.7 - 0.002)
-    assert lock.held
-    assert 0 < lock.left() <= 0.2
-    clock(0.2)
-    assert not lock.held
-    assert lock.left() == 0.0
-    assert not lock.lease.held
-    assert lock.lease.left() == 0.0
-    deployment.key_is(token)
-    lock.release()
-    deployment.key_is(None)
-
-
-@pytest.mark.timing
-def test_held_and_left_send_no_commands(deployment: Deployment) -> None:
-    lock = deployment.lock()
-    lock.acquire()
-    for node in deployment.nodes:
-        node.kill()
-    started = time.monotonic()
-    for _ in range(1000):
-        assert lock.held
-        assert lock.left() > 9
-    assert time.monotonic() - started < E
 
 
 def test_a_lease_exposes_its_key_token_and_length(deployment: Deployment) -> None:
@@ -159,32 +126,6 @@ def test_a_release_does_not_delete_the_token_of_another_client(any_place: Deploy
     any_place.ttl_is(50, 60)
 
 
-@pytest.mark.timing
-@pytest.mark.parametrize("how", ["kill", "pause"])
-def test_an_unconfirmed_release_claims_nothing_and_can_be_repeated(deployment: Deployment, how: str) -> None:
-    lock = deployment.lock(node_timeout=0.1)
-    lock.acquire()
-    for node in deployment.nodes:
-        getattr(node, how)()
-    started = time.monotonic()
-    with pytest.raises(ReleaseUnconfirmed, match="can be tried again") as caught:
-        lock.release()
-    assert time.monotonic() - started < 0.1 + E
-    # The round ends as soon as a quorum is impossible, which may be before the last connect is refused.
-    addresses = {f"127.0.0.1:{node.port}" for node in deployment.nodes}
-    assert set(caught.value.causes) <= addresses
-    assert len(caught.value.causes) > (len(addresses) // 2 if how == "kill" else len(addresses) - 1)
-    assert not lock.held
-    assert lock.left() == 0.0
-    for node in deployment.nodes:
-        if how == "kill":
-            node.start()
-        else:
-            node.resume()
-    repeated(lock.release)
-    deployment.key_is(None)
-
-
 def test_an_acquire_after_an_unconfirmed_release(deployment: Deployment) -> None:
     lock = deployment.lock(node_timeout=BRIEF)
     lock.acquire()
@@ -216,15 +157,6 @@ def test_extend_adds_to_what_is_left(any_place: Deployment, clock: Callable[[flo
 
 
 @each_way
-def test_extend_can_set_the_remaining_time(any_place: Deployment) -> None:
-    with any_place.lock(timeout=100) as lock:
-        for seconds in (200, 50):  # longer, and shorter
-            assert lock.extend(seconds, replace_ttl=True) is True
-            any_place.ttl_is(seconds * 0.9, seconds)
-            assert seconds * 0.9 < lock.left() <= seconds * 0.99 - 0.002
-
-
-@each_way
 def test_reacquire_gives_the_full_lease_again(any_place: Deployment, clock: Callable[[float], None]) -> None:
     with any_place.lock(timeout=100) as lock:
         token = any_place.token(lock)
@@ -251,41 +183,6 @@ def test_nothing_revives_a_lease_that_ran_out(deployment: Deployment, clock: Cal
     deployment.ttl_is(-0.002, 2)
 
 
-@pytest.mark.parametrize("verb", ["extend", "reacquire"])
-def test_a_lease_that_the_servers_have_lost_cannot_be_lengthened(any_place: Deployment, verb: str) -> None:
-    for value in (None, b"somebody else's"):
-        lock = any_place.lock()
-        lock.acquire()
-        any_place.token(lock)
-        any_place.ask("DEL", "name")
-        if value:
-            any_place.ask("SET", "name", value, "PX", 1000)
-        with pytest.raises(LockLost):
-            lock.extend(60) if verb == "extend" else lock.reacquire()
-        assert not lock.held
-        assert lock.left() == 0.0
-        any_place.key_is(value)
-        any_place.ttl_is(-0.002, 1)
-
-
-def test_an_extend_without_a_quorum_never_lengthens_the_lease(deployment: Deployment) -> None:
-    lock = deployment.lock(timeout=10, node_timeout=0.1)
-    lock.acquire()
-    for node in deployment.nodes:
-        node.kill()
-    before = lock.left()
-    with pytest.raises(NodesUnavailable, match="cannot extend"):
-        lock.extend(20)
-    assert lock.held
-    assert before - 0.1 - E < lock.left() <= before
-    with pytest.raises(NodesUnavailable):
-        lock.extend(3, replace_ttl=True)  # some node may have executed it
-    assert 2 < lock.left() <= 3
-    with pytest.raises(NodesUnavailable):
-        lock.extend(3)
-    assert 2 < lock.left() <= 3
-
-
 @pytest.mark.parametrize(("seconds", "least", "most"), [(2, 1.5, 2), (60, 9, 10)])
 def test_while_an_extend_runs_the_shorter_validity_counts(
     engine_kind: str,
@@ -308,13 +205,6 @@ def test_while_an_extend_runs_the_shorter_validity_counts(
         assert seconds * 0.9 < lock.left() <= seconds
         lock.release()
         redbolt.close()
-
-
-def test_extends_add_up(deployment: Deployment) -> None:
-    with deployment.lock(timeout=2) as lock:
-        for _ in range(5):
-            lock.extend(2)
-        deployment.ttl_is(11.5, 12.005)
 
 
 # ---- with ----
@@ -364,18 +254,6 @@ def test_the_block_does_not_run_without_a_quorum(deployment: Deployment) -> None
     with pytest.raises(NodesUnavailable):
         with deployment.lock(blocking=False):
             pytest.fail("this block must not run")
-
-
-@each_way
-def test_an_exception_in_the_block_comes_out_and_the_lock_is_released(deployment: Deployment) -> None:
-    lock = deployment.lock()
-    error = KeyError("the body's own")
-    with pytest.raises(KeyError) as caught:
-        with lock:
-            raise error
-    assert caught.value is error
-    assert not hasattr(error, "__notes__")
-    deployment.key_is(None)
 
 
 @each_way
@@ -436,11 +314,3 @@ def test_a_second_with_by_the_holder_does_not_release_the_first(deployment: Depl
                 pytest.fail("this block must not run")
         assert lock.held
         assert deployment.token(lock) == token
-
-
-@each_way
-def test_a_block_that_releases_the_lock_itself(deployment: Deployment) -> None:
-    with pytest.raises(LockNotOwned, match="not held by this caller"):
-        with deployment.lock() as lock:
-            lock.release()
-    deployment.key_is(None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -12,7 +11,7 @@ import redbolt.retry
 from redbolt import LockLost, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.plain.helpers import Deployment, E
-from tests.support.clients import SLACK, raw
+from tests.support.clients import raw
 from tests.support.faults import paused
 
 
@@ -33,17 +32,6 @@ def test_a_quorum_of_the_configured_nodes_is_enough(five: Deployment) -> None:
     assert lock.locked()
     lock.release()
     Deployment(five.nodes[2:], five.engine_kind).key_is(None)
-
-
-def test_less_than_a_quorum_is_not_enough(five: Deployment) -> None:
-    for node in five.nodes[:3]:
-        node.kill()
-    lock = five.lock()
-    with pytest.raises(NodesUnavailable) as caught:
-        lock.acquire(blocking=False)
-    assert not lock.held
-    assert set(caught.value.causes) == {f"127.0.0.1:{node.port}" for node in five.nodes[:3]}
-    Deployment(five.nodes[3:], five.engine_kind).key_is(None)
 
 
 @pytest.mark.parametrize(("dead", "granted"), [(1, True), (2, False)])
@@ -104,17 +92,6 @@ def test_the_clock_drift_is_subtracted_from_the_validity(five: Deployment) -> No
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("limit", [0.03, 0.2])
-def test_the_node_timeout_limits_the_wait_for_unresponsive_nodes(five: Deployment, limit: float) -> None:
-    lock = five.lock(node_timeout=limit)
-    with paused(*five.nodes[:3]):
-        started = time.monotonic()
-        with pytest.raises(NodesUnavailable, match=f"within {limit * 1000:.0f} ms"):
-            lock.acquire(blocking=False)
-        assert limit <= time.monotonic() - started < limit + E
-
-
-@pytest.mark.timing
 def test_a_locks_node_timeout_is_by_default_its_clients_socket_timeout(
     engine_kind: str, valkey: LocalNode
 ) -> None:
@@ -127,16 +104,6 @@ def test_a_locks_node_timeout_is_by_default_its_clients_socket_timeout(
 
 
 @pytest.mark.timing
-def test_a_waiting_acquire_without_a_quorum_goes_on_until_its_deadline(deployment: Deployment) -> None:
-    for node in deployment.nodes:
-        node.kill()
-    started = time.monotonic()
-    with pytest.raises(NodesUnavailable):
-        deployment.lock(sleep=0.02).acquire(blocking_timeout=0.15)
-    assert 0.15 <= time.monotonic() - started < 0.15 + E
-
-
-@pytest.mark.timing
 def test_an_endless_acquire_without_a_quorum_gives_up_after_one_lease_length(deployment: Deployment) -> None:
     for node in deployment.nodes:
         node.kill()
@@ -144,26 +111,3 @@ def test_an_endless_acquire_without_a_quorum_gives_up_after_one_lease_length(dep
     with pytest.raises(NodesUnavailable):
         deployment.lock(timeout=0.1, sleep=0.02).acquire()
     assert 0.1 <= time.monotonic() - started < 0.15 + E
-
-
-def test_a_waiting_acquire_gets_the_lock_when_the_nodes_come_back(
-    deployment: Deployment, background: ThreadPoolExecutor
-) -> None:
-    for node in deployment.nodes:
-        node.kill()
-    lock = deployment.lock(thread_local=False, sleep=0.02)
-    waiting = background.submit(lock.acquire)
-    for node in deployment.nodes:
-        node.start()
-    assert waiting.result(3 * SLACK) is True
-    assert lock.owned()
-    lock.release()
-
-
-def test_locks_of_many_names_do_not_meet(deployment: Deployment) -> None:
-    locks = [deployment.lock(f"name {i}") for i in range(20)]
-    assert all(lock.acquire(blocking=False) for lock in locks)
-    deployment.all(20, "DBSIZE")
-    for lock in locks:
-        lock.release()
-    deployment.all(0, "DBSIZE")

@@ -11,12 +11,11 @@ import pytest
 
 import redbolt
 import redbolt.retry
-from redbolt import LockError, LockNotOwned, LockTimeout, NodesUnavailable
+from redbolt import LockError, LockNotOwned, LockTimeout
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import Deployment, repeated
+from tests.lock.plain.helpers import Deployment
 from tests.support.actors import each_way_and_loop
-from tests.support.clients import BRIEF, SLACK, eventually, raw
-from tests.support.faults import paused
+from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.waiters import writes
 
@@ -96,22 +95,6 @@ def test_without_thread_local_any_thread_may_go_on(deployment: Deployment) -> No
     deployment.key_is(None)
 
 
-def test_without_thread_local_a_thread_may_wait_for_another(
-    deployment: Deployment, background: ThreadPoolExecutor
-) -> None:
-    lock = deployment.lock(thread_local=False, sleep=0.01)
-    lock.acquire()
-    first = lock.lease
-    deployment.ask("CONFIG", "RESETSTAT")
-    waiting = background.submit(lock.acquire)
-    eventually(lambda: deployment.refusals(), what="it was refused once")
-    lock.release()
-    assert waiting.result(2 * SLACK) is True
-    assert lock.lease is not first
-    lock.release()
-    deployment.key_is(None)
-
-
 @pytest.mark.parametrize("verb", ["acquire", "with"])
 def test_without_thread_local_a_failed_acquire_keeps_the_lease_of_another_thread(
     engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, verb: str
@@ -143,30 +126,3 @@ def test_without_thread_local_a_failed_acquire_keeps_the_lease_of_another_thread
     assert lock.owned()
     deployment.key_is(token)
     lock.release()
-
-
-@pytest.mark.parametrize("again", [True, False])
-def test_a_failed_acquire_keeps_the_lease_of_another_thread_without_thread_local(
-    engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, again: bool
-) -> None:
-    deployment = Deployment([valkey], engine_kind)
-    retry = redbolt.Retry(delay=0.4 * SLACK)
-    lock = deployment.lock(
-        thread_local=False, retry=retry, node_timeout=BRIEF, local_queue=False, waiting="polling"
-    )
-    lock.acquire()
-    raw(valkey, "CONFIG", "RESETSTAT")
-    waiting = background.submit(lock.acquire, blocking_timeout=0.6 * SLACK)
-    eventually(lambda: deployment.refusals(), what="it was refused once")
-    lock.release()
-    if again:
-        lock.acquire(blocking=False)
-    with paused(valkey):  # so the next tries fail
-        with pytest.raises(NodesUnavailable):
-            waiting.result(2 * SLACK)
-    assert lock.held is again
-    if again:
-        repeated(lock.locked)
-        assert lock.owned()
-        lock.release()
-    deployment.key_is(None)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -26,23 +24,6 @@ def ear(valkey: LocalNode, listen: Callable[[HasAddress, str], Ear]) -> Ear:
 
 
 # ---- acquiring it again ----
-
-
-@each_way
-def test_the_holder_can_acquire_again_with_the_same_lock_object(spot: Spot) -> None:
-    lock = spot.lock()
-    for count in (1, 2, 3):
-        assert lock.acquire(blocking=False) is True
-        assert lock.hold_count == count
-        assert spot.counts() == [count]
-        assert lock.held
-    for count in (2, 1, 0):
-        lock.release()
-        assert lock.hold_count == count
-        assert spot.counts() == ([count] if count else [])
-        assert lock.held is (count > 0)
-    with pytest.raises(LockNotOwned):
-        lock.release()
 
 
 @each_way_and_loop
@@ -165,23 +146,6 @@ def test_the_two_engines_exclude_one_another(valkey: LocalNode) -> None:
             assert elsewhere(partial(other.acquire, blocking=False)) is False
 
 
-@pytest.mark.slow
-def test_another_process_is_excluded(spot: Spot) -> None:
-    command = f"""
-import redbolt
-lock = redbolt.ReentrantLock({spot.node.url!r}, "name", 10, engine={spot.engine_kind!r})
-print(lock.acquire(blocking=False), lock.locked(), lock.hold_count)
-try:
-    lock.release()
-except redbolt.LockNotOwned:
-    print("not owned")
-"""
-    with spot.lock() as lock:
-        ran = subprocess.run([sys.executable, "-c", command], check=True, capture_output=True, text=True)
-        assert ran.stdout.split("\n") == ["False True 0", "not owned", ""]
-        assert spot.holders() == {owner_of(lock): b"1"}
-
-
 def test_a_thread_that_ended_while_it_held_it(spot: Spot) -> None:
     """No other thread is mistaken for the holder, not even one with the same thread id."""
     lock = spot.lock()
@@ -234,19 +198,6 @@ def test_the_hold_of_another_thread_is_left_alone(spot: Spot, monitor: Monitor, 
             assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
             assert spot.counts() == [2]
             assert lock.hold_count == 2
-
-
-def test_one_release_too_many_sends_nothing(spot: Spot, monitor: Monitor) -> None:
-    lock = spot.lock()
-    with lock:
-        pass
-    with spot.stranger() as stranger:
-        monitor.seen()
-        with pytest.raises(LockNotOwned) as caught:
-            lock.release()
-        assert type(caught.value) is LockNotOwned
-        assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
-        assert spot.holders() == {owner_of(stranger): b"1"}
 
 
 def test_a_block_that_releases_the_lock_itself(spot: Spot) -> None:

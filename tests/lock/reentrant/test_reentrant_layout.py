@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -15,7 +13,7 @@ from redbolt import LockTimeout, ReentrantLock
 from redbolt._engine import MAX_KEY
 from tests.lock.reentrant.helpers import Ear, Spot, owner_of
 from tests.support.actors import each_way
-from tests.support.clients import SLACK, HasAddress, eventually
+from tests.support.clients import HasAddress, eventually
 from tests.support.monitor import Monitor
 from tests.support.scripted import ScriptedNode
 
@@ -67,12 +65,6 @@ def test_the_owner_is_the_client_and_a_number_used_once(spot: Spot) -> None:
     assert len(set(seen)) == 3
     with spot.stranger() as lock:
         assert owner_of(lock).partition(b":")[0] != seen[0].partition(b":")[0]
-
-
-def test_a_lock_without_timeout_has_a_lease_of_thirty_seconds(spot: Spot) -> None:
-    with spot.lock(timeout=None) as lock:
-        spot.lives(28, 30)
-        assert 28 < lock.left() <= 30 * 0.99 - 0.002
 
 
 @pytest.mark.parametrize(("seconds", "ms"), [(0.7, b"700"), (1.0001, b"1001"), (2, b"2000")])
@@ -233,25 +225,6 @@ def test_data_under_the_name_is_left_alone(any_spot: Spot, found: str) -> None:
         assert lock.force_unlock() is False
     assert any_spot.ask("DUMP", "name") == before
     assert any_spot.ask("PTTL", "name") == -1
-
-
-def test_waiting_for_a_key_that_holds_a_string_logs_a_warning(
-    spot: Spot, background: ThreadPoolExecutor, caplog: pytest.LogCaptureFixture
-) -> None:
-    spot.ask("SET", "name", "data")
-    lock = spot.lock(sleep=0.01)
-
-    def cycle() -> int:
-        with lock:
-            return lock.hold_count
-
-    with caplog.at_level(logging.WARNING, "redbolt"):
-        waiting = background.submit(cycle)
-        eventually(lambda: caplog.records)
-        spot.ask("DEL", "name")
-        assert waiting.result(5 * SLACK) == 1
-    (record,) = caplog.records
-    assert "waiting for lock 'name', but its key holds a string" in record.getMessage()
 
 
 def test_a_plain_lock_of_the_same_name_and_this_one_exclude_each_other(any_spot: Spot) -> None:

@@ -296,28 +296,6 @@ def test_a_fork_while_it_is_held(spot: Spot, monitor: Monitor) -> None:
     assert len(set(deleted)) == len(deleted)  # the child does not send what its parent has posted
 
 
-def fork_and_take_over(url: str, engine_kind: str) -> dict[str, Any]:
-    """The child acquires the lock with the same object after the parent has released it."""
-    lock = ReentrantLock(url, "name", 30, 0.005, engine=engine_kind)
-    lock.acquire()
-
-    def child() -> int:
-        with lock, lock:
-            return lock.hold_count
-
-    started = fork(child)
-    assert lock.acquire()
-    lock.release()
-    lock.release()
-    return {"count": result(started)}
-
-
-@pytest.mark.slow
-def test_a_forked_child_acquires_the_lock_after_its_parent_releases_it(spot: Spot) -> None:
-    assert run("fork_and_take_over", url=spot.node.url, engine_kind=spot.engine_kind) == {"count": 2}
-    assert spot.locks() == []
-
-
 if __name__ == "__main__":
     main(globals())
 

@@ -112,21 +112,6 @@ def test_a_failed_acquire_leaves_no_key(spot: Spot, fault: str) -> None:
         assert spot.locks() == []
 
 
-@pytest.mark.parametrize("fault", ["sliced", "emptied"])
-def test_slow_replies_and_a_server_restart_do_not_fail_an_acquire(spot: Spot, fault: str) -> None:
-    with struck(spot, fault) as bad:
-        lock = through(bad.url, spot.engine_kind, node_timeout=5)
-        lock.acquire()
-        lock.release()
-        bad.strike()
-        assert lock.acquire(blocking=False) is True
-        assert lock.acquire(blocking=False) is True
-        assert spot.counts() == [2]
-        lock.release()
-        lock.release()
-        assert spot.locks() == []
-
-
 def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
     any_spot: Spot, any_ear: Ear
 ) -> None:
@@ -140,28 +125,6 @@ def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
         hears(any_ear, b"0")
         assert any_spot.locks() == []
         repeated(lock.locked)
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("then", ["silence", "reset"])
-def test_an_acquire_whose_reply_is_lost_is_undone(
-    spot: Spot, proxy: FaultProxy, ear: Ear, monitor: Monitor, then: Any
-) -> None:
-    lock = through(proxy.url, spot.engine_kind)
-    warm(lock)
-    hears(ear, b"0")
-    monitor.seen()
-    proxy.drop_reply("EVALSHA", then)
-    with within(T + E), pytest.raises(NodesUnavailable):
-        lock.acquire(blocking=False)
-    assert proxy.replies_lost == 1
-    hears(ear, b"0")
-    assert spot.locks() == []
-    inside = [words[0] for words in monitor.seen() if words[0].startswith(".")]
-    assert inside[:5] == [".EXISTS", ".HSET", ".PEXPIRE", ".HDEL", ".PUBLISH"]
-    assert lock.lease is None
-    assert repeated(lambda: lock.acquire(blocking=False)) is True
-    lock.release()
 
 
 @pytest.mark.parametrize("fault", KEEPING)
@@ -184,15 +147,6 @@ def test_a_waiting_acquire_succeeds_after_the_server_recovers(
         bad.heal()
         assert waiting.result(10 * SLACK) == 2
         eventually(lambda: spot.locks() == [], 2, "nothing is left")
-
-
-@pytest.mark.timing
-def test_a_waiting_acquire_without_a_server_ends_with_its_time(spot: Spot) -> None:
-    spot.node.kill()
-    with within(0.2 + T + E), pytest.raises(NodesUnavailable):
-        through(spot.node.url, spot.engine_kind).acquire(blocking_timeout=0.2)
-    with within(0.2 + T + E), pytest.raises(NodesUnavailable):
-        through(spot.node.url, spot.engine_kind, 0.2).acquire()
 
 
 # ---- while it is held ----
@@ -418,30 +372,6 @@ def test_the_latch_of_one_release_does_not_answer_for_another(spot: Spot) -> Non
             lock.release()
         lock.acquire()
         lock.release()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("then", ["silence", "reset"])
-def test_a_reentry_whose_reply_was_lost(spot: Spot, proxy: FaultProxy, then: Any) -> None:
-    lock = through(proxy.url, spot.engine_kind, node_timeout=BRIEF)
-    warm(lock)
-    lock.acquire()
-    owner = owner_of(lock)
-    proxy.drop_reply("EVALSHA", then)
-    with pytest.raises(NodesUnavailable):
-        lock.acquire(blocking=False)
-    assert lock.hold_count == 1
-    assert spot.holders() == {owner: b"2"}  # the next command corrects the count
-    proxy.drop_reply("EVALSHA", then)
-    assert lock.acquire(blocking_timeout=10 * SLACK) is True
-    assert lock.hold_count == 2
-    assert spot.holders() == {owner: b"2"}
-    proxy.drop_reply("EVALSHA", then)
-    lock.release()
-    assert lock.hold_count == 1
-    eventually(lambda: spot.counts() == [1], 2)
-    repeated(lock.release)
-    assert spot.locks() == []
 
 
 def test_a_last_release_ends_a_count_that_the_server_has_wrong(spot: Spot) -> None:

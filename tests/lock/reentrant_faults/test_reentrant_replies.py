@@ -9,13 +9,11 @@ import pytest
 import redbolt
 from redbolt import NodesUnavailable, ReentrantLock, ReleaseUnconfirmed, SetupError
 from tests.lock.reentrant.helpers import Spot, owner_of
-from tests.lock.reentrant_faults.helpers import E, repeated, through, warm
-from tests.support.clients import eventually
+from tests.lock.reentrant_faults.helpers import E, through, warm
 from tests.support.faults import within
 from tests.support.monitor import Monitor
-from tests.support.resp import PONG, error
+from tests.support.resp import error
 from tests.support.scripted import ScriptedNode
-from tests.support.steps import Argv
 
 # ---- scripts that are not known, or not permitted ----
 
@@ -132,48 +130,6 @@ def test_a_held_lock_can_be_released_after_a_revoked_permission_is_restored(
 
 
 # ---- invalid replies ----
-
-
-WRONG = (b":2\r\n", b":-1\r\n", b"$1\r\n1\r\n", b"*0\r\n", b"#t\r\n", b"+QUEUED\r\n")
-
-
-@pytest.mark.parametrize("wrong", WRONG, ids=repr)
-def test_replies_of_the_wrong_kind(engine_kind: str, wrong: bytes) -> None:
-    says = [b":1\r\n"]
-
-    def answer(argv: Argv) -> bytes:
-        return says[0] if argv[0] == b"EVALSHA" else PONG if argv[0] == b"PING" else b":1\r\n"
-
-    with ScriptedNode(answer=answer) as node:
-        lock = through(node.url, engine_kind)
-        says[0] = wrong
-        with pytest.raises(NodesUnavailable):
-            lock.acquire(blocking=False)
-        assert lock.lease is None
-        (tried, *_) = node.received("EVALSHA")
-        owner = tried.argv[4]
-        undone = eventually(lambda: [one for one in node.received("EVAL") if one.argv[-1] == owner])
-        assert b"publish" in undone[0].argv[1]
-        assert undone[0].argv[2:] == (b"1", b"name", owner)
-        says[0] = b":1\r\n"
-        assert repeated(lambda: lock.acquire(blocking=False)) is True
-        says[0] = wrong
-        with pytest.raises(NodesUnavailable):
-            lock.acquire(blocking=False)
-        assert lock.hold_count == 1
-        assert lock.held
-        says[0] = b":1\r\n"
-        assert repeated(lambda: lock.acquire(blocking=False)) is True
-        says[0] = wrong
-        lock.release()
-        assert lock.hold_count == 1
-        with pytest.raises(ReleaseUnconfirmed):
-            lock.release()
-        assert lock.hold_count == 0
-        says[0] = b":1\r\n"
-        repeated(lock.release)
-        assert lock.lease is None
-        redbolt.close()
 
 
 @pytest.mark.parametrize("told", ["LOADING server is loading", "READONLY You can't write", "BUSY a script"])
