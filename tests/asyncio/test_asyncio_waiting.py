@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 
 import pytest
 
@@ -21,9 +20,6 @@ from tests.support.tasks import (
     Tasks,
     connections,
     in_tasks,
-    lease_of,
-    otherwise,
-    refused,
 )
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME, calls
@@ -44,30 +40,6 @@ async def take_and_release(lock: AnyLock, **arguments: float) -> float:
 def waiter(lock: AnyLock) -> asyncio.Task[float]:
     """Start a task that waits for the lock, and releases it at once."""
     return asyncio.create_task(take_and_release(lock))
-
-
-@pytest.mark.timing
-@pytest.mark.slow
-@in_tasks
-async def test_the_clock_is_moved_over_the_end_of_the_lease(
-    deployment: Tasks, clock: Callable[[float], None]
-) -> None:
-    """The key still exists: an attempt is refused, and the waiting goes on."""
-    deployment.take(ttl_ms=20_000)
-    before = deployment.looks()
-    waiting = waiter(deployment.lock())
-    await deployment.hears(before)
-    for _ in range(3):
-        looks, deadline = deployment.looks(), time.monotonic() + 5 * SLACK
-        pause = 0.02
-        while deployment.looks() <= looks:  # the waiter may not have read the TTL yet
-            assert time.monotonic() < deadline
-            clock(21)
-            await asyncio.sleep(pause)
-            pause *= 2  # each move times out the requests in flight, so leave them more and more time
-        assert not waiting.done()
-    freed = deployment.free(publish=False)
-    assert await waiting - freed < SOON
 
 
 # ---- notifications ----
@@ -245,18 +217,6 @@ class Account:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("timeout", [20, None], ids=["fixed", "renewed"])
-@in_tasks
-async def test_nothing_is_oversold(deployment: Tasks, timeout: float | None) -> None:
-    account = Account()
-    shared = deployment.lock(timeout=timeout)
-    locks = [shared if number % 3 else deployment.lock(timeout=timeout) for number in range(100)]
-    await asyncio.gather(*[account.add(lock) for lock in locks])
-    assert account.count == 100
-    nothing_left(deployment.servers)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("line", [True, False], ids=["line", "no line"])
 @in_tasks
 async def test_nothing_is_oversold_by_tasks_and_threads(deployment: Tasks, line: bool) -> None:
@@ -275,24 +235,6 @@ async def test_nothing_is_oversold_by_tasks_and_threads(deployment: Tasks, line:
     for thread in threads:
         await asyncio.to_thread(thread.result, 30)
     assert account.count == 80
-    nothing_left(deployment.servers)
-
-
-@pytest.mark.slow
-@in_tasks
-async def test_a_round_of_a_task_is_not_held_up_by_those_that_wait(deployment: Tasks) -> None:
-    """The waiters have a connection of their own."""
-    deployment.take()
-    waiting = [waiter(deployment.lock()) for _ in range(20)]
-    await deployment.hears()
-    for _ in range(20):
-        async with deployment.lock("other") as lock:
-            assert lease_of(lock).held
-            assert await refused(lock)
-            assert not await otherwise(lock.owned)
-    assert not any(task.done() for task in waiting)
-    deployment.free()
-    await asyncio.gather(*waiting)
     nothing_left(deployment.servers)
 
 

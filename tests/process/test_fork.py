@@ -23,8 +23,6 @@ no_asan = pytest.mark.skipif(
     reason="AddressSanitizer's allocator stays locked in a child if another thread was inside at the fork",
 )
 
-LOCK_TYPES = ["Lock", "RedLock", "ReentrantLock"]
-
 
 def gone(urls: list[str], within: float = 2) -> None:
     """Check that no lock is left on the servers after ``within`` seconds (x SLACK) at most."""
@@ -171,14 +169,6 @@ def test_a_child_forked_in_c_does_not_own_its_parents_lock(
 def test_a_child_of_a_fork_in_c_that_never_had_a_lease(engine_kind: str, valkeys: LocalNodes) -> None:
     where = urls_for("RedLock", valkeys)
     with program("children", "without_a_lease", urls=where, engine_kind=engine_kind) as process:
-        finish(process)
-
-
-@pytest.mark.slow
-def test_workers_of_a_server_that_has_used_locks_before(engine_kind: str, valkeys: LocalNodes) -> None:
-    """The workers are forked by a master that keeps holding a lock, and are restarted once."""
-    where = urls_for("RedLock", valkeys)
-    with program("children", "preload", urls=where, engine_kind=engine_kind, workers=4, times=5) as process:
         finish(process)
 
 

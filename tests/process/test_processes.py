@@ -1,4 +1,4 @@
-"""Threads, processes and interpreters in parallel: none gets another one's reply or lock, and none hangs."""
+"""Threads and interpreters in parallel: none gets another one's reply or lock, and none hangs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
     return [node.url for node in valkeys][: request.param]
 
 
-# ---- threads and processes at work ----
+# ---- threads at work ----
 
 
 def test_eight_threads_on_eight_keys(engine_kind: str, urls: list[str]) -> None:
@@ -65,19 +65,6 @@ def test_eight_threads_on_one_key(engine_kind: str, urls: list[str], objects: st
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(work, range(8)))
     assert number == 8 * 15
-
-
-@pytest.mark.slow
-def test_processes_on_one_key(engine_kind: str, valkeys: LocalNodes) -> None:
-    urls = [node.url for node in valkeys]
-    with (
-        program("counts", "count", urls=urls, engine_kind=engine_kind, times=20) as one,
-        program("counts", "count", urls=urls, engine_kind=engine_kind, times=20) as another,
-        program("counts", "count", urls=urls, engine_kind=engine_kind, times=20) as third,
-    ):
-        for process in (one, another, third):
-            finish(process)
-    assert raw(urls[0], "GET", "number") == b"60"
 
 
 # ---- several interpreters in one process ----

@@ -17,16 +17,14 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
-import redis
-
 import redbolt
-from redbolt import Lock, LockNotOwned, ReentrantLock
+from redbolt import LockNotOwned, ReentrantLock
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from tests.programs import main
 from tests.programs.forks import clients, fork, result
 from tests.programs.places import lock_on
-from tests.support.clients import SLACK, eventually, fd_count, raw, thread_count
+from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.monitor import Monitor
 
 LEASE = 0.4 * SLACK
@@ -361,41 +359,6 @@ def without_a_lease(urls: list[str], engine_kind: str) -> None:
 
 
 # ---- a server that loads the application before it forks its workers ----
-
-
-def preload(urls: list[str], engine_kind: str, workers: int, times: int) -> None:
-    """Locks are created, and some are used, before the workers are forked. The master process keeps one."""
-    shared = a_lock("", urls, engine_kind, "shared", timeout=2 * SLACK, sleep=0.05)
-    mine: Lock = a_lock("", urls, engine_kind, "the master's", timeout=2 * SLACK)
-    for _ in range(3):
-        with shared:
-            pass
-    assert mine.acquire()
-    lease = mine.lease
-    assert lease is not None
-
-    def work() -> bool:
-        assert not mine.held
-        assert mine.acquire(blocking=False) is False
-        with redis.Redis.from_url(urls[0]) as client:
-            for _ in range(times):
-                with shared:
-                    assert shared.lease is not None
-                    assert shared.lease.renewal is not None
-                    before: Any = client.get("number")
-                    client.set("number", int(before or 0) + 1)
-        return True
-
-    for _ in range(2):
-        running = [fork(work) for _ in range(workers)]
-        for worker in running:
-            assert result(worker) is True
-    assert mine.lease is lease
-    assert mine.held
-    assert mine.owned()
-    with shared:
-        assert int(raw(urls[0], "GET", "number")) == 2 * workers * times
-    mine.release()
 
 
 if __name__ == "__main__":

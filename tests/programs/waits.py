@@ -52,13 +52,6 @@ def work(lock_type: str, urls: list[str], engine_kind: str, waiting: str | None 
     waiting.join()
 
 
-def hold(urls: list[str], engine_kind: str, timeout: float) -> None:
-    """Acquire the lock and never release it."""
-    lock_on(urls, engine_kind, timeout=timeout).acquire()
-    print("held", flush=True)
-    input()
-
-
 def interrupted(urls: list[str], engine_kind: str, times: int, span: float) -> dict[str, Any]:
     """Interrupt so many acquires while another client holds the lock and releases it at about that time."""
     faulthandler.dump_traceback_later(60 * SLACK, exit=True)

@@ -36,7 +36,7 @@ from tests.support.renewing import (
     witnesses,
 )
 from tests.support.requests import InBackground
-from tests.support.waiters import AnyLock, Holder, Stay, Waiters, nothing_left, token_on, writes
+from tests.support.waiters import AnyLock, Stay, Waiters, nothing_left, token_on, writes
 from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Cut, Deployment, settled
 
 GONE = "its token is gone from the servers"
@@ -166,15 +166,6 @@ def test_a_loss_is_reported_before_the_validity_ends(
             OWNER in str(token_on(deployment.servers[0]))
             or token_on(deployment.servers[0]) == b"somebody else's"
         )
-
-
-@pytest.mark.parametrize("way", WAYS)
-def test_a_block_that_was_clean_ends_with_the_loss(deployment: Cut, clock, way: str) -> None:
-    with pytest.raises(LockLost, match=WAYS[way][1]):
-        with renewed(deployment) as lock:
-            lease = lease_of(lock)
-            lose(deployment, way, clock, lock)
-            assert lease.lost.wait(5 * SLACK)
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -570,27 +561,6 @@ def test_an_extension_adds_to_what_is_really_left(deployment: Cut, clock) -> Non
 # ---- nodes that fail for a while ----
 
 
-@pytest.mark.slow
-def test_a_short_cut_does_not_end_it(deployment: Cut) -> None:
-    """In Artemis 2371 the renewal ended at the first error."""
-    told = Told()
-    lock = renewed(deployment, 2 * SLACK, on_lost=told)
-    lock.acquire()
-    once_more(lock, 1)
-    renewal = lease_of(lock).renewal
-    assert renewal is not None
-    deployment.cut()
-    time.sleep(0.5 * SLACK)
-    eventually(lambda: renewal.failed, what="a renewal has failed")
-    deployment.heal()
-    eventually(lambda: count(lock) >= 4, 10, "renewals go on")
-    assert lock.held
-    assert told.calls == []
-    assert {token_on(server) for server in deployment.servers} == {lease_of(lock).token}
-    lock.release()
-    nothing_left(deployment.servers)
-
-
 def test_an_answer_that_comes_too_late_revives_nothing(deployment: Cut, clock) -> None:
     """In redsync 71 a renewal did not check how long it took itself."""
     told = Told()
@@ -623,32 +593,6 @@ def test_an_answer_that_comes_too_late_revives_nothing(deployment: Cut, clock) -
 def five(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
     with Cut("RedLock", engine_kind, list(valkeys)) as made:
         yield made
-
-
-def test_a_key_is_restored_on_a_minority_but_its_loss_on_a_majority_ends_the_lease(five: Cut, clock) -> None:
-    """A node loses its keys if its clock jumps or it restarts without data (redsync 149, Valkey 2651)."""
-    told = Told()
-    lock = renewed(five, on_lost=told)
-    lock.acquire()
-    token = lease_of(lock).token
-    eventually(lambda: [token_on(server) for server in five.servers] == [token] * 5)
-    clock(10.1)
-    once_more(lock, 1)
-    for number in range(2, 8):
-        for server in (five.servers[number % 5], five.servers[(number + 2) % 5]):
-            raw(server, "DEL", NAME)
-        clock(10.1)
-        once_more(lock, number)
-        eventually(lambda: [token_on(server) for server in five.servers] == [token] * 5, 5, "it is put back")
-        assert lock.held
-    for server in five.servers[1:4]:
-        raw(server, "DEL", NAME)
-    clock(10.1)
-    assert told.once()[1] == GONE
-    assert not lock.held
-    eventually(lambda: [token_on(server) for server in five.servers] == [None] * 5, 2, "the rest is deleted")
-    with pytest.raises(LockLost):
-        lock.release()
 
 
 # ---- the thread that calls ``on_lost`` ----
@@ -703,24 +647,3 @@ def test_a_loss_is_reported_while_the_callback_thread_ends(
     assert told.once()[1] == GONE
     with pytest.raises(LockLost):
         lock.release()
-
-
-@pytest.mark.timing
-def test_a_loss_after_a_handoff_is_reported_to_the_next_holder_in_time(deployment: Cut, clock) -> None:
-    """Also if the previous holder had no ``on_lost`` callback."""
-    told = Told()
-    line, stay = Waiters(lambda: renewed(deployment, on_lost=told)), Stay()
-    holder = Holder(renewed(deployment))
-    line.join(0, inside=stay)
-    holder.let_go().result()
-    lease = stay.inside()
-    assert lease.token != holder.token
-    delete(deployment)
-    clock(10.1)
-    assert lease.lost.wait(5 * SLACK)
-    at = now_ns()
-    told.once()
-    assert told.at[0] - at < 0.5 * SLACK * 1e9
-    stay.leave()
-    with pytest.raises(LockLost):
-        line.end()

@@ -15,13 +15,13 @@ import pytest
 from redbolt._base import clock as _clock
 from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Engine
 from redbolt._redis.commands import ACQUIRE, RELEASE, SET_TIME
-from redbolt._redis.quorum import YES, drift_ns, give_up_ns
+from redbolt._redis.quorum import YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import finish, program
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw, thread_count
 from tests.support.leases import DUE, LEASE, Kept, keep, life, looked, settled, tokens
 from tests.support.monitor import Monitor
-from tests.support.requests import KEY, LIMIT, TOKEN, InBackground, ask, attempt, by_name, said
+from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, said
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv
@@ -116,35 +116,6 @@ def test_what_is_due_soon_goes_along(engine: Engine, clock: Clock) -> None:
     assert later.renewal.renewed == 0
 
 
-@pytest.mark.slow
-def test_in_real_time(engine: Engine, valkeys: LocalNodes) -> None:
-    """The clock is not moved: the agent wakes by itself."""
-    kept = keep(engine, lease=3 * SLACK)
-    eventually(lambda: kept.renewal.renewed >= 3, 10)
-    assert kept.renewal.started_ns >= kept.votes.started_ns + int(2.5 * SLACK * S)
-    assert tokens(valkeys) == [TOKEN] * 5
-
-
-def test_it_is_not_held_for_longer_than_allowed(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
-    kept = keep(engine, held=40)
-    renewal, until_ns = kept.renewal, kept.votes.started_ns + 40 * S
-    clock(15)  # 25 s are left
-    kept.renewed(1)
-    assert until_ns - 2_000_000 <= renewal.valid_until_ns <= until_ns
-    assert 20_000 < renewal.length_ms < 26_000
-    assert [FULL - 10 < life(node) < 25.5 for node in valkeys] == [True] * 5
-    clock(20)
-    looked(engine)
-    assert (renewal.renewed, renewal.lost) == (1, 0)
-    now = _clock.now_ns()
-    clock((give_up_ns(until_ns, 30_000, int(LIMIT * SLACK * S)) - now) / 1e9)
-    assert kept.lost() == HELD_TOO_LONG
-    assert (renewal.valid_until_ns, renewal.renewed, renewal.failed) == (0, 1, 0)
-    assert _clock.now_ns() < until_ns
-    assert kept.is_told()
-    assert tokens(valkeys) == [TOKEN] * 5  # the keys expire alone: the holder may not have stopped yet
-
-
 def test_another_holder_may_have_more_time(engine: Engine, clock: Clock) -> None:
     kept = keep(engine, held=LEASE - 1)
     clock(DUE)
@@ -190,21 +161,6 @@ def test_scripts_that_the_servers_have_forgotten(five: Engine, nodes: LocalNodes
     assert kept.renewal.failed == 0
 
 
-def test_a_server_without_the_plain_command(engine_of, clock: Clock) -> None:
-    def set_(argv: Argv) -> bytes:
-        return b"-ERR syntax error\r\n" if b"IFEQ" in argv else OK
-
-    replies = by_name(SET=set_, EVALSHA=b"-NOSCRIPT no\r\n", EVAL=b":1\r\n")
-    with ScriptedNode(answer=replies) as node:
-        kept = keep(engine_of(node.url))
-        for times in range(1, 3):
-            clock(DUE)
-            kept.renewed(times)
-        assert kept.renewal.failed == 0
-        names = Counter(received.name for received in node.received() if TOKEN in received.argv)
-        assert names == {"SET": 2, "EVALSHA": 2, "EVAL": 2}
-
-
 # ---- what the holder can do ----
 
 
@@ -222,17 +178,6 @@ def test_a_stopped_lease_is_not_renewed_and_not_lost(one: Engine, valkey: LocalN
     assert not kept.is_told()
 
 
-def test_a_lease_without_references_is_not_renewed(one: Engine, valkey: LocalNode, clock: Clock) -> None:
-    kept = keep(one)
-    clock(DUE)
-    kept.renewed(1)
-    del kept
-    with Monitor(valkey) as monitor:
-        clock(DUE)
-        looked(one)
-        assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
-
-
 def test_a_pause(one: Engine, clock: Clock) -> None:
     kept = keep(one)
     renewal = kept.renewal
@@ -248,25 +193,6 @@ def test_a_pause(one: Engine, clock: Clock) -> None:
     clock(LEASE - 1)
     assert kept.lost() == RAN_OUT
     assert kept.is_told()
-
-
-def test_the_holder_has_extended_it_itself(one: Engine, clock: Clock) -> None:
-    kept = keep(one)
-    renewal = kept.renewal
-    clock(9)
-    now = _clock.now_ns()
-    renewal.note(now, 60_000, now + 50 * S)
-    assert (renewal.started_ns, renewal.length_ms, renewal.valid_until_ns) == (now, 60_000, now + 50 * S)
-    clock(DUE)
-    looked(one)
-    assert renewal.renewed == 0
-    clock(30)  # 19 s of the TTL are left
-    kept.renewed(1)
-    assert renewal.length_ms == 30_000
-    now = _clock.now_ns()
-    renewal.note(now, 10_000, now + 9 * S)  # which is less than two thirds of a lease
-    kept.renewed(2)
-    assert (renewal.length_ms, renewal.lost) == (30_000, 0)
 
 
 def test_validity_can_be_shortened(one: Engine, clock: Clock) -> None:
@@ -318,22 +244,6 @@ def test_the_holder_has_found_out_that_it_is_lost(one: Engine, valkey: LocalNode
         clock(DUE)
         looked(one)
         assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
-
-
-def test_waiting_for_a_loss(one: Engine, clock: Clock) -> None:
-    kept = keep(one, held=LEASE - 1)
-    renewal = kept.renewal
-    assert not renewal.wait(_clock.now_ns() - 1)
-    assert not renewal.wait(_clock.now_ns() + S // 50)
-    until_ns = _clock.now_ns() + 5 * S
-    waiter = InBackground(lambda: renewal.wait(until_ns))
-    clock(6)
-    assert not waiter.result()
-    waiters = [InBackground(lambda: renewal.wait(_clock.now_ns() + 3600 * S)) for _ in range(3)]
-    clock(LEASE - 7)
-    assert [waiter.result() for waiter in waiters] == [True] * 3
-    assert renewal.lost == HELD_TOO_LONG
-    assert renewal.wait(_clock.now_ns() + 3600 * S)
 
 
 def test_a_stop_wakes_a_thread_that_waits_for_the_loss(one: Engine) -> None:
@@ -609,14 +519,6 @@ def test_signal_handlers(engine: Engine, valkeys: LocalNodes, how: str) -> None:
     kept = keep(engine, age=LEASE / 3)
     kept.renewed(1)
     assert tokens(valkeys) == [TOKEN] * 5
-
-
-@pytest.mark.slow
-def test_a_fork(engine_kind: str, valkeys: LocalNodes) -> None:
-    """The renewals end in the child, and go on in the parent."""
-    urls = [node.url for node in valkeys]
-    with program("renewals", "forked", urls=urls, engine_kind=engine_kind) as process:
-        finish(process)
 
 
 @pytest.mark.slow

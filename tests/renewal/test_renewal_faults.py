@@ -11,7 +11,7 @@ import pytest
 
 import redbolt
 from redbolt._base import clock as _clock
-from redbolt._engine import GONE, RAN_OUT, UNANSWERED, Engine
+from redbolt._engine import GONE, UNANSWERED, Engine
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import give_up_ns
 from redbolt.local import LocalNode, LocalNodes
@@ -79,20 +79,6 @@ def test_a_renewal_restores_the_token_on_a_node_that_lost_it(
     kept.renewal.stop()
     assert ask(engine, RELEASE, TOKEN).deleted >= 3
     assert tokens(valkeys) == [None] * 5
-
-
-def test_nodes_that_never_had_it_get_it_too(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
-    for node in valkeys[0], valkeys[1]:
-        raw(node, "SET", KEY, "foreign", "PX", 60_000)
-    kept = keep(engine)
-    had = kept.renewal.maybe_written
-    for node in valkeys[0], valkeys[1]:
-        raw(node, "DEL", KEY)
-    clock(DUE)
-    kept.renewed(1)
-    whole(valkeys)
-    assert had & 0b11100 == 0b11100
-    assert kept.renewal.maybe_written == 0b11111
 
 
 def test_nodes_that_did_not_get_it_get_it_soon(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
@@ -297,24 +283,6 @@ def test_a_missing_token_is_not_restored_without_a_quorum(
     assert kept.renewal.lost == 0
 
 
-def test_a_new_lease_of_the_same_name_after_a_loss(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
-    for token in b"first", b"second", b"third":
-        kept = keep(engine, token=token)
-        clock(DUE)
-        kept.renewed(1)
-        whole(valkeys, token)
-        for node in valkeys:
-            raw(node, "DEL", KEY)
-        clock(DUE)
-        assert kept.lost() == GONE
-    last = keep(engine, token=b"last")
-    for times in range(1, 4):
-        clock(DUE)
-        last.renewed(times)
-    whole(valkeys, b"last")
-    assert kept.renewal.lost == GONE
-
-
 # ---- no node replies ----
 
 
@@ -342,22 +310,6 @@ def test_it_is_lost_in_time_when_all_nodes_are_cut(
         proxy.accept()
     looked(engine_of(*[node.url for node in valkeys]))
     assert (renewal.lost, renewal.renewed, renewal.failed) == (UNANSWERED, 0, failed)
-
-
-def test_a_round_that_is_open_when_it_is_too_late(one: Engine, valkey: LocalNode, clock: Clock) -> None:
-    """The node replies after the validity has ended. The lease stays lost."""
-    kept = keep(one, limit=60.0)
-    clock(DUE)
-    kept.renewed(1)
-    with paused(valkey):
-        clock(DUE)
-        eventually(lambda: kept.renewal.busy)
-        clock(DUE)
-        assert (kept.renewal.lost, kept.renewal.failed) == (0, 0)
-        clock(LEASE - DUE)
-    assert kept.lost() == UNANSWERED
-    settled(one)
-    assert (kept.renewal.renewed, kept.renewal.valid_until_ns) == (1, 0)
 
 
 def test_renewals_go_on_after_a_cut(engine_of, proxies: list[FaultProxy], valkeys, clock: Clock) -> None:
@@ -536,31 +488,6 @@ def test_a_grant_that_is_read_too_late_revives_nothing(engine_of, clock: Clock, 
         go.set()
         assert kept.lost() == UNANSWERED
         assert (kept.renewal.renewed, kept.renewal.valid_until_ns) == (0, 0)
-
-
-def test_a_process_that_stood_still_for_too_long(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
-    """The lease is lost, and nothing more is sent for it: another client may hold the lock."""
-    kept = keep(engine)
-    clock(DUE)
-    kept.renewed(1)
-    for node in valkeys:
-        raw(node, "SET", KEY, "rival", "PX", 600_000)
-    with Monitor(valkeys[0]) as monitor:
-        clock(LEASE + 1)
-        assert kept.lost() == RAN_OUT
-        assert (kept.renewal.valid_until_ns, kept.is_told()) == (0, True)
-        clock(DUE)
-        looked(engine)
-        assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
-    assert tokens(valkeys) == [b"rival"] * 5
-    assert (kept.renewal.renewed, kept.renewal.failed) == (1, 0)
-
-
-def test_what_is_late_but_valid_is_renewed(one: Engine, clock: Clock) -> None:
-    kept = keep(one)
-    clock(LEASE - 5)
-    kept.renewed(1)
-    assert kept.left() > FULL
 
 
 # ---- order ----

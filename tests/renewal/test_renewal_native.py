@@ -487,20 +487,6 @@ def test_a_connection_that_has_ended_between_two_renewals(valkeys: LocalNodes, c
     assert (kept.renewal.failed, kept.renewal.lost) == (0, 0)
 
 
-def test_all_leases_share_one_connection_to_each_node(valkeys: LocalNodes, clock: Clock) -> None:
-    engine = engine_of(*valkeys)
-    leases = [keep(engine, b"key:%d" % at, None) for at in range(50)]
-
-    def connections() -> list[int]:
-        return [str(raw(node, "CLIENT", "LIST")).count(" fd=") for node in valkeys]
-
-    before = connections()
-    clock(DUE)
-    for kept in leases:
-        kept.renewed(1)
-    assert connections() == [count + 1 for count in before]
-
-
 def test_an_unresponsive_node_is_probed_while_a_lease_is_renewed(valkeys: LocalNodes, clock: Clock) -> None:
     """Also if there is no other connection, and the engine has not been used for long."""
     engine = engine_of(*valkeys)

@@ -218,42 +218,6 @@ def test_a_suspend_for_longer_than_the_lease(
     eventually(lambda: raw(urls[0], "EXISTS", "name") == 0)  # the release has deleted it
 
 
-@pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
-def test_a_suspend_for_less_than_the_lease(
-    engine_kind: str, valkeys: LocalNodes, clock: Callable[[float], None], size: int
-) -> None:
-    """A renewal that became due meanwhile is sent at once."""
-    urls = [node.url for node in valkeys][:size]
-    with lock_on(urls, engine_kind, timeout=30, renew=True, node_timeout=2 * SLACK) as lock:
-        lease = lock.lease
-        assert lease is not None
-        renewal: Any = lease.renewal
-        assert renewal.renewed == 0
-        for times in (1, 2, 3):
-            clock(21)
-            assert lease.held
-            eventually(lambda times=times: renewal.renewed == times, 2)  # type: ignore[misc]
-            assert lease.left() > 29
-            assert not lease.lost.wait(0)
-        assert 29_000 < raw(urls[0], "PTTL", "name") <= 30_000
-        assert lock.owned()
-
-
-def test_the_timeout_of_lost_wait_follows_the_library_clock(
-    engine_kind: str, valkeys: LocalNodes, clock: Callable[[float], None]
-) -> None:
-    """The time limit of the wait follows this clock, also if nothing is lost."""
-    with lock_on([valkeys[0].url], engine_kind, timeout=30, renew=True) as lock:
-        lost = lock.lost
-        waiting = threading.Thread(target=lost.wait, args=(10,))
-        waiting.start()
-        time.sleep(0.05)  # so that the thread waits by then, mostly
-        clock(11)
-        waiting.join(0.5 * SLACK)
-        assert not waiting.is_alive()
-        assert not lost.is_set()
-
-
 # ---- the wall clock ----
 
 

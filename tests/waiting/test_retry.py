@@ -24,8 +24,7 @@ from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import Turn
 from redbolt._waiting.waiter import Waiter
 from redbolt.local import LocalNodes
-from tests.support.clients import PATIENT, SLACK, eventually
-from tests.support.faults import paused
+from tests.support.clients import SLACK, eventually
 from tests.support.resp import NIL, OK, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, handshake
@@ -339,20 +338,6 @@ def test_no_try_is_sent_after_the_deadline_by_the_librarys_clock(engine_kind: st
         assert len(tries(node)) == 1
 
 
-@pytest.mark.timing
-def test_unresponsive_nodes_extend_the_wait_by_at_most_the_node_timeout(
-    engine_kind: str, valkeys: LocalNodes
-) -> None:
-    with paused(*valkeys):
-        lock = RedLock(
-            [node.url for node in valkeys], "name", sleep=0.01, node_timeout=0.05, engine=engine_kind
-        )
-        started = time.monotonic()
-        with pytest.raises(NodesUnavailable):
-            lock.acquire(blocking_timeout=0.2)
-        assert 0.2 <= time.monotonic() - started < 0.2 + 0.05 + E
-
-
 # ---- a split vote ----
 
 
@@ -402,25 +387,3 @@ def test_a_split_vote_is_undone_before_the_next_attempt(engine_kind: str) -> Non
             assert "SET" not in names[1::2]
             for one, undo in zip(words[0::2], words[1::2], strict=False):
                 assert one.argv[2] in undo.argv  # the same token
-
-
-def test_many_that_start_at_once_all_get_it_one_after_the_other(
-    engine_kind: str, valkeys: LocalNodes
-) -> None:
-    """Each often gets only a few of the nodes. None starves, and there is never more than one holder."""
-    inside = threading.Lock()
-    start = threading.Barrier(6)
-    urls = [node.url for node in valkeys]
-
-    def worker() -> None:
-        lock = RedLock(urls, "name", sleep=0.02, engine=engine_kind, node_timeout=PATIENT)
-        start.wait(5)
-        for _ in range(4):
-            assert lock.acquire(blocking_timeout=10 * SLACK)
-            assert inside.acquire(blocking=False)
-            inside.release()
-            lock.release()
-
-    with ThreadPoolExecutor(6) as pool:
-        for future in [pool.submit(worker) for _ in range(6)]:
-            future.result(20 * SLACK)

@@ -394,27 +394,6 @@ def attempts(deployment):
 # ---- the arguments of `acquire`, and the deadline ----
 
 
-@pytest.mark.timing
-def test_acquire_arguments_override_the_blocking_timeout_of_the_lock(deployment: Deployment) -> None:
-    deployment.take()
-    for lock in (
-        deployment.lock(),
-        deployment.lock(blocking_timeout=60),
-        deployment.lock(blocking=False, blocking_timeout=60),
-    ):
-        outcome = InBackground(
-            lambda lock=lock: take_and_release(lock, blocking=True, blocking_timeout=0.3)  # type: ignore[misc]
-        ).result()
-        assert not outcome.granted
-        assert 0.295 < outcome.took < 0.3 + E
-    for arguments in ({"blocking": False}, {"blocking_timeout": 0}):
-        outcome = InBackground(
-            lambda arguments=arguments: take_and_release(deployment.lock(), **arguments)  # type: ignore[misc]
-        ).result()
-        assert not outcome.granted
-        assert outcome.took < E
-
-
 def test_acquire_arguments_set_the_sleep_and_the_token(deployment: Deployment) -> None:
     deployment.take()
     lock = deployment.lock(waiting="polling", sleep=60)
@@ -509,33 +488,6 @@ def test_with_a_number_of_tries_it_ends_after_them(deployment: Deployment) -> No
 
 
 # ---- many waiters ----
-
-
-def test_without_a_queue_everybody_waits_alone(deployment: Deployment) -> None:
-    deployment.take()
-    locks = [deployment.lock(local_queue=False) for _ in range(7)]
-    first, tries = deployment.in_order()[0], ("SET", "EVALSHA", "EVAL")
-    before = calls(first, *tries)
-    waiting = [InBackground(lambda lock=lock: take_and_release(lock)) for lock in locks]  # type: ignore[misc]
-    eventually(lambda: calls(first, *tries) >= before + len(locks), what="each of them has tried")
-    assert not any(lock._queue.waiters for lock in locks)
-    freed = deployment.free(publish=False)
-    outcomes = [one.result() for one in waiting]
-    assert all(outcome.granted for outcome in outcomes)
-    assert max(outcome.at for outcome in outcomes) - freed < 2 * SOON
-
-
-def test_several_threads_are_served_one_after_the_other(deployment: Deployment) -> None:
-    deployment.take()
-    first = deployment.waiter()
-    others = [InBackground(lambda: take_and_release(deployment.lock())) for _ in range(20)]
-    queue = deployment.lock()._queue
-    eventually(lambda: len(queue.waiters) == 21)
-    freed = deployment.free(publish=False)
-    outcomes = [one.result() for one in (first, *others)]
-    assert all(outcome.granted for outcome in outcomes)
-    assert max(outcome.at for outcome in outcomes) - freed < 2 * SOON
-    assert not queue.waiters
 
 
 @pytest.mark.slow

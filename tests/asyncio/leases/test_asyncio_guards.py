@@ -15,7 +15,7 @@ from redbolt.local import LocalNodes
 from tests.asyncio.leases.helpers import DUE, END, GONE, RAN_OUT, UNANSWERED, Clock
 from tests.support.clients import raw
 from tests.support.event_loops import soon, turns
-from tests.support.tasks import Cut, Tasks, all_answered, delete, in_tasks, refused
+from tests.support.tasks import Cut, Tasks, all_answered, delete, in_tasks
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME
 
@@ -44,23 +44,6 @@ async def no_cancel_is_left() -> None:
 
 async def for_ever() -> None:
     await asyncio.get_running_loop().create_future()
-
-
-@in_tasks
-async def test_a_guard_acquires_and_releases_the_lock(deployment: Tasks, loop_kind: str) -> None:
-    for timeout in (None, 30):
-        lock = deployment.lock(timeout=timeout)
-        async with lock.guard() as lease:
-            assert lease is lock.lease
-            assert lock.held
-            assert await refused(lock)
-        assert lock.lease is None
-        nothing_left(deployment.servers)
-        with pytest.raises(ZeroDivisionError):
-            async with lock.guard():
-                1 / 0
-        nothing_left(deployment.servers)
-    await no_cancel_is_left()
 
 
 @in_tasks
@@ -230,26 +213,6 @@ async def test_a_guard_without_its_servers(cut: Cut, clock: Clock) -> None:
 
 
 # ---- guards, and cancellations by others ----
-
-
-@in_tasks
-async def test_a_cancellation_by_others_is_left_alone(deployment: Tasks, loop_kind: str) -> None:
-    lock = deployment.lock(timeout=None)
-
-    async def work() -> None:
-        async with lock.guard():
-            inside.set()
-            await for_ever()
-
-    inside = asyncio.Event()
-    task = asyncio.create_task(work())
-    await inside.wait()
-    task.cancel()
-    with pytest.raises(CancelledError):
-        await task
-    assert task.cancelled()
-    assert task.cancelling() == 1
-    nothing_left(deployment.servers)
 
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])

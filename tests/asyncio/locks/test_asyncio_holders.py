@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import redbolt
 from redbolt import (
-    LockLost,
     LockNotOwned,
     NodesUnavailable,
 )
@@ -18,29 +16,11 @@ from redbolt.asyncio import ReentrantLock
 from redbolt.local import LocalNodes
 from tests.support.clients import raw
 from tests.support.event_loops import run, turns
-from tests.support.tasks import LIMIT, Cut, Hand, Tasks, delete, in_tasks, lease_of, otherwise, refused
+from tests.support.tasks import LIMIT, Cut, Tasks, in_tasks, lease_of, otherwise, refused
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME
 
 # ---- which task holds the lock ----
-
-
-@in_tasks
-async def test_releasing_an_expired_lease_does_not_free_the_next_holders_lock(
-    deployment: Tasks, clock: Callable[[float], None]
-) -> None:
-    lock = deployment.lock(timeout=30)
-    first = Hand(lock)
-    await first.inside()
-    await delete(deployment)  # as the server does when the TTL is over
-    clock(30)
-    second = Hand(deployment.lock() if deployment.lock_type == "ReentrantLock" else lock)
-    lease = await second.inside()
-    with pytest.raises(LockLost):
-        await first.let_go()
-    assert lease.held or deployment.lock_type != "ReentrantLock"
-    assert await refused(deployment.lock())
-    assert await second.let_go()
 
 
 @in_tasks

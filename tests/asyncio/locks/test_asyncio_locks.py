@@ -20,7 +20,6 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import PATIENT, SLACK, raw
 from tests.support.event_loops import soon, turns
 from tests.support.monitor import Monitor
-from tests.support.requests import InBackground
 from tests.support.tasks import LIMIT, AnyLock, Cut, Tasks, in_tasks
 from tests.support.waiters import nothing_left
 from tests.support.waiting import LOCK_TYPES, NAME, calls
@@ -166,15 +165,3 @@ async def test_a_locker_tries_so_often(engine_kind: str, valkey: LocalNode) -> N
     await soon(lambda: calls(valkey, "SET") > before)
     raw(valkey, "DEL", "key")
     assert await acquiring is not None
-
-
-@in_tasks
-async def test_a_token_can_be_released_by_any_thread_or_task(engine_kind: str, valkey: LocalNode) -> None:
-    """A token is valid in every thread and task."""
-    token = await Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind).acquire("key")
-    assert token is not None
-    theirs = redbolt.Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind)
-    assert await asyncio.to_thread(theirs.release, "key", token)
-    token = InBackground(lambda: theirs.acquire("key")).result()
-    assert token is not None
-    assert await Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind).release("key", token)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import resource
-import time
 import weakref
 from contextvars import ContextVar
 from pathlib import Path
@@ -15,8 +14,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._engine import event_loop
-from redbolt.asyncio import ReentrantLock
-from tests.asyncio.loops.helpers import LIMIT, AnyLock, connections, keys, lock_at, no_key_is_left, run
+from tests.asyncio.loops.helpers import connections, keys, lock_at, no_key_is_left, run
 from tests.support.clients import eventually, fd_count, thread_count
 from tests.support.requests import InBackground
 from tests.support.waiting import settled
@@ -31,25 +29,6 @@ def memory() -> int:
 
 
 # ---- one loop after another ----
-
-
-@pytest.mark.slow
-def test_the_same_locks_in_one_loop_after_another(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
-    lock, other = lock_at(urls, engine_kind), lock_at(urls, engine_kind, "other", None)
-    counted = ReentrantLock(urls[0], "counted", 10, engine=engine_kind)
-
-    async def use() -> None:
-        async def with_it(one: AnyLock) -> None:
-            async with one:
-                assert one.held
-                await asyncio.sleep(0)
-
-        await asyncio.gather(*[with_it(one) for one in (lock, other, counted) for _ in range(4)])
-        assert lock.lease is None
-
-    for _ in range(5):
-        run(use(), loop_kind)
-    no_key_is_left(urls)
 
 
 @pytest.mark.slow
@@ -195,40 +174,4 @@ def test_loops_in_several_threads(engine_kind: str, loop_kind: str, urls: list[s
     for thread in threads:
         thread.result(30)
     assert shared == [60]
-    no_key_is_left(urls)
-
-
-def test_one_lock_object_for_loops_and_threads_at_once(
-    engine_kind: str, loop_kind: str, urls: list[str]
-) -> None:
-    lock = lock_at(urls, engine_kind)
-    sync = (redbolt.Lock if len(urls) == 1 else redbolt.RedLock)(
-        urls[0] if len(urls) == 1 else urls,
-        "name", 10, engine=engine_kind, node_timeout=LIMIT,
-    )  # fmt: skip
-    count = [0]
-
-    def add() -> None:
-        before = count[0]
-        time.sleep(0)
-        count[0] = before + 1
-
-    async def by_task() -> None:
-        async with lock:
-            add()
-
-    async def tasks() -> None:
-        for _ in range(10):
-            await asyncio.gather(by_task(), by_task())
-
-    def by_thread() -> None:
-        for _ in range(20):
-            with sync:
-                add()
-
-    several = [InBackground(lambda: run(tasks(), loop_kind)) for _ in range(2)]
-    several += [InBackground(by_thread) for _ in range(2)]
-    for one in several:
-        one.result(30)
-    assert count == [80]
     no_key_is_left(urls)

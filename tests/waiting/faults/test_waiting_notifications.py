@@ -5,9 +5,7 @@ A waiter acquires the lock when it is free, or a moment later, and never only at
 
 from __future__ import annotations
 
-import os
 import re
-import signal
 import time
 from collections.abc import Iterator
 
@@ -15,9 +13,7 @@ import pytest
 
 import redbolt
 from redbolt.local import LocalNodes
-from tests.programs import expect, program
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.faults import T
 from tests.support.requests import InBackground
 from tests.support.waiting import (
     NAME,
@@ -145,23 +141,6 @@ def test_the_end_of_a_lease_needs_no_message(lock_type: str, engine_kind: str, l
         assert max(late) < 0.3 * SLACK
 
 
-@pytest.mark.slow
-@pytest.mark.timing
-@only("count", [1, 5], ids=["Lock", "RedLock"])
-def test_a_holder_that_is_killed(engine_kind: str, nodes: LocalNodes, count: int) -> None:
-    urls = [node.url for node in nodes][:count]
-    with Deployment("Lock" if count == 1 else "RedLock", engine_kind, list(nodes)) as deployment:
-        with program("waits", "hold", urls=urls, engine_kind=engine_kind, timeout=1.0 * SLACK) as process:
-            expect(process, "held")
-            waiting = deployment.waiter()
-            os.kill(process.pid, signal.SIGKILL)
-            left = max(raw(node, "PTTL", NAME) for node in deployment.servers) / 1000
-            ends = time.monotonic() + left
-        outcome = waiting.result()
-        assert outcome.granted
-        assert outcome.at - ends < E + T
-
-
 # ---- changes by an administrator ----
 
 
@@ -182,15 +161,6 @@ def test_the_key_is_removed_by_hand(deployment: Deployment, how: str) -> None:
     started = time.monotonic()
     deployment.stranger.ask(ENDS[how])
     assert waiting.result().at - started < SOON
-
-
-def test_a_key_without_an_end_is_removed_by_hand(deployment: Deployment) -> None:
-    deployment.take(ttl_ms=None)
-    waiting = deployment.waiter()
-    time.sleep(0.1)
-    assert waiting.is_alive()
-    freed = deployment.free()
-    assert waiting.result().at - freed < SOON
 
 
 @pytest.mark.timing

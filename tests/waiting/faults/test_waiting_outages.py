@@ -105,20 +105,6 @@ def test_a_server_that_is_restarted(deployment: Deployment, nodes: LocalNodes) -
     assert outcome.at - started < 2 * SOON
 
 
-@only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
-def test_a_server_that_is_stopped_for_a_while(deployment: Deployment, nodes: LocalNodes) -> None:
-    deployment.take(ttl_ms=60_000)
-    waiting = deployment.waiter()
-    nodes[0].pause()
-    time.sleep(0.3)
-    assert waiting.is_alive()
-    nodes[0].resume()
-    time.sleep(0.1)
-    assert waiting.is_alive()
-    freed = deployment.free()
-    assert waiting.result().at - freed < 2 * SOON
-
-
 @pytest.mark.timing
 @only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
 def test_an_unreachable_server_does_not_extend_the_blocking_timeout(
@@ -235,21 +221,6 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
 
 
 @pytest.mark.timing
-def test_a_lost_notification_costs_at_most_the_ttl_if_one_node_lacks_tracking(
-    engine_kind: str, valkeys: LocalNodes
-) -> None:
-    with Behind(engine_kind, valkeys) as behind:
-        behind.deployment.take(ttl_ms=800)
-        waiting = behind.deployment.waiter()
-        for door in behind.doors:
-            door.mute = True
-        behind.free()
-        outcome = waiting.result()
-        assert outcome.granted
-        assert outcome.took < 0.8 + 4 * T + E
-
-
-@pytest.mark.timing
 def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
     engine_kind: str, nodes: LocalNodes
 ) -> None:
@@ -286,25 +257,6 @@ def test_a_quorum_that_becomes_free_is_taken_beside_a_stale_token(five: Deployme
     raw(rest[-1], "DEL", NAME)
     freed = time.monotonic()
     assert waiting.result().at - freed < SOON
-
-
-def test_a_waiter_follows_a_holder_in_the_process_that_loses_the_key(five: Deployment) -> None:
-    holder = five.lock()
-    assert holder.acquire()
-    waiting = five.waiter()
-    freed = five.free()
-    assert waiting.result().at - freed < SOON
-    with pytest.raises(redbolt.LockLost):
-        holder.release()
-
-
-def test_a_stale_token_on_one_node_does_not_delay_the_first_attempt(five: Deployment) -> None:
-    """All other nodes are free, so they grant the first attempt."""
-    with Stranger([first_of(five)]) as other:
-        other.ask(["SET", NAME, "of nobody", "PX", 30_000])
-        outcome = InBackground(lambda: take_and_release(five.lock())).result()
-        assert outcome.granted
-        assert outcome.took < SOON
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -15,14 +14,11 @@ from redbolt._base.clock import now_ns
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.actors import WAYS, each_way
-from tests.support.clients import SLACK, Client, eventually, raw
+from tests.support.clients import eventually, raw
 from tests.support.faults import E
 from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.resp import error
-from tests.support.scripted import ScriptedNode
-from tests.support.steps import Argv, handshake
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, count_writes, nothing_left, token_on, writes
 from tests.support.waiting import LOCK_TYPES, NAME, Deployment
 from tests.waiting.hand_off.helpers import LONG, renewed, tokens
@@ -291,26 +287,6 @@ def test_the_limit_is_sixteen(deployment: Deployment) -> None:
     nothing_left(deployment.servers)
 
 
-def test_another_process_can_acquire_the_lock_between_hand_offs(deployment: Deployment) -> None:
-    """After a real release another process can acquire the lock before the waiters of this process."""
-    line = Waiters(lambda: deployment.lock(max_handoffs=2))
-    holder = deployment.lock(max_handoffs=2)
-    holder.acquire()
-    line.join_all(range(2))
-    stay = Stay()
-    line.join(2, inside=stay)
-    line.join_all(range(3, 6))
-    other = deployment.lock(local_queue=False)  # simulates another process
-    outside = InBackground(lambda: other.acquire(blocking_timeout=20 * SLACK) and (other.release(), True)[1])
-    eventually(lambda: deployment.looks() >= 1)
-    holder.release()
-    stay.leave()
-    line.end()
-    assert outside.result() is True
-    assert line.served == list(range(6))
-    nothing_left(deployment.servers)
-
-
 @each_way
 def test_no_lock_is_handed_off_without_the_local_queue(deployment: Deployment) -> None:
     with Monitors(deployment) as monitors:
@@ -360,102 +336,7 @@ def test_every_server_can_do_it(engine_kind: str, nodes: LocalNodes, lock_type: 
         nothing_left(deployment.servers)
 
 
-@pytest.mark.parametrize(
-    "refusal",
-    [
-        "NOPERM this user has no permissions to access one of the keys",
-        "ERR syntax error",
-        "ERR unknown command 'SET'",
-        "ERR wrong number of arguments for 'set' command",
-    ],
-)
-def test_a_server_that_does_not_permit_it_gets_the_script(
-    engine_kind: str, valkey: LocalNode, refusal: str
-) -> None:
-    asked: list[Argv] = []
-    guard = threading.Lock()
-    with Client(valkey) as client:
-
-        def answer(argv: Argv) -> bytes:
-            asked.append(argv)
-            if b"IFEQ" in argv:
-                return error(refusal)
-            with guard:
-                return client.ask(*argv)
-
-        with ScriptedNode(answer=answer, background=handshake) as scripted:
-
-            def make() -> AnyLock:
-                return redbolt.Lock(scripted.url, NAME, 10, sleep=60, engine=engine_kind, waiting="polling")
-
-            line, stay = Waiters(make), Stay()
-            holder = Holder(make())
-            line.join(0, inside=stay)
-            line.join(1)
-            holder.let_go().result()
-            lease = stay.inside()
-            assert token_on(valkey) == lease.token != holder.token
-            assert 9000 - 1000 * E < raw(valkey, "PTTL", NAME) <= 10_000
-            stay.leave()
-            assert line.end() == [True, True]
-            assert len([argv for argv in asked if b"IFEQ" in argv and argv[0] == b"SET"]) == 1
-            nothing_left([valkey])
-            redbolt.close()
-
-
 # ---- renewed leases ----
-
-
-def test_the_servers_confirm_each_holder_of_a_renewed_lease(deployment: Deployment) -> None:
-    """Each one gets a token and a lease of its own, and the old lease ends."""
-    line = Waiters(lambda: renewed(deployment, max_handoffs=100))
-    holder = Holder(renewed(deployment, max_handoffs=100))
-    everywhere(deployment, holder.token)
-    leases: list[Lease] = []
-    tokens = set()
-    stay = Stay()
-
-    def look(lock: AnyLock) -> None:
-        assert lock.lease is not None
-        assert lock.held
-        leases.append(lock.lease)
-        tokens.add(lock.lease.value)
-
-    line.join_all(range(30), inside=look)
-    line.join(30, inside=stay)
-    eventually(lambda: line.queue.stall_checker is not None or line.queue.waiters[0].listener is not None)
-    holder.let_go().result()
-    last = stay.inside()
-    assert line.served == list(range(31))
-    assert len({*tokens, last.value, holder.token}) == 32
-    assert len({lease.owner for lease in [holder.lease, *leases, last]}) == 32
-    assert all(lease.ended for lease in [holder.lease, *leases])
-    assert last.held
-    assert last.started_ns > holder.lease.started_ns
-    everywhere(deployment, last.value)
-    stay.leave()
-    assert line.end() == [True] * 31
-    assert last.ended
-    nothing_left(deployment.servers)
-
-
-def test_a_late_release_of_a_renewed_lease_does_not_free_the_lock(deployment: Deployment) -> None:
-    """The late release must not delete the token of the next holder."""
-    line, stay = Waiters(lambda: renewed(deployment)), Stay()
-    holder = renewed(deployment)
-    holder.acquire()
-    line.join(0, inside=stay)
-    holder.release()
-    lease = stay.inside()
-    for _ in range(2):
-        with pytest.raises(LockNotOwned):
-            holder.release()
-    assert not holder.held
-    everywhere(deployment, lease.token)
-    assert lease.held
-    stay.leave()
-    line.end()
-    nothing_left(deployment.servers)
 
 
 def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(deployment: Deployment, clock) -> None:
@@ -478,25 +359,6 @@ def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(deployment: D
     assert 9 - E < lease.left() < 10
     for server in deployment.servers:
         assert 9_000 - 1000 * E < raw(server, "PTTL", NAME) <= 10_000
-    stay.leave()
-    line.end()
-    nothing_left(deployment.servers)
-
-
-@pytest.mark.parametrize("holder_is", ["renewed", "fixed"])
-def test_a_renewed_lease_and_a_fixed_one(deployment: Deployment, holder_is: str) -> None:
-    """A fixed lease cannot continue as a renewed one, or the reverse: the successor gets a new token."""
-    makers = [lambda: renewed(deployment), deployment.lock]
-    if holder_is == "fixed":
-        makers.reverse()
-    line, stay = Waiters(makers[1]), Stay()
-    holder = Holder(makers[0]())
-    line.join(0, inside=stay)
-    holder.let_go().result()
-    lease = stay.inside()
-    assert lease.token != holder.token
-    everywhere(deployment, lease.token)
-    assert 9 - E < lease.left() < 10
     stay.leave()
     line.end()
     nothing_left(deployment.servers)

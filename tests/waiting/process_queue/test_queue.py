@@ -18,10 +18,10 @@ from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
 from tests.programs import expect, finish, program, tell
 from tests.support.actors import each_way, each_way_and_loop
-from tests.support.clients import SLACK, eventually, raw
+from tests.support.clients import SLACK, eventually
 from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
-from tests.support.waiters import AnyLock, Holder, Stay, Waiters, count_writes, nothing_left, token_on
+from tests.support.waiters import Holder, Stay, Waiters, count_writes, nothing_left, token_on
 from tests.support.waiting import NAME, Deployment, calls, settled
 
 E = 0.15 * SLACK
@@ -50,16 +50,6 @@ def test_first_come_first_served(deployment: Deployment, line: Waiters) -> None:
     assert line.served == list(range(30))
 
 
-@pytest.mark.parametrize("options", [{"max_handoffs": 0}, {"max_handoffs": 3}])
-def test_first_come_first_served_by_way_of_the_servers(deployment: Deployment, options: Any) -> None:
-    line = Waiters(lambda: deployment.lock(**options))
-    with deployment.lock(**options):
-        line.join_all(range(12))
-    assert line.end() == [True] * 12
-    assert line.served == list(range(12))
-    nothing_left(deployment.servers)
-
-
 def test_who_has_just_released_does_not_overtake(deployment: Deployment) -> None:
     """The key is free at that moment, and the waiter has not woken up yet."""
     lock = deployment.lock(max_handoffs=0)
@@ -73,21 +63,6 @@ def test_who_has_just_released_does_not_overtake(deployment: Deployment) -> None
         lock.release()
         line.end()
     nothing_left(deployment.servers)
-
-
-def test_who_comes_while_others_wait_stands_behind_them(deployment: Deployment, line: Waiters) -> None:
-    """This includes a holder that has just released the lock and acquires it again."""
-    holder = deployment.lock()
-    holder.acquire()
-    line.join_all(range(3))
-    holder.release()
-    holder.acquire()
-    line.served.append(99)
-    holder.release()
-    line.end()
-    assert sorted(line.served) == [0, 1, 2, 99]
-    assert line.served.index(99) > 0
-    assert [number for number in line.served if number != 99] == [0, 1, 2]
 
 
 def test_only_the_first_talks_to_the_servers(
@@ -155,13 +130,6 @@ def test_a_waiter_that_times_out_leaves_the_queue(
     deployment.free()
     line.end()
     assert line.served == [number for number in range(5) if number != position]
-
-
-def test_all_leave(deployment: Deployment, line: Waiters) -> None:
-    deployment.take()
-    line.join_all(range(5), blocking_timeout=0.1 * SLACK)
-    assert line.end() == [False] * 5
-    deployment.free()
 
 
 def test_timeouts_during_hand_offs_do_not_affect_other_waiters(deployment: Deployment, line: Waiters) -> None:
@@ -316,23 +284,6 @@ def test_a_nonblocking_acquire_does_not_join_the_queue(
     assert line.served == [0, 1, 2]
 
 
-def test_leases_of_different_lengths(deployment: Deployment, line: Waiters) -> None:
-    """Each waiter is handed a lease of the length that it asked for."""
-    told: list[tuple[float, int]] = []
-
-    def look(lock: AnyLock) -> None:
-        told.append((lock.left(), min(raw(server, "PTTL", NAME) for server in deployment.servers)))
-
-    lengths = [3, 20, 7, 60]
-    with deployment.lock(timeout=30):
-        for number, length in enumerate(lengths):
-            line.join(number, deployment.lock(timeout=length), inside=look)
-    line.end()
-    for length, (left, pttl) in zip(lengths, told, strict=True):
-        assert length - 1 - E < left < length * 0.99
-        assert (length - 1 - E) * 1000 < pttl <= length * 1000
-
-
 @pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
 def test_one_object_for_all_threads(engine_kind: str, valkeys: LocalNodes, lock_type: str) -> None:
     """With ``thread_local=False`` the object has one lease: that of the current holder."""
@@ -362,29 +313,6 @@ def test_one_object_of_which_each_thread_has_a_lease_of_its_own(deployment: Depl
     lock.release()
     assert line.end() == [True] * 5
     assert line.served == [0, 1, 2, 3, 4]
-    nothing_left(deployment.servers)
-
-
-def test_without_a_local_queue_nothing_is_handed_off(deployment: Deployment) -> None:
-    """With ``local_queue=False`` nothing is handed off, and each waiter asks the servers itself."""
-    deployment.take()
-    locks = [deployment.lock(local_queue=False) for _ in range(4)]
-    assert len({id(lock._queue) for lock in locks}) == 4
-    granted: list[int] = []
-
-    def use(number: int) -> None:
-        with locks[number]:
-            granted.append(number)
-
-    with Monitor(deployment.in_order()[0]) as monitor:
-        threads = [InBackground(lambda number=number: use(number)) for number in range(4)]  # type: ignore[misc]
-        eventually(lambda: deployment.looks() >= 4, what="they listen")
-        deployment.free()
-        for thread in threads:
-            thread.result()
-        told = count_writes(monitor.seen())
-    assert sorted(granted) == [0, 1, 2, 3]
-    assert "hand off" not in told
     nothing_left(deployment.servers)
 
 

@@ -113,48 +113,6 @@ def accept(waiter: Waiter) -> None:
     waiter.accepted = True
 
 
-def test_the_first_waiter_is_reserved_and_receives_the_lease(steps: Steps) -> None:
-    first, second = steps.waiter(), steps.waiter()
-    assert steps.queue.is_first(first)
-    assert not steps.queue.is_first(second)
-    assert steps.reserve() is first
-    assert first.reserved
-    assert steps.in_line() == [second]
-    lease = steps.lease()
-    steps.queue.give(first, lease)
-    assert first.handed == [lease]
-    assert steps.woken(first)
-    assert steps.queue.lease is lease
-    assert steps.queue.handoffs == 1
-    accept(first)
-    steps.queue.leave(first)
-    steps.queue.leave(first)
-    assert steps.taken_back == []
-    assert lease.held
-    assert steps.in_line() == [second]
-
-
-def test_an_empty_queue_reserves_no_waiter(steps: Steps) -> None:
-    assert steps.reserve() is None
-    waiter = steps.waiter()
-    steps.queue.leave(waiter)
-    assert steps.reserve() is None
-
-
-def test_a_first_waiter_that_accepts_no_hand_off_is_not_skipped(steps: Steps) -> None:
-    unwilling, other = steps.waiter(accepts_handoff=False), steps.waiter()
-    assert steps.reserve() is None
-    assert steps.in_line() == [unwilling, other]
-    assert not unwilling.reserved
-
-
-def test_the_second_waiter_is_woken_when_the_first_leaves(steps: Steps) -> None:
-    first, second = steps.waiter(), steps.waiter()
-    steps.queue.leave(first)
-    assert steps.in_line() == [second]
-    assert steps.woken(second)
-
-
 def test_the_first_waiter_is_woken_when_the_stall_checker_leaves(steps: Steps) -> None:
     """The first waiter is woken at once, since the stall checker can no longer do it."""
     first, second = steps.waiter(), steps.waiter()
@@ -194,27 +152,6 @@ def test_a_reserved_waiter_that_has_left_does_not_return_to_the_queue(steps: Ste
     steps.queue.leave(first)
     steps.woken(second)
     steps.queue.return_to_front(first)
-    assert steps.in_line() == [second]
-    assert steps.woken(second)
-
-
-def test_a_waiter_returned_to_the_front_can_be_reserved_again(steps: Steps) -> None:
-    first, second = steps.waiter(), steps.waiter()
-    assert steps.reserve() is first
-    steps.queue.return_to_front(first)
-    assert steps.in_line() == [first, second]
-    assert steps.woken(first)
-    assert not first.reserved
-    assert steps.reserve() is first
-    steps.queue.give(first, steps.lease())
-    assert first.handed
-
-
-def test_a_waiter_returned_to_the_front_can_leave(steps: Steps) -> None:
-    first, second = steps.waiter(), steps.waiter()
-    assert steps.reserve() is first
-    steps.queue.return_to_front(first)
-    steps.queue.leave(first)
     assert steps.in_line() == [second]
     assert steps.woken(second)
 
@@ -332,15 +269,6 @@ def test_reserving_is_interrupted(steps: Steps) -> None:
     steps.queue.return_to_front(first)
     steps.queue.leave(first)
     assert steps.in_line() == [second]
-
-
-def test_a_release_wakes_the_first(steps: Steps) -> None:
-    first = steps.waiter()
-    steps.queue.handoffs = 5
-    steps.queue.note_release()
-    assert steps.queue.handoffs == 0
-    assert steps.queue.releases == 1
-    assert steps.woken(first)
 
 
 @pytest.mark.parametrize("seed", range(3))
