@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
@@ -23,9 +24,11 @@ from redbolt._holders import loss_notifier as losses
 from redbolt._waiting import turn as acquire
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.actors import Actors
+from tests.support.both_apis import WAYS, Make, making
 from tests.support.clients import Client, agents, eventually, fd_count, thread_count
 from tests.support.event_loops import LOOPS
 from tests.support.resp import OK
+from tests.support.scripted import ScriptedNode
 from tests.support.tasks import Tasks
 from tests.support.waiting import LOCK_TYPES
 
@@ -179,6 +182,35 @@ def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
     """Like `deployment`, but only for a `redbolt.asyncio.ReentrantLock`."""
     with Tasks("ReentrantLock", engine_kind, list(valkeys)) as made:
         yield made
+
+
+@pytest.fixture(params=WAYS)
+def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
+    """Makes a lock, for threads or for tasks."""
+    with making(request.param, engine_kind) as make:
+        yield make
+
+
+@pytest.fixture(params=["threads", "tasks"])
+def api(request: pytest.FixtureRequest) -> str:
+    """Locks for threads, and those of `redbolt.asyncio`."""
+    name: str = request.param
+    return name
+
+
+@pytest.fixture
+def silent() -> Iterator[ScriptedNode]:
+    """A node that must not get any connection."""
+    with ScriptedNode() as node:
+        yield node
+        assert node.peers == []
+
+
+@pytest.fixture
+def background() -> Iterator[ThreadPoolExecutor]:
+    """Threads for calls that run at the same time as the test."""
+    with ThreadPoolExecutor(4) as pool:
+        yield pool
 
 
 @pytest.fixture

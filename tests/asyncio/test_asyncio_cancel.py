@@ -112,13 +112,6 @@ E = 0.4 * SLACK
 LockAt = Callable[..., Any]
 
 
-@pytest.fixture(params=LOOPS)
-def loop_kind(request: pytest.FixtureRequest) -> str:
-    """Each kind of loop in turn."""
-    name: str = request.param
-    return name
-
-
 @pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
 def servers(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[LocalNode]:
     """The servers of the locks: one or five."""

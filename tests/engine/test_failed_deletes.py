@@ -18,7 +18,7 @@ from redbolt._redis.commands import EXTEND, HAND_OFF, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
-from tests.support.both_apis import LIMIT, WAYS, Make, making
+from tests.support.both_apis import LIMIT, WAYS
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.leases import settled
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said
@@ -100,12 +100,6 @@ class Gate(ScriptedNode):
 def gate(valkey: LocalNode) -> Iterator[Gate]:
     with Gate(valkey) as gate:
         yield gate
-
-
-@pytest.fixture(params=WAYS)
-def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
-    with making(request.param, engine_kind) as make:
-        yield make
 
 
 @pytest.mark.parametrize("text", TRANSIENT, ids=lambda text: text[:12])

@@ -12,7 +12,7 @@ import pytest
 
 from redbolt import Lock, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.both_apis import WAYS, Make, making
+from tests.support.both_apis import Make
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
@@ -22,13 +22,6 @@ from tests.support.scripted import ScriptedNode
 from tests.support.steps import Step, hang_up
 
 NAME = "name"
-
-
-@pytest.fixture(params=WAYS)
-def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
-    """Makes a lock, for threads or for tasks."""
-    with making(request.param, engine_kind) as make:
-        yield make
 
 
 @pytest.fixture

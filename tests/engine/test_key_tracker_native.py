@@ -19,6 +19,7 @@ from redbolt._engine import NODE_READY, TRACKING_LOST, Engine, engine_for
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.quorum import YES
 from tests.support.clients import SLACK, eventually
+from tests.support.key_trackers import heard
 from tests.support.requests import KEY, InBackground, attempt, by_name, said
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
@@ -34,16 +35,6 @@ SHORT = int(0.05 * SLACK * S)
 
 def engine_of(*urls: str) -> Engine:
     return engine_for(tuple(map(redbolt.Node.from_url, urls)), "native")
-
-
-def heard(watch: ThreadTracker, count: int = 1) -> list[tuple[int, int, int, int]]:
-    """Wait for at least ``count`` events."""
-    events: list[tuple[int, int, int, int]] = []
-    until = now_ns() + int(5 * SLACK * S)
-    while len(events) < count:
-        events += watch.wait(until)
-        assert now_ns() < until, events
-    return events
 
 
 # ---- wake events ----

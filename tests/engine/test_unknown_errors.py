@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,7 +14,7 @@ from redbolt._redis.commands import COMMANDS, EXISTS, RELEASE, Command, Decoder
 from redbolt._redis.packing import pack_arguments
 from redbolt._redis.quorum import FAULT, GRANTED, YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.both_apis import WAYS, Make, making, use
+from tests.support.both_apis import Make, use
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.requests import TOKEN, ask, by_name, causes, said
 from tests.support.resp import OK, command, error, reply_length
@@ -63,13 +63,6 @@ class Proxy(ScriptedNode):
     def close(self) -> None:
         super().close()
         self._client.socket.close()
-
-
-@pytest.fixture(params=WAYS)
-def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
-    """Give a function that makes a lock, for threads or for tasks."""
-    with making(request.param, engine_kind) as make:
-        yield make
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "RedLock"])

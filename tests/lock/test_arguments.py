@@ -65,14 +65,6 @@ def refused(kind: type[Exception], call: Callable[..., object], *args: Any, **op
 
 
 @pytest.fixture
-def silent() -> Iterator[ScriptedNode]:
-    """A node that must not get any connection."""
-    with ScriptedNode() as node:
-        yield node
-        assert node.peers == []
-
-
-@pytest.fixture
 def untouched(engine_kind: str) -> Iterator[Lock]:
     """A held lock whose node must not get any command during the test."""
 

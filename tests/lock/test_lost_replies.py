@@ -71,12 +71,6 @@ class Wire:
         self._stack.close()
 
 
-@pytest.fixture(params=["threads", "tasks"])
-def api(request: pytest.FixtureRequest) -> str:
-    name: str = request.param
-    return name
-
-
 @pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
 def wire(request: pytest.FixtureRequest, engine_kind: str, api: str, nodes: LocalNodes) -> Iterator[Wire]:
     made = Wire(nodes, request.param, engine_kind, api)

@@ -15,7 +15,7 @@ import pytest
 from redbolt import NodesUnavailable
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.both_apis import WAYS, Make, making
+from tests.support.both_apis import Make
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.key_trackers import watchers
 from tests.support.middlebox import Middlebox
@@ -48,13 +48,6 @@ def service(valkeys: LocalNodes) -> Iterator[Service]:
     with Service(old, new) as service:
         yield service
     raw(old, "REPLICAOF", "NO", "ONE")
-
-
-@pytest.fixture(params=WAYS)
-def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Make]:
-    """Makes a lock, for threads or for tasks."""
-    with making(request.param, engine_kind) as make:
-        yield make
 
 
 def test_the_first_try_after_a_failover_succeeds(make: Make, service: Service) -> None:

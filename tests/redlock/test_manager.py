@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -72,14 +72,6 @@ def manager(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLo
 def named(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock:
     """A lock with a name and a lease of ten seconds, on these servers."""
     return actors.classes.RedLock(urls_of(servers), "name", 10, node_timeout=LIMIT, engine=engine_kind)
-
-
-@pytest.fixture
-def silent() -> Iterator[ScriptedNode]:
-    """A node that must not get any connection."""
-    with ScriptedNode() as node:
-        yield node
-        assert node.peers == []
 
 
 # ---- the mapping ----

@@ -25,12 +25,6 @@ LEASE = 2.0 * SLACK
 TOO_YOUNG = "it would grant the lock, but has restarted within restart_grace"
 
 
-@pytest.fixture(params=["threads", "tasks"])
-def api(request: pytest.FixtureRequest) -> str:
-    name: str = request.param
-    return name
-
-
 def restart(server: LocalNode) -> None:
     """Restart a server without its keys."""
     server.kill()

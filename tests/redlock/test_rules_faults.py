@@ -23,13 +23,6 @@ def fault(request: pytest.FixtureRequest) -> str:
     return name
 
 
-@pytest.fixture(params=["threads", "tasks"])
-def api(request: pytest.FixtureRequest) -> str:
-    """Locks for threads, and those of `redbolt.asyncio`."""
-    name: str = request.param
-    return name
-
-
 @pytest.fixture(params=PLACES)
 def field(
     request: pytest.FixtureRequest, engine_kind: str, api: str, fault: str, valkeys: LocalNodes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -44,14 +44,6 @@ NO_TOKENS: list[tuple[Any, type[Exception]]] = [
 
 
 # ---- invalid arguments ----
-
-
-@pytest.fixture
-def silent() -> Iterator[ScriptedNode]:
-    """A node that must not get any connection."""
-    with ScriptedNode() as node:
-        yield node
-        assert node.peers == []
 
 
 @each_way

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-
 import pytest
 
 from redbolt.local import LocalNodes
@@ -21,10 +18,3 @@ def deployment(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalN
 def any_place(request: pytest.FixtureRequest, engine_kind: str, nodes: LocalNodes, actors) -> Deployment:
     """Each lock class in turn, on each kind of server."""
     return Deployment(list(nodes)[: 1 if request.param == "Lock" else 5], engine_kind, actors.classes)
-
-
-@pytest.fixture
-def background() -> Iterator[ThreadPoolExecutor]:
-    """Threads for calls that run at the same time as the test."""
-    with ThreadPoolExecutor(4) as pool:
-        yield pool

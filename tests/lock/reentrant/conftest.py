@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -44,10 +43,3 @@ def monitor(valkey: LocalNode) -> Iterator[Monitor]:
     watching = Monitor(valkey)
     yield watching
     watching.close()
-
-
-@pytest.fixture
-def background() -> Iterator[ThreadPoolExecutor]:
-    """Threads for calls that run at the same time as the test."""
-    with ThreadPoolExecutor(4) as pool:
-        yield pool

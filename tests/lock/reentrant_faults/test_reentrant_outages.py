@@ -50,13 +50,6 @@ def any_ear(node: LocalNode) -> Iterator[Ear]:
     listening.close()
 
 
-@pytest.fixture
-def background() -> Iterator[ThreadPoolExecutor]:
-    """A thread for a call that runs at the same time as the test."""
-    with ThreadPoolExecutor(1) as pool:
-        yield pool
-
-
 def hears(ear: Ear, *messages: bytes) -> None:
     """Wait until exactly these messages have arrived since the last call."""
     heard: list[bytes] = []
