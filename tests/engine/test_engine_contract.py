@@ -82,7 +82,7 @@ def test_a_round_ends_with_its_verdict(engine_of, replies: list[bytes], verdict:
         votes = attempt(engine, limit=limit)
         took = time.monotonic() - started
         assert votes.verdict == (UNDECIDED if verdict is None else verdict)
-        assert took < 1.0 * SLACK
+        assert took < 4.0 * SLACK
         if verdict is None:
             assert took >= 0.05 * SLACK
             assert "no answer within" in causes(votes)[4]

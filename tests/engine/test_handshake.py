@@ -263,6 +263,7 @@ def test_a_connect_timeout_that_is_shorter_than_the_round(engine_kind: str) -> N
                 filler.close()
 
 
+@pytest.mark.timing
 def test_a_connect_timeout_does_not_count_for_answers(engine_kind: str) -> None:
     def late(argv: Argv) -> bytes | Step | None:
         time.sleep(0.1)

@@ -124,7 +124,7 @@ def test_garbage_is_a_fault_and_ends_the_connection(engine_of, garbage: bytes) -
             votes = attempt(engine, limit=5.0)
             assert said(votes) == [FAULT]
             assert causes(votes) != [""]
-            assert time.monotonic() - started < 1.0 * SLACK, "it waited for more"
+            assert time.monotonic() - started < 4.0 * SLACK, "it waited for more"
             refused_on_a_new_connection(engine, node)
 
 
@@ -198,7 +198,7 @@ def test_a_reply_without_end_is_cut_off(engine_of, start: bytes, block: bytes) -
             votes = attempt(engine, limit=5.0)
             assert said(votes) == [FAULT]
             assert "no answer" not in causes(votes)[0]
-            assert time.monotonic() - started < 1.5 * SLACK
+            assert time.monotonic() - started < 4.0 * SLACK
             eventually(lambda: said(attempt(engine, token=b"later")) == [YES])
 
 

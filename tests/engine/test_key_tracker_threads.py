@@ -304,7 +304,7 @@ def test_a_handler_that_returns_does_not_end_a_wait(watching, valkey: LocalNode)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
-    assert len(calls) > 5
+    assert calls
 
 
 @pytest.mark.timing

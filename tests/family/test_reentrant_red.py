@@ -39,6 +39,7 @@ def test_it_survives_a_minority_and_is_acquired_again(engine_kind: str, valkeys:
     assert waiting.result() is True
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_it_survives_servers_that_forget_it_one_after_the_other(
     engine_kind: str, valkeys: LocalNodes

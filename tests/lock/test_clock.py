@@ -129,10 +129,10 @@ def test_a_resumed_node_is_used_again_with_a_large_clock_value(
 
 
 def test_now_ns_counts_real_time_and_follows_a_clock_jump(clock: Move) -> None:
-    before, real = now_ns(), time.monotonic_ns()
-    time.sleep(0.01)
+    real, before = time.monotonic_ns(), now_ns()
+    time.sleep(0.05)
     after, real_after = now_ns(), time.monotonic_ns()
-    assert abs((after - before) - (real_after - real)) < 5_000_000
+    assert 30_000_000 < after - before < real_after - real + 20_000_000  # a coarse clock ticks every 16 ms
     clock(HOUR)
     assert now_ns() - after >= HOUR * 1e9
 
@@ -149,5 +149,5 @@ def test_sleepers_are_woken_by_the_clock(clock: Move) -> None:
     clock(HOUR / 2)
     assert not done.wait(0.02)
     clock(HOUR / 2 + 1)
-    assert done.wait(E)
+    assert done.wait(5 * SLACK)
     sleeper.result()

@@ -301,7 +301,7 @@ def test_the_type_of_the_key_is_asked_once(engine_kind: str) -> None:
 
     with ScriptedNode(answer=answers) as node:
         lock = Lock(node.url, "name", engine=engine_kind, waiting="polling")
-        assert lock.acquire(sleep=0.01, blocking_timeout=0.1) is False
+        assert lock.acquire(sleep=0.01, blocking_timeout=1) is False
         assert len(node.received("SET")) > 3
         assert len(node.received("TYPE")) == 1
         assert lock.acquire(blocking=False) is False

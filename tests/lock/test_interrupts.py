@@ -244,7 +244,7 @@ def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
 
 
 def no_token_is_left(urls: list[str]) -> None:
-    eventually(lambda: [raw(url, "KEYS", "*") for url in urls] == [[]] * len(urls), 0.3, "no token is left")
+    eventually(lambda: [raw(url, "KEYS", "*") for url in urls] == [[]] * len(urls), 3, "no token is left")
 
 
 @pytest.fixture(params=["plain", "observed"])

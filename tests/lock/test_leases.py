@@ -217,7 +217,7 @@ def test_counting_while_renewals_run(reentrant: Deployment) -> None:
                 steps += 1
                 time.sleep(random.uniform(0, 0.05))
                 told = raw(reentrant.servers[0], "HGETALL", NAME)
-                if lock.lost.is_set():
+                if not lease.held:
                     break  # the machine stalled for longer than a lease
                 if told != {lease.token: b"%d" % lease.count}:
                     wrong.append((told, lease.count))

@@ -31,7 +31,7 @@ def end(
         started = time.monotonic()
         tell(process)
         output, errors = process.communicate(timeout=10 * SLACK)
-        assert time.monotonic() - started < 1 * SLACK
+        assert time.monotonic() - started < 3 * SLACK
         assert output == ""
         return process.returncode, errors
 

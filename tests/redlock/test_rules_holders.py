@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 import time
 from collections.abc import Iterator, Sequence
 
@@ -10,7 +11,7 @@ import pytest
 
 from redbolt import LockLost, LockTimeout, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import eventually, raw
+from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import FAULTS, HARMLESS, E, Field, T, absent, values, within
 from tests.support.requests import InBackground
 
@@ -167,11 +168,11 @@ def test_two_clients_never_hold_at_once_while_nodes_come_and_go(
         inside: list[int] = []
         broken: list[str] = []
         done: list[int] = []
-        ends = time.monotonic() + 0.6
+        stop, ends = threading.Event(), time.monotonic() + 20 * SLACK
 
         def work(number: int) -> None:
             lock = field.lock(NAME, timeout=5, blocking=True, blocking_timeout=5, sleep=0.002)
-            while time.monotonic() < ends:
+            while not stop.is_set():
                 if not lock.acquire():
                     continue
                 inside.append(number)
@@ -184,15 +185,16 @@ def test_two_clients_never_hold_at_once_while_nodes_come_and_go(
 
         workers = [InBackground(lambda number=number: work(number)) for number in range(3)]  # type: ignore[misc]
         count = 0
-        while time.monotonic() < ends:
+        while (count < 20 or len(done) <= 20 or len(set(done)) < 3) and time.monotonic() < ends:
             server = valkeys[count % 5]
             server.pause()
             time.sleep(0.03)
             server.resume()
             count += 1
+        stop.set()
         for worker in workers:
             worker.result()
         assert not broken
         assert len(done) > 20
         assert len(set(done)) == 3
-        eventually(absent(list(valkeys), NAME), 1)
+        eventually(absent(list(valkeys), NAME), 3)

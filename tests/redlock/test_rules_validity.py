@@ -231,8 +231,8 @@ def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
 ) -> None:
     with Field(valkeys, 5, 0, "paused", engine_kind) as field:
         first, second = (
-            field.lock(NAME, timeout=0.5, node_timeout=BRIEF),
-            field.lock(NAME, timeout=10, blocking=True, sleep=0.01, node_timeout=BRIEF),
+            field.lock(NAME, timeout=1, node_timeout=2 * SLACK),
+            field.lock(NAME, timeout=10, blocking=True, sleep=0.01, node_timeout=2 * SLACK),
         )
         assert first.acquire()
         token = first.lease.token

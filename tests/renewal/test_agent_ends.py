@@ -47,6 +47,7 @@ def test_it_is_not_started_for_each_lock(engine_kind: str, valkey: LocalNode) ->
     assert 1 <= len(seen) <= 2
 
 
+@pytest.mark.timing
 @only_linux
 def test_close_ends_renewals_and_then_the_thread(engine_kind: str, valkey: LocalNode) -> None:
     told = threading.Event()

@@ -484,6 +484,7 @@ def test_an_extension_that_finds_the_key_missing_reports_the_loss(
 # ---- extensions of leases that are renewed ----
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["extend", "reacquire"])
 def test_extensions_while_renewals_are_under_way(deployment: Cut, verb: str) -> None:

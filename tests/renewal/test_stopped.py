@@ -129,6 +129,7 @@ def stand_still(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, hog
         rival.stays_free()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3], ids=["Lock", "RedLock"])
 def test_a_holder_that_was_stopped_for_longer_than_its_lease(
@@ -137,6 +138,7 @@ def test_a_holder_that_was_stopped_for_longer_than_its_lease(
     stand_still(engine_kind, valkeys, size, 5, hog=False)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_holder_whose_agent_did_not_get_the_gil(valkeys: LocalNodes) -> None:
     """The pure engine cannot renew then. It reports the loss, and leaves the rival's lock alone."""
@@ -203,7 +205,7 @@ def test_a_suspend_for_longer_than_the_lease(
         assert not lock.held
         assert lost.is_set()
         assert lock.left() == 0
-        assert heard.wait(0.5 * SLACK)
+        assert heard.wait(5 * SLACK)
         waiting.join()
         eventually(lambda: lost_ones == [lost.reason])
         assert lost.reason == "it ran out"

@@ -298,7 +298,7 @@ def test_too_few_replicas(engine_kind: str, group: LocalSentinels) -> None:
     """The lock is not acquired, and nothing is left of it."""
     follows(group)
     for options in ({"blocking": False}, {"blocking_timeout": 0.3}):
-        lock = Lock(group.url, "name", 5, replicas=2, replica_timeout=0.05, engine=engine_kind)
+        lock = Lock(group.url, "name", 5, replicas=2, replica_timeout=0.5, engine=engine_kind)
         with pytest.raises(NodesUnavailable, match="only 1 of 2 replicas have confirmed it in time"):
             lock.acquire(**options)
         assert not lock.held
@@ -313,7 +313,7 @@ async def test_replicas_that_confirm_to_tasks(
     lock = redbolt.asyncio.Lock(group.url, "name", 5, replicas=1, engine=engine_kind)
     async with lock:
         assert raw(replica, "EXISTS", "name") == 1
-    short = redbolt.asyncio.Lock(group.url, "name", 5, replicas=2, replica_timeout=0.05, engine=engine_kind)
+    short = redbolt.asyncio.Lock(group.url, "name", 5, replicas=2, replica_timeout=0.5, engine=engine_kind)
     with pytest.raises(NodesUnavailable, match="only 1 of 2 replicas"):
         await short.acquire(blocking=False)
     await redbolt.asyncio.close()

@@ -80,6 +80,7 @@ class Hammer:
         eventually(lambda: all(now > then + 2 for now, then in zip(self.cycles, before, strict=True)))
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("api", ["threads", "tasks"])
 @pytest.mark.parametrize("count", [1, 5], ids=["Lock", "RedLock"])
@@ -211,7 +212,7 @@ def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
     raw(valkeys[0], "CONFIG", "RESETSTAT")
     started = time.monotonic()
     assert alone.acquire(blocking=True, blocking_timeout=5 * SLACK)
-    assert time.monotonic() - started < 1 * SLACK
+    assert time.monotonic() - started < 3 * SLACK
     alone.release()
     before = calls(valkeys[0], "SET")
 

@@ -16,6 +16,7 @@ import redbolt.asyncio
 from redbolt._engine import event_loop
 from tests.asyncio.loops.helpers import connections, keys, lock_at, no_key_is_left, run
 from tests.support.clients import eventually, fd_count, thread_count
+from tests.support.event_loops import soon
 from tests.support.requests import InBackground
 from tests.support.waiting import settled
 
@@ -31,6 +32,7 @@ def memory() -> int:
 # ---- one loop after another ----
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_lock_that_a_task_of_the_last_loop_held(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
     lock = lock_at(urls, engine_kind, timeout=0.5)
@@ -48,15 +50,15 @@ def test_a_lock_that_a_task_of_the_last_loop_held(engine_kind: str, loop_kind: s
 def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(
     engine_kind: str, loop_kind: str, urls: list[str]
 ) -> None:
-    lock = lock_at(urls, engine_kind, timeout=0.3, renew=True)
+    lock = lock_at(urls, engine_kind, timeout=1.5, renew=True)
 
     async def take() -> None:
         assert await lock.acquire()
-        await asyncio.sleep(0.5)
+        await soon(lambda: lock.lease.renewal.renewed)
         assert lock.held
 
     run(take(), loop_kind)
-    eventually(lambda: not keys(urls), 2, "it ends with its lease")
+    eventually(lambda: not keys(urls), 5, "it ends with its lease")
 
 
 def test_shared_leases_live_on_in_the_next_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:

@@ -340,6 +340,7 @@ async def test_what_was_replaced_is_not_extended_late(engine_of) -> None:
         retire(asker)
 
 
+@pytest.mark.timing
 @on_loop
 async def test_an_undo_succeeds_even_if_the_server_has_closed_the_idle_connection(
     engine_of, valkey: LocalNode

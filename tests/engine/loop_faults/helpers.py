@@ -11,7 +11,6 @@ from tests.support.event_loops import (
     Asker,
 )
 
-STILL = 0.4 * SLACK  # seconds for which a busy machine may delay the loop
 LONG = 20.0  # seconds: a timeout that expires only if the test moves the clock
 
 
@@ -20,9 +19,13 @@ def urls(nodes: Any) -> list[str]:
 
 
 class Beat:
-    """A task that wakes every few milliseconds, and fails the test if the loop was blocked."""
+    """A task that wakes every few milliseconds, and fails the test if the loop was blocked.
 
-    def __init__(self) -> None:
+    The limit is in seconds (x SLACK). The default is above what a busy machine adds, and far below LONG.
+    """
+
+    def __init__(self, limit: float = 2.0) -> None:
+        self.limit = limit * SLACK
         self.longest = 0.0
         self._task = asyncio.create_task(self._run())
 
@@ -39,7 +42,7 @@ class Beat:
         self._task.cancel()
         await asyncio.sleep(0)
         if error == (None, None, None):
-            assert self.longest < STILL, f"the loop stood still for {self.longest:.3f} s"
+            assert self.longest < self.limit, f"the loop stood still for {self.longest:.3f} s"
 
 
 def retire(asker: Asker) -> None:

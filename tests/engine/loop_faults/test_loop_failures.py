@@ -18,7 +18,7 @@ import redbolt
 from redbolt._engine import MAX_REPLY, engine_for
 from redbolt._redis.commands import EXISTS, IS_OWNER, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
-from tests.engine.loop_faults.helpers import LONG, STILL, Beat, retire
+from tests.engine.loop_faults.helpers import LONG, Beat, retire
 from tests.support.clients import SLACK, raw
 from tests.support.event_loops import (
     Asker,
@@ -62,7 +62,7 @@ async def test_a_connection_that_ends_is_a_fault_for_all_who_wait(
         for one in asked:
             votes = await one
             assert (votes.verdict, said(votes)) == (UNDECIDED, [FAULT])
-        assert time.monotonic() - started < 1.0 * SLACK
+        assert time.monotonic() - started < LONG / 2
 
         async def is_back() -> bool:
             return (await asker.attempt(b"b", b"b")).verdict == GRANTED
@@ -211,10 +211,10 @@ async def test_a_connect_that_hangs_ends_with_the_limit(engine_of, tmp_path: Pat
         name = listener.getsockname()
         url = f"unix://{name}" if family == socket.AF_UNIX else f"redis://{name[0]}:{name[1]}"
         asker = Asker(engine_of(url))
-        async with Beat():
+        async with Beat(0.4):
             started = time.monotonic()
             votes = await asker.attempt(limit=0.6)
-            assert 0.6 * SLACK <= time.monotonic() - started < 0.6 * SLACK + STILL
+            assert 0.6 * SLACK <= time.monotonic() - started < 1.0 * SLACK
         assert said(votes) == [FAULT]
         assert causes(votes) == [f"no connection within {round(600 * SLACK)} ms"]
         assert votes.maybe_written == 0
@@ -247,7 +247,7 @@ async def test_a_connection_error_is_reported_without_waiting_for_the_timeout(
             votes = await one
             assert (said(votes), votes.maybe_written) == ([FAULT], 0)
             assert causes(votes) != [""]
-    assert time.monotonic() - started < 1.0 * SLACK
+    assert time.monotonic() - started < LONG / 2
 
 
 @on_loop

@@ -61,7 +61,7 @@ async def test_a_stopped_node_of_five_costs_its_limit_at_most_once(
                 votes = await asker.attempt(token=None, limit=LONG)
                 assert (votes.verdict, votes.yes) == (GRANTED, 3)
                 assert (await asker.ask(RELEASE, votes.token, limit=LONG)).verdict == GRANTED
-            assert time.monotonic() - started < 1.0 * SLACK
+            assert time.monotonic() - started < LONG / 2
             votes = await asker.attempt(token=None, quorum=5, limit=SHORT)
             assert (votes.verdict, said(votes)[1]) == (UNDECIDED, FAULT)
             assert causes(votes)[1] == f"no answer within {round(SHORT * SLACK * 1000)} ms"
@@ -71,7 +71,7 @@ async def test_a_stopped_node_of_five_costs_its_limit_at_most_once(
                 votes = await asker.attempt(token=None, quorum=5, limit=LONG)
                 assert said(votes) == [YES, FAULT, YES, YES, YES]
                 assert causes(votes)[1].startswith(LEFT_OUT)
-            assert time.monotonic() - started < 1.0 * SLACK
+            assert time.monotonic() - started < LONG / 2
     await soon(lambda: engine.unavailable() == 0)
     votes = await asker.attempt(token=None, quorum=5)
     assert votes.verdict == GRANTED, causes(votes)

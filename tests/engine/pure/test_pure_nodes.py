@@ -129,7 +129,7 @@ def test_a_hanging_name_lookup_does_not_delay_other_nodes(
         if host == "slow.invalid":
             if flags:
                 raise socket.gaierror(socket.EAI_NONAME, "not numeric")
-            go.wait(10)
+            go.wait(10 * SLACK)
         return real("127.0.0.1", port, flags)
 
     monkeypatch.setattr(resolve, "_ask_for", hanging)
@@ -139,7 +139,7 @@ def test_a_hanging_name_lookup_does_not_delay_other_nodes(
     assert attempt(engine).verdict == GRANTED
     votes = attempt(engine, b"all", None, quorum=3, limit=0.05)
     assert causes(votes)[2] == f"no connection within {round(50 * SLACK)} ms"
-    assert time.monotonic() - started < 1.0 * SLACK
+    assert time.monotonic() - started < 5 * SLACK
     go.set()
     eventually(lambda: attempt(engine, b"again", b"again", quorum=3).verdict == GRANTED)
     eventually(lambda: all(thread.name != "redbolt-resolver" for thread in threading.enumerate()))

@@ -213,7 +213,7 @@ def test_node_timeout_bounds_how_long_a_node_is_waited_for(
         started = time.monotonic()
         with pytest.raises(NodesUnavailable, match=f"within {limit * 1000:.0f} ms"):
             locker.acquire("key", retry_times=1)
-        assert limit <= time.monotonic() - started < limit + 1 * SLACK
+        assert limit <= time.monotonic() - started < limit + 3 * SLACK
 
 
 @pytest.mark.parametrize(

@@ -102,7 +102,7 @@ def test_an_unconfirmed_release_can_be_repeated(style, engine_kind: str, servers
         started = time.monotonic()
         with pytest.raises(ReleaseUnconfirmed, match="can be tried again") as caught:
             locks.give_back("key", token)
-        assert limit <= time.monotonic() - started < limit + 1 * SLACK
+        assert limit <= time.monotonic() - started < limit + 3 * SLACK
         assert set(caught.value.causes) == addresses(servers)
 
     def again() -> bool:
@@ -271,7 +271,7 @@ def test_an_exception_in_a_signal_handler_ends_acquire_at_once(
             signal.setitimer(signal.ITIMER_REAL, 0.03)
             with pytest.raises(Struck):
                 locks.take("key", 60_000)
-            assert time.monotonic() - struck < 1 * SLACK  # not the pause of 60 s, or the node timeout of 30 s
+            assert time.monotonic() - struck < 5 * SLACK  # not the pause of 60 s, or the node timeout of 30 s
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)

@@ -95,6 +95,7 @@ def test_without_thread_local_any_thread_may_go_on(deployment: Deployment) -> No
     deployment.key_is(None)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("verb", ["acquire", "with"])
 def test_without_thread_local_a_failed_acquire_keeps_the_lease_of_another_thread(
     engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, verb: str

@@ -123,6 +123,7 @@ def test_an_acquire_after_a_loss_begins_anew(any_spot: Spot, how: str) -> None:
     assert any_spot.locks() == []
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("outer", ["silent", "has on_lost", "handed over"])
 @pytest.mark.parametrize("renew", [True, False])
 def test_the_on_lost_of_each_lock_object_is_called(spot: Spot, outer: str, renew: bool) -> None:

@@ -317,9 +317,11 @@ def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, val
         stop.wait(chance.uniform(0, 0.08))
         server.resume()
         stop.wait(chance.uniform(0, 0.01))
-    stop.set()
+    try:
+        eventually(lambda: broken or min(served) > 3)
+    finally:
+        stop.set()
     for worker in workers:
         worker.result(20)
     assert not broken
-    assert min(served) > 3
     nothing_left(valkeys, 3)

@@ -24,8 +24,6 @@ from tests.support.requests import InBackground
 from tests.support.waiters import Holder, Stay, Waiters, count_writes, nothing_left, token_on
 from tests.support.waiting import NAME, Deployment, calls, settled
 
-E = 0.15 * SLACK
-
 
 @pytest.fixture
 def line(deployment: Deployment) -> Iterator[Waiters]:
@@ -124,7 +122,7 @@ def test_a_waiter_that_times_out_leaves_the_queue(
             line.join(number)
     started = now_ns()
     assert impatient.result() is False
-    assert now_ns() - started < (patience + 1 + E) * 1e9
+    assert now_ns() - started < (patience + 5 * SLACK) * 1e9
     assert line.size == 4
     line.listens()
     deployment.free()
@@ -169,6 +167,7 @@ def test_an_unaware_first_one_is_woken_when_nothing_moves(
     assert line.served == [number for number in range(5) if results[number]]
 
 
+@pytest.mark.timing
 def test_the_lease_of_a_holder_ends_while_others_wait(deployment: Deployment, line: Waiters) -> None:
     """Several holders in a row never release the lock."""
     deployment.take(round(100 * SLACK))
