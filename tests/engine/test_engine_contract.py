@@ -19,7 +19,7 @@ from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, 
 from tests.support.clients import SLACK, eventually, thread_count
 from tests.support.requests import TOKEN, InBackground, anew, ask, attempt, by_name, causes, said
 from tests.support.resp import NIL, OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted import ScriptedNode, full_backlog
 from tests.support.steps import Argv, expect, send, serve, split, tell, wait
 
 E = 0.15 * SLACK
@@ -239,17 +239,6 @@ def test_a_forked_child_makes_connections_of_its_own(engine_of) -> None:
 
 
 # ---- connecting ----
-
-
-def full_backlog(listener: socket.socket, stack: ExitStack) -> None:
-    """Fill the queue of a listening socket: further connects hang (or, on a unix socket, get EAGAIN)."""
-    for _ in range(3):
-        client = stack.enter_context(socket.socket(listener.family))
-        client.setblocking(False)
-        try:
-            client.connect(listener.getsockname())
-        except BlockingIOError:
-            pass
 
 
 @pytest.mark.timing

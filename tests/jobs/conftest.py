@@ -10,13 +10,6 @@ import pytest
 from tests.support.event_loops import run
 
 
-@pytest.fixture(params=["threads", "tasks"])
-def api(request: pytest.FixtureRequest) -> str:
-    """Whether functions block their thread, or are awaited."""
-    name: str = request.param
-    return name
-
-
 @pytest.fixture
 def job_of(api: str) -> Callable[[Any, Any], Any]:
     """Decorates a function with the parameters ``order_id`` and ``more``, of either kind, and returns what

@@ -236,9 +236,9 @@ def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
         )
         assert first.acquire()
         token = first.lease.token
-        second.acquire()  # the key has expired on a quorum
         eventually(lambda: all(raw(node, "GET", NAME) != token for node in valkeys))
         clock(1)
+        assert second.acquire()
         assert not first.held
         with pytest.raises(LockLost):
             first.extend(10)

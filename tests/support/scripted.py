@@ -16,6 +16,7 @@ import struct
 import threading
 import time
 from collections.abc import Iterable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from types import TracebackType
 
@@ -265,3 +266,14 @@ class ScriptedNode:
             with self._changed:
                 self._errors.append(f"connection {peer.number}: after the end of its script: {found[0]!r}")
             peer.reset()
+
+
+def full_backlog(listener: socket.socket, stack: ExitStack) -> None:
+    """Fill the queue of a listening socket: further connects hang (or, on a unix socket, get EAGAIN)."""
+    for _ in range(3):
+        client = stack.enter_context(socket.socket(listener.family))
+        client.setblocking(False)
+        try:
+            client.connect(listener.getsockname())
+        except BlockingIOError:
+            pass

@@ -30,7 +30,7 @@ from tests.support.event_loops import (
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, by_name, causes, said
 from tests.support.resp import NIL, OK, PONG
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted import ScriptedNode, full_backlog
 from tests.support.steps import (
     Step,
     expect,
@@ -186,17 +186,6 @@ async def test_a_reply_without_end_is_cut_off(engine_of) -> None:
 
 
 # ---- connecting ----
-
-
-def full_backlog(listener: socket.socket, stack: ExitStack) -> None:
-    """Fill the backlog of a listening socket: further connects hang (or, on a unix socket, get EAGAIN)."""
-    for _ in range(3):
-        client = stack.enter_context(socket.socket(listener.family))
-        client.setblocking(False)
-        try:
-            client.connect(listener.getsockname())
-        except BlockingIOError:
-            pass
 
 
 @pytest.mark.timing
