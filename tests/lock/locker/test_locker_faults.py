@@ -54,7 +54,8 @@ def test_without_a_minority_everything_works(style, engine_kind: str, valkeys: L
 def test_each_call_raises_an_error_without_a_majority(
     style, actors: Actors, engine_kind: str, servers: list[LocalNode], pauses: list[float]
 ) -> None:
-    locks = style(urls_of(servers), engine_kind, tries=3, delay=0.01)
+    delay = 5 if actors.api == "threads" else 0.01  # a recorded pause takes no time, a short one may be over
+    locks = style(urls_of(servers), engine_kind, tries=3, delay=delay)
     token = taken(locks, servers)
     bad = len(servers) // 2 + 1
     for server in servers[:bad]:
