@@ -276,6 +276,7 @@ def test_locks_of_valkey_clients(engine_kind: str, valkey: LocalNode) -> None:
     assert seen == ["acquired", "released"]
 
 
+@pytest.mark.timing
 def test_renewals_and_faults_of_nodes(engine_kind: str, valkeys: LocalNodes, events: list[Event]) -> None:
     lock = redbolt.RedLock(
         [node.url for node in valkeys],

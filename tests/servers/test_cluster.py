@@ -391,6 +391,7 @@ def test_a_primary_that_falls_silent(engine_kind: str, cluster: LocalCluster) ->
     eventually(lambda: raw(silent, "INFO", "replication").get("master_link_status") == "up", 20)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @on_loop
 async def test_tasks_while_a_slot_moves(engine_kind: str, loop_kind: str, cluster: LocalCluster) -> None:

@@ -187,6 +187,7 @@ def test_so_many_tries_and_such_pauses(
         assert len(tokens) == tries  # each try has its own token, the same for all nodes
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("style_name", STYLES)
 def test_by_default_there_are_three_tries(engine_kind: str, pauses: list[float], style_name: str) -> None:
     def take(url: str) -> str | None:
