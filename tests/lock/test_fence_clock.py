@@ -8,6 +8,7 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
+from redbolt._base.log import warn_once
 from tests.family.test_permissions import COMMANDS, knows
 from tests.support import old_release
 from tests.support.clients import raw
@@ -60,8 +61,8 @@ def test_the_clock_of_the_client_does_not_count(next_fence, monkeypatch):
     assert time.time_ns() // 1000 < next_fence() <= time.time_ns() // 1000
 
 
-def test_a_user_without_time_counts_and_is_warned_once(next_fence, lock_type, valkeys, caplog, monkeypatch):
-    monkeypatch.setattr("redbolt._operations.fence._warned", False)
+def test_a_user_without_time_counts_and_is_warned_once(next_fence, lock_type, valkeys, caplog):
+    warn_once.cache_clear()
     begun = time.time_ns() // 1000
     try:
         for node in valkeys:

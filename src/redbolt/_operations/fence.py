@@ -15,12 +15,12 @@ counter begins with the client's time.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Generator
 from functools import partial
 from typing import Any, Final, cast
 
+from redbolt._base.log import warn_once
 from redbolt._engine import Votes
 from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Round, Sender, Step
 from redbolt._engine.outcomes import unavailable_error
@@ -38,9 +38,6 @@ _LEAST: Final = 10**15  # a counter begins with 16 digits, also where the clock 
 _LIFE_MS: Final = b"%d" % (30 * 86_400_000)  # of a counter since its last use
 # EVAL, since a command that is sent along with an attempt cannot be repeated after NOSCRIPT.
 _ADVANCE: Final = cast("bytes", script("advance_fence")[-1][1])
-
-_log = logging.getLogger("redbolt")
-_warned = False
 
 
 def counting(key: bytes, forever: bool) -> bytes:
@@ -66,19 +63,12 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
         if vote == YES and len(replies) >= FENCE_COMMANDS and isinstance(replies[2], int):
             numbers.append(replies[2])
             if replies[0] != 1:
-                _warn_once()
+                warn_once(
+                    "a server refuses TIME in a script, so fences can go back after a failover or a restart"
+                    " from a snapshot. Allow the user TIME and EVAL"
+                )
     highest = max(numbers, default=0)
     return highest, numbers.count(highest) >= quorum
-
-
-def _warn_once() -> None:
-    global _warned
-    if not _warned:
-        _warned = True
-        _log.warning(
-            "a server refuses TIME in a script, so fences can go back after a failover or a restart from a"
-            " snapshot. Allow the user TIME and EVAL"
-        )
 
 
 def count_again(
