@@ -29,16 +29,12 @@ def extend(
     lease = required(lock, lease_of_caller(lock, caller), "extend")
 
     def length(now: int) -> int:
-        if not lease.held:
-            raise lock._lock_errors.LockLost(
-                f"cannot extend lock {lock._key!r}: its lease has ended", lock._key
-            )
         wanted_ms = length_ms
         if not replace_ttl:
             wanted_ms += -(-(lease.started_ns + lease.length_ms * 1_000_000 - now) // 1_000_000)
         return max(wanted_ms, lock._lease_terms.lease_ms) if lease.renewed else wanted_ms
 
-    done = yield from _without_renewals(lock, engine, lease, length)
+    done = yield from _without_renewals(lock, engine, lease, "extend", length)
     if lease.holds:  # the extension belongs to the last hold
         extended_ns = lease.started_ns + lease.length_ms * 1_000_000
         lease.holds = [*lease.holds[:-1], lease.holds[-1]._replace(extended_ns=extended_ns)]
@@ -48,29 +44,24 @@ def extend(
 def reacquire(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step, Any, bool]:
     """Reset the caller's lease to its full length."""
     lease = required(lock, lease_of_caller(lock, caller), "reacquire")
-
-    def length(now: int) -> int:
-        if not lease.held:
-            raise lock._lock_errors.LockLost(
-                f"cannot reacquire lock {lock._key!r}: its lease has ended", lock._key
-            )
-        return lock._lease_terms.lease_ms
-
-    return (yield from _without_renewals(lock, engine, lease, length))
+    length_ms = lock._lease_terms.lease_ms
+    return (yield from _without_renewals(lock, engine, lease, "reacquire", lambda now: length_ms))
 
 
 def _without_renewals(
-    lock: RedisLock, engine: Sender, lease: Lease, length: Callable[[int], int]
+    lock: RedisLock, engine: Sender, lease: Lease, what: str, length: Callable[[int], int]
 ) -> Generator[Step, Any, bool]:
     """Set the TTL of the key while renewal by the agent is paused."""
     if is_foreign(lock, lease, engine):
-        return (yield from through_engine_of(lock, lease, _without_renewals, length))
+        return (yield from through_engine_of(lock, lease, _without_renewals, what, length))
     renewal = lease.renewal
     try:
         if renewal is not None:
             renewal.pause()
             yield from wait_for_renewal(lease, now_ns() + longest_ns(lock._profile.options.node_timeout_ns))
-        now = now_ns()
+        now, key = now_ns(), lock._key
+        if not lease.held:
+            raise lock._lock_errors.LockLost(f"cannot {what} lock {key!r}: its lease has ended", key)
         return (yield from _set_ttl(lock, engine, lease, length(now), now))
     finally:
         if renewal is not None:
