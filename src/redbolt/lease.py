@@ -14,6 +14,7 @@ from redbolt._base import process
 from redbolt._base.arguments import Seconds, as_seconds
 from redbolt._base.clock import NEVER, now_ns, sleep_until, wake_sleepers
 from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Renewal
+from redbolt._engine.settings import Grant
 from redbolt.errors import LockError
 
 __all__ = ["NEVER", "Anchor", "Hold", "Lease", "Loss", "Lost", "RenewalGuard", "State", "Terms"]
@@ -73,17 +74,11 @@ class Hold(NamedTuple):
         return cls(terms, NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns)
 
 
-class Granted(Protocol):
+class Granted(Grant, Protocol):
     """What a lease takes from the request that has written its token; see `redbolt._engine.Votes`."""
 
     @property
     def token(self) -> bytes: ...
-    @property
-    def started_ns(self) -> int: ...
-    @property
-    def valid_until_ns(self) -> int: ...
-    @property
-    def maybe_written(self) -> int: ...
 
 
 def _alias(name: str) -> Any:
