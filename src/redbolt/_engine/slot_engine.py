@@ -18,14 +18,7 @@ from redis.crc import key_slot
 
 from redbolt._base.clock import now_ns, sleep_until
 from redbolt._clients.cluster import UNKNOWN_HOST
-from redbolt._engine.contract import (
-    Engine,
-    LoopAdapter,
-    LoopConnections,
-    Renewal,
-    Votes,
-    WakeEvent,
-)
+from redbolt._engine.contract import Engine, Renewal, Votes, WakeEvent
 from redbolt._engine.drivers import Round
 from redbolt._engine.settings import AttemptSettings, Grant, Settings
 from redbolt._engine.slot_parts import needs_parts, parts_of
@@ -167,13 +160,9 @@ class SlotEngine:
 
     # ---- as an engine ----
 
-    @property
-    def kind(self) -> str:
-        return self.inner.kind
-
-    @property
-    def in_use(self) -> bool:
-        return self.inner.in_use
+    def __getattr__(self, name: str) -> Any:
+        """What does not depend on the slot is left to the engine of its server."""
+        return getattr(object.__getattribute__(self, "inner"), name)
 
     def votes(self, commands: bytes = b"", count: int = 0, least: int = 0) -> Votes:
         return self.inner.votes(commands, count, least)
@@ -274,23 +263,8 @@ class SlotEngine:
         self.renewals.add(renewal)
         return renewal
 
-    def look_up(self) -> None:
-        self.inner.look_up()
-
-    def wake_event(self) -> WakeEvent:
-        return self.inner.wake_event()
-
     def unavailable(self) -> int:
         return self.inner.unavailable()
-
-    def key_id(self, key: bytes) -> int:
-        return self.inner.key_id(key)
-
-    def loop_connections(self, adapter: LoopAdapter, tracking: bool | None = None) -> LoopConnections:
-        return self.inner.loop_connections(adapter, tracking)
-
-    def idle_since_ns(self) -> int | None:
-        return self.inner.idle_since_ns()
 
     def close(self) -> None:
         """Do nothing: the engines of the servers are closed separately."""
