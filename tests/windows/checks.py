@@ -1,7 +1,9 @@
 """What ``python -m tests.windows`` runs on Windows. No check depends on how fast the machine is."""
 
 import asyncio
+import importlib
 import os
+import pkgutil
 import socket
 import subprocess
 import sys
@@ -62,7 +64,9 @@ def test_a_waiter_gets_the_lock_of_another_client(api):
     lock = api.Lock(f"{URL}?client_name={holder.name}", holder.name, 600, thread_local=False, **PATIENT)
     with ThreadPoolExecutor() as threads:
         waiter = threads.submit(lock.acquire if api is redbolt else lambda: asyncio.run(lock.acquire()))
-        eventually(lambda: any("t" in one["flags"] and one["name"] == holder.name for one in data.client_list()))
+        eventually(
+            lambda: any("t" in one["flags"] and one["name"] == holder.name for one in data.client_list())
+        )
         holder.release()
         assert waiter.result()
     assert data.delete(holder.name)
@@ -121,7 +125,17 @@ def test_decorators_and_jobs():
     assert runs == ["job", "call", "cron"]
 
 
-def test_the_commands_import_and_what_needs_posix_says_so():
+def test_each_module_imports_or_names_its_missing_extra():
+    for module in pkgutil.walk_packages(redbolt.__path__, "redbolt."):
+        try:
+            importlib.import_module(module.name)
+        except ModuleNotFoundError as error:
+            if error.name != "PyInstaller" and "pip install" not in str(error):
+                raise
+    assert {"redbolt._cli.commands", "redbolt.pytest_plugin"} < sys.modules.keys()
+
+
+def test_what_needs_posix_says_so():
     command = sys.executable, "-m", "redbolt", "run", "--node", URL, "lock:run", "--", "python"
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 1
