@@ -114,6 +114,7 @@ def test_a_fork_by_a_signal_handler_between_two_rounds(engine_kind: str, urls: l
 # ---- forks while leases are renewed ----
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @no_proc
 @pytest.mark.parametrize(
@@ -143,6 +144,7 @@ def test_a_renewed_lock_stays_the_parents(
     gone(where)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @no_proc
 @no_asan
@@ -152,6 +154,7 @@ def test_a_fork_at_any_moment_of_rounds_and_renewals(engine_kind: str, valkeys: 
         finish(process, 60)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @no_proc
 @pytest.mark.parametrize("lock_type", ["RedLock", "ReentrantLock"])

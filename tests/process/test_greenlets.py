@@ -116,6 +116,7 @@ def test_greenlets_wait_for_each_other_while_others_run(library: str, when: str,
     assert set(seen.values()) == {"held waits ran ran ran ran ran released held"}
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @libraries
 @moments
@@ -127,6 +128,7 @@ def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
     assert seen == {lock_type: [tried, heard, held, calls] for lock_type in LOCK_TYPES}
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @libraries
 def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: LocalNodes) -> None:

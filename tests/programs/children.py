@@ -132,7 +132,7 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
         give_back()
 
     if holder == "another thread":
-        thread = threading.Thread(target=hold)
+        thread = threading.Thread(target=hold, daemon=True)  # so that a failed check ends the program
         thread.start()
         assert taken.wait(10 * SLACK)
     else:

@@ -61,6 +61,7 @@ def quiet(cut: Cut, seconds: float) -> None:
 # ---- the servers come back ----
 
 
+@pytest.mark.timing
 @each_way_and_loop
 @pytest.mark.slow
 def test_a_short_outage_after_a_long_wait(cut: Cut) -> None:
@@ -74,6 +75,7 @@ def test_a_short_outage_after_a_long_wait(cut: Cut) -> None:
     assert all(one.ended()[0] for one in waiting)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_one_outage_after_the_other(cut: Cut) -> None:
     """Each reply of the servers ends an outage, and the time limit starts again with the next one. The waiter

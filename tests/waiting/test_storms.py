@@ -225,6 +225,7 @@ def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
     assert calls(valkeys[0], "DELIFEQ", "EVAL") <= calls(valkeys[0], "SET") + 2
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_without_descriptors(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [server.url for server in valkeys]
