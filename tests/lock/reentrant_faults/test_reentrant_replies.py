@@ -10,6 +10,7 @@ import redbolt
 from redbolt import NodesUnavailable, ReentrantLock, ReleaseUnconfirmed, SetupError
 from tests.lock.reentrant.helpers import Spot, owner_of
 from tests.lock.reentrant_faults.helpers import E, through, warm
+from tests.support.clients import PATIENT
 from tests.support.faults import within
 from tests.support.monitor import Monitor
 from tests.support.resp import error
@@ -136,7 +137,7 @@ def test_a_held_lock_can_be_released_after_a_revoked_permission_is_restored(
 def test_each_call_reports_a_temporary_server_error(engine_kind: str, told: str) -> None:
     says = [error(told)]
     with ScriptedNode(answer=lambda argv: says[0]) as node:
-        lock = through(node.url, engine_kind)
+        lock = through(node.url, engine_kind, node_timeout=PATIENT)
         with pytest.raises(NodesUnavailable, match=told.partition(" ")[0]):
             lock.acquire(blocking=False)
         says[0] = b":1\r\n"
