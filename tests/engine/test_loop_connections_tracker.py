@@ -15,6 +15,7 @@ from redbolt._engine import (
 )
 from redbolt._redis.commands import DELETE_RECEIPT, EXISTS
 from redbolt._redis.quorum import GRANTED, OPEN, YES
+from tests.engine.loop_connections.helpers import urls
 from tests.support.clients import raw
 from tests.support.event_loops import (
     Asker,
@@ -50,10 +51,6 @@ async def armed(asker: Asker, key: bytes = KEY, node: int = 0, channel: bytes = 
             return event
         assert event == (NODE_READY, node, 0, 0)
     raise AssertionError("it was READY twice")
-
-
-def urls(nodes: Any) -> list[str]:
-    return [node.url for node in nodes]
 
 
 # ---- turns of the loop ----

@@ -14,6 +14,7 @@ import pytest
 from redbolt._engine import Engine
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
+from tests.engine.loop_connections.helpers import is_delete
 from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
@@ -27,11 +28,6 @@ E = 0.15 * SLACK
 
 def granted(engine: Engine, key: bytes) -> bool:
     return said(attempt(engine, key)) == [YES]
-
-
-def is_delete(argv: Argv, key: bytes = KEY, token: bytes = TOKEN) -> bool:
-    """Whether this is a complete, token-checked delete that needs no fallback."""
-    return argv[0] == b"EVAL" and b"get" in argv[1] and argv[2:] == (b"1", key, token)
 
 
 def deletes(node: ScriptedNode, token: bytes = TOKEN) -> list[Received]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import subprocess
 import sys
 from contextlib import ExitStack
-from typing import NamedTuple
 
 import pytest
 
@@ -13,6 +12,7 @@ from redbolt._engine import Engine, Votes
 from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE, Command
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt._redis.server_errors import Meaning, meaning_of
+from tests.engine.test_commands import Case, check, name_of
 from tests.programs import finish
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said
@@ -47,20 +47,6 @@ ERRORS = (
     "TRYAGAIN Multiple keys request",
     "ERR",
 )
-
-
-class Case(NamedTuple):
-    """A reply to a command, and the expected result."""
-
-    program: Command
-    reply: bytes
-    vote: int
-    text: str = ""
-    deleted: int = 0
-
-    def __str__(self) -> str:
-        shown = self.reply.decode(errors="replace").replace("\r\n", " ")
-        return f"{self.program.name} {shown[:24]}"
 
 
 WRONGTYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
@@ -149,17 +135,6 @@ def cuts(reply: bytes) -> list[tuple[int, ...]]:
 
 def run(engine, program: Command) -> Votes:
     return attempt(engine) if program is ACQUIRE else ask(engine, program, *ARGUMENTS[program])
-
-
-def name_of(program: Command) -> str:
-    word = program.variants[0][0]
-    assert isinstance(word, bytes)
-    return word.decode()
-
-
-def check(case: Case, votes: Votes, cut: tuple[int, ...]) -> None:
-    got = (said(votes), causes(votes), votes.deleted)
-    assert got == ([case.vote], [case.text], case.deleted), f"cut at {cut}"
 
 
 @pytest.mark.parametrize("case", [*VOTES, *BESIDE], ids=str)

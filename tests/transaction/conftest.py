@@ -7,14 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from redbolt.local import LocalNode
-from tests.support.transactions import LOCK_TYPES, WAYS, Data, Queued
-
-
-@pytest.fixture(params=WAYS)
-def api(request: pytest.FixtureRequest) -> str:
-    """Threads and tasks in turn."""
-    name: str = request.param
-    return name
+from tests.support.transactions import LOCK_TYPES, Data, Queued
 
 
 @pytest.fixture(params=LOCK_TYPES)
