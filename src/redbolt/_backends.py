@@ -64,7 +64,7 @@ class ZooKeeper(Backend):
         return _by_name([module.Lock, module.ReentrantLock, module.Semaphore])
 
     def once_type(self, base: Any, schedule: Schedule) -> Any:
-        from redbolt._zookeeper.jobs import OnceLock
+        from redbolt._sessions.jobs import OnceLock
 
         return type("JobLock", (OnceLock, base), {"_schedule": schedule})
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Protocol
 
-from redbolt._admin import redis_locks
+from redbolt._admin import redis_locks, sessions
 from redbolt._admin.held import Held
 from redbolt._backends import is_zookeeper
 
@@ -13,7 +13,7 @@ __all__ = ["admin_for"]
 
 
 class Admin(Protocol):
-    """The functions that `redbolt._admin.redis_locks` and `redbolt._admin.zookeeper` both have."""
+    """The functions that `redbolt._admin.redis_locks` and `redbolt._admin.sessions` both have."""
 
     def address(self, target: Any) -> str: ...
     def reason(self, target: Any, error: Exception) -> str: ...
@@ -25,8 +25,4 @@ class Admin(Protocol):
 
 def admin_for(server: Any) -> Admin:
     """The module for a URL, a client or a node."""
-    if not is_zookeeper(server):
-        return redis_locks
-    from redbolt._admin import zookeeper  # kazoo is optional
-
-    return zookeeper
+    return sessions if is_zookeeper(server) else redis_locks

@@ -12,6 +12,7 @@ from typing import Any
 import redis
 
 import redbolt
+from redbolt._admin import sessions
 from redbolt._admin.servers import Server, address, reason, servers
 from redbolt._backends import is_zookeeper
 from redbolt.errors import RedboltError
@@ -38,9 +39,7 @@ def examine(urls: tuple[str, ...]) -> dict[str, Any]:
 def examine_nodes(url: str) -> list[dict[str, Any]]:
     """Examine the servers behind a URL."""
     if is_zookeeper(url):
-        from redbolt._admin import zookeeper
-
-        return [zookeeper.examine(url)]
+        return [sessions.examine(url)]
     try:
         with servers(url) as found:
             return [examine_server(url, server) for server in found]

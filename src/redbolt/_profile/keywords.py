@@ -153,8 +153,8 @@ class IdempotentKeywords(_Timeout, LockKeywords):
     """Options of `redbolt.idempotent`."""
 
 
-class ZooKeeperMemberKeywords(TypedDict, total=False):
-    """Options of each lock in a `redbolt.zookeeper.MultiLock`."""
+class SessionMemberKeywords(TypedDict, total=False):
+    """Options of each lock in a MultiLock on ZooKeeper or a database."""
 
     prefix: str
     thread_local: bool
@@ -162,7 +162,7 @@ class ZooKeeperMemberKeywords(TypedDict, total=False):
     on_lost: Callable[[Any, str], object] | None
 
 
-class ZooKeeperKeywords(_Blocking, ZooKeeperMemberKeywords, _Path):
+class ZooKeeperKeywords(_Blocking, SessionMemberKeywords, _Path):
     """Options of a lock on ZooKeeper."""
 
 

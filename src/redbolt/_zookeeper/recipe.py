@@ -8,32 +8,33 @@ from __future__ import annotations
 
 import os
 import re
-import threading
 import time
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from kazoo.exceptions import NodeExistsError, NoNodeError
-from kazoo.protocol.serialization import Create, Create2, Delete, GetChildren, GetData
+from kazoo.protocol.serialization import (
+    CheckVersion,
+    Create,
+    Create2,
+    Delete,
+    Exists,
+    GetChildren,
+    GetData,
+    SetData,
+    Transaction,
+)
 
 from redbolt._base.clock import now_ns
+from redbolt._sessions.backend import Grant, Waiter
 from redbolt._zookeeper.connection import Unavailable
 from redbolt._zookeeper.session import PAUSE, Session
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed
 
-__all__ = [
-    "Contender",
-    "Position",
-    "Rule",
-    "Waiter",
-    "acquire",
-    "contenders",
-    "folder_of",
-    "queue_of",
-    "release",
-]
+__all__ = ["Contender", "Position", "Rule", "acquire", "contenders", "folder_of", "record_of"]
 
 _GONE: Final = "its node is gone from the servers"
 _NODE: Final = re.compile(r"(?:-(lock|read|write|permit)-|__(lock|rlock|READ|WRIT)__)(-?\d+)$")
@@ -81,18 +82,13 @@ class Rule(NamedTuple):
 
 
 @dataclass(eq=False)
-class Contender:
-    """An acquired lock.
+class Contender(Grant):
+    """A node in the folder of a lock.
 
     Attributes:
         path: its node.
         session_id: the session that the node belongs to.
-        fence: the number of the transaction that has created it; later ones have higher numbers.
-        ended: whether it was released.
-        over: set when it is released or its node is gone.
         created_ms: when the node was created, by the leader's clock.
-        hold_until_ns: the end of ``max_hold``.
-        claims: how many claims share it.
         folder_changed: the watch on its folder has fired.
     """
 
@@ -101,89 +97,77 @@ class Contender:
     mark: str
     path: str
     session_id: int
-    fence: int
-    ended: bool = False
-    lost: str = ""
-    over: threading.Event = field(default_factory=threading.Event)
     created_ms: int = 0
-    hold_until_ns: int | None = None
-    claims: int = 0
     folder_changed: bool = False
 
-    def valid_until_ns(self) -> int:
-        """The time until which the lock is guaranteed; 0 after it has ended."""
-        until_ns = 0 if self.ended or self.lost else self.session.valid_until_ns(self.session_id)
-        return until_ns if self.hold_until_ns is None else min(until_ns, self.hold_until_ns)
+    _silence = "the servers have not answered for so long that its session may have ended"
 
-    @property
-    def held(self) -> bool:
-        """Whether the lock is held, by the local clock. Once lost, it stays lost, even if the servers
-        answer again before they have ended the session.
-        """
-        if now_ns() < self.valid_until_ns():
-            return True
-        if not self.ended and not self.lost:
-            if self.hold_until_ns is not None and now_ns() >= self.hold_until_ns:
-                self.lost = "max_hold has elapsed"
-            else:
-                self.lost = "the servers have not answered for so long that its session may have ended"
-        return False
-
-    @property
-    def reason(self) -> str:
-        """Why the lock was lost; empty if it was not."""
-        return "" if self.held else self.lost
+    def confirmed_until_ns(self) -> int:
+        return self.session.valid_until_ns(self.session_id)
 
     def note_gone(self) -> None:
-        """Its node was deleted. That is a loss, unless the lock was released."""
-        if not self.ended and not self.lost:
-            self.lost = _GONE
-            self.over.set()
+        """Its node was deleted."""
+        self.lose(_GONE)
 
     def note_folder_change(self, event: object) -> None:
         """Its folder has changed, so from now on the node needs a watch of its own."""
         self.folder_changed = True
         self.session.watch_again(self.path)
 
+    def is_there(self) -> bool:
+        if self.session.answer(self.folder, partial(self.session.ask, Exists(self.path, None))) is None:
+            self.note_gone()
+        return self.held
+
+    def last_run(self) -> tuple[bytes, int]:
+        return self.session.answer(self.folder, self._read_record), self.created_ms
+
+    def _read_record(self, until_ns: int) -> bytes:
+        """Also creates the node of the record, to which the release writes."""
+        session, path = self.session, record_of(self.folder)
+        try:
+            return session.ask(GetData(path, None), until_ns)[0] or b""
+        except NoNodeError:
+            with suppress(NodeExistsError):
+                session.ask(Create(path, b"", session.acl, 0), until_ns)
+            return b""
+
     def end(self) -> None:
-        """Note that it is no longer held."""
-        self.ended = True
-        self.over.set()
+        super().end()
         self.session.forget(self.path)
 
     def abandon(self) -> None:
-        """Give the lock up without waiting for the servers. They remove the node as soon as they answer."""
         self.end()
         self.session.remove_later(self.folder, self.mark)
 
     def withdraw(self) -> None:
-        """Remove the node of an attempt that was refused."""
         self.end()
         try:
             self.session.ask(Delete(self.path, -1), now_ns() + _LEAST_NS)
         except (Unavailable, NoNodeError):
             self.abandon()
 
-
-class Waiter:
-    """One acquire, which another thread may cancel. ``granted`` is its result."""
-
-    def __init__(self) -> None:
-        self.granted: Contender | None = None
-        self.cancelled = False
-        self.wake = threading.Event()
-
-    def cancel(self) -> None:
-        """Stop waiting, and give up what was granted."""
-        self.cancelled = True
-        self.wake.set()
-        if (granted := self.granted) is not None:
-            granted.abandon()
+    def release(self, record: bytes | None = None) -> None:
+        outcome = None
+        if record is not None:
+            write = Transaction([CheckVersion(self.path, -1), SetData(record_of(self.folder), record, -1)])
+            try:
+                outcome = self.session.persist(partial(self.session.ask, write))[-1]
+            except Unavailable as error:
+                outcome = error
+        _release(self)
+        if isinstance(outcome, Exception):
+            raise ReleaseUnconfirmed(f"the run of {self.folder!r} may not be recorded: {outcome!r}")
 
 
 def folder_of(root: str, name: str | bytes) -> str:
     """The folder of a lock. A slash in the name does not begin another folder."""
     return f"{root}/{quote(name, safe=':@,~ ').replace('.', '%2E')}"
+
+
+def record_of(folder: str) -> str:
+    """The node with the record of a job. A dot in a name is escaped, so it is no folder of a lock."""
+    return f"{folder}.once"
 
 
 def contenders(session: Session, folder: str, until_ns: int) -> list[Position]:
@@ -194,16 +178,6 @@ def contenders(session: Session, folder: str, until_ns: int) -> list[Position]:
 def _places(children: list[str]) -> list[Position]:
     nodes = filter(None, map(_NODE.search, children))
     return sorted([Position(int(node[3]), node[1] or _FOREIGN[node[2]], node.string) for node in nodes])
-
-
-def queue_of(session: Session, folder: str, until_ns: int) -> tuple[list[Position], bytes, int]:
-    """The contenders, and the data and time of creation of the first."""
-    places = contenders(session, folder, until_ns)
-    for at, place in enumerate(places):
-        with suppress(NoNodeError):  # it was released just now
-            data, stat = session.ask(GetData(f"{folder}/{place.name}", None), until_ns)
-            return places[at:], data or b"", stat.ctime
-    return [], b"", 0
 
 
 def acquire(
@@ -243,7 +217,7 @@ def acquire(
                 limit_ns = max(deadline_ns, min(replied_ns, deadline_ns) + _LEAST_NS)
             try:
                 session.wait_until_ready(limit_ns)
-                me = Contender(session, folder, mark, "", session.id, 0)
+                me = Contender(session, folder, mark, "", session.id)
                 children = session.children(folder, limit_ns, sync=in_doubt) if sent else []
                 stat, sent, in_doubt = None, True, False
                 if not any(
@@ -253,9 +227,7 @@ def acquire(
                 before = _before(me, _places(children))
                 if rule.free(before):
                     _confirm(me, stat, limit_ns)
-                    waiter.granted = me
-                    if waiter.cancelled:
-                        me.abandon()
+                    waiter.grant(me)
                     return
                 replied_ns = now_ns()
                 if deadline_ns is not None and replied_ns >= deadline_ns:
@@ -342,13 +314,8 @@ def _wait(me: Contender, rivals: list[Position], rule: Rule, deadline_ns: int | 
             waiter.wake.wait((until_ns - now_ns()) / 1e9)
 
 
-def release(contender: Contender) -> None:
-    """Release a lock.
-
-    Raises:
-        LockLost: it was lost before.
-        ReleaseUnconfirmed: the servers did not answer. The node is removed as soon as they do.
-    """
+def _release(contender: Contender) -> None:
+    """Delete the node of a holder. Without an answer, it is removed as soon as the servers are back."""
     session, folder = contender.session, contender.folder
     reason = contender.reason
     tries = 0

@@ -24,7 +24,7 @@ from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._zookeeper.address import Settings
 from redbolt._zookeeper.connection import Connection, Unavailable
-from redbolt.errors import SetupError
+from redbolt.errors import NodesUnavailable, SetupError
 
 __all__ = ["PAUSE", "Session", "close_sessions", "session_for"]
 
@@ -78,6 +78,13 @@ class Session(Connection):
                 if self._closed or now_ns() + PAUSE * 1e9 >= until_ns:
                     raise
             time.sleep(PAUSE)
+
+    def answer(self, folder: str, question: Callable[[int], T]) -> T:
+        """As `persist`, for a question about a folder that a user has asked."""
+        try:
+            return self.persist(question)
+        except Unavailable as error:
+            raise NodesUnavailable(f"cannot tell who holds {folder!r}: {error}") from error
 
     def children(self, folder: str, until_ns: int, *, sync: bool = True) -> list[str]:
         """The nodes in a folder. With ``sync``, the server first catches up with its leader."""

@@ -1,4 +1,4 @@
-"""What a thread or task holds on ZooKeeper, in the form that `redbolt._holders` expects of a lease."""
+"""What a thread or task holds, in the form that `redbolt._holders` expects of a lease."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from redbolt._base.clock import now_ns
-from redbolt._zookeeper.recipe import Contender
+from redbolt._sessions.backend import Grant
 from redbolt.errors import quoted
 
 __all__ = ["Claim"]
@@ -17,7 +17,7 @@ _log = logging.getLogger("redbolt")
 
 
 class Claim:
-    """One caller's hold on a node. A reader shares the node that its caller has already.
+    """One caller's hold on a lock. A reader shares the grant that its caller has already.
 
     Attributes:
         key: the name of the lock.
@@ -30,14 +30,14 @@ class Claim:
     _caller: Any = None  # see `redbolt._holders.callers`, also for `_slot`
     _slot: Any = 0
     _request: object = None  # see `redbolt._holders.requests`
-    release_unknown = False  # the session repeats such a release by itself
+    release_unknown = False  # the backend repeats such a release by itself
 
-    def __init__(self, key: bytes, contender: Contender, owner: int) -> None:
-        self.key, self.contender, self.owner = key, contender, owner
+    def __init__(self, key: bytes, grant: Grant, owner: int) -> None:
+        self.key, self.grant, self.owner = key, grant, owner
         self.count, self.blocks = 1, 0
         self.found_lost = False
         self.acquired_ns = now_ns()
-        contender.claims += 1
+        grant.claims += 1
 
     @property
     def ended(self) -> bool:
@@ -50,30 +50,28 @@ class Claim:
 
     @property
     def held(self) -> bool:
-        return self.count > 0 and self.contender.held
+        return self.count > 0 and self.grant.held
 
     @property
     def fence(self) -> int:
-        return self.contender.fence
+        return self.grant.fence
 
     @property
     def lost_reason(self) -> str:
-        return self.contender.reason
+        return self.grant.reason
 
     def supervise(self, on_lost: Callable[[Any, str], object] | None) -> None:
-        """Start a thread that reports a loss, and removes the node at the end of ``max_hold``."""
-        threading.Thread(
-            target=self._supervise, args=(on_lost,), name="redbolt zookeeper loss", daemon=True
-        ).start()
+        """Start a thread that reports a loss, and gives the lock up at the end of ``max_hold``."""
+        threading.Thread(target=self._supervise, args=(on_lost,), name="redbolt loss", daemon=True).start()
 
     def _supervise(self, on_lost: Callable[[Any, str], object] | None) -> None:
-        contender = self.contender
+        grant = self.grant
         while self.held:
-            contender.over.wait(min(0.2, (contender.valid_until_ns() - now_ns()) / 1e9))
+            grant.over.wait(min(0.2, (grant.valid_until_ns() - now_ns()) / 1e9))
         if self.ended:
             return
-        if contender.hold_until_ns is not None:
-            contender.abandon()
+        if grant.hold_until_ns is not None:
+            grant.abandon()
         try:
             if on_lost is not None:
                 on_lost(self, self.lost_reason)

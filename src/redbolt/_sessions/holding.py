@@ -1,4 +1,4 @@
-"""Acquires, releases and blocks on ZooKeeper by the rules of `redbolt._holders`, for threads and tasks."""
+"""Acquires, releases and blocks by the rules of `redbolt._holders`, for threads and tasks."""
 
 from __future__ import annotations
 
@@ -10,26 +10,24 @@ from typing import Any
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
-from redbolt._base.tokens import new_token
 from redbolt._holders.blocks import Block, begin_block, find_block, forget_block, release_block
 from redbolt._holders.callers import Caller, lease_of, remove_lease, store_lease
 from redbolt._holders.calls import Calls
 from redbolt._holders.labels import place_label
 from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.reports import outcome_of_release
-from redbolt._zookeeper import recipe
-from redbolt._zookeeper.base import ZooKeeperBase
-from redbolt._zookeeper.claims import Claim
-from redbolt._zookeeper.recipe import Contender, Waiter
+from redbolt._sessions.backend import Grant, Waiter
+from redbolt._sessions.base import SessionBase
+from redbolt._sessions.claims import Claim
 from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError, quoted
 
 __all__ = ["SessionLock", "hold_count"]
 
-# By servers, folder, owner and kind: what callers hold through any lock object.
-_claims: weakref.WeakValueDictionary[tuple[str, str, int, str], Claim] = weakref.WeakValueDictionary()
+# By lock, owner and kind: what callers hold through any lock object.
+_claims: weakref.WeakValueDictionary[tuple[object, int, str], Claim] = weakref.WeakValueDictionary()
 
 
-class SessionLock(ZooKeeperBase):
+class SessionLock(SessionBase):
     """The algorithms of a lock. They yield calls, which threads make and tasks await."""
 
     acquire: Callable[..., Any]
@@ -44,20 +42,11 @@ class SessionLock(ZooKeeperBase):
         """Run an algorithm for the caller."""
         raise NotImplementedError
 
-    def _take(self, data: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
-        """Set ``waiter.granted``, unless the lock stays taken."""
-        recipe.acquire(
-            self._session,
-            self._folder,
-            self._rule,
-            data,
-            deadline_ns=deadline_ns,
-            waiter=waiter,
-            keep_folder=self._keeps_folder,
-        )
+    def _take(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+        self._backend.acquire(label, deadline_ns, waiter)
 
-    def _release_lease(self, contender: Contender) -> None:
-        recipe.release(contender)
+    def _release_grant(self, grant: Grant) -> None:
+        grant.release()
 
     # ---- acquiring ----
 
@@ -68,22 +57,22 @@ class SessionLock(ZooKeeperBase):
         if mine is not None and not mine.held:
             if self._is_reentrant and self._is_callers(mine, caller):
                 raise self._lost_error(mine.lost_reason)
-            mine.contender.abandon()  # its node may still be in the way
+            mine.grant.abandon()  # it may still be in the way
             mine = None
         if mine is not None and not self._is_callers(mine, caller):
             mine = None
         waiter, claim = Waiter(), None
         try:
-            if mine is not None and (self._is_reentrant or self._rule.kind == "read"):
+            if mine is not None and (self._is_reentrant or self._kind == "read"):
                 caller.note_reentry(mine)
                 mine.count += 1
                 claim = mine
-            elif self._rule.kind == "read" and (outer := self._held_as(caller, "write", "read")):
+            elif self._kind == "read" and (outer := self._held_as(caller, "write", "read")):
                 caller.note_reentry(outer)
-                claim = self._keep(outer.contender, caller)
+                claim = self._keep(outer.grant, caller)
             elif self._may_try(mine, caller, deadline_ns):
-                data = new_token(self._token_label or place_label(caller.name))
-                yield partial(self._call, partial(self._take, data, deadline_ns, waiter), waiter)
+                label = self._token_label or place_label(caller.name)
+                yield partial(self._call, partial(self._take, label, deadline_ns, waiter), waiter)
                 if waiter.granted is not None:
                     if self._max_hold is not None:
                         waiter.granted.hold_until_ns = now_ns() + int(self._max_hold * 1e9)
@@ -105,7 +94,7 @@ class SessionLock(ZooKeeperBase):
     def _held_as(self, caller: Caller, *kinds: str) -> Claim | None:
         """The caller's claim of one of these kinds on this name, through any lock object."""
         for kind in kinds:
-            claim = _claims.get((self._hosts, self._folder, caller.owner, kind))
+            claim = _claims.get((self._identity, caller.owner, kind))
             if claim is not None and claim.held and self._is_callers(claim, caller):
                 return claim
         return None
@@ -114,7 +103,7 @@ class SessionLock(ZooKeeperBase):
         """Whether to ask the servers. Raises `LockError` if the caller would wait for itself."""
         if mine is not None and deadline_ns is not None and deadline_ns <= now_ns():
             return False
-        if mine is None and deadline_ns is None and self._rule.kind != "permit":
+        if mine is None and deadline_ns is None and self._kind != "permit":
             mine = self._held_as(caller, "lock", "write", "read")
         if mine is not None and self._thread_local and caller.is_calling():
             raise LockError(
@@ -122,12 +111,12 @@ class SessionLock(ZooKeeperBase):
             )
         return True
 
-    def _keep(self, contender: Contender, caller: Caller) -> Claim:
-        claim = Claim(self._key, contender, caller.owner)
+    def _keep(self, grant: Grant, caller: Caller) -> Claim:
+        claim = Claim(self._key, grant, caller.owner)
         store_lease(self, caller, claim)
         caller.note_request(claim)
-        if self._thread_local and self._held_as(caller, self._rule.kind) is None:
-            _claims[self._hosts, self._folder, caller.owner, self._rule.kind] = claim
+        if self._thread_local and self._held_as(caller, self._kind) is None:
+            _claims[self._identity, caller.owner, self._kind] = claim
         if self._on_lost is not None or self._max_hold is not None:
             claim.supervise(self._on_lost and caller.listener(self._on_lost))
         return claim
@@ -137,24 +126,24 @@ class SessionLock(ZooKeeperBase):
     def _releasing(self, claim: Claim | None = None) -> Calls:
         """Release one hold of a claim; by default of the caller's."""
         claim = claim or self._mine()
-        if claim is None or claim.ended or claim.contender.session.is_inherited:
+        if claim is None or claim.ended or claim.grant.is_inherited:
             raise LockNotOwned(
                 f"cannot release lock {quoted(self.name)}: it is not held by this {self._calling().noun}"
             )
-        contender = claim.contender
+        grant = claim.grant
         try:
             _drop(self, claim)
-            if not contender.claims and not contender.ended:
-                yield partial(self._call, partial(self._release_lease, contender))
-            elif contender.reason:
-                raise self._lost_error(contender.reason)
+            if not grant.claims and not grant.ended:
+                yield partial(self._call, partial(self._release_grant, grant))
+            elif grant.reason:
+                raise self._lost_error(grant.reason)
         except LockError as error:
             claim.found_lost = isinstance(error, LockLost)
             self._report_release(claim, error)
             raise
         finally:
-            if not contender.claims and not contender.ended:
-                contender.abandon()
+            if not grant.claims and not grant.ended:
+                grant.abandon()
         self._report_release(claim, None)
 
     def _report_release(self, claim: Claim, error: LockError | None) -> None:
@@ -209,5 +198,5 @@ def _drop(lock: SessionLock, claim: Claim) -> None:
     """Take one hold from a claim."""
     claim.count -= 1
     if claim.ended:
-        claim.contender.claims -= 1
+        claim.grant.claims -= 1
         remove_lease(lock, claim)

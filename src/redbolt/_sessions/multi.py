@@ -1,4 +1,4 @@
-"""Several locks on ZooKeeper that are acquired together, for threads and for tasks."""
+"""Several locks that are acquired together, for threads and for tasks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Operations, acquire_all, release_all
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
-from redbolt._zookeeper.holding import SessionLock
+from redbolt._sessions.holding import SessionLock
 
 __all__ = ["MultiBase"]
 
@@ -19,7 +19,7 @@ L = TypeVar("L", bound=SessionLock)
 
 
 class MultiBase(MultiLockBase[L]):
-    """Several locks on ZooKeeper as one; see `MultiLockBase`."""
+    """Several locks as one; see `MultiLockBase`."""
 
     __slots__ = ()
 
@@ -27,8 +27,8 @@ class MultiBase(MultiLockBase[L]):
     release: Callable[..., Any]
 
     @staticmethod
-    def _lock_id(lock: SessionLock) -> tuple[str, str]:
-        return lock._hosts, lock._folder
+    def _lock_id(lock: SessionLock) -> tuple[str, bytes]:
+        return lock._identity
 
     def _acquiring(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
         locks: tuple[Any, ...] = self.locks

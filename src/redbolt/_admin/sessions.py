@@ -1,0 +1,97 @@
+"""``who``, ``ls``, ``watch``, ``unlock`` and ``doctor`` on ZooKeeper and on SQL databases."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from typing import Any, cast
+
+from redbolt._admin.held import Held, set_holder, shown
+from redbolt._admin.job_records import times_of
+from redbolt._backends import backend_of
+from redbolt._sessions.backend import Entry
+from redbolt._sessions.threads import ThreadLock
+from redbolt.errors import LockError
+
+__all__ = ["address", "evict", "examine", "find", "matching", "reason", "reset_job"]
+
+_LIMIT = 4.0  # seconds that the servers may take to answer
+
+
+def _lock(target: Any, name: str | bytes) -> ThreadLock:
+    return cast(ThreadLock, backend_of(target).lock_types()["Lock"](target, name, _LIMIT))
+
+
+def address(target: Any) -> str:
+    """The servers of a URL."""
+    return _lock(target, "any")._hosts
+
+
+def reason(target: Any, error: Exception) -> str:
+    """The message of an error. These servers do not echo passwords."""
+    return str(error)
+
+
+def find(target: Any, key: bytes) -> Held:
+    """Ask who holds a lock. Its token is the name of the entry, which is unique in any library."""
+    lock = _lock(target, key)
+    held = Held(shown(lock._key), lock._hosts)
+    try:
+        entries = lock._backend.entries()
+        held.rests_until, held.next_run, held.last_run = times_of(lock._backend.read_record())
+    except LockError as error:
+        held.error = str(error)
+        return held
+    if entries:
+        set_holder(held, entries[0].token)
+        held.kind, held.token, held.left = entries[0].kind, entries[0].name, entries[0].left
+        holders = _holders(entries)
+        held.others, held.waiting = len(holders) - 1 or None, len(entries) - len(holders) or None
+        if held.kind == "permit":  # only the callers know how many permits there are
+            held.others, held.waiting = held.waiting, None
+    return held
+
+
+def _holders(entries: list[Entry]) -> list[Entry]:
+    readers = next((at for at, entry in enumerate(entries) if entry.kind != "read"), len(entries))
+    return entries[: readers or 1]
+
+
+def matching(target: Any, pattern: bytes) -> Iterator[Held]:
+    """The held locks whose names match a pattern."""
+    for name in _lock(target, "any")._backend.names():
+        if fnmatchcase(name, pattern):
+            held = find(target, name)
+            if held.kind or held.error:
+                yield held
+
+
+def evict(url: str, name: str | bytes, held: Held) -> bool:
+    """Release a lock, if it still has this holder."""
+    backend = _lock(url, name)._backend
+    entries = backend.entries()
+    if not entries or entries[0].name != held.token:
+        return False
+    for entry in _holders(entries):
+        backend.evict(entry)
+    return True
+
+
+def reset_job(target: Any, key: bytes) -> bool:
+    """Clear the record of a job. Returns whether there was one."""
+    backend = _lock(target, key)._backend
+    if record := backend.read_record():
+        backend.clear_record()
+    return bool(record)
+
+
+def examine(url: str) -> dict[str, Any]:
+    """Check that a lock can be acquired and released."""
+    lock, problems = _lock(url, f"redbolt:doctor:{os.urandom(8).hex()}"), []
+    try:
+        with lock:
+            pass
+    except LockError as error:
+        problems.append(f"locks do not work: {error}")
+    return {"node": lock._hosts, "version": lock._product, "problems": problems, "hints": []}

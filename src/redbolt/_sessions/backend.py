@@ -1,0 +1,165 @@
+"""What ZooKeeper and the SQL databases provide for a lock. Their calls block."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass, field
+from typing import ClassVar, NamedTuple, Protocol
+
+from redbolt._base import process
+from redbolt._base.clock import now_ns
+
+__all__ = ["Entry", "Grant", "SessionBackend", "Waiter"]
+
+
+class Entry(NamedTuple):
+    """A holder or a waiter, as the servers know it. Of all but the first, only kind and name are read.
+
+    Attributes:
+        kind: "lock", "read", "write" or "permit".
+        name: unique among all that ever have this lock.
+        token: has the holder's label, unless another library has written it.
+        created_ms: when it was written, by the servers' clock.
+        left: seconds until it expires; None if it lasts as long as a session.
+    """
+
+    kind: str
+    name: str
+    token: bytes = b""
+    created_ms: int = 0
+    left: float | None = None
+
+
+class SessionBackend(Protocol):
+    """One name on the servers. Calls raise `NodesUnavailable` or `SetupError` if they get no answer."""
+
+    @property
+    def fault(self) -> str:
+        """Why the servers are known to be unavailable; otherwise empty. Sends nothing."""
+
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+        """Set ``waiter.granted``, unless the lock stays taken. A deadline in the past allows one attempt."""
+
+    def free(self) -> int:
+        """How many more callers can acquire the lock; at least 0."""
+
+    def entries(self) -> list[Entry]:
+        """The holders, and after them the waiters that the servers list."""
+
+    def evict(self, entry: Entry) -> None:
+        """Remove an entry, whoever has written it."""
+
+    def names(self) -> list[bytes]:
+        """The names on the same servers, among them all that are held."""
+
+    def read_record(self) -> bytes:
+        """The record of the job with this name; empty if there is none."""
+
+    def clear_record(self) -> None:
+        """Empty that record."""
+
+
+@dataclass(eq=False, kw_only=True)
+class Grant:
+    """An acquired lock. A backend adds the calls to its servers.
+
+    Attributes:
+        fence: higher than that of each earlier holder.
+        ended: whether it was released.
+        lost: why it was lost, once that is known.
+        over: set when it is released, or gone from the servers.
+        hold_until_ns: the end of ``max_hold``.
+        claims: how many claims share it.
+    """
+
+    fence: int = 0
+    ended: bool = False
+    lost: str = ""
+    over: threading.Event = field(default_factory=threading.Event)
+    hold_until_ns: int | None = None
+    claims: int = 0
+    _generation: int = field(default_factory=lambda: process.generation)
+
+    _silence: ClassVar[str]  # the reason of a loss by the clock
+
+    def confirmed_until_ns(self) -> int:
+        """The time until which the servers are known to keep it."""
+        raise NotImplementedError
+
+    def is_there(self) -> bool:
+        """Ask the servers whether they still have it."""
+        raise NotImplementedError
+
+    def last_run(self) -> tuple[bytes, int]:
+        """The record of the job with this name, and the servers' time of this run in milliseconds."""
+        raise NotImplementedError
+
+    def release(self, record: bytes | None = None) -> None:
+        """Release it, and store the record of a job. Raises `LockLost` or `ReleaseUnconfirmed`."""
+        raise NotImplementedError
+
+    def withdraw(self) -> None:
+        """Release it before anybody has used it. Raises nothing if the servers do not answer."""
+        raise NotImplementedError
+
+    def abandon(self) -> None:
+        """Give it up without waiting for the servers. They remove it as soon as they answer."""
+        raise NotImplementedError
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it belongs to the parent of this process."""
+        return self._generation != process.generation
+
+    def valid_until_ns(self) -> int:
+        """The time until which the lock is guaranteed; 0 after it has ended."""
+        until_ns = 0 if self.ended or self.lost or self.is_inherited else self.confirmed_until_ns()
+        return until_ns if self.hold_until_ns is None else min(until_ns, self.hold_until_ns)
+
+    @property
+    def held(self) -> bool:
+        """Whether it is held, by the local clock. Once lost, it stays lost, even if the servers answer."""
+        if now_ns() < self.valid_until_ns():
+            return True
+        if not self.ended and not self.lost:
+            is_overdue = self.hold_until_ns is not None and now_ns() >= self.hold_until_ns
+            self.lost = "max_hold has elapsed" if is_overdue else self._silence
+        return False
+
+    @property
+    def reason(self) -> str:
+        """Why the lock was lost; empty if it was not."""
+        return "" if self.held else self.lost
+
+    def lose(self, reason: str) -> None:
+        """The servers no longer have it. That is a loss, unless it was released."""
+        if not self.ended and not self.lost:
+            self.lost = reason
+            self.over.set()
+
+    def end(self) -> None:
+        """Note that it is no longer held."""
+        self.ended = True
+        self.over.set()
+
+
+class Waiter:
+    """One acquire, which another thread may cancel. ``granted`` is its result."""
+
+    def __init__(self) -> None:
+        self.granted: Grant | None = None
+        self.cancelled = False
+        self.wake = threading.Event()
+
+    def grant(self, granted: Grant) -> None:
+        """Set the result, or give it up if the acquire was cancelled meanwhile."""
+        self.granted = granted
+        if self.cancelled:
+            granted.abandon()
+
+    def cancel(self) -> None:
+        """Stop waiting, and give up what was granted."""
+        self.cancelled = True
+        self.wake.set()
+        if (granted := self.granted) is not None:
+            granted.abandon()

@@ -1,0 +1,217 @@
+"""What the locks for threads and for tasks have in common, apart from acquiring and releasing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, ClassVar
+
+from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds
+from redbolt._base.clock import now_ns
+from redbolt._base.tokens import read_label
+from redbolt._holders.blocks import Block
+from redbolt._holders.callers import Caller, Name, lease_of
+from redbolt._holders.labels import Holder
+from redbolt._holders.multi_base import waiting_limits
+from redbolt._sessions.backend import Grant, SessionBackend
+from redbolt._sessions.claims import Claim
+from redbolt.errors import LockTimeout, quoted
+
+__all__ = ["SessionBase"]
+
+_OF_HOLDERS = frozenset(("_own_leases", "_open_blocks", "_is_per_caller", "_reentry_name"))
+_ELSEWHERE = {"adopt", "lease", "nodes", "set_permits", "waiting"}
+
+
+class SessionBase:
+    """A lock that is kept alive for as long as its process holds it, without the calls that wait.
+
+    Attributes:
+        name: the name of the lock.
+        timeout: the seconds for which the lock stays held if its process dies.
+    """
+
+    _hosts: str  # the servers, for messages
+    _product: str
+    _lifetime: ClassVar[str]  # explains why there is no such method as {what}
+    _own_options: ClassVar[str] = ""
+    _is_reentrant: ClassVar[bool] = False
+    # Pickles of earlier versions lack these.
+    _token_label = b""
+    _lock_steps: Any = None
+    _thread_local = True
+    _max_hold: float | None = None
+    _on_lost: Callable[[Any, str], object] | None = None
+
+    def __init__(
+        self,
+        name: str | bytes,
+        timeout: Seconds,
+        *,
+        blocking: bool = True,
+        blocking_timeout: Seconds | None = None,
+        prefix: str = "",
+        thread_local: bool = True,
+        max_hold: Seconds | None = None,
+        on_lost: Callable[[Any, str], object] | None = None,
+        **unknown: object,
+    ) -> None:
+        if unknown:
+            raise TypeError(
+                f"a lock on {self._product} has no option {', '.join(unknown)}; it has timeout, blocking,"
+                f" blocking_timeout, prefix, {self._own_options}thread_local, max_hold and on_lost"
+            )
+        if on_lost is not None and not callable(on_lost):
+            raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
+        if not check_bool(thread_local, "thread_local") and self._is_reentrant:
+            raise ValueError("thread_local must be True for a reentrant lock, which belongs to its caller")
+        self.name = name
+        self.timeout = seconds(timeout, "timeout")
+        self.blocking = check_bool(blocking, "blocking")
+        self.blocking_timeout = (
+            None if blocking_timeout is None else seconds(blocking_timeout, "blocking_timeout", zero=True)
+        )
+        self._key = key_bytes(prefix, name)
+        self._thread_local, self._on_lost = thread_local, on_lost
+        self._max_hold = None if max_hold is None else seconds(max_hold, "max_hold")
+        self._hold_nothing()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name not in _OF_HOLDERS}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._hold_nothing()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {quoted(self.name)} on {self._hosts}>"
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _ELSEWHERE:
+            raise AttributeError(
+                f"{name} is for locks on Redis and Valkey; a lock on {self._product} has none"
+            )
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+    @property
+    def _backend(self) -> SessionBackend:
+        """This name on the servers, by the connections of the current process."""
+        raise NotImplementedError
+
+    @property
+    def _identity(self) -> tuple[str, bytes]:
+        """Equal for all objects of the same lock. It sorts the same in all processes."""
+        raise NotImplementedError
+
+    @property
+    def _kind(self) -> str:
+        """See `redbolt._sessions.backend.Entry`."""
+        return "lock"
+
+    def _node_faults(self) -> dict[str, str]:
+        fault = self._backend.fault
+        return {self._hosts: fault} if fault else {}
+
+    def _hold_nothing(self) -> None:
+        """Set up what `redbolt._holders.callers.Owned` has."""
+        self._own_leases: dict[int, Any] = {}
+        self._open_blocks: list[Block] = []
+        self._is_per_caller = self._thread_local
+        self._reentry_name: Name | None = (*self._identity, b"") if self._is_reentrant else None
+
+    def _calling(self) -> Caller:
+        """The thread or task for which a call is made."""
+        raise NotImplementedError
+
+    # ---- local state ----
+
+    def _mine(self) -> Claim | None:
+        claim: Claim | None = lease_of(self, self._calling())
+        return None if claim is None or claim.grant.is_inherited else claim
+
+    def _grant(self) -> Grant | None:
+        mine = self._mine()
+        return None if mine is None else mine.grant
+
+    @property
+    def held(self) -> bool:
+        """Whether the caller holds the lock, by the local clock. No server is asked."""
+        mine = self._mine()
+        return mine is not None and mine.held
+
+    def left(self) -> float:
+        """Seconds for which the lock is still valid if the servers stop answering; 0.0 if it is not
+        held.
+        """
+        mine = self._mine()
+        return 0.0 if mine is None else max(0.0, (mine.grant.valid_until_ns() - now_ns()) / 1e9)
+
+    @property
+    def fence(self) -> int | None:
+        """A number that is higher than those of all earlier holders; None if the lock is not held."""
+        mine = self._mine()
+        return None if mine is None else mine.fence
+
+    def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
+        """Not supported: the lock lasts until it is released.
+
+        Raises:
+            TypeError: always.
+        """
+        raise TypeError(self._lifetime.format(what="extend()"))
+
+    def reacquire(self) -> bool:
+        """Not supported: the lock lasts until it is released.
+
+        Raises:
+            TypeError: always.
+        """
+        raise TypeError(self._lifetime.format(what="reacquire()"))
+
+    def transaction(self, *keys: Any, **options: Any) -> Any:
+        """Not supported: transactions are for data on Redis.
+
+        Raises:
+            TypeError: always.
+        """
+        raise TypeError("transactions are for data on the server of a lock: use fence with data elsewhere")
+
+    # ---- for the calls that wait ----
+
+    def _deadline_ns(self, blocking: bool | None, blocking_timeout: Seconds | None) -> int | None:
+        """The deadline of an acquire; None for no limit."""
+        blocking, limit = waiting_limits(self, blocking, blocking_timeout)
+        if not blocking:
+            limit = 0.0
+        return None if limit is None else now_ns() + int(limit * 1e9)
+
+    def _timeout(self, holder: Holder | None) -> LockTimeout:
+        """The error of a ``with`` statement that did not get the lock."""
+        return LockTimeout(
+            f"lock {quoted(self.name)} was not acquired in the time given: somebody else holds it: {holder}"
+        )
+
+    # ---- questions ----
+
+    def _find_holder(self) -> Holder | None:
+        entries = self._backend.entries()
+        if not entries:
+            return None
+        _, name, token, created_ms, left = entries[0]
+        label = read_label(token)
+        if label is None:
+            return Holder(token or name.encode(), since=datetime.fromtimestamp(created_ms / 1000, UTC))
+        since = datetime.fromtimestamp(label.since, UTC)
+        return Holder(
+            token,
+            host=label.host,
+            pid=label.pid,
+            caller=label.caller,
+            place=label.place,
+            since=since,
+            left=self.timeout if left is None else left,
+        )
+
+    @staticmethod
+    def _is_owned(mine: Grant | None) -> bool:
+        return mine is not None and mine.held and mine.is_there() and mine.held

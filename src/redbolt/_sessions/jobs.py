@@ -1,0 +1,66 @@
+"""The lock of a job's run, and the record of its last run."""
+
+from __future__ import annotations
+
+import re
+from typing import ClassVar, Final
+
+from redbolt._base.clock import now_ns
+from redbolt._operations.once import Period, Schedule
+from redbolt._sessions.backend import Grant, Waiter
+from redbolt._sessions.holding import SessionLock
+from redbolt.errors import NodesUnavailable
+
+__all__ = ["OnceLock"]
+
+_CLEANUP_NS: Final = 2_000_000_000  # after an outage, unanswered attempts may still be in the way
+
+
+class OnceLock(SessionLock):
+    """The lock of one run. A record says when the job may run again, when it is due and when its last
+    successful run began, by the rules of ``once_release.lua`` and the servers' clock.
+    """
+
+    _schedule: ClassVar[Schedule]
+    _period: Period
+    _succeeded = False
+    _began_ms = _due_ms = _last_ms = 0
+
+    def _take(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+        until_ns = now_ns() + int(self.timeout * 1e9)
+        while True:
+            try:
+                super()._take(label, deadline_ns, waiter)
+                break
+            except NodesUnavailable:
+                if now_ns() >= until_ns:
+                    raise
+                deadline_ns = now_ns() + _CLEANUP_NS
+        if (grant := waiter.granted) is None:
+            return
+        record, self._began_ms = grant.last_run()
+        self._schedule.warn_if_far(self.name, self._began_ms)
+        self._period = self._schedule.period_at(self._began_ms)
+        found = re.match(rb"(\d+) (\d+) ?(\d+)?", record)
+        free_ms, self._due_ms, self._last_ms = map(int, found.groups(b"0")) if found else (0, 0, 0)
+        rest_ms = free_ms - self._began_ms
+        if rest_ms > max(self._period.every, self._period.least):  # the clock was set back
+            self._due_ms = 0
+        elif rest_ms > 0:
+            waiter.granted = None
+            grant.withdraw()
+
+    def _note_success(self) -> None:
+        self._succeeded = True
+
+    def _release_grant(self, grant: Grant) -> None:
+        period, began_ms, due_ms = self._period, self._began_ms, self._due_ms
+        free_ms = began_ms + period.least
+        if self._succeeded and period.due:
+            free_ms, due_ms = max(free_ms, period.due - period.early), period.due
+        elif self._succeeded:
+            if not began_ms + 2 * period.early - period.every < due_ms <= began_ms + period.early:
+                due_ms = began_ms
+            due_ms += period.every
+            free_ms = max(free_ms, due_ms - period.early, began_ms + period.every // 3)
+        grant.release(b"%d %d %d" % (free_ms, due_ms, began_ms if self._succeeded else self._last_ms))

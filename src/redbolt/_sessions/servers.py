@@ -1,0 +1,76 @@
+"""What the results of `connect` have in common on ZooKeeper and on SQL databases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, ClassVar, Generic, TypeVar, Unpack, cast
+
+from redbolt._base.arguments import Seconds
+from redbolt._base.signatures import lists_options
+from redbolt._connected_calls import WithDecorators, distinct_names, leader_method
+from redbolt._profile.keywords import SessionMemberKeywords
+from redbolt._profile.options import waiting_of_several, with_timeout
+from redbolt._sessions.base import SessionBase
+from redbolt.election import leader
+
+__all__ = ["SessionServers"]
+
+_Multi = TypeVar("_Multi")
+_ON_REDIS = frozenset(
+    [
+        "red_lock",
+        "reentrant_red_lock",
+        "fenced_lock",
+        "fair_lock",
+        "read_write_lock",
+        "semaphore",
+        "plain_semaphore",
+        "count_down_latch",
+    ]
+)
+
+
+class SessionServers(WithDecorators, Generic[_Multi]):
+    """Creates locks on the same servers. ``_types`` has their classes by name."""
+
+    _types: ClassVar[dict[str, Any]]
+    _offers: ClassVar[str]
+
+    leader = leader_method(leader)
+
+    def __init__(self, url: Any, options: Mapping[str, Any]) -> None:
+        super().__init__((url,), options)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"_url": self._nodes[0], "_options": self._options}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        SessionServers.__init__(self, state["_url"], state["_options"])
+
+    def __repr__(self) -> str:
+        return f"<Servers {self._types['Lock'](self._nodes[0], 'name')._hosts}>"
+
+    def _make(
+        self, type_name: str, timeout: Seconds | None, options: Mapping[str, Any], *arguments: Any
+    ) -> Any:
+        options = with_timeout(self._options, timeout, options)
+        return self._types[type_name](self._nodes[0], *arguments, **options)
+
+    @lists_options(SessionBase)
+    def multi_lock(
+        self,
+        *names: str | bytes | Iterable[str | bytes],
+        timeout: Seconds | None = None,
+        blocking: bool | None = None,
+        blocking_timeout: Seconds | None = None,
+        **options: Unpack[SessionMemberKeywords],
+    ) -> _Multi:
+        """A `MultiLock` of a `Lock` for each name."""
+        locks = [self._make("Lock", timeout, options, name) for name in distinct_names(names)]
+        waiting = waiting_of_several(self._options, blocking, blocking_timeout)
+        return cast(_Multi, self._types["MultiLock"](*locks, **waiting))
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        if name in _ON_REDIS:
+            raise TypeError(f"{name} is for Redis and Valkey; {self._offers}. Each lock has a fence there")
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")

@@ -1,0 +1,235 @@
+"""The methods of the locks for tasks. A backend blocks, so each call has a thread of its own meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, suppress
+from contextvars import ContextVar
+from functools import partial
+from types import TracebackType
+from typing import Any, Final, Self, TypeVar
+
+from redbolt._base.arguments import Seconds
+from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.callers import Caller
+from redbolt._holders.calls import Calls, await_calls
+from redbolt._holders.guard import BlockGuard
+from redbolt._holders.labels import Holder
+from redbolt._holders.tasks import NO_TASK, caller_of, running_task
+from redbolt._sessions.backend import Waiter
+from redbolt._sessions.holding import SessionLock
+from redbolt._sessions.multi import MultiBase
+from redbolt._sessions.threads import Lost as ThreadLost
+from redbolt.errors import LockError, LockLost
+
+__all__ = ["Lost", "TaskLock", "TaskMultiLock", "coroutine_function", "for_caller", "in_thread"]
+
+L = TypeVar("L", bound="TaskLock")
+T = TypeVar("T")
+
+_CHECK: Final = 0.05  # seconds between two checks of whether a lock was released
+
+
+# The task that runs a call, and the one that made it. They differ under `asyncio.wait_for` or `gather`.
+_acting: ContextVar[tuple[Any, Any]] = ContextVar("redbolt_acting", default=(None, None))
+
+
+def _calling_task() -> asyncio.Task[Any] | None:
+    task, (runner, caller) = running_task(), _acting.get()
+    return caller if runner is task else task
+
+
+def coroutine_function(function: T) -> T:
+    """Mark a function that returns a coroutine, so that ``mock.patch`` replaces it with an ``AsyncMock``."""
+    if hasattr(inspect, "markcoroutinefunction"):
+        inspect.markcoroutinefunction(function)
+    else:  # Python 3.11
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
+
+
+def for_caller(calls: Calls) -> Coroutine[Any, Any, Any]:
+    """Run an algorithm for the task that calls this, whichever task awaits it."""
+    caller = _calling_task()
+
+    async def run() -> Any:
+        task = running_task()
+        before = _acting.set((task, caller or task))
+        try:
+            return await await_calls(calls)
+        finally:
+            with suppress(ValueError):  # a destroyed task is closed in another context
+                _acting.reset(before)
+
+    return run()
+
+
+async def in_thread(call: Callable[[], T], waiter: Waiter | None = None) -> T:
+    """Run a call in a thread. If the task is cancelled, so is the waiter, and the call is waited for."""
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[T] = loop.create_future()
+
+    def conclude(result: T | None, error: BaseException | None) -> None:
+        if future.done():
+            return
+        if error is None:
+            future.set_result(result)  # type: ignore[arg-type]
+        else:
+            future.set_exception(error)
+
+    def work() -> None:
+        try:
+            answer = call(), None
+        except BaseException as error:
+            answer = None, error  # type: ignore[assignment]
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(conclude, *answer)
+
+    threading.Thread(target=work, name="redbolt call", daemon=True).start()
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        if waiter is not None:
+            waiter.cancel()
+        await asyncio.wait([future])
+        raise
+
+
+class Lost(ThreadLost):
+    """Whether a lock was lost, and why."""
+
+    async def wait(self, timeout: Seconds | None = None) -> bool:  # type: ignore[override]
+        """Wait until the lock is lost (True), or until it is released or the timeout expires (False)."""
+        for pause in self._pauses(timeout):
+            await asyncio.sleep(min(pause, _CHECK))
+        return self.is_set()
+
+
+class _Guard(BlockGuard[L]):
+    """The context manager of `Lock.guard`."""
+
+    def __init__(self, lock: L) -> None:
+        super().__init__()
+        self._lock = lock
+        self._anchor = object()
+
+    def _holds(self) -> bool:
+        return self._lock._mine() is not None
+
+    async def _acquire(self) -> None:
+        await await_calls(self._lock._entering(self._anchor))
+
+    def _held(self) -> tuple[L, Lost]:
+        return self._lock, self._lock.lost
+
+    async def _exit(self, error: BaseException | None) -> None:
+        await await_calls(self._lock._exiting(self._anchor, error))
+
+    async def _release_lost(self) -> None:
+        if (grant := self._lock._grant()) is not None:
+            grant.abandon()
+        with suppress(LockError):
+            await self._exit(None)
+
+    def _error(self, reason: str) -> LockLost:
+        return self._lock._lost_error(reason)
+
+
+class _WithBlocks:
+    __slots__ = ()
+
+    _entering: Callable[..., Calls]
+
+    @coroutine_function
+    def __aenter__(self) -> Coroutine[Any, Any, Self]:
+        return for_caller(self._entering(anchor_of_block()))
+
+    @coroutine_function
+    def __aexit__(
+        self: Any,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> Coroutine[Any, Any, None]:
+        return for_caller(self._exiting(anchor_of_block(), error))
+
+
+class TaskLock(SessionLock, _WithBlocks):
+    """A lock that belongs to the task that has acquired it."""
+
+    def _calling(self) -> Caller:
+        task = _calling_task()
+        if task is None and self._thread_local:
+            raise RuntimeError(NO_TASK)
+        return caller_of(task)
+
+    def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+        return in_thread(call, waiter)
+
+    def _run(self, calls: Calls) -> Any:
+        return await_calls(calls)
+
+    @property
+    def lost(self) -> Lost:
+        """Whether the current lock was lost; see `Lost`."""
+        return Lost(self._grant())
+
+    @coroutine_function
+    def acquire(
+        self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
+    ) -> Coroutine[Any, Any, bool]:
+        """Acquire the lock, as its twin for threads does. A cancelled call does not leave it held."""
+        return for_caller(self._acquiring(blocking, blocking_timeout))
+
+    @coroutine_function
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Release the lock, as its twin for threads does."""
+        return for_caller(self._releasing())
+
+    async def locked(self) -> bool:
+        """Ask the servers whether an attempt to acquire the lock would fail."""
+        return not await in_thread(self._backend.free)
+
+    @coroutine_function
+    def owned(self) -> Coroutine[Any, Any, bool]:
+        """Ask the servers whether the caller still holds the lock."""
+        return for_caller(self._checking())
+
+    def _checking(self) -> Calls:
+        return (yield partial(in_thread, partial(self._is_owned, self._grant())))
+
+    async def holder(self) -> Holder | None:
+        """Ask the servers who holds the lock; None if it is free."""
+        return await in_thread(self._find_holder)
+
+    def guard(self) -> AbstractAsyncContextManager[Self]:
+        """Return a context manager that cancels its block when the lock is lost.
+
+        See `redbolt.asyncio.Lock.guard`. The block gets this object, since there is no lease.
+        """
+        return _Guard(self)
+
+
+class TaskMultiLock(MultiBase[L], _WithBlocks):
+    """Several locks of a task."""
+
+    __slots__ = ()
+
+    @coroutine_function
+    def acquire(
+        self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
+    ) -> Coroutine[Any, Any, bool]:
+        """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
+        return for_caller(self._acquiring(blocking, blocking_timeout))
+
+    @coroutine_function
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Release all locks. Raises the first error when all have been tried."""
+        return for_caller(self._releasing())
+
+    async def locked(self) -> bool:
+        """Ask the servers whether an attempt to acquire all locks would fail."""
+        return any([await lock.locked() for lock in self.locks])

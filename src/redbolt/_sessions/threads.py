@@ -1,0 +1,150 @@
+"""The methods of the locks for threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from types import TracebackType
+from typing import Any, Self, TypeVar
+
+from redbolt._base.arguments import Seconds, seconds
+from redbolt._base.clock import now_ns
+from redbolt._holders.blocks import anchor_of_block
+from redbolt._holders.callers import calling_thread
+from redbolt._holders.calls import Calls, make_calls
+from redbolt._holders.labels import Holder
+from redbolt._sessions.backend import Grant
+from redbolt._sessions.holding import SessionLock
+from redbolt._sessions.multi import MultiBase
+from redbolt.lease import Loss
+
+__all__ = ["Lost", "ThreadLock", "ThreadMultiLock"]
+
+L = TypeVar("L", bound="ThreadLock")
+
+
+class Lost(Loss):
+    """Whether a lock was lost, and why; see `redbolt.Lock.lost`."""
+
+    def __init__(self, grant: Grant | None) -> None:
+        self._grant = grant
+
+    @property
+    def reason(self) -> str:
+        """Why it was lost; empty if it was not."""
+        return "" if self._grant is None else self._grant.reason
+
+    def wait(self, timeout: Seconds | None = None) -> bool:
+        """Wait until the lock is lost (True), or until it is released or the timeout expires (False)."""
+        for pause in self._pauses(timeout):
+            assert self._grant is not None
+            self._grant.over.wait(pause)
+        return self.is_set()
+
+    def _expiry_ns(self) -> int | None:
+        grant = self._grant
+        return None if grant is None or grant.ended else grant.valid_until_ns()
+
+    def _pauses(self, timeout: Seconds | None) -> Iterator[float]:
+        """`_wake_times` as seconds to sleep. They are short, because the end of a session wakes nobody."""
+        for end_ns in self._wake_times(None if timeout is None else seconds(timeout, "timeout", zero=True)):
+            yield min(0.2, max(0.001, (end_ns - now_ns()) / 1e9))
+
+
+class _WithBlocks:
+    __slots__ = ()
+
+    _entering: Callable[..., Calls]
+
+    def __enter__(self) -> Self:
+        make_calls(self._entering(anchor_of_block()))
+        return self
+
+    def __exit__(
+        self: Any,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        make_calls(self._exiting(anchor_of_block(), error))
+
+
+class ThreadLock(SessionLock, _WithBlocks):
+    """A lock that belongs to the thread that has acquired it."""
+
+    _calling = staticmethod(calling_thread)
+
+    def _run(self, calls: Calls) -> Any:
+        return make_calls(calls)
+
+    @property
+    def lost(self) -> Lost:
+        """Whether the current lock was lost; see `Lost`."""
+        return Lost(self._grant())
+
+    def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
+        """Acquire the lock.
+
+        Args:
+            blocking, blocking_timeout: as in the constructor, for this call.
+
+        Returns:
+            True if the lock was acquired; False if somebody else still holds it.
+
+        Raises:
+            LockError: the caller holds the lock already.
+            NodesUnavailable: the servers did not answer in the waiting time, or for ``timeout``.
+            SetupError: the servers refuse it.
+        """
+        return bool(make_calls(self._acquiring(blocking, blocking_timeout)))
+
+    def release(self) -> None:
+        """Release the lock.
+
+        Raises:
+            LockNotOwned: the caller does not hold the lock.
+            LockLost: it was lost before.
+            ReleaseUnconfirmed: the servers did not answer. The lock is released as soon as they do.
+        """
+        make_calls(self._releasing())
+
+    def locked(self) -> bool:
+        """Ask the servers whether an attempt to acquire the lock would fail.
+
+        Raises:
+            NodesUnavailable: they did not answer.
+        """
+        return not self._backend.free()
+
+    def owned(self) -> bool:
+        """Ask the servers whether the caller still holds the lock.
+
+        Raises:
+            NodesUnavailable: they did not answer.
+        """
+        return self._is_owned(self._grant())
+
+    def holder(self) -> Holder | None:
+        """Ask the servers who holds the lock; None if it is free.
+
+        Raises:
+            NodesUnavailable: they did not answer.
+        """
+        return self._find_holder()
+
+
+class ThreadMultiLock(MultiBase[L], _WithBlocks):
+    """Several locks of a thread."""
+
+    __slots__ = ()
+
+    def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
+        """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
+        return bool(make_calls(self._acquiring(blocking, blocking_timeout)))
+
+    def release(self) -> None:
+        """Release all locks. Raises the first error when all have been tried."""
+        make_calls(self._releasing())
+
+    def locked(self) -> bool:
+        """Ask the servers whether an attempt to acquire all locks would fail."""
+        return any(lock.locked() for lock in self.locks)
