@@ -85,6 +85,7 @@ nav:
       - multi.md
       - redisson.md
       - zookeeper.md
+      - sql.md
   - Deployment:
       - connecting.md
       - choosing.md
@@ -105,6 +106,7 @@ nav:
       - api/admin.md
       - api/errors.md
       - api/zookeeper.md
+      - api/sql.md
       - api/testing.md
       - api/compat.md
   - Background:

@@ -104,6 +104,11 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         help="cycles on one server, on a quorum, and on one and three ZooKeeper servers; about two minutes",
     )
     add(
+        "--sql",
+        action="store_true",
+        help="cycles on PostgreSQL and MariaDB, beside their bare statements and peers; about two minutes",
+    )
+    add(
         "--ways",
         action="store_true",
         help="cycles over TLS, by Sentinel, in a cluster and with latency; about two minutes",
@@ -141,9 +146,9 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     args = parser.parse_args(argv)
     if args.rows and not args.tables:
         parser.error("--rows is for `python -m bench usage`, `sales` and `workers`")
-    others = args.peers, args.types, args.zookeeper, args.ways, args.asyncio is not None
+    others = args.peers, args.types, args.zookeeper, args.sql, args.ways, args.asyncio is not None
     if args.tables and any(others):
-        parser.error(f"{args.tables} takes none of --peers, --types, --zookeeper, --ways, --asyncio")
+        parser.error(f"{args.tables} takes none of --peers, --types, --zookeeper, --sql, --ways, --asyncio")
     if args.plot and args.tables == "sales":
         parser.error(f"{args.tables} has no --plot")
     if args.plot and args.tables == "usage" and args.rows:
@@ -152,8 +157,8 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         parser.error("workers sell for a time: give --seconds instead of --cycles")
     if args.unix and args.nodes:
         parser.error("--unix is for the throwaway servers; give --nodes unix:// URLs")
-    if args.types + args.zookeeper + args.ways + (args.asyncio is not None) > 1:
-        parser.error("--types, --zookeeper, --ways and --asyncio are different runs")
+    if args.types + args.zookeeper + args.sql + args.ways + (args.asyncio is not None) > 1:
+        parser.error("--types, --zookeeper, --sql, --ways and --asyncio are different runs")
     if any(value is not None and value <= 0 for value in (args.passes, args.seconds, args.cycles)):
         parser.error("--passes, --seconds and --cycles must be above 0")
     if args.plot and (why := unfit(args.plot)):
@@ -222,6 +227,11 @@ def choose(
         from bench.cycles.zookeeper import OnZooKeeper
 
         yield closed(OnZooKeeper(setup))
+        return
+    if args.sql:
+        from bench.cycles import sql
+
+        yield from (closed(sql.OnDatabase(setup, server)) for server in sql.SERVERS)
         return
     if args.ways:
         from bench.cycles.connections import FarAway, Ways

@@ -43,7 +43,7 @@ jobs:
           python-version: ${{ matrix.python }}
           allow-prereleases: true
       - run: .ci/bare make test # with only what the README asks for
-      - run: sudo apt-get update && sudo apt-get install -y redis-server zookeeper nutcracker && sudo systemctl stop redis-server
+      - run: sudo apt-get update && sudo apt-get install -y redis-server zookeeper nutcracker postgresql mariadb-server && sudo systemctl stop redis-server
       - run: make test-rest
 
   oldest: # the oldest allowed versions of redis-py and of each extra
@@ -56,7 +56,7 @@ jobs:
       - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
         with:
           python-version: "3.11"
-      - run: sudo apt-get update && sudo apt-get install -y zookeeper
+      - run: sudo apt-get update && sudo apt-get install -y zookeeper postgresql mariadb-server
       - run: make test-oldest
 
   servers: # the suite above runs on the newest Valkey and on the Redis of Ubuntu
@@ -93,7 +93,7 @@ jobs:
       - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
         with:
           python-version: "3.13"
-      - run: sudo apt-get update && sudo apt-get install -y zookeeper
+      - run: sudo apt-get update && sudo apt-get install -y zookeeper postgresql mariadb-server
       - run: make sanitize
 
   faults:

@@ -10,22 +10,23 @@ from importlib import import_module
 from typing import Any
 
 from redbolt._base.connected import Connected
+from redbolt._clients.client_types import is_database
 from redbolt._clients.urls import several_servers
 from redbolt._operations.once import OnceLayout, Schedule
 from redbolt._profile.layout import Layout
 from redbolt.node import Node
 
-__all__ = ["Backend", "backend_of", "is_zookeeper", "lock_types_for", "servers_of"]
+__all__ = ["Backend", "Sessions", "backend_of", "lock_types_for", "servers_of"]
 
 
 class Backend:
     """Redis and Valkey. Other backends override each member.
 
     Attributes:
-        has_leases: whether locks take ``renew``, ``retry`` and ``fence``, and ``timeout`` limits a hold.
+        is_redis: whether locks take ``renew``, ``retry`` and ``fence``, and ``timeout`` limits a hold.
     """
 
-    has_leases = True
+    is_redis = True
 
     def lock_types(self, for_tasks: bool = False) -> dict[str, Any]:
         """Its lock classes that take servers and a name and support ``with``, by class name."""
@@ -54,14 +55,21 @@ class Backend:
         return ttl
 
 
-class ZooKeeper(Backend):
-    """Locks that last as long as a session. They are imported at first use, since kazoo is optional."""
+class Sessions(Backend):
+    """The locks of `redbolt.sql` or `redbolt.zookeeper`, which are imported at first use."""
 
-    has_leases = False
+    is_redis = False
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def module(self, for_tasks: bool = False) -> Any:
+        """Its public module."""
+        return import_module(f"redbolt.asyncio.{self._name}" if for_tasks else f"redbolt.{self._name}")
 
     def lock_types(self, for_tasks: bool = False) -> dict[str, Any]:
-        module = import_module("redbolt.asyncio.zookeeper" if for_tasks else "redbolt.zookeeper")
-        return _by_name([module.Lock, module.ReentrantLock, module.Semaphore])
+        types = self.module(for_tasks).Servers._types
+        return {name: types[name] for name in ("Lock", "ReentrantLock", "Semaphore") if name in types}
 
     def once_type(self, base: Any, schedule: Schedule) -> Any:
         from redbolt._sessions.jobs import OnceLock
@@ -72,7 +80,7 @@ class ZooKeeper(Backend):
         return lock.fence
 
     def validity(self, lock: Any, ttl: float) -> float:
-        return 0.6 * int(lock._session.timeout_ns) / 1e9
+        return ttl if self._name == "sql" else 0.6 * int(lock._session.timeout_ns) / 1e9
 
 
 @cache
@@ -103,25 +111,22 @@ def _by_name(classes: list[type]) -> dict[str, Any]:
     return {one.__name__: one for one in classes}
 
 
-def is_zookeeper(servers: object) -> bool:
-    """Whether it is a URL or a client of ZooKeeper. This does not import kazoo."""
-    if isinstance(servers, Connected):
-        return any(map(is_zookeeper, servers._nodes))
-    if isinstance(servers, str):
-        return servers.startswith(("zk://", "zks://", "zookeeper://", "zookeepers://"))
-    return isinstance(servers, getattr(sys.modules.get("kazoo.client"), "KazooClient", ()))
-
-
 def backend_of(servers: object) -> Backend:
-    """The backend for a URL, a client, or several."""
-    return ZooKeeper() if is_zookeeper(servers) else Backend()
+    """The backend for a URL, a client, or several. This imports no driver."""
+    if isinstance(servers, Connected):
+        servers = servers._nodes[0]
+    if isinstance(servers, getattr(sys.modules.get("kazoo.client"), "KazooClient", ())) or (
+        isinstance(servers, str) and servers.startswith(("zk://", "zks://", "zookeeper://", "zookeepers://"))
+    ):
+        return Sessions("zookeeper")
+    return Sessions("sql") if is_database(servers) else Backend()
 
 
 def servers_of(client: object) -> tuple[Any, str]:
     """The server or servers, for any number of locks, and the name of the class of plain locks there."""
     if isinstance(client, Connected):
         return client, "RedLock" if client._nodes[1:] else "Lock"
-    several = None if is_zookeeper(client) else several_servers(client)
+    several = several_servers(client) if backend_of(client).is_redis else None
     return (client, "Lock") if several is None else (several, "RedLock")
 
 

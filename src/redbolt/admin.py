@@ -10,11 +10,11 @@ from redis import RedisError
 
 from redbolt._admin.backends import admin_for
 from redbolt._admin.held import Held
-from redbolt._backends import is_zookeeper
+from redbolt._backends import backend_of
 from redbolt._base.arguments import key_bytes
 from redbolt._base.connected import Connected, prefix_for
 from redbolt._base.redirects import redirects
-from redbolt._clients.client_types import ZooKeeperClient
+from redbolt._clients.client_types import SessionClient
 from redbolt._clients.urls import several_servers
 from redbolt._clients.valkey_errors import errors_for_any_client
 from redbolt.errors import RedboltError, quoted
@@ -23,7 +23,7 @@ from redbolt.node import NodeLike, as_nodes, check_key
 
 __all__ = ["Held", "ls", "reset", "who"]
 
-_ServersLike: TypeAlias = NodeLike | Iterable[NodeLike] | ZooKeeperClient
+_ServersLike: TypeAlias = NodeLike | Iterable[NodeLike] | SessionClient
 
 
 def who(servers: _ServersLike, name: str | bytes, *, prefix: str | bytes = "") -> list[Held]:
@@ -97,7 +97,7 @@ def _resolve(servers: Any, name: str | bytes, prefix: str | bytes) -> tuple[tupl
         prefix, servers = prefix_for(servers, prefix), servers._nodes
         servers = servers if servers[1:] else servers[0]
     key = key_bytes(prefix, name)
-    if is_zookeeper(servers):
+    if not backend_of(servers).is_redis:
         return (servers,), key
     several = several_servers(servers)
     nodes = as_nodes((servers,) if several is None else several)

@@ -12,7 +12,7 @@ from typing import Final, Self, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
-from redbolt._clients.client_types import ZooKeeperClient
+from redbolt._clients.client_types import SessionClient
 from redbolt._holders.callers import ANYBODY, calling_thread
 from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt._lock.base import LockBase
@@ -26,7 +26,9 @@ from redbolt.node import NodeLike
 __all__ = ["Leader", "leader"]
 
 _log = logging.getLogger("redbolt")
-_TURN: Final = 2.0  # seconds for which a candidate waits on ZooKeeper before it checks whether it was closed
+_TURN: Final = (
+    2.0  # seconds for which a candidate waits on other servers before it checks whether it was closed
+)
 _LONG: Final = 3600.0  # on Redis, where `close` ends the wait
 _PAUSE: Final = 1.0  # seconds after a fault
 
@@ -37,7 +39,7 @@ class Leader(LeaderBase):
     @lists_options(LockBase, QuorumLock)
     def __init__(
         self,
-        client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
+        client: NodeLike | Iterable[NodeLike] | SessionClient,
         name: str | bytes,
         on_change: Callable[[bool], object] | None = None,
         **options: Unpack[LeaderKeywords],
@@ -100,7 +102,7 @@ class Leader(LeaderBase):
     def _at_exit(self) -> None:
         if self._pid == os.getpid():
             self._leave()
-            if self._holds is not None or self._backend.has_leases:  # a standby may be winning right now
+            if self._holds is not None or self._backend.is_redis:  # a standby may be winning right now
                 self._thread.join(HAND_OVER)
 
     def _leave(self) -> None:
@@ -144,7 +146,7 @@ class Leader(LeaderBase):
                     self._holds = self.lock._own_leases.get(ANYBODY)
                     self._lead()
                     self._holds = None
-                elif self._backend.has_leases:  # its tries are used up
+                elif self._backend.is_redis:  # its tries are used up
                     self._pause = self.lock.retry.pause(1)
             with self._leading:
                 self._leading.notify_all()
@@ -156,7 +158,7 @@ class Leader(LeaderBase):
         caller = calling_thread()
         caller.may_wait = self._may_wait
         try:
-            return bool(self.lock.acquire(blocking_timeout=_LONG if self._backend.has_leases else _TURN))
+            return bool(self.lock.acquire(blocking_timeout=_LONG if self._backend.is_redis else _TURN))
         finally:
             caller.may_wait = self._waiter = None
 
@@ -212,7 +214,7 @@ class Leader(LeaderBase):
 
 @lists_options(LockBase, QuorumLock)
 def leader(
-    client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
+    client: NodeLike | Iterable[NodeLike] | SessionClient,
     name: str | bytes,
     on_change: Callable[[bool], object] | None = None,
     **options: Unpack[LeaderKeywords],

@@ -118,7 +118,7 @@ def once(
     def prepare(function: Callable[..., Any], servers: Any, plain: str) -> Callable[[str | bytes], Any]:
         backend, settings = backend_of(servers), {**options, "blocking": False}
         if longest is not None:
-            settings["timeout" if backend.has_leases and longest < _SHORT_HOLD else "max_hold"] = longest
+            settings["timeout" if backend.is_redis and longest < _SHORT_HOLD else "max_hold"] = longest
         base = lock_types_for(function, servers)[plain]
         base(servers, "name", **settings)  # its errors name a public class
         make = backend.once_type(base, schedule)

@@ -22,7 +22,7 @@ __all__ = ["MultiLock"]
 class MultiLock(MultiBase[SyncLock], SyncTransactions):
     """Several locks that a thread holds together or not at all.
 
-        stock, coupon = redbolt.Lock(url, "stock:42", 10), redbolt.Lock(url, "coupon:7", 10)
+        stock, coupon = redbolt.Lock(url, "lock:stock:42"), redbolt.Lock(url, "lock:coupon:7")
         with redbolt.MultiLock(stock, coupon):
             ...
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Unpack, cast
 
 from redbolt import _servers
-from redbolt._backends import is_zookeeper
+from redbolt._backends import Sessions, backend_of
 from redbolt._base.connected import Connected
 from redbolt._base.signatures import lists_options
-from redbolt._clients.client_types import ZooKeeperClient
+from redbolt._clients.client_types import SessionClient
 from redbolt._clients.urls import several_servers
 from redbolt._connected_calls import leader_method
 from redbolt._profile.keywords import ConnectKeywords
@@ -56,7 +56,7 @@ class Servers(
 
 @lists_options(Lock, RedLock, Semaphore)
 def connect(
-    servers: NodeLike | Iterable[NodeLike] | ZooKeeperClient, **options: Unpack[ConnectKeywords]
+    servers: NodeLike | Iterable[NodeLike] | SessionClient, **options: Unpack[ConnectKeywords]
 ) -> Servers:
     """Return an object that creates all types of locks on these servers. Sends nothing.
 
@@ -66,17 +66,15 @@ def connect(
 
     Args:
         servers: a URL, a client or a `Node`, as for `Lock`; or several of them, for `Servers.red_lock`. For
-            ``zk://host:2181`` the locks are those of `redbolt.zookeeper`.
+            ``zk://host:2181`` the locks are those of `redbolt.zookeeper`, and for a database those of
+            `redbolt.sql`.
         **options: default options of each lock, for example ``prefix="shop:"``.
     """
     if isinstance(servers, Connected):
         nodes: tuple[Any, ...] = servers._nodes
         return connect(nodes if nodes[1:] else nodes[0], **{**servers._options, **options})
-    if is_zookeeper(servers):
-        from redbolt import zookeeper
-
-        on_zookeeper: Callable[..., Any] = zookeeper.connect  # it checks the options itself
-        return cast(Servers, on_zookeeper(servers, **options))
+    if isinstance(backend := backend_of(servers), Sessions):
+        return cast(Servers, backend.module().connect(servers, **options))
     several = several_servers(servers)
     nodes = (servers,) if several is None else several
     return Servers(nodes, options)

@@ -10,7 +10,7 @@ import pytest
 from bench.__main__ import main
 from bench.usage.blocks import MOST_OF_PLAIN
 from tests.benchmark.helpers import ROOT, bench, figures, printed
-from tests.support import redisson, zookeeper
+from tests.support import databases, redisson, zookeeper
 from tests.support.ports import free_port
 
 ENGINES = "native", "pure"
@@ -101,6 +101,15 @@ def test_types(java):
         assert one[f"redbolt FairLock, {engine}"]["of_lock"]["median"] > 0
         assert ("speed_redisson" in one[f"redbolt FairLock, {engine}"]) == java
         assert several[f"redbolt ReentrantRedLock, {engine}"]["p50_us"] > 0
+
+
+@pytest.mark.peers
+def test_sql():
+    databases.program("initdb", "postgresql")
+    databases.program("mariadbd", "mariadb-server")
+    tables = figures(f"--sql {SHORT}")
+    for name in ("redbolt Lock", "sqlalchemy-dlock"):
+        assert all(rows[name]["ratio"]["median"] > 0 for rows in tables.values())
 
 
 @pytest.mark.peers

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from tests.conformance.scene import Scene
+from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.other_servers import kvrocks, sentinel_failover, twemproxy  # noqa: F401
 from tests.zookeeper.conftest import zookeepers  # noqa: F401
 

@@ -90,14 +90,14 @@ TYPES = [
     LockType("ReentrantRedLock", arguments={"node_timeout": PATIENT}, needs="quorum", features=REENTRANT),
     LockType("FairLock", needs="redis", features=REENTRANT),
     LockType("FencedLock", needs="redis", features=REENTRANT | {"fence"}, permanent=(1, 1)),
-    LockType("read", side("read"), features=REENTRANT, holders=None, rival="write"),
-    LockType("write", side("write"), features=REENTRANT),
-    LockType("Semaphore", arguments={"permits": 2}, holders=2, permanent=(2, 1)),
+    LockType("read", side("read"), needs="shared", features=REENTRANT, holders=None, rival="write"),
+    LockType("write", side("write"), needs="shared", features=REENTRANT),
+    LockType("Semaphore", arguments={"permits": 2}, needs="shared", holders=2, permanent=(2, 1)),
     LockType(
         "PlainSemaphore", plain_semaphore, needs="redis", features=frozenset(), leased=False, permanent=(1, 1)
     ),
     LockType("MultiLock", multi(lock), features=RENEWED | FENCE_OPTION),
-    LockType("mixed MultiLock", multi(side("write")), features=RENEWED),
+    LockType("mixed MultiLock", multi(side("write")), needs="shared", features=RENEWED),
     LockType("compat", compat, needs="redis", features=frozenset({"extend"}), permanent=(1, 0)),
     LockType("transaction", lock, needs="redis", features=RENEWED | FENCE_OPTION, block=transaction),
 ]

@@ -3,6 +3,7 @@
 import time
 import uuid
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 
 import redis
@@ -11,7 +12,9 @@ from kazoo.client import KazooClient
 
 import redbolt
 import redbolt.asyncio
+import redbolt.asyncio.sql
 import redbolt.asyncio.zookeeper
+import redbolt.sql
 import redbolt.zookeeper
 from tests.support.all_nodes import wait_for_writes
 
@@ -146,6 +149,47 @@ class ZooKeeperServers:
         redbolt.zookeeper.close()
 
 
+class DatabaseServers:
+    threads, tasks = redbolt.sql, redbolt.asyncio.sql
+    notices_loss_after = 11
+
+    def __init__(self, server):
+        self.urls, self._server = [server.url], server
+        self._connection = server.connect()
+        redbolt.sql.Lock(server.url, "first").locked()  # creates the table
+        self.erase()
+
+    def wait_for_writes(self):
+        """A call returns when its writes are committed, so none is pending."""
+
+    def _rows(self, condition):
+        return self._server.admin(f"SELECT * FROM redbolt_locks WHERE {condition}")
+
+    def permanent_keys(self):
+        return self._rows(f"expires > ({self._server.now} + 30) * 1000000")
+
+    def snapshot(self):
+        return [{row[0]: row[:6] for row in self._rows("token <> ''")}]
+
+    def restore(self, snapshot):
+        with closing(self._connection.cursor()) as cursor:
+            cursor.execute("DELETE FROM redbolt_locks")
+            for row in snapshot[0].values():
+                cursor.execute("INSERT INTO redbolt_locks VALUES (%s, %s, %s, %s, %s, %s, '', 0, 0)", row)
+        self._connection.commit()
+
+    def erase(self):
+        self.restore([{}])
+
+    def close(self):
+        self._connection.close()
+
+
+def features_on_database(lock_type):
+    """Each lease is renewed until its release, and has a fence."""
+    return lock_type.features - {"extend", "hand_over", "fence=True"} | {"fence"}
+
+
 def features_on_zookeeper(lock_type):
     """A session takes the place of leases, each holder has a fence, and the sides are not reentrant."""
     lacks = {"extend", "renewal", "hand_over", "fence=True"}
@@ -160,8 +204,9 @@ class Deployment:
 
     Attributes:
         fixture: the fixture that starts them; ``connect`` gets its value.
-        offers: what types, ways and rules may need. "locks": the types that every backend has. "redis": the
-            other types for one server, and the engines. "quorum": independent servers. "keys": a test can
+        offers: what types, ways and rules may need. "locks": the types that every backend has. "shared":
+            those with several holders. "redis": the other types for one server, and the engines.
+            "quorum": independent servers. "keys": a test can
             read and replace the data. "moved blocks": a block may end in another thread or task.
             "decorator": `redbolt.locked` takes the URL. "flat memory": nothing is kept for a free name.
         features: gives the `LockType.features` that a type has on these servers.
@@ -174,15 +219,18 @@ class Deployment:
     features: Callable = lambda lock_type: lock_type.features
 
 
-REDIS = {"locks", "redis", "keys", "moved blocks", "decorator", "flat memory"}
+REDIS = {"locks", "shared", "redis", "keys", "moved blocks", "decorator", "flat memory"}
+SQL = REDIS - {"shared", "redis"}
 # "sampled": engines and callers take turns, unless REDBOLT_EVERY_VARIANT is set.
-ELSEWHERE = {"locks", "redis", "sampled"}
+ELSEWHERE = {"locks", "shared", "redis", "sampled"}
 # Without CLIENT TRACKING, these types wait on a pub/sub channel.
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
     Deployment(
         "zookeepers", ZooKeeperServers, REDIS - {"redis"}, markers=("peers",), features=features_on_zookeeper
     ),
+    Deployment("postgresql", DatabaseServers, SQL, ("optional",), features_on_database),
+    Deployment("mariadb", DatabaseServers, SQL, ("optional",), features_on_database),
     Deployment("twemproxy_shards", Endpoint.of_proxy, ELSEWHERE | {"keys"}, markers=("slow",)),
     Deployment("sentinel_failover", Endpoint.of_sentinels, ELSEWHERE | {"keys"}, markers=("slow",)),
     Deployment("kvrocks", Endpoint, ELSEWHERE, ("slow",)),

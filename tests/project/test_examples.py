@@ -42,7 +42,7 @@ SHOWS = {
 @pytest.mark.slow
 def test_every_example_is_in_the_table() -> None:
     programs = {path.name for path in FOLDER.glob("*.py")}
-    assert programs == set(SHOWS)
+    assert programs == {*SHOWS, "django_stock.py"}  # it needs a database: see tests/sql
     assert set(re.findall(r"\]\((\w+\.py)\)", (FOLDER / "README.md").read_text())) == programs
 
 

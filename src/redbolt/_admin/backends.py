@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from redbolt._admin import redis_locks, sessions
 from redbolt._admin.held import Held
-from redbolt._backends import is_zookeeper
+from redbolt._backends import backend_of
 
 __all__ = ["admin_for"]
 
@@ -25,4 +25,4 @@ class Admin(Protocol):
 
 def admin_for(server: Any) -> Admin:
     """The module for a URL, a client or a node."""
-    return sessions if is_zookeeper(server) else redis_locks
+    return redis_locks if backend_of(server).is_redis else sessions

@@ -18,7 +18,7 @@ import redbolt
 from redbolt import admin
 from redbolt._admin.backends import admin_for
 from redbolt._admin.held import Held
-from redbolt._backends import backend_of, is_zookeeper
+from redbolt._backends import backend_of
 from redbolt._cli.parameters import Duration, Name, json_option, node_option
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt._cli.run import run as run_command
@@ -51,7 +51,7 @@ def _say(text: str, err: bool = False) -> None:
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(redbolt.__version__, prog_name="redbolt")
 def cli() -> None:
-    """Distributed locks on Redis, Valkey and ZooKeeper."""
+    """Distributed locks on Redis, Valkey, ZooKeeper, PostgreSQL and MySQL."""
 
 
 class _Run(click.Command):
@@ -117,10 +117,12 @@ def run(
     options["blocking"] = not (no_wait or is_job)
     options |= {"blocking_timeout": wait} if wait is not None else {}
     servers: Any = nodes if len(nodes) > 1 else nodes[0]
-    if len(nodes) > 1 and any(map(is_zookeeper, nodes)):
-        raise click.UsageError("ZooKeeper needs one --node with all servers, as in zk://one:2181,two:2181")
+    if len(nodes) > 1 and not all(backend_of(node).is_redis for node in nodes):
+        raise click.UsageError(
+            "a database needs one --node; ZooKeeper needs one --node with all servers, as in zk://one,two"
+        )
     backend = backend_of(servers)
-    if backend.has_leases:
+    if backend.is_redis:
         options |= {"renew": True, "fence": not is_job}
     lock_type: Any = redbolt.RedLock if len(nodes) > 1 else backend.lock_types()["Lock"]
     succeeded: Callable[[], object] = bool  # there is nothing to do

@@ -14,7 +14,7 @@ import redis
 import redbolt
 from redbolt._admin import sessions
 from redbolt._admin.servers import Server, address, reason, servers
-from redbolt._backends import is_zookeeper
+from redbolt._backends import backend_of
 from redbolt.errors import RedboltError
 
 __all__ = ["examine", "examine_nodes", "examine_server"]
@@ -38,7 +38,7 @@ def examine(urls: tuple[str, ...]) -> dict[str, Any]:
 
 def examine_nodes(url: str) -> list[dict[str, Any]]:
     """Examine the servers behind a URL."""
-    if is_zookeeper(url):
+    if not backend_of(url).is_redis:
         return [sessions.examine(url)]
     try:
         with servers(url) as found:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 import redis.asyncio.client
 import redis.asyncio.connection
@@ -11,13 +12,15 @@ import redis.connection
 from redis.client import Pipeline, Redis
 
 __all__ = [
+    "DatabaseClient",
     "GlideConfiguration",
     "RedisClient",
-    "ZooKeeperClient",
+    "SessionClient",
     "connection_modules",
     "gives_settings",
     "is_client",
     "is_cluster",
+    "is_database",
     "is_glide",
     "is_pipeline",
     "library_of",
@@ -27,6 +30,12 @@ __all__ = [
 _LIBRARIES = ((redis.connection, redis.asyncio.connection),)
 _CLIENTS = (Redis, redis.asyncio.client.Redis)
 _PIPELINES = (Pipeline, redis.asyncio.client.Pipeline)
+_DATABASE_URL = re.compile(r"\s*(postgres|postgresql|postgis|mysql|mariadb)(\+\w+)?://", re.IGNORECASE)
+_DATABASE_CLIENTS = (
+    ("django.db.backends.base.base", "BaseDatabaseWrapper"),
+    ("sqlalchemy.engine", "Engine"),
+    ("sqlalchemy.ext.asyncio", "AsyncEngine"),
+)
 
 
 class RedisClient(Protocol):
@@ -42,10 +51,30 @@ class GlideConfiguration(Protocol):
     use_tls: Any
 
 
-class ZooKeeperClient(Protocol):
-    """A ``KazooClient``."""
-
+class _KazooClient(Protocol):
     def ensure_path(self, *args: Any, **options: Any) -> Any: ...
+
+
+class _DjangoConnection(Protocol):
+    def get_connection_params(self) -> Any: ...
+
+
+class _Engine(Protocol):
+    def raw_connection(self) -> Any: ...
+
+
+DatabaseClient: TypeAlias = _DjangoConnection | _Engine
+"""A connection of Django, or an engine of SQLAlchemy."""
+SessionClient: TypeAlias = _KazooClient | DatabaseClient
+"""A client of servers other than Redis."""
+
+
+def is_database(thing: object) -> bool:
+    """Return whether an object is the URL of an SQL database or a `DatabaseClient`. Imports no library."""
+    if isinstance(thing, str):
+        return _DATABASE_URL.match(thing) is not None
+    classes = tuple(getattr(sys.modules.get(module), name, ()) for module, name in _DATABASE_CLIENTS)
+    return isinstance(thing, classes) or thing is getattr(sys.modules.get("django.db"), "connection", ...)
 
 
 def connection_modules() -> tuple[tuple[Any, Any], ...]:

@@ -13,6 +13,8 @@ from urllib.parse import unquote, urlsplit
 
 from redis.connection import parse_url
 
+from redbolt._clients.client_types import is_database
+
 __all__ = ["check_single", "normalized", "option_names", "read_url", "several_servers", "split_urls"]
 
 _ENCODE = (
@@ -93,6 +95,8 @@ def _problem(url: str) -> str:
     if scheme not in ("redis", "rediss", "unix") or not url.startswith(f"{scheme}://"):
         if url.startswith(("'", '"')):
             return "it begins with a quote; remove the quotes, which `docker run --env-file` keeps"
+        if is_database(url):
+            return "it points to a database; use a lock of redbolt.sql, or redbolt.connect(url)"
         if "sentinel" in scheme:
             return "it points to sentinels; pass the URL of the server itself"
         return "it has to begin with redis://, rediss:// (for TLS) or unix://"

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from redbolt._backends import Backend, is_zookeeper
+from redbolt._backends import Backend, backend_of
 from redbolt._engine import Votes
 from redbolt._engine.event_loop import loop_engine
 from redbolt._idempotent.records import record_key
@@ -35,7 +35,7 @@ def lock_maker(
 
     def prepare(server: Any, plain: str) -> Callable[[str | bytes], Any]:
         server, *more = (server,) if plain == "Lock" else server
-        if more or is_zookeeper(server):
+        if more or not backend_of(server).is_redis:
             raise TypeError(
                 "results are stored on one Redis or Valkey server: pass one URL or client, which may be that"
                 " of a cluster or of sentinels"

@@ -10,7 +10,7 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any, ParamSpec, TypeAlias, TypeVar
 
 from redbolt._backends import servers_of
-from redbolt._clients.client_types import ZooKeeperClient, gives_settings
+from redbolt._clients.client_types import SessionClient, gives_settings
 from redbolt._holders.open_transaction import warn_if_in_transaction
 from redbolt._jobs.naming import LockName, call_signature, name_maker
 from redbolt.node import NodeLike
@@ -19,7 +19,7 @@ __all__ = ["ServerSource", "Servers", "check_function", "guarded", "run_plain"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_Given: TypeAlias = NodeLike | Iterable[NodeLike] | ZooKeeperClient
+_Given: TypeAlias = NodeLike | Iterable[NodeLike] | SessionClient
 Servers: TypeAlias = _Given | Callable[[], _Given]
 """One server, several, or a function without arguments that returns either."""
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from redbolt._backends import backend_of, servers_of
 from redbolt._base.arguments import Seconds, seconds
-from redbolt._clients.client_types import ZooKeeperClient
+from redbolt._clients.client_types import SessionClient
 from redbolt._holders.labels import place_label
 from redbolt.errors import LockError, SetupError, quoted
 from redbolt.lease import Lease
@@ -38,7 +38,7 @@ class LeaderBase:
 
     def __init__(
         self,
-        client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
+        client: NodeLike | Iterable[NodeLike] | SessionClient,
         name: str | bytes,
         on_change: Callable[[bool], Any] | None,
         options: Mapping[str, Any],
@@ -48,7 +48,7 @@ class LeaderBase:
         # Any thread or task may ask the lock for its fence. A candidate waits for as long as it takes.
         options = {**options, "thread_local": False, "blocking": True, "blocking_timeout": None}
         self._backend = backend_of(client)
-        if self._backend.has_leases and "sleep" not in options and options.get("retry") is None:
+        if self._backend.is_redis and "sleep" not in options and options.get("retry") is None:
             options["retry"] = _STANDBY
         servers, plain = servers_of(client)
         self.lock: Any = self._backend.lock_types(self._for_tasks)[plain](servers, name, **options)
@@ -79,7 +79,7 @@ class LeaderBase:
 
     def _default_pause(self) -> float:
         """Long enough for a candidate that polls, with the default settings or with those of this one."""
-        retry: Retry = self.lock.retry if self._backend.has_leases else _STANDBY
+        retry: Retry = self.lock.retry if self._backend.is_redis else _STANDBY
         longest = retry.delay if retry.backoff is None else retry.max_delay
         return max(longest, _STANDBY.max_delay) + _HEAD_START
 

@@ -56,8 +56,8 @@ class SyncTransactions:
         """Return a transaction: data that the lock guards, for a ``with`` block.
 
             with lock.transaction("stock:42") as tx:
-                left = int(tx["stock:42"] or 0)
-                tx["stock:42"] = left - 1
+                if (left := int(tx["stock:42"])) > 0:
+                    tx["stock:42"] = left - 1
 
         The block acquires the lock, in the same round trip as it reads the data. At its end, what was written
         and the release are one request, which the server carries out only if the lock is still held. If the
@@ -170,8 +170,8 @@ class AsyncTransactions:
         """Return a transaction: data that the lock guards, for an ``async with`` block.
 
             async with lock.transaction("stock:42") as tx:
-                left = int(tx["stock:42"] or 0)
-                tx["stock:42"] = left - 1
+                if (left := int(tx["stock:42"])) > 0:
+                    tx["stock:42"] = left - 1
 
         The arguments and errors are those of `redbolt.Lock.transaction`.
         """

@@ -162,7 +162,15 @@ class SessionMemberKeywords(TypedDict, total=False):
     on_lost: Callable[[Any, str], object] | None
 
 
-class ZooKeeperKeywords(_Blocking, SessionMemberKeywords, _Path):
+class SessionKeywords(_Blocking, SessionMemberKeywords):
+    """Options of a lock on a database."""
+
+
+class SessionConnectKeywords(_Timeout, SessionKeywords):
+    """Options of `redbolt.sql.connect`."""
+
+
+class ZooKeeperKeywords(SessionKeywords, _Path):
     """Options of a lock on ZooKeeper."""
 
 

@@ -2,7 +2,7 @@
 
     import redbolt.asyncio
 
-    lock = redbolt.asyncio.Lock("redis://localhost", "stock:42")
+    lock = redbolt.asyncio.Lock("redis://localhost", "lock:stock:42")
     async with lock:
         ...
 

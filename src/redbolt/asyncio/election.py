@@ -16,7 +16,7 @@ from typing import Any, Final, Self, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
-from redbolt._clients.client_types import ZooKeeperClient
+from redbolt._clients.client_types import SessionClient
 from redbolt._holders.callers import ANYBODY
 from redbolt._jobs.leader import GRACE, HAND_OVER, LeaderBase
 from redbolt._lock.base import LockBase
@@ -40,7 +40,7 @@ class Leader(LeaderBase):
     @lists_options(LockBase, QuorumLock)
     def __init__(
         self,
-        client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
+        client: NodeLike | Iterable[NodeLike] | SessionClient,
         name: str | bytes,
         on_change: Callable[[bool], Any] | None = None,
         **options: Unpack[LeaderKeywords],
@@ -118,7 +118,7 @@ class Leader(LeaderBase):
         if loop.is_running():  # in a daemon thread
             with suppress(TimeoutError, CancelledError):
                 asyncio.run_coroutine_threadsafe(self.close(), loop).result(HAND_OVER)
-        elif self._lease is not None and self._backend.has_leases:  # its tasks will not run again
+        elif self._lease is not None and self._backend.is_redis:  # its tasks will not run again
             undo(self.lock, self._lease, self.lock._engine)
 
     # ---- in the task ----
@@ -217,7 +217,7 @@ async def _wait_for_release(released: asyncio.Event) -> None:
 
 @lists_options(LockBase, QuorumLock)
 def leader(
-    client: NodeLike | Iterable[NodeLike] | ZooKeeperClient,
+    client: NodeLike | Iterable[NodeLike] | SessionClient,
     name: str | bytes,
     on_change: Callable[[bool], Any] | None = None,
     **options: Unpack[LeaderKeywords],

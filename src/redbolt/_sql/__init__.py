@@ -1,0 +1,1 @@
+"""Locks on PostgreSQL and MySQL: a lease in a row of one table."""

@@ -1,0 +1,94 @@
+"""Where a database is and how to log in, from a URL, a connection of Django or an engine of SQLAlchemy."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from importlib import import_module
+from typing import Any, Final, NamedTuple
+
+from redbolt._clients.client_types import is_database
+from redbolt._sql.dialect import Connection
+
+__all__ = ["Address", "read_address"]
+
+_FORMS: Final = "postgresql://user:password@host/database or mysql://user:password@host/database"
+
+
+class Address(NamedTuple):
+    """A database.
+
+    Attributes:
+        kind: "postgresql" or "mysql".
+        settings: the arguments of the driver.
+        shown: for messages; it has no password.
+        table: differs for addresses that may lead to different tables.
+        engine: opens the connections, so that its hooks run; None to use the settings.
+    """
+
+    kind: str
+    settings: dict[str, Any]
+    shown: str
+    table: str
+    engine: Any = None
+
+    @property
+    def dialect(self) -> Any:
+        """The module of its kind."""
+        return _dialect(self.kind)
+
+    def connect(self) -> Connection:
+        """Open a connection that belongs to no pool. Blocks."""
+        opened: Connection = self.dialect.Connection(self.settings, self.engine and self._borrow)
+        return opened
+
+    def _borrow(self) -> Any:
+        pooled = self.engine.pool.recreate().connect()  # works even while the engine's pool is exhausted
+        pooled.detach()
+        return pooled.dbapi_connection
+
+
+@lru_cache
+def _dialect(kind: str) -> Any:
+    return import_module(f"redbolt._sql.{kind}")  # each needs its own extra
+
+
+def read_address(given: Any) -> Address:
+    """Read the settings. Nothing is sent, and the message of an error shows no password."""
+    if isinstance(given, str):
+        return _of_url(given)
+    if not is_database(given):
+        raise TypeError(
+            "the database must be a URL, a connection of Django or an engine of SQLAlchemy, not"
+            f" {type(given).__name__}"
+        )
+    kind = given.vendor if hasattr(given, "vendor") else given.dialect.name
+    if kind not in ("postgresql", "mysql", "mariadb"):
+        raise ValueError(f"locks need PostgreSQL, MySQL or MariaDB, not {kind}")
+    if hasattr(given, "vendor"):
+        return _of_settings(kind, _dialect(kind).read_settings(given.get_connection_params()))
+    address = _of_url(given.url.render_as_string(hide_password=False))
+    if given.dialect.is_async or given.driver not in address.dialect.DRIVERS:
+        return address
+    table = address.table if given.url.database else f"engine {id(given)}"  # a creator or a hook knows it
+    return address._replace(engine=given, table=table)
+
+
+@lru_cache(64)
+def _of_url(url: str) -> Address:
+    if not is_database(url):
+        raise ValueError(f"the URL of a database has the form {_FORMS}")
+    url = url.strip()
+    kind = "postgresql" if url[0] in "pP" else "mysql"
+    if re.match(r"[^/]*//([^/?#]*@[^/?#]*@|[^/?#]*/[^?]*@|[^/@]*[?#][^/]*@)", url):
+        raise ValueError("in a user name or password, write @ as %40, / as %2F, ? as %3F and # as %23")
+    return _of_settings(kind, _dialect(kind).read_url(url))
+
+
+def _of_settings(kind: str, settings: dict[str, Any]) -> Address:
+    parts = (str(settings.get(name) or "").strip(",") for name in ("host", "unix_socket", "port"))
+    place = ":".join(filter(None, parts))
+    shown = f"{kind}://{place}/{settings.get('dbname') or settings.get('database') or ''}"
+    # On PostgreSQL, these choose the schema.
+    more = [settings.get(name) for name in ("user", "options", "service") if kind == "postgresql"]
+    return Address(kind, settings, shown, f"{shown} {more}")

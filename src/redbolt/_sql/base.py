@@ -1,0 +1,127 @@
+"""The arguments of the locks on a database, and their check in a user's transaction."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, Unpack
+
+from redbolt._base.arguments import Seconds, lease_ms
+from redbolt._base.connected import Connected, one_server, prefix_for
+from redbolt._base.signatures import constructor_of, lists_options
+from redbolt._clients.client_types import DatabaseClient
+from redbolt._holders.calls import Calls
+from redbolt._profile.keywords import SessionKeywords
+from redbolt._sessions.base import SessionBase
+from redbolt._sessions.holding import SessionLock
+from redbolt._sql.address import read_address
+from redbolt._sql.database import database_at
+from redbolt._sql.row import Row
+from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, quoted
+
+__all__ = ["SqlBase", "call_and_await", "call_now"]
+
+_LEASE: Final = 30.0  # seconds
+_UNSEEN: Final = "the transaction does not see it: begin that inside the lock, and in the lock's database"
+
+
+class SqlBase(SessionLock):
+    """A lock on PostgreSQL or MySQL. Its fence is the server's time in microseconds, or the last one + 1."""
+
+    _lifetime = (
+        "a lock on a database is renewed until its release, so it has no {what}: max_hold sets a limit"
+    )
+
+    @lists_options(SessionBase)
+    @constructor_of("Lock")
+    def __init__(
+        self,
+        database: str | DatabaseClient | Connected,
+        name: str | bytes,
+        timeout: Seconds | None = None,
+        **options: Unpack[SessionKeywords],
+    ) -> None:
+        self._address = read_address(one_server(database))
+        self._hosts, self._product = self._address.shown, self._address.dialect.PRODUCT
+        options["prefix"] = prefix_for(database, options.get("prefix", ""))
+        super().__init__(name, _LEASE if timeout is None else lease_ms(timeout, 0.01) / 1000, **options)
+
+    @property
+    def _backend(self) -> Row:
+        return Row(database_at(self._address), self._key, self.timeout)
+
+    @property
+    def _identity(self) -> tuple[str, bytes]:
+        return self._address.table, self._key
+
+    def _verifying(self, connection: Any, finish: Callable[[Callable[[], Any]], Any]) -> Calls:
+        """``finish(call)`` makes a call of the user's driver, which may return something to await."""
+        grant, row = self._grant(), self._backend
+        if grant is None:
+            raise LockNotOwned(
+                f"cannot verify lock {quoted(self.name)}: the caller does not hold it", self._key
+            )
+        found, failure = None, None
+        if grant.held:
+            try:
+                statement = row.statements.verify.format(id=row.id.hex(), fence=grant.fence)
+                found, driver = yield from _select(connection, statement, partial(partial, finish))
+            except TypeError:
+                raise
+            except Exception as error:  # under REPEATABLE READ, PostgreSQL reports a successor as a conflict
+                failure = error
+        if found is None:
+            with suppress(NodesUnavailable):
+                yield partial(self._call, partial(self._is_owned, grant))
+            if failure is not None and grant.held:
+                raise failure
+            reason = grant.reason or _UNSEEN
+            raise LockLost(f"lock {quoted(self.name)} cannot be verified: {reason}", self._key) from failure
+        if not _is_in_transaction(driver):
+            raise LockError("verify() protects nothing in autocommit mode: call it inside a transaction")
+
+
+def _select(connection: Any, statement: str, step: Callable[[Callable[[], Any]], Any]) -> Calls:
+    """The first row of a statement, and the connection of the driver on which it has run."""
+    if hasattr(connection, "fetchrow"):  # asyncpg
+        return (yield step(partial(connection.fetchrow, statement))), connection
+    if hasattr(connection, "cursor"):  # Django, or the Python Database API
+        cursor = yield step(connection.cursor)
+        yield step(partial(cursor.execute, statement))
+        row = yield step(cursor.fetchone)
+        yield step(cursor.close)
+        return row, connection.connection if hasattr(connection, "vendor") else connection
+    if hasattr(connection, "scalar") and (sqlalchemy := sys.modules.get("sqlalchemy")):
+        result = yield step(partial(connection.execute, sqlalchemy.text(statement)))
+        return result.first(), result.connection.connection.driver_connection
+    raise TypeError(
+        f"verify() needs the connection or session of a transaction, not {type(connection).__name__}"
+    )
+
+
+def _is_in_transaction(driver: Any) -> bool:
+    if hasattr(driver, "is_in_transaction"):  # asyncpg
+        return bool(driver.is_in_transaction())
+    if hasattr(driver, "get_autocommit"):  # MySQL; the lowest bit is set by BEGIN
+        return not driver.get_autocommit() or bool(getattr(driver, "server_status", 0) & 1)
+    if hasattr(status := getattr(driver, "info", None), "transaction_status"):  # psycopg
+        return bool(status.transaction_status)  # type: ignore[union-attr]
+    return bool(getattr(driver, "in_transaction", getattr(driver, "autocommit", False) is not True))
+
+
+def call_now(call: Callable[[], Any]) -> Any:
+    """Make a call of a driver for threads."""
+    result = call()
+    if inspect.isawaitable(result):
+        getattr(result, "close", bool)()
+        raise TypeError("this connection is for asyncio: use a lock of redbolt.asyncio.sql")
+    return result
+
+
+async def call_and_await(call: Callable[[], Any]) -> Any:
+    """Make a call of any driver."""
+    result = call()
+    return await result if inspect.isawaitable(result) else result

@@ -1,0 +1,146 @@
+"""PostgreSQL, by psycopg's binding of libpq. Its cursors would wait for a silent server without a limit."""
+
+from __future__ import annotations
+
+import re
+import selectors
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any, Final
+
+from redbolt._base.clock import now_ns
+from redbolt._base.extras import missing_extra
+from redbolt._sql.dialect import (
+    ADD,
+    COLUMNS,
+    FREE,
+    TAKE,
+    Conflict,
+    NoTable,
+    Rows,
+    Statements,
+    Unavailable,
+    Values,
+)  # fmt: skip
+from redbolt.errors import SetupError
+
+try:
+    import psycopg
+except ImportError:  # also if it finds no libpq
+    raise missing_extra("a lock on PostgreSQL", "psycopg", '"psycopg[binary]"') from None
+
+__all__ = ["DRIVERS", "PRODUCT", "STATEMENTS", "Connection", "read_settings", "read_url"]
+
+PRODUCT: Final = "PostgreSQL"
+DRIVERS: Final = ("psycopg", "psycopg2")  # those of SQLAlchemy whose connections `Connection` can start from
+_TAKE = TAKE.format(fence="GREATEST(fence + 1, {now})")
+STATEMENTS: Final = Statements.of(
+    "(extract(epoch FROM statement_timestamp()) * 1000000)::bigint",
+    lambda changes, condition: (
+        f"UPDATE redbolt_locks SET {changes} WHERE id = %(id)s AND {condition} RETURNING fence"
+    ),
+    # As part of a key, the fence cannot change while `verify` shares the row; the expiry can.
+    create="CREATE TABLE redbolt_locks (id bytea PRIMARY KEY, name bytea NOT NULL, token bytea NOT NULL,"
+    " fence bigint NOT NULL, expires bigint NOT NULL, record bytea NOT NULL, heir bytea NOT NULL,"
+    " heir_since bigint NOT NULL, heir_until bigint NOT NULL, UNIQUE (id, fence))",
+    take=(
+        f"WITH taken AS (UPDATE redbolt_locks SET {_TAKE} WHERE id = (SELECT id FROM redbolt_locks"
+        f" WHERE id = %(id)s AND {FREE} FOR UPDATE SKIP LOCKED) RETURNING fence), added AS (INSERT INTO"
+        f" {COLUMNS} SELECT {ADD.format(fence='{now}')} WHERE NOT EXISTS (SELECT FROM taken) ON CONFLICT"
+        " DO NOTHING RETURNING fence) SELECT fence FROM taken UNION ALL SELECT fence FROM added",
+    ),
+    verify="SELECT 1 FROM redbolt_locks WHERE id = decode('{id}', 'hex') AND fence = {fence} AND token <> ''"
+    " FOR KEY SHARE",
+    delete="DELETE FROM redbolt_locks",
+)
+_KEYWORDS: Final = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.get_defaults())
+_BYTEA, _BIGINT = 17, 20
+# A failure to connect has no code.
+_REFUSED: Final = (
+    "password|authentication failed|does not exist|pg_hba|permission denied for|not permitted|no such "
+    "(database|user)|certificate|not support SSL|invalid .* value|unsupported startup"
+)
+_CONFLICTS: Final = ("40", "55P03", "23505", "42P07", "42710")  # the last three: the table was just created
+_OUTAGES: Final = ("08", "53", "57", "58")
+
+
+def read_url(url: str) -> dict[str, Any]:
+    """The settings in a URL."""
+    try:
+        return psycopg.conninfo.conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")
+    except psycopg.ProgrammingError as error:  # its message may have the password
+        option = re.search(r'query parameter: "(\w+)"', str(error))
+        problem = f"libpq has no option {option[1]!r}" if option else "encode special characters, as in %25"
+        raise ValueError(f"the URL of PostgreSQL cannot be read: {problem}") from None
+
+
+def read_settings(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Those of a driver's arguments that are for libpq."""
+    return {name: value for name, value in given.items() if name in _KEYWORDS}
+
+
+@lru_cache(64)
+def _numbered(statement: str) -> tuple[bytes, list[str]]:
+    """A statement with libpq's parameters, and their names in order."""
+    names = sorted(set(re.findall(r"%\((\w+)\)s", statement)))
+    return (statement % {name: f"${at}" for at, name in enumerate(names, 1)}).encode(), names
+
+
+class Connection:
+    """See `redbolt._sql.dialect.Connection`. ``borrow`` returns a connection of an SQLAlchemy engine."""
+
+    def __init__(self, settings: Mapping[str, Any], borrow: Any = None) -> None:
+        try:
+            opened = borrow and borrow()
+            if opened is not None and not isinstance(opened, psycopg.Connection):  # psycopg2
+                settings = {**read_settings(opened.get_dsn_parameters()), "password": opened.info.password}
+                opened = opened.close()
+            self._opened = opened or psycopg.connect(**{"connect_timeout": 10, **settings})
+            self._opened.commit()  # what the hooks of an engine have set
+        except Exception as error:
+            text = str(error).partition("\n")[0]
+            raise (SetupError if re.search(_REFUSED, text) else Unavailable)(text) from error
+        self._link = self._opened.pgconn
+        self._selector = getattr(selectors, "PollSelector", selectors.SelectSelector)()
+        self._selector.register(self._link.socket, selectors.EVENT_READ)
+
+    def run(self, statement: str, values: Values, until_ns: int) -> Rows:
+        text, names = _numbered(statement)
+        given, link = [values[name] for name in names], self._link
+        results: list[Any] = []
+        data = [one.to_bytes(8, signed=True) if isinstance(one, int) else one for one in given]
+        types = [_BIGINT if isinstance(one, int) else _BYTEA for one in given]
+        try:
+            link.send_query_params(text, data, types, [1] * len(data), 1)
+            while True:
+                while (is_unsent := link.flush()) or link.is_busy():
+                    if (left := (until_ns - now_ns()) / 1e9) <= 0:
+                        raise Unavailable("no reply in time")
+                    self._selector.select(0.001 if is_unsent else left)
+                    link.consume_input()
+                if (result := link.get_result()) is None:
+                    return _rows(results[-1])  # an error of the commit follows the rows
+                results.append(result)
+        except psycopg.Error as error:
+            raise Unavailable(str(error).partition("\n")[0]) from error
+
+    def close(self) -> None:
+        self._opened.close()
+
+
+def _rows(result: Any) -> Rows:
+    if result.status == psycopg.pq.ExecStatus.FATAL_ERROR:
+        code = (result.error_field(psycopg.pq.DiagnosticField.SQLSTATE) or b"08").decode()
+        text = result.error_message.decode(errors="replace").partition("\n")[0]
+        if code == "42P01":
+            raise NoTable
+        if code == "25006":
+            text = f"it is a standby or read-only, and locks need the primary ({text})"
+        is_outage = code.startswith(_OUTAGES)
+        raise (Conflict if code.startswith(_CONFLICTS) else Unavailable if is_outage else SetupError)(text)
+
+    def value(row: int, column: int) -> bytes | int:
+        data = bytes(result.get_value(row, column))
+        return int.from_bytes(data, signed=True) if result.ftype(column) == _BIGINT else data
+
+    return [tuple(value(row, at) for at in range(result.nfields)) for row in range(result.ntuples)]

@@ -1,0 +1,317 @@
+"""The row of one lock, as a `redbolt._sessions.backend.SessionBackend`."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
+
+from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.tokens import fresh_token, new_token
+from redbolt._sessions.backend import Entry, Grant, Waiter
+from redbolt._sql.database import Database
+from redbolt._sql.dialect import Conflict, Rows, Unavailable
+from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed, SetupError, quoted
+
+__all__ = ["Lease", "Row"]
+
+T = TypeVar("T")
+_MS: Final = 1_000_000
+_GONE: Final = "its row is gone from the database, or has another holder"
+_RETRY_NS: Final = 50 * _MS  # after a fault
+_HEIR_AFTER_NS: Final = 100 * _MS  # a waiter has waited so long before it asks to be the next
+_HEIR_US: Final = 1_000_000  # for so long nobody else may acquire; a live waiter signs in again
+_BUSY_NS: Final = 250 * _MS  # a row that is locked for longer belongs to a user's transaction
+_SWEEP_EVERY: Final = 101  # acquisitions, on average; a prime, since some clocks count in coarse steps
+
+
+class State(NamedTuple):
+    """What a row has, with its times relative to the server's ``now_us``. The defaults: there is no row."""
+
+    token: bytes = b""
+    fence: int = 0
+    left_us: int = 0
+    record: bytes = b""
+    heir: bytes = b""
+    heir_waited_us: int = 0
+    heir_left_us: int = 0
+    now_us: int = 0
+
+
+class Row:
+    """One name in a database.
+
+    Attributes:
+        id: a hash, so that no collation or limit of an index joins two names.
+        length_ns: the length of a lease.
+        patience_ns: the time that the database has for an answer.
+    """
+
+    def __init__(self, database: Database, key: bytes, timeout: float) -> None:
+        self.database, self.statements = database, database.statements
+        self.key, self.id = key, hashlib.sha256(key).digest()
+        self.length_ns = int(timeout * 1e9)
+        self.patience_ns = min(max(self.length_ns // 10, 1000 * _MS), 3000 * _MS)
+
+    @property
+    def fault(self) -> str:
+        return self.database.fault
+
+    def run(
+        self, statement: str, until_ns: int, background: bool = False, **values: bytes | int | None
+    ) -> Rows:
+        """Execute a statement on this row."""
+        return self.database.run(statement, {"id": self.id, **values}, until_ns, in_background=background)
+
+    def state(self, until_ns: int, background: bool = False) -> State:
+        """Read the row."""
+        rows = self.run(self.statements.state, until_ns, background)
+        return State(*rows[0]) if rows else State()
+
+    def ask(self, question: Callable[[int], T]) -> T:
+        """Call ``question(until_ns)`` until it gets an answer, or raise `NodesUnavailable`."""
+        until_ns = now_ns() + self.patience_ns
+        while True:
+            try:
+                return question(until_ns)
+            except Unavailable as error:
+                if now_ns() + _RETRY_NS >= until_ns:
+                    raise self.unavailable(str(error)) from error
+                time.sleep(0.002 if isinstance(error, Conflict) else _RETRY_NS / 1e9)
+
+    def unavailable(self, cause: str) -> NodesUnavailable:
+        """The error for a database that does not answer."""
+        text = f"no answer about lock {quoted(self.key)} from {self.database.shown}: {cause}"
+        return NodesUnavailable(text, self.key)
+
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+        with self.database.line(self.id, waiter) as line:
+            _Acquire(self, label, waiter).run(line, deadline_ns)
+
+    def free(self) -> int:
+        return int(not self.entries())
+
+    def entries(self) -> list[Entry]:
+        token, fence, left_us, *_ = self.ask(self.state)
+        return [Entry("lock", token.decode(), token, fence // 1000, left_us / 1e6)] if left_us > 0 else []
+
+    def evict(self, entry: Entry) -> None:
+        self.ask(Lease(self, entry.token).remove)
+
+    def names(self) -> list[bytes]:
+        return [name for (name,) in self.ask(partial(self.run, self.statements.names))]
+
+    def read_record(self) -> bytes:
+        return self.ask(self.state).record
+
+    def clear_record(self) -> None:
+        def clear(until_ns: int) -> None:
+            if not self.run(self.statements.clear_record, until_ns) and self.state(until_ns).record:
+                raise Conflict("a transaction has locked its row")
+
+        self.ask(clear)
+
+
+@dataclass(eq=False)
+class Lease(Grant):
+    """A token in a row. Each attempt has a new one, so that the late undo of one cannot free another.
+
+    Attributes:
+        until_ns: the end of its validity; after it is abandoned, the end of the tries to remove it.
+        due_ns: the time of its next renewal, or of the next try.
+        record: of a job, for the release.
+    """
+
+    row: Row
+    token: bytes
+    until_ns: int = 0
+    due_ns: int = 0
+    record: bytes | None = None
+
+    _silence = "it could not be renewed before its lease ended"
+
+    def confirm(self, sent_ns: int) -> None:
+        """Note that a statement has given it a full lease. Clocks may drift apart by 1%."""
+        length_ns = self.row.length_ns
+        self.until_ns, self.due_ns = sent_ns + length_ns - length_ns // 100, sent_ns + length_ns // 3
+
+    def confirmed_until_ns(self) -> int:
+        return self.until_ns
+
+    def _change(self, statement: str, until_ns: int, background: bool) -> bool:
+        """Change the row if it has this token, and return whether it has."""
+        row = self.row
+        values = {"token": self.token, "length": row.length_ns // 1000, "record": self.record}
+        if row.run(statement, until_ns, background, **values):  # type: ignore[arg-type]
+            return True
+        if row.state(until_ns, background).token == self.token:  # on MySQL, a locked row is skipped
+            raise Conflict("a transaction has locked its row")
+        return False
+
+    def remove(self, until_ns: int, background: bool = False) -> bool:
+        """Free the row if it has this token, and return whether it had."""
+        found = self._change(self.row.statements.release, until_ns, background)
+        self.row.database.wake_first(self.row.id)
+        return found
+
+    def tend(self) -> bool:
+        row, sent_ns = self.row, now_ns()
+        if self.ended and sent_ns >= self.until_ns:
+            return False
+        if self.due_ns > sent_ns + (0 if self.ended else row.length_ns // 30):  # near ones share a wake-up
+            return True
+        try:
+            if self.ended:
+                self.remove(sent_ns + row.patience_ns, True)
+                return False
+            if not self.held:
+                self.due_ns = NEVER
+            elif self._change(row.statements.renew, sent_ns + row.patience_ns, True):
+                if self.held:
+                    self.confirm(sent_ns)
+            else:
+                self.lose(_GONE)
+        except (Unavailable, SetupError):
+            self.due_ns = now_ns() + _RETRY_NS
+        return True
+
+    def is_there(self) -> bool:
+        if self.row.ask(self.row.state).token != self.token:
+            self.lose(_GONE)
+        return self.held
+
+    def last_run(self) -> tuple[bytes, int]:
+        state = self.row.ask(self.row.state)
+        return state.record, state.now_us // 1000
+
+    def abandon(self) -> None:
+        self.end()
+        self.due_ns, self.until_ns = 0, now_ns() + self.row.length_ns
+        self.row.database.keep(self, is_abandoned=True)
+
+    def withdraw(self) -> None:
+        with suppress(LockLost, ReleaseUnconfirmed):
+            self.release()
+
+    def release(self, record: bytes | None = None) -> None:
+        row, reason, began_ns = self.row, self.reason, now_ns()
+        is_in_doubt = False
+
+        def remove(until_ns: int) -> bool:
+            nonlocal is_in_doubt
+            try:
+                return self.remove(until_ns) or is_in_doubt
+            except Conflict:
+                if now_ns() < began_ns + _BUSY_NS:
+                    raise
+                self.abandon()  # the successor has to wait for that transaction anyway
+                return True
+            except Unavailable:
+                is_in_doubt = True
+                raise
+
+        try:
+            self.record = record
+            row.database.forget(self)
+            self.end()
+            found = row.ask(remove)
+        except BaseException as error:
+            self.abandon()
+            if not isinstance(error, NodesUnavailable):
+                raise
+            if not reason:
+                raise ReleaseUnconfirmed(f"cannot release: {error}", row.key) from error
+        if reason or not found:
+            self.lost = reason or _GONE
+            raise LockLost(f"lock {quoted(row.key)} was lost before it was released: {self.lost}", row.key)
+
+
+class _Acquire:
+    """One acquire. It polls, and that alone would let others overtake it for ever. So the waiter that has
+    waited longest signs in as the row's heir, and only the heir may acquire.
+    """
+
+    def __init__(self, row: Row, label: bytes, waiter: Waiter) -> None:
+        self._row, self._label, self._waiter = row, label, waiter
+        self._id = fresh_token()
+        self._began_ns = self._eager_ns = now_ns()  # pauses grow with the time since `_eager_ns`
+        self._has_tried = self._has_signed_in = False
+        self._unanswered: Lease | None = None
+
+    def run(self, line: list[Waiter], deadline_ns: int | None) -> None:
+        """Wait until the lock is granted, the deadline has passed or the waiter is cancelled."""
+        row, waiter = self._row, self._waiter
+        end_ns = NEVER if deadline_ns is None else max(deadline_ns, self._began_ns)
+        try:
+            while not waiter.cancelled:
+                now, pause_ns, fault = now_ns(), 1000 * _MS, row.fault if deadline_ns is None else ""
+                limit_ns = end_ns + row.patience_ns
+                if deadline_ns is None:
+                    limit_ns = max(self._began_ns, row.database.replied_ns) + max(
+                        row.length_ns, row.patience_ns
+                    )
+                if line[0] is waiter or now >= end_ns:
+                    try:
+                        if not (fault and now >= limit_ns):
+                            if self._try(min(now + row.patience_ns, limit_ns), now >= end_ns):
+                                return
+                            if now >= end_ns:
+                                break
+                            fault = ""
+                        pause_ns = min(max((now - self._eager_ns) // 8, 2 * _MS), 100 * _MS)
+                    except Unavailable as error:
+                        fault, pause_ns = str(error), 2 * _MS if isinstance(error, Conflict) else _RETRY_NS
+                if fault and now_ns() >= limit_ns:
+                    raise row.unavailable(fault)
+                pause_ns = pause_ns if now >= end_ns else min(pause_ns, end_ns - now_ns())
+                if waiter.wake.wait(random.uniform(0.8, 1) * pause_ns / 1e9):
+                    waiter.wake.clear()
+            if self._has_signed_in:
+                with suppress(Unavailable):
+                    row.run(row.statements.sign_out, now_ns() + row.patience_ns, heir=self._id)
+        finally:
+            if self._unanswered is not None:
+                self._unanswered.abandon()
+
+    def _try(self, until_ns: int, is_last: bool) -> bool:
+        if self._unanswered is not None:  # it may have been granted, and be in the way
+            self._unanswered.remove(until_ns)
+            self._unanswered, self._has_tried = None, False
+        if is_last or not self._has_tried:
+            return self._take(until_ns)
+        waited_ns, state = now_ns() - self._began_ns, self._row.state(until_ns)
+        heir = state.heir if state.heir_left_us > 0 else None
+        if state.left_us <= 0 and heir in (None, self._id) and self._take(until_ns):
+            return True
+        if heir == self._id:
+            is_due = state.heir_left_us < _HEIR_US // 2
+        else:
+            is_due = waited_ns > _HEIR_AFTER_NS and (heir is None or state.heir_waited_us < waited_ns // 1000)
+        if is_due:
+            self._has_signed_in, row = True, self._row
+            waited_us = (now_ns() - self._began_ns) // 1000
+            if row.run(row.statements.sign_in, until_ns, heir=self._id, waited=waited_us, length=_HEIR_US):
+                self._eager_ns = self._eager_ns if heir == self._id else now_ns()
+        return False
+
+    def _take(self, until_ns: int) -> bool:
+        row, sent_ns = self._row, now_ns()
+        lease = self._unanswered = Lease(row, new_token(self._label))
+        values = {"name": row.key, "token": lease.token, "heir": self._id, "length": row.length_ns // 1000}
+        for statement in row.statements.take:
+            if taken := row.run(statement, until_ns, **values):  # type: ignore[arg-type]
+                lease.fence = taken[0][0]
+                lease.confirm(sent_ns)
+                if not lease.held:
+                    raise Unavailable("the reply came after the end of the lease")
+                row.database.needs_sweep |= lease.fence % _SWEEP_EVERY == 0
+                row.database.keep(lease)
+                self._waiter.grant(lease)
+                break
+        self._unanswered, self._has_tried = None, True
+        return bool(taken)

@@ -1,0 +1,61 @@
+"""The locks of `redbolt.sql` for tasks. Each call that asks the database has a thread, and is awaited."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import Any, ClassVar, Unpack
+
+from redbolt._base.signatures import lists_options
+from redbolt._clients.client_types import DatabaseClient
+from redbolt._connected_calls import leader_method
+from redbolt._profile.keywords import SessionConnectKeywords
+from redbolt._sessions.holding import hold_count
+from redbolt._sessions.tasks import Lost, TaskLock, TaskMultiLock, coroutine_function, for_caller
+from redbolt._sql.base import SqlBase, call_and_await
+from redbolt.asyncio.election import leader
+from redbolt.sql import Servers as ThreadServers
+
+__all__ = ["Lock", "Lost", "MultiLock", "ReentrantLock", "Servers", "connect"]
+
+
+class Lock(SqlBase, TaskLock):
+    """A mutual exclusion lock in a database, for tasks; see `redbolt.sql.Lock`."""
+
+    @coroutine_function
+    def verify(self, connection: Any) -> Coroutine[Any, Any, None]:
+        """See `redbolt.sql.Lock.verify`. The connection may also be one for asyncio."""
+        return for_caller(self._verifying(connection, call_and_await))
+
+
+class ReentrantLock(Lock):
+    """A `Lock` that the task that holds it may acquire again, through any object with the same name."""
+
+    _is_reentrant = True
+    hold_count = hold_count
+
+
+class MultiLock(TaskMultiLock[Lock]):
+    """Several locks at once, or none of them; see `redbolt.sql.MultiLock`."""
+
+    __slots__ = ()
+
+    _of = Lock
+
+    async def verify(self, connection: Any) -> None:
+        """Call `Lock.verify` for each lock."""
+        for lock in self.locks:
+            await lock.verify(connection)
+
+
+class Servers(ThreadServers[Lock, ReentrantLock, MultiLock]):
+    """Creates locks in the same database; see `redbolt.asyncio.connect`."""
+
+    _types: ClassVar[dict[str, Any]] = {"Lock": Lock, "ReentrantLock": ReentrantLock, "MultiLock": MultiLock}
+    leader = leader_method(leader)  # type: ignore[assignment]
+
+
+@lists_options(Lock)
+def connect(database: str | DatabaseClient, **options: Unpack[SessionConnectKeywords]) -> Servers:
+    """Return an object that creates locks in this database."""
+    Lock(database, "name", **options)  # reject invalid arguments early
+    return Servers(database, options)

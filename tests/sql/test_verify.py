@@ -1,0 +1,172 @@
+"""`verify` in the transactions of each library, and the settings that locks take from SQLAlchemy."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import aiomysql
+import asyncpg
+import psycopg
+import pytest
+import sqlalchemy
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+import redbolt
+import redbolt.asyncio.sql
+from redbolt import LockError, LockLost, LockNotOwned
+from redbolt.sql import Lock, MultiLock
+from tests.support.clients import eventually
+
+
+def is_kept_out(database, name="stock"):
+    """Whether a successor is refused although the lease has expired. It waits for no transaction."""
+    lock = Lock(database.url, name)
+    return not lock.acquire(blocking=False) or bool(lock.release())
+
+
+def expire(database):
+    """As if the holder had been paused: the server's clock cannot be moved."""
+    redbolt.close()  # ends the renewal
+    eventually(lambda: not Lock(database.url, "stock").locked(), 20)
+
+
+@pytest.mark.timing
+def test_no_successor_enters_before_the_commit(database):
+    lock = Lock(database.url, "stock", 2)
+    with closing(database.connect()) as connection:
+        assert lock.acquire()
+        lock.verify(connection)
+        expire(database)
+        assert is_kept_out(database)
+        assert not is_kept_out(database, "another")
+        connection.commit()
+        assert not is_kept_out(database)
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
+def test_a_holder_with_a_successor_is_refused_even_if_its_snapshot_is_older(database, level):
+    lock = Lock(database.url, "stock")
+    with closing(database.connect()) as connection, closing(connection.cursor()) as cursor:
+        assert lock.acquire()
+        cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
+        cursor.execute("SELECT * FROM redbolt_locks")
+        database.admin("UPDATE redbolt_locks SET expires = 0")  # the holder's clock does not show it
+        assert not is_kept_out(database)
+        with pytest.raises(LockLost, match="gone from the database"):
+            lock.verify(connection)
+        assert lock.lost.is_set()
+
+
+def test_a_release_before_the_commit_takes_effect_with_it(database):
+    with closing(database.connect()) as connection:
+        with MultiLock(Lock(database.url, "stock"), Lock(database.url, "lamp")) as both:
+            both.verify(connection)
+        assert is_kept_out(database)
+        assert is_kept_out(database, "lamp")
+        connection.commit()
+    eventually(lambda: not is_kept_out(database), 10)
+
+
+def test_a_call_that_would_protect_nothing_is_an_error(database):
+    lock = Lock(database.url, "stock")
+    with closing(database.connect(autocommit=True)) as connection:
+        with pytest.raises(LockNotOwned):
+            lock.verify(connection)
+        with lock:
+            with pytest.raises(LockError, match="inside a transaction"):
+                lock.verify(connection)
+            with pytest.raises(TypeError, match="connection or session"):
+                lock.verify(database.url)
+            connection.cursor().execute("BEGIN")
+            lock.verify(connection)
+            connection.commit()
+
+
+def url_for(database, drivers):
+    return database.url.replace("://", f"+{drivers[database.kind == 'mysql']}://")
+
+
+@pytest.mark.parametrize("drivers", [("psycopg", "pymysql"), ("psycopg2", "pymysql")])
+def test_an_engine_gives_its_settings_and_hooks_while_its_pool_is_exhausted(database, drivers):
+    url = url_for(database, drivers).replace("secret", "from-the-hook")
+    engine = sqlalchemy.create_engine(url, pool_size=1, max_overflow=0, pool_timeout=0.01)
+    sqlalchemy.event.listen(engine, "do_connect", lambda *given: given[3].update(password="secret"))
+    with Session(engine) as session:
+        session.connection()
+        with redbolt.connect(engine).lock("stock") as lock:
+            lock.verify(session)
+            session.commit()
+    with lock, engine.connect() as connection, pytest.raises(LockError, match="inside a transaction"):
+        lock.verify(connection.execution_options(isolation_level="AUTOCOMMIT"))
+    engine.dispose()
+
+
+def test_tasks_verify_with_sqlalchemy_and_with_each_driver(database):
+    async def with_drivers(lock):
+        if database.kind == "mysql":
+            login = {"user": "shop", "password": "secret", "db": "shop"}
+            async with aiomysql.connect("127.0.0.1", port=database.port, **login) as connection:
+                return await lock.verify(connection)
+        async with await psycopg.AsyncConnection.connect(database.url) as connection:
+            await lock.verify(connection)
+            with Lock(database.url, "other") as other, pytest.raises(TypeError, match="for asyncio"):
+                other.verify(connection)
+        connection = await asyncpg.connect(database.url)
+        with pytest.raises(LockError, match="inside a transaction"):
+            await lock.verify(connection)
+        async with connection.transaction():
+            await lock.verify(connection)
+        await connection.close()
+
+    async def main():
+        engine = create_async_engine(url_for(database, ("asyncpg", "aiomysql")))
+        async with redbolt.asyncio.connect(engine).lock("stock") as lock:
+            await with_drivers(lock)
+        async with AsyncSession(engine) as session:
+            async with redbolt.asyncio.connect(engine).multi_lock("stock") as locks:
+                await locks.verify(session)
+            assert is_kept_out(database)
+        await engine.dispose()
+
+    asyncio.run(main())
+
+
+@pytest.mark.optional
+@pytest.mark.timing
+def test_the_django_example_sells_exactly_with_a_stopped_holder(postgresql):
+    example = Path(__file__).parents[2] / "examples/django_stock.py"
+    environment = {**os.environ, "DATABASE_URL": postgresql.url}
+    assert subprocess.check_output([sys.executable, example], env=environment, text=True).splitlines() == [
+        "the stopped worker: lock lost",
+        "100 chairs, 150 buyers: 100 sold, 0 left",
+    ]
+
+
+DJANGO = """
+import sys, django, pymysql, redbolt
+from django.conf import settings
+from django.db import connection, transaction
+
+pymysql.install_as_MySQLdb()
+login = {"NAME": "shop", "USER": "shop", "PASSWORD": "secret", "HOST": "127.0.0.1", "PORT": sys.argv[2]}
+settings.configure(DATABASES={"default": {"ENGINE": f"django.db.backends.{sys.argv[1]}", **login}})
+print(redbolt.locked(connection, "job")(lambda: "ran")())
+with redbolt.connect(connection).lock("stock") as lock:
+    with transaction.atomic():
+        lock.verify(connection)
+    try:
+        lock.verify(connection)
+    except redbolt.LockError as error:
+        print(error)
+"""
+
+
+def test_django_gives_its_settings(database):
+    output = subprocess.check_output(
+        [sys.executable, "-c", DJANGO, database.kind, str(database.port)], text=True
+    )
+    assert output.startswith("ran\nverify() protects nothing")

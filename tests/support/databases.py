@@ -1,0 +1,198 @@
+"""Real PostgreSQL, PgBouncer and MariaDB servers. Each has the database ``shop``, whose owner ``shop`` has
+the password ``secret``. REDBOLT_TEST_MYSQLD names a ``mysqld`` of MySQL to use in place of MariaDB.
+"""
+
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+from contextlib import closing, suppress
+from pathlib import Path
+
+import psycopg
+import pymysql
+import pytest
+
+from .clients import eventually
+from .ports import free_port
+
+AS_USER = {"user": "nobody", "group": "nogroup"} if os.geteuid() == 0 else {}  # they refuse to run as root
+
+
+def program(name, package):
+    """The path of a program. Without it the test is skipped; in CI that is an error."""
+    folders = [os.environ["PATH"], "/usr/sbin", *map(str, Path("/usr/lib/postgresql").glob("*/bin"))]
+    if found := shutil.which(name, path=os.pathsep.join(folders)):
+        return found
+    why = f"{name} is not installed (Debian: apt-get install {package})"
+    if os.environ.get("CI") or os.environ.get("REDBOLT_REQUIRE_PEERS"):
+        raise RuntimeError(why)
+    pytest.skip(why)
+
+
+class Server:
+    """A context manager."""
+
+    def __init__(self):
+        self.port, self.process, self._folder = free_port(), None, tempfile.TemporaryDirectory()
+        self.home = Path(self._folder.name)
+        if AS_USER:
+            shutil.chown(self.home, **AS_USER)
+        self.url = self.url_of()
+
+    def url_of(self, login="shop:secret", port=None):
+        return f"{self.kind}://{login}@127.0.0.1:{port or self.port}/shop"
+
+    def __enter__(self):
+        try:
+            self.create()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *error):
+        if self.process is not None:
+            self.crash()
+        self._folder.cleanup()
+
+    def _popen(self, *command):
+        with (self.home / "log").open("ab") as log:
+            return subprocess.Popen(command, stdout=log, stderr=log, cwd=self.home, **AS_USER)
+
+    def _call(self, *command):
+        assert self._popen(*command).wait() == 0, (self.home / "log").read_text()
+
+    def start(self):
+        def answers():
+            assert self.process.poll() is None, (self.home / "log").read_text()
+            with suppress(psycopg.OperationalError, pymysql.OperationalError):
+                return self.admin("SELECT 1")
+
+        self.process = self._popen(*self.command)
+        eventually(answers, 120, "the database answers")
+
+    def crash(self):
+        self.process.send_signal(self.fatal)
+        self.process.wait()
+
+    def admin(self, statement, *values):
+        """Run a statement with all rights, and return its rows."""
+        with closing(self.connect(admin=True, autocommit=True)) as connection:
+            cursor = connection.cursor()
+            cursor.execute(statement, values or None)
+            return list(cursor.fetchall()) if cursor.description else []
+
+
+class PostgreSQL(Server):
+    kind, fatal, _database = "postgresql", signal.SIGQUIT, "postgres"  # it ends without a checkpoint
+    now = "extract(epoch FROM statement_timestamp())"
+
+    def __init__(self, fsync=False):
+        super().__init__()
+        self._fsync = fsync
+
+    def create(self):
+        initdb = Path(program("initdb", "postgresql")).resolve()
+        self._call(initdb, "-D", "data", "-U", "admin", "--no-sync", "--no-locale", "-E", "UTF8")
+        rules = "host all admin 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
+        (self.home / "data/pg_hba.conf").write_text(rules)
+        self.command = [initdb.with_name("postgres"), "-D", "data", "-h", "127.0.0.1", "-p", str(self.port)]
+        self.command += ["-k", "", "-N", "200", *([] if self._fsync else ["-F"])]
+        self.start()
+        self.admin("CREATE USER shop PASSWORD 'secret'")
+        self.admin("CREATE DATABASE shop OWNER shop")
+        self._database = "shop"
+
+    def connect(self, admin=False, autocommit=False):
+        as_admin = f"postgresql://admin@127.0.0.1:{self.port}/{self._database}"
+        return psycopg.connect(as_admin if admin else self.url, autocommit=autocommit)
+
+    def sessions(self):
+        return [pid for (pid,) in self.admin("SELECT pid FROM pg_stat_activity WHERE usename = 'shop'")]
+
+    def end_sessions(self):
+        self.admin("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")
+
+
+class PgBouncer(Server):
+    """In transaction mode, with fewer connections to the server than it has clients."""
+
+    kind, fatal = "postgresql", signal.SIGKILL
+
+    def __init__(self, server):
+        super().__init__()
+        self._server = server
+
+    def create(self):
+        (self.home / "users").write_text('"shop" "secret"\n')
+        (self.home / "ini").write_text(
+            f"[databases]\nshop = host=127.0.0.1 port={self._server.port}\n[pgbouncer]\n"
+            f"listen_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\nauth_file = users\n"
+            "auth_type = scram-sha-256\npool_mode = transaction\n"
+            "default_pool_size = 4\nserver_login_retry = 1\n"
+        )
+        self.command = [program("pgbouncer", "pgbouncer"), "ini"]
+        self.start()
+
+    def connect(self, admin=False, autocommit=False):
+        return psycopg.connect(self.url, autocommit=autocommit, prepare_threshold=None)
+
+
+class MariaDB(Server):
+    kind, fatal, _database = "mysql", signal.SIGKILL, None
+    now = "UNIX_TIMESTAMP(NOW(6))"
+
+    def __init__(self, fsync=False):
+        super().__init__()
+        self._fsync = fsync
+
+    def create(self):
+        mysqld = os.environ.get("REDBOLT_TEST_MYSQLD")
+        files = ["--no-defaults", f"--datadir={self.home}/data", f"--tmpdir={self.home}"]
+        files += ["--innodb-redo-log-capacity=8M" if mysqld else "--innodb-log-file-size=8M"]
+        if mysqld:
+            self._call(mysqld, *files, "--initialize-insecure")
+        else:
+            install = program("mariadb-install-db", "mariadb-server")
+            self._call(install, *files, "--auth-root-authentication-method=normal", "--skip-test-db")
+        self.command = [mysqld or program("mariadbd", "mariadb-server"), *files, f"--port={self.port}"]
+        self.command += ["--bind-address=127.0.0.1", f"--socket={self.home}/socket", "--loose-mysqlx=0"]
+        self.command += [f"--innodb-flush-log-at-trx-commit={1 if self._fsync else 2}", "--skip-log-bin"]
+        self.start()
+        for step in (
+            "CREATE DATABASE shop",
+            "CREATE USER shop IDENTIFIED BY 'secret'",
+            "GRANT ALL ON shop.* TO shop",
+        ):
+            self.admin(step)
+        self._database = "shop"
+
+    def connect(self, admin=False, autocommit=False):
+        login = {"user": "root"} if admin else {"user": "shop", "password": "secret"}
+        return pymysql.connect(
+            host="127.0.0.1", port=self.port, database=self._database, autocommit=autocommit, **login
+        )
+
+    def sessions(self):
+        return [
+            id for (id,) in self.admin("SELECT id FROM information_schema.processlist WHERE user = 'shop'")
+        ]
+
+    def end_sessions(self):
+        for session in self.sessions():
+            with suppress(pymysql.Error):  # it has just ended
+                self.admin(f"KILL {session}")
+
+
+@pytest.fixture(scope="session")
+def postgresql():
+    with PostgreSQL() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def mariadb():
+    with MariaDB() as server:
+        yield server
