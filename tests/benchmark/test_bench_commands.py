@@ -107,7 +107,7 @@ def test_types(java):
 def test_sql():
     databases.program("initdb", "postgresql")
     databases.program("mariadbd", "mariadb-server")
-    tables = figures(f"--sql {SHORT}")
+    tables = figures(f"--sql {SHORT}", peers=True)
     for name in ("redbolt Lock", "sqlalchemy-dlock"):
         assert all(rows[name]["ratio"]["median"] > 0 for rows in tables.values())
 

@@ -631,6 +631,7 @@ def test_an_extension_took_milliseconds_for_seconds(node: LocalNode, a: Client) 
 
 # CERT-Polska/Artemis 2632
 @pytest.mark.slow
+@pytest.mark.timing
 def test_children_made_by_fork_had_no_renewal(engine_kind: str, node: LocalNode) -> None:
     with program(
         "forks", "renewed_in_a_child", urls=[node.url], engine_kind=engine_kind, timeout=0.5 * SLACK
