@@ -205,6 +205,7 @@ def test_force_unlock(scene, lock_type):
     assert scene.is_free(lock_type)
 
 
+@pytest.mark.timing  # after a request that has timed out, a missing token counts as released
 @pytest.mark.parametrize("lost", [None, "", "a", "b"])
 def test_a_multi_lock_is_released(scene, lost):
     names = [scene.name + end for end in ("", "a", "b")]

@@ -155,12 +155,27 @@ def test_a_lock_outlives_its_connections_and_a_fork(database, clock):
             redbolt.close()
             os._exit(not is_right)
         assert os.waitpid(child, 0)[1] == 0
-        assert len(database.sessions()) >= 1
         database.end_sessions()
         clock(11)
         eventually(lambda: lock.left() > 20, 10, "it is renewed")
         assert lock.holder().pid == os.getpid()
     assert not lock.locked()
+
+
+def test_unused_connections_are_closed_so_that_a_test_database_can_be_dropped(database, clock):
+    with Lock(database.url, "job"):
+        pass
+    clock(3)
+    eventually(lambda: not database.sessions(), 20)
+
+
+def test_a_renewal_that_is_due_does_not_race_the_release(database):
+    with Lock(database.url, "job") as lock:
+        lease = lock._grant()
+    lease.due_ns = 0  # as the thread sees it, if it has listed the lease before the release
+    database.admin("UPDATE redbolt_locks SET token = %s", lease.token)
+    lease.tend()
+    assert database.admin("SELECT token FROM redbolt_locks") == [(lease.token,)]
 
 
 def test_a_lock_that_nobody_can_release_expires(database):
@@ -228,7 +243,8 @@ def test_a_waiter_is_not_overtaken_and_leaves_no_claim(database, monkeypatch):
         with holder:
             waited = pool.submit(wait)
             eventually(lambda: heirs(database), 10)
-        is_overtaken = holder.acquire(blocking=False)
+        if is_overtaken := holder.acquire(blocking=False):
+            holder.release()
         may_end.set()
         assert not is_overtaken
         waited.result()

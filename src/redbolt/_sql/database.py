@@ -26,7 +26,7 @@ _log = logging.getLogger("redbolt")
 _SECOND: Final = 1_000_000_000
 _LEAST_NS: Final = _SECOND // 2  # for a statement that has spent its time waiting for the connection
 _CONNECT_NS: Final = 10 * _SECOND  # after that, a new attempt to connect replaces the one under way
-_IDLE_NS: Final = 60 * _SECOND  # until unused connections are closed
+_IDLE_NS: Final = 3 * _SECOND  # until unused connections are closed; DROP DATABASE after tests waits for 5 s
 
 
 class Duty(Protocol):
@@ -132,7 +132,7 @@ class Database:
         self._held: weakref.WeakSet[Duty] = weakref.WeakSet()  # renewed while somebody can release them
         self._abandoned: set[Duty] = set()
         self._thread: threading.Thread | None = None
-        self._wake, self._wake_ns = threading.Event(), 0
+        self._wake, self._wake_ns, self._used_ns = threading.Event(), 0, 0
 
     def run(self, statement: str, values: Values, until_ns: int, *, in_background: bool = False) -> Rows:
         """Execute one statement.
@@ -150,6 +150,7 @@ class Database:
             self.fault = str(error)
             raise SetupError(f"{self.shown} cannot be used for locks: {error}") from error
         finally:
+            self._used_ns = now_ns()
             if self._thread is None and not in_background:  # it also closes the connections
                 self._start()
         self.fault, self.replied_ns = "", now_ns()
@@ -202,7 +203,7 @@ class Database:
             with self._mutex:
                 dues, now = [lease.due_ns for lease in (*self._held, *self._abandoned)], now_ns()
                 self._wake_ns = min([*dues, now + _SECOND])  # a wait does not count the time of a suspend
-                if not dues and not self.lines and now > self.replied_ns + _IDLE_NS:
+                if not dues and not self.lines and now > self._used_ns + _IDLE_NS:
                     self._thread = None
                     break
             self._wake.wait((self._wake_ns - now) / 1e9)

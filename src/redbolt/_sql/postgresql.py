@@ -98,8 +98,8 @@ class Connection:
             self._opened = opened or psycopg.connect(**{"connect_timeout": 10, **settings})
             self._opened.commit()  # what the hooks of an engine have set
         except Exception as error:
-            text = str(error).partition("\n")[0]
-            raise (SetupError if re.search(_REFUSED, text) else Unavailable)(text) from error
+            refusal = re.search(f".*({_REFUSED}).*", str(error))  # it has a line for each address
+            raise SetupError(refusal[0]) if refusal else Unavailable(str(error).partition("\n")[0]) from error
         self._link = self._opened.pgconn
         self._selector = getattr(selectors, "PollSelector", selectors.SelectSelector)()
         self._selector.register(self._link.socket, selectors.EVENT_READ)

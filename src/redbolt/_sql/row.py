@@ -132,6 +132,7 @@ class Lease(Grant):
     until_ns: int = 0
     due_ns: int = 0
     record: bytes | None = None
+    is_abandoned: bool = False
 
     _silence = "it could not be renewed before its lease ended"
 
@@ -161,24 +162,21 @@ class Lease(Grant):
 
     def tend(self) -> bool:
         row, sent_ns = self.row, now_ns()
-        if self.ended and sent_ns >= self.until_ns:
-            return False
-        if self.due_ns > sent_ns + (0 if self.ended else row.length_ns // 30):  # near ones share a wake-up
+        if self.due_ns > sent_ns + (0 if self.is_abandoned else row.length_ns // 30):  # near ones go together
             return True
         try:
-            if self.ended:
+            if self.is_abandoned:
                 self.remove(sent_ns + row.patience_ns, True)
                 return False
             if not self.held:
-                self.due_ns = NEVER
-            elif self._change(row.statements.renew, sent_ns + row.patience_ns, True):
-                if self.held:
-                    self.confirm(sent_ns)
-            else:
+                self.due_ns = sent_ns + row.length_ns
+            elif not self._change(row.statements.renew, sent_ns + row.patience_ns, True):
                 self.lose(_GONE)
+            elif self.held:
+                self.confirm(sent_ns)
         except (Unavailable, SetupError):
             self.due_ns = now_ns() + _RETRY_NS
-        return True
+        return not self.is_abandoned or sent_ns < self.until_ns
 
     def is_there(self) -> bool:
         if self.row.ask(self.row.state).token != self.token:
@@ -191,7 +189,7 @@ class Lease(Grant):
 
     def abandon(self) -> None:
         self.end()
-        self.due_ns, self.until_ns = 0, now_ns() + self.row.length_ns
+        self.due_ns, self.until_ns, self.is_abandoned = 0, now_ns() + self.row.length_ns, True
         self.row.database.keep(self, is_abandoned=True)
 
     def withdraw(self) -> None:
@@ -244,39 +242,36 @@ class _Acquire:
         self._unanswered: Lease | None = None
 
     def run(self, line: list[Waiter], deadline_ns: int | None) -> None:
-        """Wait until the lock is granted, the deadline has passed or the waiter is cancelled."""
-        row, waiter = self._row, self._waiter
-        end_ns = NEVER if deadline_ns is None else max(deadline_ns, self._began_ns)
+        """Wait until the lock is granted or the waiter is cancelled, and leave nothing behind otherwise."""
+        row = self._row
         try:
-            while not waiter.cancelled:
-                now, pause_ns, fault = now_ns(), 1000 * _MS, row.fault if deadline_ns is None else ""
-                limit_ns = end_ns + row.patience_ns
-                if deadline_ns is None:
-                    limit_ns = max(self._began_ns, row.database.replied_ns) + max(
-                        row.length_ns, row.patience_ns
-                    )
-                if line[0] is waiter or now >= end_ns:
-                    try:
-                        if not (fault and now >= limit_ns):
-                            if self._try(min(now + row.patience_ns, limit_ns), now >= end_ns):
-                                return
-                            if now >= end_ns:
-                                break
-                            fault = ""
-                        pause_ns = min(max((now - self._eager_ns) // 8, 2 * _MS), 100 * _MS)
-                    except Unavailable as error:
-                        fault, pause_ns = str(error), 2 * _MS if isinstance(error, Conflict) else _RETRY_NS
-                if fault and now_ns() >= limit_ns:
-                    raise row.unavailable(fault)
-                pause_ns = pause_ns if now >= end_ns else min(pause_ns, end_ns - now_ns())
-                if waiter.wake.wait(random.uniform(0.8, 1) * pause_ns / 1e9):
-                    waiter.wake.clear()
-            if self._has_signed_in:
+            self._wait(line, NEVER if deadline_ns is None else max(deadline_ns, self._began_ns))
+            if self._has_signed_in and self._waiter.granted is None:
                 with suppress(Unavailable):
                     row.run(row.statements.sign_out, now_ns() + row.patience_ns, heir=self._id)
         finally:
             if self._unanswered is not None:
                 self._unanswered.abandon()
+
+    def _wait(self, line: list[Waiter], end_ns: int) -> None:
+        row, waiter = self._row, self._waiter
+        while not waiter.cancelled:
+            now, pause_ns, limit_ns = now_ns(), 1000 * _MS, end_ns + row.patience_ns
+            silence_ns = now - max(self._began_ns, row.database.replied_ns)
+            if end_ns == NEVER and row.fault and silence_ns > max(row.length_ns, row.patience_ns):
+                raise row.unavailable(row.fault)
+            if line[0] is waiter or now >= end_ns:
+                try:
+                    if self._try(min(now + row.patience_ns, limit_ns), now >= end_ns) or now >= end_ns:
+                        return
+                    pause_ns = min(max((now - self._eager_ns) // 8, 2 * _MS), 100 * _MS)
+                except Unavailable as error:
+                    if now_ns() >= limit_ns:
+                        raise row.unavailable(str(error)) from error
+                    pause_ns = 2 * _MS if isinstance(error, Conflict) else _RETRY_NS
+            pause_ns = int(random.uniform(0.8, 1) * pause_ns)
+            if waiter.wake.wait((pause_ns if now >= end_ns else min(pause_ns, end_ns - now_ns())) / 1e9):
+                waiter.wake.clear()
 
     def _try(self, until_ns: int, is_last: bool) -> bool:
         if self._unanswered is not None:  # it may have been granted, and be in the way
