@@ -22,7 +22,7 @@ AS_USER = {"user": "nobody", "group": "nogroup"} if os.geteuid() == 0 else {}  #
 
 def program(name, package):
     """The path of a program. Without it the test is skipped; in CI that is an error."""
-    folders = [os.environ["PATH"], "/usr/sbin", *map(str, Path("/usr/lib/postgresql").glob("*/bin"))]
+    folders = [*map(str, Path("/usr/lib/postgresql").glob("*/bin")), "/usr/sbin", os.environ["PATH"]]
     if found := shutil.which(name, path=os.pathsep.join(folders)):
         return found
     why = f"{name} is not installed (Debian: apt-get install {package})"
@@ -35,7 +35,8 @@ class Server:
     """A context manager."""
 
     def __init__(self):
-        self.port, self.process, self._folder = free_port(), None, tempfile.TemporaryDirectory()
+        self.port, self.process = free_port(), None
+        self._folder = tempfile.TemporaryDirectory(dir="/tmp" if AS_USER else None)  # root's may be private
         self.home = Path(self._folder.name)
         if AS_USER:
             shutil.chown(self.home, **AS_USER)
@@ -133,6 +134,8 @@ class PgBouncer(Server):
             "auth_type = scram-sha-256\npool_mode = transaction\n"
             "default_pool_size = 4\nserver_login_retry = 1\n"
         )
+        for name in ("users", "ini"):
+            (self.home / name).chmod(0o644)
         self.command = [program("pgbouncer", "pgbouncer"), "ini"]
         self.start()
 
