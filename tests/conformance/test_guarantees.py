@@ -59,6 +59,7 @@ def test_the_default_lease_has_30_seconds(engine_kind, valkey):
         assert 20_000 < raw(valkey, "PTTL", "name") <= 30_000
 
 
+@pytest.mark.timing
 def test_the_replica_timeout_is_added_to_the_node_timeout(engine_kind, valkey):
     lock = redbolt.Lock(
         valkey.url, "name", engine=engine_kind, node_timeout=0.1, replicas=1, replica_timeout=0.1

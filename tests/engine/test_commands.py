@@ -415,7 +415,9 @@ def test_a_try_that_is_not_granted_is_undone_by_its_own_delete(engine_of, use: U
         assert {one.name for one in refuses.received()} == {word}
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("use", TRIES, ids=str)
+@pytest.mark.every_case
 def test_the_undo_follows_an_unanswered_try_on_its_connection(engine_of, use: Use) -> None:
     script = [
         expect(name_of(use.program)),
@@ -431,6 +433,7 @@ def test_the_undo_follows_an_unanswered_try_on_its_connection(engine_of, use: Us
         engine.close()
 
 
+@pytest.mark.timing
 def test_a_late_noscript_reply_does_not_acquire_the_lock_again_after_its_undo(engine_of) -> None:
     """The node reports the unknown digest after the timeout: then only the undo may be sent."""
     with ScriptedNode(
@@ -473,6 +476,7 @@ def test_a_command_without_an_undo_leaves_no_pending_undo(engine_of, use: Use) -
         assert [one.name for one in node.received()][1:] == ["EXISTS"] * (len(node.received()) - 1)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("use", [use for use in USES if use.program.writes], ids=str)
 def test_an_unanswered_write_is_pending(engine_of, use: Use) -> None:
     """It is pending until the node has answered it, and the undo that followed it."""
@@ -489,6 +493,7 @@ def test_an_unanswered_write_is_pending(engine_of, use: Use) -> None:
         engine.close()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "use", [USED[REENTRANT_IS_OWNER], USED[REENTRANT_FORCE_UNLOCK], USED[DELETE_RECEIPT]], ids=str
 )

@@ -113,6 +113,7 @@ def acquired(lock: Lock) -> bool:
         return False
 
 
+@pytest.mark.timing
 def test_an_acquire_waits_for_a_long_dial(valkey: LocalNode, gate: Gate) -> None:
     lock = Lock(own(valkey, Gated, gate=gate), "name", node_timeout=0.1)
     waiting = InBackground(lambda: lock.acquire(blocking_timeout=10))
@@ -124,6 +125,7 @@ def test_an_acquire_waits_for_a_long_dial(valkey: LocalNode, gate: Gate) -> None
     assert gate.passed == 1
 
 
+@pytest.mark.timing
 def test_a_connect_that_takes_seconds_is_not_abandoned(valkey: LocalNode, gate: Gate, clock: Any) -> None:
     """It may take longer than a connection without replies is kept, since it has time limits of its own."""
     lock = Lock(own(valkey, Gated, gate=gate, protocol=2, **_QUIET), "name", node_timeout=0.1)
@@ -139,6 +141,7 @@ def test_a_connect_that_takes_seconds_is_not_abandoned(valkey: LocalNode, gate: 
     assert gate.passed == 1
 
 
+@pytest.mark.timing
 def test_a_closed_engine_wants_it_no_more(valkey: LocalNode, gate: Gate) -> None:
     before = fd_count()
     lock = Lock(own(valkey, Gated, gate=gate), "name", node_timeout=0.05)
@@ -354,6 +357,7 @@ def test_a_server_without_hello(missing: bytes | Step, said: dict[str, int]) -> 
         lock.release()
 
 
+@pytest.mark.timing
 def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: LocalNode) -> None:
     """The kernel accepts the connect, and this handshake needs no reply: so a PING must be answered first."""
     lock = Lock(own(valkey, Plain, protocol=2, **_QUIET), "name", node_timeout=0.2, timeout=5)
@@ -456,6 +460,7 @@ def test_a_child_has_none_of_its_parents_connections(valkey: LocalNode) -> None:
     assert in_child(lambda: acquired(lock) and lock.held)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_a_fork_while_a_dial_is_under_way(valkey: LocalNode) -> None:
@@ -498,6 +503,7 @@ def sockets() -> set[str]:
     return found
 
 
+@pytest.mark.timing
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_a_child_can_dial(valkey: LocalNode, gate: Gate) -> None:
     """Also if four connects are under way in its parent, the most for one node."""

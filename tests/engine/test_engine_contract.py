@@ -135,6 +135,7 @@ def test_a_late_reply_is_no_vote(
             engine.close()
 
 
+@pytest.mark.timing
 def test_the_reply_to_an_undo_is_no_vote(engine_of) -> None:
     """The undo of an attempt is answered during the next request, which also sends a delete to the node."""
     with ScriptedNode(

@@ -213,6 +213,7 @@ def test_a_value_without_end_is_skipped_until_the_time_is_over(engine_of) -> Non
         assert causes(votes) == ["no answer within 300 ms"]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "head",
     [
@@ -280,6 +281,7 @@ def test_unread_pushes_do_not_accumulate_in_memory(engine_of) -> None:
         engine.close()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "how", [hang_up(), reset(), send(error(FULL))], ids=["hangs up", "resets", "is full"]
 )

@@ -87,6 +87,7 @@ def test_an_invalid_ttl_reply_ends_the_connection(engine_of, watching, told: byt
         assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
 
 
+@pytest.mark.timing
 def test_the_ttl_of_a_key_is_reported(watching, node: LocalNode) -> None:
     engine, watch = watching(node.url)
     assert armed(watch) == life(engine, -2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import time
 from pathlib import Path
 
@@ -93,6 +94,7 @@ def test_an_unresponsive_node_is_reported_as_tracking_lost(watching, valkeys: Lo
     eventually(lambda: arms(engine, watch, 0b10))
 
 
+@pytest.mark.timing
 def test_who_does_not_listen_for_long_blames_no_node(watching, valkey: LocalNode) -> None:
     engine, watch = watching(valkey.url)
     armed(watch)
@@ -121,6 +123,7 @@ def test_a_long_backlog_of_notifications_is_not_a_timeout(watching) -> None:
         assert engine.unavailable() == 0
 
 
+@pytest.mark.timing
 def test_a_key_is_tracked_even_if_the_node_replies_late(watching, valkey: LocalNode) -> None:
     engine, watch = watching(valkey.url)
     armed(watch)
@@ -134,6 +137,7 @@ def test_a_key_is_tracked_even_if_the_node_replies_late(watching, valkey: LocalN
     assert heard(watch) == [changed(engine)]
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_request_on_a_connection_that_has_fallen_silent_is_answered(watching) -> None:
     """The node answers on other connections, so it does not count as unresponsive. A waiter that asks for a
@@ -152,6 +156,7 @@ def test_a_request_on_a_connection_that_has_fallen_silent_is_answered(watching) 
         eventually(lambda: arms(engine, watch, 1), 10)
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_node_that_only_a_tracker_found_unresponsive_recovers(watching, valkey: LocalNode) -> None:
     """By then the tracker has given up its connection, and no reply is pending on that of the engine."""
@@ -314,6 +319,7 @@ def test_credentials_database_and_name(watching, node: LocalNode) -> None:
 # ---- a tracker that nobody reads ----
 
 
+@pytest.mark.timing
 @only_linux
 def test_an_unread_tracker_lets_the_agent_end(watching, valkey: LocalNode, clock, engine_kind: str) -> None:
     """Its node stays silent, and a reply is pending. The next use has the node checked again."""
@@ -442,6 +448,7 @@ def test_a_tracker_is_closed_when_it_is_garbage_collected(engine_of, valkey: Loc
     before = fd_count()
     engine = engine_of(valkey.url)
     armed(ThreadTracker(engine))
+    gc.collect()
     eventually(lambda: watchers(valkey) == [])
     eventually(lambda: fd_count() <= before)
 

@@ -144,6 +144,7 @@ def test_a_wake_event_works_in_a_forked_child() -> None:
 # ---- an engine that only key trackers use ----
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("others", [False, True], ids=["no other channel", "an idle channel"])
 @pytest.mark.parametrize(
     "ping",

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack
 
+import pytest
+
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
 from tests.support.clients import eventually
 from tests.support.key_trackers import SHORT, listening, take
@@ -44,6 +46,7 @@ def test_the_verdict_is_over_those_asked(engine_of) -> None:
             assert [vote == OPEN for vote in said(votes)][1] or mask & 2
 
 
+@pytest.mark.timing
 def test_only_those_asked_are_undone_and_suspected(engine_of) -> None:
     with ExitStack() as stack:
         good = stack.enter_context(listening(EVAL=b":1\r\n"))

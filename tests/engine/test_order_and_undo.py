@@ -64,7 +64,9 @@ def test_a_later_write_follows_an_unanswered_one_of_another_thread(engine_of, co
         engine.close()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("last", [0, 1])
+@pytest.mark.every_case
 def test_a_later_write_finds_the_connection_of_an_unanswered_one(engine_of, last: int) -> None:
     """With two idle connections, the write uses that of the unanswered write, and waits for a reply."""
     gates = [threading.Event(), threading.Event()]
@@ -128,6 +130,7 @@ def serve_set(answer: Callable[[Argv], Step | bytes]) -> Callable[[Argv], Step |
     return both
 
 
+@pytest.mark.timing
 def test_order_holds_for_many_threads_and_tokens(engine_of) -> None:
     """A delete is sent on the connection of its SET while the SET is unanswered."""
     stalled: dict[bytes, int] = {}  # unanswered SETs, and their connections
@@ -210,6 +213,7 @@ def test_a_granted_try_is_not_undone(engine_of) -> None:
         assert not any(deletes(node) for node in nodes)
 
 
+@pytest.mark.timing
 def test_the_undo_follows_an_unanswered_try_on_its_connection(engine_of) -> None:
     with ScriptedNode(
         [expect("SET"), expect(is_delete), send(OK + b":1\r\n"), serve(by_name(SET=OK))]
@@ -222,6 +226,7 @@ def test_the_undo_follows_an_unanswered_try_on_its_connection(engine_of) -> None
         engine.close()
 
 
+@pytest.mark.timing
 def test_the_undo_follows_also_when_other_connections_are_idle(engine_of) -> None:
     barrier = threading.Barrier(3)
 

@@ -261,6 +261,7 @@ def test_a_handshake_is_answered_before_anything_else_is_sent(engine_of) -> None
             engine.close()
 
 
+@pytest.mark.timing
 def test_a_node_that_does_not_answer_the_handshake_is_asked_nothing(engine_of) -> None:
     with ScriptedNode([expect(AUTH_AND_SELECT), send(OK), ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(with_login(node))

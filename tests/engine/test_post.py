@@ -193,6 +193,7 @@ def test_a_connection_that_ends_with_its_reply_missing(engine_of) -> None:
         assert len(node.peers) == 2
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_node_that_never_answers_it_is_connected_anew(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), ignore_rest()]
@@ -335,6 +336,7 @@ def test_a_posted_write_that_was_not_answered_is_undone_on_the_next_connection(e
         assert undo.argv[2:] == (b"1", KEY, TOKEN)
 
 
+@pytest.mark.timing
 def test_a_posted_write_is_not_sent_to_an_unresponsive_node(engine_of, valkey: LocalNode) -> None:
     engine = engine_of(valkey.url)
     attempt(engine, b"first", b"first")

@@ -119,6 +119,7 @@ def test_a_client(engine_kind: str, real: TlsNode, client_class: Any, protocol: 
     assert "sesame" not in repr(lock.nodes) + repr(lock) + repr(lock.nodes[0].dialer)
 
 
+@pytest.mark.timing
 def test_a_redlock_of_tls_and_plain_nodes(engine_kind: str, real: TlsNode, valkeys: LocalNodes) -> None:
     lock = RedLock(
         [real.url(), valkeys[0].url, valkeys[1].unix_url],
@@ -210,6 +211,7 @@ def test_a_lock_reconnects_over_tls_after_a_server_restart(engine_kind: str, rea
     lock.release()
 
 
+@pytest.mark.timing
 def test_a_stopped_server_executes_the_undo_when_it_wakes(engine_kind: str, real: TlsNode) -> None:
     """The attempt, its undo and the end of the stream reach the server in this order, also over TLS."""
     lock = Lock(real.url(), "undone", node_timeout=0.1, timeout=20, engine=engine_kind)

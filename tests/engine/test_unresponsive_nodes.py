@@ -62,6 +62,7 @@ def make_suspect(engine: Engine, limit: float = SHORT) -> None:
 
 
 @pytest.mark.timing
+@pytest.mark.every_case
 def test_an_unresponsive_node_receives_only_deletes(engine_of) -> None:
     with ScriptedNode([ignore_rest()], answer=by_name()) as node:
         engine = engine_of(node.url)
@@ -103,6 +104,7 @@ def test_an_unresponsive_node_does_not_delay_requests_to_the_others(engine_of) -
         engine.close()
 
 
+@pytest.mark.timing
 def test_a_node_becomes_unresponsive_even_if_no_request_waits_for_its_reply(engine_of) -> None:
     """The request ends with the quorum. The third node does not reply within the node timeout."""
     with ExitStack() as stack:
@@ -121,6 +123,7 @@ def test_a_node_becomes_unresponsive_even_if_no_request_waits_for_its_reply(engi
 # ---- recovery ----
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     "late",
     [
@@ -157,6 +160,7 @@ def finish(late: bytes) -> Answer:
     return answer
 
 
+@pytest.mark.timing
 def test_a_push_is_no_answer(engine_of) -> None:
     go, sent = threading.Event(), threading.Event()
     script = [
@@ -179,6 +183,7 @@ def test_a_push_is_no_answer(engine_of) -> None:
         engine.close()
 
 
+@pytest.mark.timing
 def test_an_unresponsive_connection_is_replaced_and_the_node_is_probed_with_ping(engine_of, clock) -> None:
     """Only PING is sent until the node has replied to it."""
     go = threading.Event()
@@ -198,6 +203,7 @@ def test_an_unresponsive_connection_is_replaced_and_the_node_is_probed_with_ping
         engine.close()
 
 
+@pytest.mark.timing
 def test_a_node_that_rejects_ping_becomes_available_again(engine_of, clock) -> None:
     """A proxy may answer PING with an error, or hang up."""
     answers: list[bytes | Step] = [error("ERR unknown command 'PING'"), hang_up()]
@@ -213,6 +219,7 @@ def test_a_node_that_rejects_ping_becomes_available_again(engine_of, clock) -> N
             engine.close()
 
 
+@pytest.mark.timing
 def test_reconnecting_to_a_node_with_a_password_sends_auth_first(engine_of, clock) -> None:
     first = [expect("AUTH"), send(OK), ignore_rest(), hang_up()]
     with ScriptedNode(first, answer=by_name(AUTH=OK, SET=OK, EVAL=b":0\r\n")) as node:
@@ -224,6 +231,7 @@ def test_reconnecting_to_a_node_with_a_password_sends_auth_first(engine_of, cloc
         engine.close()
 
 
+@pytest.mark.timing
 def test_a_node_that_is_not_used_is_not_asked_for_ever(engine_of, clock) -> None:
     with ScriptedNode([ignore_rest(), hang_up()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)
@@ -238,6 +246,7 @@ def test_a_node_that_is_not_used_is_not_asked_for_ever(engine_of, clock) -> None
 # ---- retired connections ----
 
 
+@pytest.mark.timing
 def test_a_replaced_connection_is_read_to_its_end(engine_of, clock) -> None:
     """Its sending side is closed. Late replies are read, so that the server gets no reset."""
     done = threading.Event()
@@ -251,6 +260,8 @@ def test_a_replaced_connection_is_read_to_its_end(engine_of, clock) -> None:
         eventually(lambda: granted(engine))
 
 
+@pytest.mark.timing
+@pytest.mark.every_case
 def test_its_deletes_go_on_the_next_connection_at_once_and_after_its_end(engine_of, clock) -> None:
     """At once, because only the reply may be lost. Again, because a server that was paused may execute the
     first undos before the writes that they undo.
@@ -270,6 +281,7 @@ def test_its_deletes_go_on_the_next_connection_at_once_and_after_its_end(engine_
         assert undo[0].argv[2:] == (b"1", KEY, TOKEN)
 
 
+@pytest.mark.timing
 def test_a_connection_that_never_ends_is_closed_after_a_bound(engine_of, clock) -> None:
     over = threading.Event()
     first = [
@@ -289,6 +301,7 @@ def test_a_connection_that_never_ends_is_closed_after_a_bound(engine_of, clock) 
         eventually(lambda: not engine.pending(TOKEN))
 
 
+@pytest.mark.timing
 def test_close_lets_what_was_sent_be_executed(engine_of) -> None:
     """An attempt and its undo are in flight when the engine is closed. The server gets both, and no reset."""
     closed = threading.Event()
@@ -311,6 +324,7 @@ def test_close_lets_what_was_sent_be_executed(engine_of) -> None:
 # ---- limits ----
 
 
+@pytest.mark.timing
 def test_what_is_unanswered_on_a_connection_is_bounded(engine_of) -> None:
     """The undos that are stored for later are limited, too."""
     with ScriptedNode([ignore_rest()], answer=lambda argv: None) as node:
@@ -329,6 +343,7 @@ def settled(value: Callable[[], int]) -> bool:
     return value() == before
 
 
+@pytest.mark.timing
 def test_a_release_beyond_the_limit_of_unanswered_commands_reports_an_error(engine_of) -> None:
     with ScriptedNode([ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)

@@ -245,6 +245,7 @@ def test_random_calls_of_a_plain_semaphore_as_in_a_model(actors: Actors, seed: i
         assert me.do(sem.available) == free
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_a_lost_reply_costs_no_plain_permit(engine_kind: str, valkey: LocalNode, then: Any) -> None:
     with FaultProxy(valkey) as proxy:

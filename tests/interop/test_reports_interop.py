@@ -243,6 +243,7 @@ def test_the_pause_between_two_tries_was_ignored(
 
 
 # redis/redis-py 498, jazzband/django-redis 596
+@pytest.mark.timing
 def test_the_given_token_and_ttl_are_used(engine_kind: str, node: LocalNode) -> None:
     lock = Lock(node.url, "name", 3, engine=engine_kind)
     lock.acquire(token="mine")

@@ -189,7 +189,10 @@ def test_no_code_of_a_lock_on_redis_bypasses_its_error_classes() -> None:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in PLAIN._fields
     }
     # A lease whose lock object is gone, and a fixture.
-    assert {path for path in direct if "zookeeper" not in path} == {"lease.py", "_lock_losses.py"}
+    assert {path for path in direct if not path.startswith(("_sessions", "_sql", "_zookeeper"))} == {
+        "lease.py",
+        "_lock_losses.py",
+    }
 
 
 def test_an_error_from_another_lock_keeps_its_class(engine_kind: str, valkey: LocalNode) -> None:

@@ -106,6 +106,7 @@ def test_a_round_that_waits_is_ended_by_the_clock(engine_of, clock: Move) -> Non
         engine.close()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("base", [0.0, LATE])
 def test_a_resumed_node_is_used_again_with_a_large_clock_value(
     engine_kind: str, valkeys, clock: Move, base: float

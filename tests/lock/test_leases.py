@@ -387,6 +387,7 @@ def test_a_loss_after_a_handoff_is_not_reported_to_the_previous_holder(deploymen
     assert settled(lambda: len(told)) == 0
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("holder_is", ["renewed", "fixed", "shorter"])
 def test_the_renewal_is_that_of_the_new_holder(deployment: Deployment, clock, holder_is: str) -> None:
     """If the two locks ask for different leases, a compare-and-set replaces the token."""

@@ -149,6 +149,8 @@ def test_a_release_reports_a_loss_even_if_the_token_is_back(one, clock):
         lock.release()
 
 
+@pytest.mark.timing
+@pytest.mark.every_case
 def test_a_failed_connect_delays_the_connects_of_other_locks(engine_kind, valkey, clock):
     with FaultProxy(valkey) as proxy:
         first, second = (

@@ -171,6 +171,7 @@ def test_with_decoded_replies_the_token_was_compared_as_text_with_bytes(
 
 
 # redis/redis-py 818, 554
+@pytest.mark.timing
 @pytest.mark.slow
 def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, b: Client) -> None:
     program = (
@@ -195,6 +196,7 @@ def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, b
 
 
 # redis/redis-py 370
+@pytest.mark.timing
 def test_whole_seconds_cut_short_leases(node: LocalNode, a: Client) -> None:
     with a(0.7) as lock:
         assert 690 - 1000 * E < raw(node, "PTTL", "name") <= 700
@@ -520,6 +522,7 @@ def test_a_lease_shorter_than_the_waiting_time_let_several_in(engine_kind: str, 
 
 
 # go-redsync/redsync PR 71
+@pytest.mark.timing
 def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
     engine_kind: str,
     proxy: FaultProxy,

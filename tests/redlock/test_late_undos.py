@@ -233,6 +233,7 @@ def test_a_write_has_no_vote_if_a_late_reply_sends_a_delete_behind_it(
         engine.close()
 
 
+@pytest.mark.timing
 def test_a_retired_connection_that_never_ends_is_reset(engine_of, clock) -> None:
     """After a plain close, the system would still retransmit its deletes."""
     retired, expired = threading.Event(), threading.Event()

@@ -254,6 +254,7 @@ def test_quorum_counts_for_every_verb(
         manager.unlock("order:2", "token")
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("verb", ["lock", "extend", "unlock"])
 def test_node_timeout_bounds_every_verb(engine_kind: str, servers: list[LocalNode], verb: str) -> None:
     manager = RedLock(urls_of(servers), node_timeout=0.123, retry_count=1, engine=engine_kind)

@@ -174,6 +174,7 @@ def test_a_waiting_acquire_outlives_a_lost_reply(field: Field) -> None:
     lock.release()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("field", ["lock", "all five"], indirect=True)
 @pytest.mark.parametrize("fault", ["paused", "refused", "partitioned", "killed"], indirect=True)
 def test_a_waiting_acquire_gets_the_lock_when_the_nodes_come_back(field: Field) -> None:

@@ -66,6 +66,7 @@ def test_held_ends_with_validity_whatever_the_nodes_do(field: Field, clock: Move
     assert not lock.held
 
 
+@pytest.mark.timing
 def test_an_extension_that_is_not_confirmed_may_shorten_but_not_lengthen(field: Field, clock: Move) -> None:
     """It is unknown whether the nodes applied it, so the earlier end counts."""
     lock = field.lock(NAME, timeout=10, node_timeout=BRIEF)
@@ -87,6 +88,7 @@ def test_an_extension_that_is_not_confirmed_may_shorten_but_not_lengthen(field: 
     assert not lock.held
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", ["paused", "partitioned", "lost"], indirect=True)
 def test_a_release_whose_outcome_is_unknown(field: Field, clock: Move) -> None:
     """While the lease is valid, a missing token means that it was released; later, that the lock was lost."""
@@ -248,6 +250,7 @@ def test_an_expired_holder_cannot_extend_or_release_the_next_holders_lock(
         second.release()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_class", [Lock, ReentrantLock])
 def test_a_late_short_extension_is_reckoned_with(

@@ -66,6 +66,7 @@ def test_close_ends_renewals_and_then_the_thread(engine_kind: str, valkey: Local
         assert again.held
 
 
+@pytest.mark.timing
 @only_linux
 def test_the_agent_sends_pending_undos_before_it_ends(engine_kind: str, valkey: LocalNode) -> None:
     """The release was not answered in time. The delete is still sent, although all engines were closed."""

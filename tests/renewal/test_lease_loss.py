@@ -520,6 +520,7 @@ def test_extensions_while_renewals_are_under_way(deployment: Cut, verb: str) -> 
     nothing_left(deployment.servers)
 
 
+@pytest.mark.timing
 def test_a_renewal_does_not_shorten_an_extended_lease(deployment: Cut, clock) -> None:
     """The next renewal is due when two thirds of a regular lease are left."""
     with renewed(deployment) as lock:
@@ -535,6 +536,7 @@ def test_a_renewal_does_not_shorten_an_extended_lease(deployment: Cut, clock) ->
         assert 28 < lock.left() < 30
 
 
+@pytest.mark.timing
 def test_a_renewed_lease_is_not_cut_short(deployment: Cut) -> None:
     """If less than the node timeout were left, the lease would be lost at once."""
     with renewed(deployment) as lock:
@@ -544,6 +546,7 @@ def test_a_renewed_lease_is_not_cut_short(deployment: Cut) -> None:
         eventually(lambda: is_young(deployment))
 
 
+@pytest.mark.timing
 def test_an_extension_adds_to_what_is_really_left(deployment: Cut, clock) -> None:
     with renewed(deployment) as lock:
         clock(10.1)

@@ -314,6 +314,7 @@ def test_stop_against_renewals(engine: Engine, valkeys: LocalNodes) -> None:
     assert [raw(node, "DBSIZE") for node in valkeys] == [0] * 5, f"seed {seed}"
 
 
+@pytest.mark.timing
 def test_a_release_follows_a_renewal_that_a_stopped_node_has_not_answered(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:

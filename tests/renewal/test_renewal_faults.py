@@ -368,6 +368,7 @@ def test_errors_are_retried_and_counted(engine_of, clock: Clock, what: str) -> N
         assert kept.renewal.failed == failed
 
 
+@pytest.mark.timing
 def test_an_unanswered_renewal_limits_the_validity_of_later_renewals(engine_of, clock: Clock) -> None:
     """A renewal without a reply may be executed after any later one."""
     silent = True
@@ -387,6 +388,7 @@ def test_an_unanswered_renewal_limits_the_validity_of_later_renewals(engine_of, 
         assert now + 10 * S < kept.renewal.valid_until_ns < now + 18 * S
 
 
+@pytest.mark.timing
 def test_an_unresponsive_node_gets_no_further_renewals(engine_of, clock: Clock) -> None:
     """The node is unresponsive until it replies to something. Until then it gets no further renewals."""
 

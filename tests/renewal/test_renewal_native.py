@@ -171,6 +171,7 @@ def timers() -> list[tuple[str, float]]:
     return found
 
 
+@pytest.mark.timing
 @only_linux
 def test_its_timer_counts_while_the_machine_is_suspended(valkeys: LocalNodes, clock: Clock) -> None:
     """The timer is set to the first due time, on the clock that the library uses."""

@@ -95,6 +95,7 @@ def test_an_unknown_outcome_is_an_error_of_its_own(new_stock, proxy, valkey, clo
     assert new_stock().take({"chair": 1}, id="a") == {"chair": 9}
 
 
+@pytest.mark.timing
 @each_way
 def test_a_server_that_is_down_has_changed_nothing(new_stock, valkey):
     valkey.kill()

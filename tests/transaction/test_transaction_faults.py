@@ -29,6 +29,7 @@ def proxy(data: Data) -> Iterator[FaultProxy]:
         redbolt.close()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["reset", "silence"])
 @in_both
@@ -56,6 +57,7 @@ async def test_a_lost_reply_to_the_commit(data: Data, proxy: FaultProxy, then: A
     assert proxy.replies_lost == 4
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @in_both
 async def test_a_commit_that_does_not_arrive(data: Data, proxy: FaultProxy) -> None:
@@ -73,6 +75,7 @@ async def test_a_commit_that_does_not_arrive(data: Data, proxy: FaultProxy) -> N
     assert data.is_free()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @in_both
 async def test_a_lost_reply_to_the_acquire(data: Data, proxy: FaultProxy) -> None:
@@ -87,6 +90,7 @@ async def test_a_lost_reply_to_the_acquire(data: Data, proxy: FaultProxy) -> Non
         free(data.server)
 
 
+@pytest.mark.timing
 @in_both
 async def test_a_server_that_is_down(data: Data, proxy: FaultProxy) -> None:
     lock = data.lock(node_timeout=SOON, blocking_timeout=SOON)
@@ -103,6 +107,7 @@ async def test_a_server_that_is_down(data: Data, proxy: FaultProxy) -> None:
         assert tx["key"] == b"before"
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_a_server_that_does_not_come_back(
     data: Data, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
@@ -142,6 +147,7 @@ async def test_a_server_that_was_restarted(data: Data) -> None:
     assert data.ask("GET", "key") == b"new"
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["reset", "silence"])
 def test_lost_replies_while_others_wait(data: Data, proxy: FaultProxy, then: Any) -> None:

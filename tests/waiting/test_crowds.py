@@ -126,6 +126,7 @@ def test_readers_that_leave_together_cost_linear_work(engine_kind, valkey):
     assert run(partial(commands, 1000)) < 15 * run(partial(commands, 100))
 
 
+@pytest.mark.timing
 def test_a_burst_in_an_outage_is_not_searched_for_each_fault(engine_kind, valkey, monkeypatch):
     looks, gives_up_ns = [], Waiter.gives_up_ns
     monkeypatch.setattr(Waiter, "gives_up_ns", lambda *args: looks.append(1) or gives_up_ns(*args))

@@ -85,6 +85,7 @@ async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
     nothing_left(deployment.servers)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
 @in_tasks
 async def test_a_try_that_was_answered_too_late(

@@ -60,6 +60,7 @@ def test_no_server_there(ours: Make, connect: Connect, nodes: LocalNodes) -> Non
     assert {error_type for error_type, _ in told} == {redis.exceptions.ConnectionError}
 
 
+@pytest.mark.timing
 def test_an_unresponsive_server_raises_timeout_error(ours: Make, connect: Connect, valkey: LocalNode) -> None:
     with paused(valkey):
         told = _errors(ours, connect(valkey, socket_timeout=LIMIT))
@@ -153,6 +154,7 @@ def test_errors_of_the_server(text: str, ours: Make, connect: Connect) -> None:
     assert told[0] == told[1]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_an_acquire_whose_reply_was_lost_leaves_no_key(
     then: Any, ours: Make, connect: Connect, valkey: LocalNode
@@ -191,6 +193,7 @@ def test_a_connection_reset_raises_the_same_error_as_redis_py(
         redbolt.close()
 
 
+@pytest.mark.timing
 def test_an_own_token_is_set_again_only_after_its_late_answers(
     ours: Make, connect: Connect, valkey: LocalNode
 ) -> None:
@@ -229,6 +232,7 @@ def test_errors_of_the_server_are_not_repeated(
     assert Counting.computed == 0
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("token", [None, "own"])
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_client_retries_recover_an_acquire_whose_reply_was_lost(
@@ -252,6 +256,7 @@ def test_client_retries_recover_an_acquire_whose_reply_was_lost(
         redbolt.close()
 
 
+@pytest.mark.timing
 def test_a_release_whose_reply_is_lost(ours: Make, connect: Connect, valkey: LocalNode) -> None:
     with FaultProxy(valkey) as proxy:
         lock = ours(connect(proxy, socket_timeout=LIMIT), "name")

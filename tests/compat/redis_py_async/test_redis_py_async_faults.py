@@ -136,6 +136,7 @@ async def test_retries_are_those_of_the_client(
     assert backoff.failures == 0  # the lock does not use the back-off object of the client
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("token", [None, "own"])
 @in_loop
 async def test_client_retries_recover_an_acquire_whose_reply_was_lost(
@@ -178,6 +179,7 @@ async def test_client_retries_last_until_the_server_has_restarted(ours: Make, va
         await lock.release()
 
 
+@pytest.mark.timing
 @in_loop
 async def test_an_own_token_waits_for_its_late_answers(ours: Make, valkey: LocalNode) -> None:
     async with connected(valkey, socket_timeout=LIMIT) as client:

@@ -238,6 +238,7 @@ async def test_a_round_waits_for_no_more_than_it_needs(engine_of) -> None:
         retire(asker)
 
 
+@pytest.mark.timing
 @on_loop
 async def test_a_late_reply_is_not_counted_or_matched_to_another_request(engine_of) -> None:
     """The late write is undone, and the node is used again once it has replied."""

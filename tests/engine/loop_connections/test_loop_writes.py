@@ -357,6 +357,7 @@ async def test_an_undo_succeeds_even_if_the_server_has_closed_the_idle_connectio
         assert thread_try(engine, key=b"other").verdict != UNDECIDED
 
 
+@pytest.mark.timing
 @on_loop
 async def test_a_loop_and_threads_undo_each_others_attempts_in_order(engine_of, valkeys: LocalNodes) -> None:
     """While servers are paused, the loop and threads undo each other's attempts. No key remains."""

@@ -262,6 +262,7 @@ class Slow(redis.connection.Connection):
         super().connect()
 
 
+@pytest.mark.timing
 @on_loop
 async def test_a_node_becomes_available_when_a_slow_redis_client_has_connected(valkey) -> None:
     """The connection is opened in a thread. Requests that are cancelled meanwhile are not sent."""

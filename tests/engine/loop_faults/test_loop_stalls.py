@@ -46,6 +46,7 @@ def silent(argv: object) -> None:
 # ---- paused servers ----
 
 
+@pytest.mark.timing
 @on_loop
 async def test_a_stopped_node_of_five_costs_its_limit_at_most_once(
     engine_of, valkeys, loop_kind: str
@@ -105,6 +106,7 @@ async def test_a_clock_that_is_set_back_ends_no_request(engine_of, clock) -> Non
         assert (await asker.ask(RELEASE, TOKEN)).verdict == GRANTED
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fresh", [False, True], ids=["asked before", "asked in between"])
 @on_loop
 async def test_a_loop_that_stands_still_blames_no_node(engine_of, fresh: bool, loop_kind: str) -> None:
@@ -126,6 +128,7 @@ async def test_a_loop_that_stands_still_blames_no_node(engine_of, fresh: bool, l
         assert [len(node.peers) for node in nodes] == [1, 1, 1]
 
 
+@pytest.mark.timing
 @on_loop
 async def test_a_loop_that_stands_still_while_it_connects_blames_no_node(engine_of, valkeys) -> None:
     engine = engine_of(*urls(valkeys))
@@ -144,6 +147,7 @@ async def test_a_loop_that_stands_still_while_it_connects_blames_no_node(engine_
 # ---- unresponsive nodes ----
 
 
+@pytest.mark.timing
 @on_loop
 async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine_of) -> None:
     """This holds until the node replies to anything."""
@@ -174,6 +178,7 @@ async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine
         retire(asker)
 
 
+@pytest.mark.timing
 @on_loop
 async def test_loop_connections_replace_an_unresponsive_connection(engine_of, clock) -> None:
     """The loop stops listening before the connection is retired. Its undos are sent on another connection at
@@ -205,6 +210,7 @@ async def test_loop_connections_replace_an_unresponsive_connection(engine_of, cl
 # ---- full send buffers ----
 
 
+@pytest.mark.timing
 @on_loop
 async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_command(
     engine_of, valkey, loop_kind: str

@@ -36,6 +36,7 @@ def test_a_dead_node_leaves_no_maintenance_scheduled(valkey: Any) -> None:
     valkey.start()
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 def test_the_agent_sleeps_while_nothing_is_outstanding(valkeys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = engine_of(*(node.url for node in valkeys))
@@ -96,6 +97,7 @@ def test_an_undo_that_turns_out_to_be_unnecessary_is_no_error(
 # ---- variants, on real servers ----
 
 
+@pytest.mark.timing
 def test_an_extension_is_not_repeated_after_a_release() -> None:
     go = threading.Event()
     script = [
@@ -119,6 +121,7 @@ def test_an_extension_is_not_repeated_after_a_release() -> None:
 # ---- addresses ----
 
 
+@pytest.mark.timing
 def test_a_hanging_name_lookup_does_not_delay_other_nodes(
     valkeys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

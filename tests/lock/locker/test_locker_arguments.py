@@ -216,6 +216,7 @@ def test_node_timeout_bounds_how_long_a_node_is_waited_for(
         assert limit <= time.monotonic() - started < limit + 3 * SLACK
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("query", "several", "told"),
     [("", False, "1000"), ("?socket_timeout=0.1", False, "100"), ("?socket_timeout=0.1", True, "1000")],

@@ -118,6 +118,7 @@ def test_an_unconfirmed_release_can_be_repeated(style, engine_kind: str, servers
     assert locks.give_back("key", token) is False
 
 
+@pytest.mark.timing
 def test_an_acquire_without_a_reply_is_undone_when_the_server_resumes(
     style, engine_kind: str, servers: list[LocalNode]
 ) -> None:

@@ -126,6 +126,7 @@ def test_a_release_does_not_delete_the_token_of_another_client(any_place: Deploy
     any_place.ttl_is(50, 60)
 
 
+@pytest.mark.timing
 def test_an_acquire_after_an_unconfirmed_release(deployment: Deployment) -> None:
     lock = deployment.lock(node_timeout=BRIEF)
     lock.acquire()

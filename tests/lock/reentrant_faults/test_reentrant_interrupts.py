@@ -300,6 +300,7 @@ if __name__ == "__main__":
     main(globals())
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("lost", ["DEL", "EVALSHA"])
 @pytest.mark.parametrize("then", ["reset", "silence"])
 def test_an_acquire_that_follows_a_release_at_once_is_undone_if_a_reply_is_lost(

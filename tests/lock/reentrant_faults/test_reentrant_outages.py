@@ -105,6 +105,7 @@ def test_a_failed_acquire_leaves_no_key(spot: Spot, fault: str) -> None:
         assert spot.locks() == []
 
 
+@pytest.mark.timing
 def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
     any_spot: Spot, any_ear: Ear
 ) -> None:
@@ -120,6 +121,7 @@ def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
         repeated(lock.locked)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", KEEPING)
 def test_a_waiting_acquire_succeeds_after_the_server_recovers(
     spot: Spot, fault: str, background: ThreadPoolExecutor
@@ -181,6 +183,7 @@ def test_a_reentry_that_cannot_be_answered_changes_no_count(spot: Spot, fault: s
                 repeated(lock.reacquire)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("fault", KEEPING)
 def test_a_reentry_is_repeated_within_its_time(spot: Spot, fault: str) -> None:
     with struck(spot, fault) as bad, ThreadPoolExecutor(1) as pool:
@@ -260,6 +263,7 @@ def test_a_partial_release_needs_no_answer(spot: Spot, fault: str) -> None:
                 repeated(lock.reacquire)
 
 
+@pytest.mark.timing
 def test_the_block_of_a_partial_release_ends_well_without_a_server(spot: Spot) -> None:
     lock = through(spot.node.url, spot.engine_kind, 20, node_timeout=BRIEF)
     with pytest.raises(ReleaseUnconfirmed):
@@ -335,6 +339,7 @@ def test_a_release_whose_reply_was_lost_is_answered_by_its_latch(
     assert [words for words in seen if words[0] == "DEL"] == [("DEL", latch.decode())]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("late", [False, True])
 def test_without_its_latch_a_repeated_release_goes_by_the_lease(
     spot: Spot, proxy: FaultProxy, clock: Callable[[float], None], late: bool

@@ -51,10 +51,12 @@ def everywhere(deployment: Deployment, token: bytes) -> None:
 # ---- one compare-and-set ----
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("renew", [False, True], ids=["fixed", "renewed"])
 @pytest.mark.parametrize("receiver", WAYS)
 @pytest.mark.parametrize("giver", WAYS)
 @pytest.mark.parametrize("actors", ["tasks"], indirect=True)
+@pytest.mark.every_case
 def test_it_is_one_write(
     deployment: Deployment, line: Waiters, giver: str, receiver: str, renew: bool
 ) -> None:
@@ -87,6 +89,7 @@ def test_it_is_one_write(
     assert not holder.lease.held
 
 
+@pytest.mark.timing
 def test_a_reentrant_lock_is_handed_on_as_one_field_with_a_count_of_one(
     engine_kind: str, node: LocalNode
 ) -> None:
@@ -180,6 +183,8 @@ def test_an_object_of_all_threads_is_released_once(engine_kind: str, valkeys: Lo
                 line.end()
 
 
+@pytest.mark.timing
+@pytest.mark.every_case
 def test_the_new_lease_counts_from_before_the_write(engine_kind: str, valkey: LocalNode, clock) -> None:
     """The reply takes three seconds by the library's clock."""
     with FaultProxy(valkey) as proxy:
@@ -339,6 +344,7 @@ def test_every_server_can_do_it(engine_kind: str, nodes: LocalNodes, lock_type: 
 # ---- renewed leases ----
 
 
+@pytest.mark.timing
 def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(deployment: Deployment, clock) -> None:
     line, stay = Waiters(lambda: renewed(deployment)), Stay()
     holder = Holder(renewed(deployment))

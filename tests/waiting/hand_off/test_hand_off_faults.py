@@ -142,6 +142,7 @@ def test_a_lock_that_was_lost_is_not_handed_on(engine_kind: str, valkeys: LocalN
         nothing_left(field.servers())
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("answers", ["first", "last"])
 @pytest.mark.parametrize("lost", [1, 2])
 def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
