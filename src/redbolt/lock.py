@@ -8,6 +8,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
 from redbolt._lock.sync import SyncLock
+from redbolt._operations.by_key import take_in_thread
 
 __all__ = ["Grant", "Lock", "RedLock"]
 
@@ -112,8 +113,8 @@ class RedLock(QuorumLock, Lock):
             NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        key, length_ms = self._resource(resource), self._ttl(ttl_ms)
-        return self._by_key.acquire(self._engine, key, length_ms, self._manager_retry, grant)
+        spec = self._by_key.spec_for(resource, self._ttl(ttl_ms))
+        return take_in_thread(self._engine, spec, self._manager_retry, None, grant)
 
     def unlock(self, resource: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a resource.
@@ -130,7 +131,7 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = self._engine
-        return run(self._unlock(engine, resource, token), engine)
+        return run(self._by_key.release(engine, resource, token), engine)
 
     @overload
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool: ...

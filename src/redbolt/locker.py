@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from typing import Any, cast
 
 from redbolt._base import process
@@ -13,7 +13,6 @@ from redbolt._base.arguments import (
     key_bytes,
     lease_ms,
     seconds,
-    token_bytes,
 )
 from redbolt._base.connected import Connected, prefix_for
 from redbolt._base.redirects import redirect, redirects
@@ -21,16 +20,16 @@ from redbolt._base.signatures import constructor_of
 from redbolt._clients.urls import several_servers
 from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine import Votes, chosen
-from redbolt._engine.drivers import Sender, Step, run
-from redbolt._operations.by_key import ByKey
+from redbolt._engine.drivers import LockSpec, run
+from redbolt._operations.by_key import ByKey, take_in_thread
 from redbolt._profile.keywords import EngineName
 from redbolt._profile.options import DRIFT_FACTOR, REDLOCK_LIMIT, check_node_timeout, node_limit
-from redbolt.node import Node, NodeLike, _as_own, as_node, as_nodes, check_key, with_grace, with_own_names
+from redbolt.node import Node, NodeLike, _as_own, as_node, as_nodes, with_grace, with_own_names
 from redbolt.retry import Retry
 
 __all__ = ["Keys", "Locker", "token_of"]
 
-_DERIVED = ("_by_key", "_engine", "_odd_nodes", "engine_choice")  # rebuilt after unpickling
+_DERIVED = ("_by_key", "_engine", "engine_choice")  # rebuilt after unpickling
 
 
 class _Default(int):
@@ -74,14 +73,11 @@ class Keys:
         self._prefix = prefix
         self._given = nodes[0] if several is None else nodes, node_timeout, engine, restart_grace
         key_bytes(prefix, "key")
-        self._odd_nodes = with_own_names(nodes)
-        errors = errors_for(nodes)
+        spec = LockSpec(b"", 0, check_quorum(None, len(nodes)), 0, node_timeout_ns, errors=errors_for(nodes))
+        self._by_key = ByKey(spec, DRIFT_FACTOR, prefix, with_own_names(nodes))
         if restart_grace is not None:
             nodes = with_grace(nodes, seconds(restart_grace, "restart_grace"))
         self._engine, self.engine_choice = chosen(nodes, engine)
-        self._by_key = ByKey(
-            self._engine, check_quorum(None, len(nodes)), node_timeout_ns, DRIFT_FACTOR, errors
-        )
         if redirects:
             redirect(self)
 
@@ -104,31 +100,15 @@ class Keys:
         given = self._given[0]
         return _as_own(self._engine.nodes, (given,) if isinstance(given, Node) else given)
 
-    def _name(self, key: str | bytes) -> bytes:
-        name = key_bytes(self._prefix, key)
-        if self._odd_nodes:
-            check_key(self._odd_nodes, key, name)
-        return name
-
     def _acquire_arguments(
         self, key: str | bytes, timeout: Seconds, tries: int, delay: Seconds, patience: Seconds | None
-    ) -> tuple[bytes, int, Retry, float | None]:
-        """Check the arguments of an acquire. Return the key, the lease in ms, the pauses and the limit."""
+    ) -> tuple[LockSpec, Retry, float | None]:
+        """Check the arguments of an acquire. Return those of its attempts, the pauses and the limit."""
         process.check_process()
-        name = self._name(key)
         limit = None if patience is None else seconds(patience, "blocking_timeout", zero=True)
         count = None if tries is _TRIES and limit is not None else check_tries(tries, "retry_times")
         retry = Retry(count, seconds(delay, "retry_delay", zero=True))
-        return name, lease_ms(timeout, DRIFT_FACTOR), retry, limit
-
-    def _release(self, means: Sender, key: str | bytes, token: str | bytes) -> Generator[Step, Any, bool]:
-        return self._by_key.release(means, self._name(key), token_bytes(token))
-
-    def _extend(
-        self, means: Sender, key: str | bytes, token: str | bytes, seconds: Seconds
-    ) -> Generator[Step, Any, bool]:
-        length_ms = lease_ms(seconds, DRIFT_FACTOR, "seconds")
-        return self._by_key.extend(means, self._name(key), token_bytes(token), length_ms)
+        return self._by_key.spec_for(key, lease_ms(timeout, DRIFT_FACTOR)), retry, limit
 
 
 class Locker(Keys):
@@ -176,10 +156,8 @@ class Locker(Keys):
             NodesUnavailable, SetupError: the last try could not reach a quorum of nodes.
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
-        name, lease, retry, limit = self._acquire_arguments(
-            key, timeout, retry_times, retry_delay, blocking_timeout
-        )
-        return self._by_key.acquire(self._engine, name, lease, retry, token_of, limit)
+        spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
+        return take_in_thread(self._engine, spec, retry, limit, token_of)
 
     def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.
@@ -196,7 +174,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
         engine = self._engine
-        return run(self._release(engine, key, token), engine)
+        return run(self._by_key.release(engine, key, token), engine)
 
     def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
         """Set the remaining TTL of the lock on a key.
@@ -213,5 +191,5 @@ class Locker(Keys):
             NodesUnavailable, SetupError: no quorum of nodes replied.
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
-        engine = self._engine
-        return run(self._extend(engine, key, token, seconds), engine)
+        engine, length_ms = self._engine, lease_ms(seconds, DRIFT_FACTOR, "seconds")
+        return run(self._by_key.extend(engine, key, token, length_ms), engine)

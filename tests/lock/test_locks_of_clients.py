@@ -55,7 +55,7 @@ def test_a_client_that_changes_keys_is_refused(lock_type: Any) -> None:
         lambda prefix: lock_type.ReentrantLock(client, "name", prefix=prefix),
         lambda prefix: lock_type.RedLock([client, "redis://127.0.0.1:2"], "name", prefix=prefix),
         lambda prefix: lock_type.Locker(client, prefix=prefix)._acquire_arguments("name", 5, 1, 0, None),
-        lambda prefix: lock_type.RedLock([client], prefix=prefix)._resource("name"),
+        lambda prefix: lock_type.RedLock([client], prefix=prefix)._by_key.spec_for("name"),
     ]
     for call in calls:
         with pytest.raises(ValueError, match="prefix='tenant1:'"):

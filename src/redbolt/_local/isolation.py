@@ -107,9 +107,6 @@ class _Redirect:
             nodes = tuple(Node(path=self._path, db=db) for db in range(len(lock._engine.nodes)))
             new["_engine"] = engine = engine_for(nodes, lock._engine.kind)
             self._engines.add(engine)
-            if "_by_key" in own:
-                new["_by_key"] = by_key = copy.copy(lock._by_key)
-                by_key._engine = engine
         if isinstance(lock, LockBase):
             new |= {"_own_leases": {}, "_open_blocks": [], "_own_queue": _ABSENT, "_lock_steps": steps}
             new["_profile"] = profile = copy.copy(lock._profile)

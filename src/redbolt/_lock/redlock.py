@@ -7,12 +7,12 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 from typing import Any, NoReturn, Unpack
 
-from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, token_bytes, whole
+from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, whole
 from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected
 from redbolt._base.signatures import NoOptions, constructor_of
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Sender, Step
+from redbolt._engine.drivers import LockSpec, Sender, Step
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._lock.attributes import unexpected
 from redbolt._lock.base import OPTIONS, LockBase, with_prefix_of
@@ -21,7 +21,7 @@ from redbolt._profile import native
 from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_LIMIT
 from redbolt._profile.profile import Profile, known
-from redbolt.node import Node, NodeLike, as_nodes, check_key, with_own_names
+from redbolt.node import Node, NodeLike, as_nodes, with_own_names
 from redbolt.retry import Retry
 
 __all__ = ["Grant", "QuorumLock", "grant", "is_resource"]
@@ -53,7 +53,6 @@ class QuorumLock(LockBase):
 
     _option_names = (*OPTIONS, "quorum", "retry_count", "retry_delay", "clock_drift_factor")
     _manager_retry: Retry
-    _odd_nodes: Any  # nodes whose client may change the names of keys
     _by_key: ByKey
 
     @constructor_of("RedLock")
@@ -113,16 +112,10 @@ class QuorumLock(LockBase):
         profile = super()._new_profile(nodes, options, key)
         given, checked = profile.given, profile.options
         tries = check_tries(given["retry_count"], "retry_count")
+        spec = LockSpec(b"", 0, checked.quorum, 0, checked.node_timeout_ns, errors=checked.errors)
         profile.attributes.update(
-            _odd_nodes=with_own_names(nodes),
             _manager_retry=Retry(tries, seconds(given["retry_delay"], "retry_delay", zero=True)),
-            _by_key=ByKey(
-                profile.engine_for(key),
-                checked.quorum,
-                checked.node_timeout_ns,
-                checked.drift_factor,
-                checked.errors,
-            ),
+            _by_key=ByKey(spec, checked.drift_factor, profile.prefix, with_own_names(nodes)),
         )
         return profile
 
@@ -141,28 +134,15 @@ class QuorumLock(LockBase):
             " which cannot tell alone whether the lock is held; use a Lock on that server"
         )
 
-    def _resource(self, resource: str | bytes) -> bytes:
-        """The key of a resource, in the manager style."""
-        key = key_bytes(self._profile.prefix, resource)
-        if self._odd_nodes:
-            check_key(self._odd_nodes, resource, key)
-        return key
-
     def _ttl(self, ttl_ms: int) -> int:
         return lease_ms(
             min(whole(ttl_ms, "ttl_ms"), 1 << 60) / 1000, self._profile.options.drift_factor, "ttl_ms"
         )
 
-    def _unlock(
-        self, sender: Sender, resource: str | bytes, token: str | bytes
-    ) -> Generator[Step, Any, bool]:
-        return self._by_key.release(sender, self._resource(resource), token_bytes(token))
-
     def _extend_resource(
         self, sender: Sender, resource: str | bytes, token: str | bytes, ttl_ms: int
     ) -> Generator[Step, Any, bool]:
-        key, length_ms = self._resource(resource), self._ttl(ttl_ms)
-        return self._by_key.extend(sender, key, token_bytes(token), length_ms)
+        return self._by_key.extend(sender, resource, token, self._ttl(ttl_ms))
 
 
 def is_resource(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from redbolt._base.arguments import key_bytes, token_bytes
 from redbolt._base.clock import now_ns
-from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step, run
 from redbolt._engine.outcomes import unavailable_error
@@ -16,128 +16,60 @@ from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import Turn
 from redbolt._waiting.waiter import Waiter
-from redbolt.lease import Lease
+from redbolt.node import Node, check_key
 from redbolt.retry import Retry
 
-__all__ = ["ByKey"]
+__all__ = ["ByKey", "take", "take_in_thread"]
 
 T = TypeVar("T")
 
 
-class ByKey:
-    """Acquires, extends and releases plain keys on the nodes of an engine. It keeps no state."""
+class ByKey(NamedTuple):
+    """Acquires, extends and releases plain keys. It keeps no state.
 
-    def __init__(
-        self,
-        engine: Engine,
-        quorum: int,
-        node_timeout_ns: int,
-        drift_factor: float,
-        errors: Errors,
-    ) -> None:
-        self._errors = errors
-        self._engine = engine
-        self._quorum = quorum
-        self._limit_ns = node_timeout_ns
-        self._drift_factor = drift_factor
+    Attributes:
+        spec: the quorum, the node timeout and the errors.
+        drift_factor: the maximum clock drift, as a fraction of a lease.
+        prefix: the beginning of each key.
+        odd_nodes: those whose client may change the names of keys.
+    """
 
-    def _spec(self, key: bytes, lease_ms: int) -> LockSpec:
-        drift = drift_ns(lease_ms, self._drift_factor)
-        return LockSpec(key, lease_ms, self._quorum, drift, self._limit_ns, errors=self._errors)
+    spec: LockSpec
+    drift_factor: float
+    prefix: str | bytes
+    odd_nodes: tuple[Node, ...]
 
-    def acquire(
-        self,
-        engine: Engine,
-        key: bytes,
-        lease_ms: int,
-        retry: Retry,
-        result: Callable[[Votes | None], T],
-        limit: float | None = None,
-    ) -> T:
-        """Acquire a lock in this thread and return the value of ``result``. It is called with the votes of
-        the granted attempt, or with None if the lock was not acquired.
+    def spec_for(self, name: str | bytes, lease_ms: int = 0) -> LockSpec:
+        """Check the name of a lock, and return the arguments of its commands."""
+        key = key_bytes(self.prefix, name)
+        check_key(self.odd_nodes, name, key)
+        return self.spec._replace(key=key, lease_ms=lease_ms, drift_ns=drift_ns(lease_ms, self.drift_factor))
 
-        An interrupt during ``result`` still undoes the acquisition. The caller should return the value at
-        once.
-
-        Raises:
-            NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
-        """
-        mine: list[Votes] = []
-        try:
-            got = run(self.taking(engine, key, lease_ms, retry, mine, limit), engine)
-            return result(mine[-1] if got else None)
-        except BaseException:
-            self.undo(engine, key, mine)
-            raise
-
-    def taking(
-        self,
-        sender: Sender,
-        key: bytes,
-        lease_ms: int,
-        retry: Retry,
-        mine: list[Votes],
-        limit: float | None = None,
-    ) -> Generator[Step, Any, bool]:
-        """Acquire a lock, and add the votes of each attempt that may have been granted to ``mine``. If the
-        caller is interrupted while this runs, or before it has returned the result, it must call `undo`.
-        """
-        spec = self._spec(key, lease_ms)
-        votes = sender.votes()
-        mine.append(votes)
-        if (yield Attempt(votes, spec.arguments(None))):
-            return True
-
-        def granted(votes: Votes | Lease) -> None:
-            assert not isinstance(votes, Lease)  # there are no hand-offs here
-            mine.append(votes)
-
-        waiter = Waiter(spec, sender, accepts_handoff=False)
-        queue, started_ns = Queue(self._engine), votes.started_ns
-        until_ns = None if limit is None else started_ns + int(limit * 1e9)
-        turn = Turn(
-            sender,
-            queue,
-            waiter,
-            retry,
-            granted,
-            started_ns=started_ns,
-            deadline_ns=until_ns,
-            waiting="polling",
-        )
-        return (yield from turn.wait(votes))
-
-    def undo(self, sender: Sender, key: bytes, mine: list[Votes]) -> None:
-        """Undo the attempts that were granted. Safe to call after an interrupt at any point."""
-        spec = self._spec(key, 0)
-        for votes in mine:
-            if votes.verdict == GRANTED:
-                spec.undo(sender, votes.token, votes.maybe_written)
-
-    def release(self, sender: Sender, key: bytes, token: bytes) -> Generator[Step, Any, bool]:
+    def release(self, sender: Sender, name: str | bytes, given: str | bytes) -> Generator[Step, Any, bool]:
         """Release a lock; False if no node had its token.
 
         Raises:
             ReleaseUnconfirmed: no quorum of nodes confirmed it in time.
         """
-        spec = self._spec(key, 0)
+        spec, token = self.spec_for(name), token_bytes(given)
         votes = sender.votes()
-        yield Round(votes, RELEASE, key, (token,), self._quorum, self._limit_ns)
+        yield Round(votes, RELEASE, spec.key, (token,), spec.quorum, spec.node_timeout_ns)
         if votes.verdict != GRANTED:
             yield from repeat_delete(sender, spec, (RELEASE, (token,)), -1, votes, votes.started_ns)
             return True  # an earlier delete may have removed the token
         return votes.deleted > 0
 
-    def extend(self, sender: Sender, key: bytes, token: bytes, length_ms: int) -> Generator[Step, Any, bool]:
+    def extend(
+        self, sender: Sender, name: str | bytes, given: str | bytes, length_ms: int
+    ) -> Generator[Step, Any, bool]:
         """Set the TTL of a lock, starting now; False if the token does not hold the lock any more.
 
         Raises:
             NodesUnavailable, SetupError: too few nodes answered.
         """
-        spec = self._spec(key, length_ms)
+        spec, token = self.spec_for(name, length_ms), token_bytes(given)
         votes = sender.votes()
-        yield Round(votes, EXTEND, key, (token, b"%d" % length_ms), self._quorum, self._limit_ns)
+        yield Round(votes, EXTEND, spec.key, (token, b"%d" % length_ms), spec.quorum, spec.node_timeout_ns)
         if votes.verdict not in (GRANTED, REFUSED):
             raise unavailable_error(sender, votes, spec, "cannot extend")
         if votes.verdict == GRANTED and now_ns() < votes.started_ns + length_ms * 1_000_000 - spec.drift_ns:
@@ -145,3 +77,54 @@ class ByKey:
         if votes.maybe_written:  # the lock is lost: no node should keep the token for the whole TTL
             spec.undo(sender, token, votes.maybe_written)
         return False
+
+
+def take(
+    engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, limit: float | None, mine: list[Any]
+) -> Generator[Step, Any, Votes | None]:
+    """Acquire a lock, and return the votes of the granted attempt, or None. Those of each attempt that may
+    have been granted are added to ``mine``, and undone after an exception.
+    """
+    votes = sender.votes()
+    mine.append(votes)
+    try:
+        if (yield Attempt(votes, spec.arguments(None))):
+            return votes
+        waiter, started_ns = Waiter(spec, sender, accepts_handoff=False), votes.started_ns
+        until_ns = None if limit is None else started_ns + int(limit * 1e9)
+        turn = Turn(
+            sender,
+            Queue(engine),
+            waiter,
+            retry,
+            mine.append,
+            started_ns=started_ns,
+            deadline_ns=until_ns,
+            waiting="polling",
+        )
+        return mine[-1] if (yield from turn.wait(votes)) else None
+    except BaseException:
+        _undo(sender, spec, mine)
+        raise
+
+
+def take_in_thread(
+    engine: Engine, spec: LockSpec, retry: Retry, limit: float | None, result: Callable[[Votes | None], T]
+) -> T:
+    """Run `take`, and return the ``result`` of its votes. Unlike a task, a thread can be interrupted between
+    the two, which still undoes the acquisition. The caller should return the value at once.
+    """
+    mine: list[Votes] = []
+    try:
+        return result(run(take(engine, engine, spec, retry, limit, mine), engine))
+    except BaseException:
+        _undo(engine, spec, mine)
+        raise
+
+
+def _undo(sender: Sender, spec: LockSpec, mine: list[Votes]) -> None:
+    """Undo the attempts that were granted. May be called again."""
+    for votes in mine:
+        if votes.verdict == GRANTED:
+            spec.undo(sender, votes.token, votes.maybe_written)
+    mine.clear()

@@ -10,7 +10,7 @@ from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.redlock import Grant, QuorumLock, grant, is_resource
-from redbolt.asyncio._by_key import acquire_by_key
+from redbolt._operations.by_key import take
 
 __all__ = ["Grant", "Lock", "RedLock"]
 
@@ -67,9 +67,8 @@ class RedLock(QuorumLock, Lock):
             NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        key, length_ms = self._resource(resource), self._ttl(ttl_ms)
-        engine = loop_engine(self._engine)
-        return await acquire_by_key(self._by_key, engine, key, length_ms, self._manager_retry, grant)
+        spec, engine = self._by_key.spec_for(resource, self._ttl(ttl_ms)), loop_engine(self._engine)
+        return grant(await run_async(take(self._engine, engine, spec, self._manager_retry, None, []), engine))
 
     async def unlock(self, resource: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a resource.
@@ -86,7 +85,7 @@ class RedLock(QuorumLock, Lock):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await run_async(self._unlock(engine, resource, token), engine)
+        return await run_async(self._by_key.release(engine, resource, token), engine)
 
     @overload
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> Coroutine[Any, Any, bool]: ...

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from redbolt._base.arguments import Seconds
+from redbolt._base.arguments import Seconds, lease_ms
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
-from redbolt.asyncio._by_key import acquire_by_key
+from redbolt._operations.by_key import take
+from redbolt._profile.options import DRIFT_FACTOR
 from redbolt.locker import _TRIES, Keys, token_of
 
 __all__ = ["Locker"]
@@ -51,12 +52,9 @@ class Locker(Keys):
             NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        name, lease, retry, limit = self._acquire_arguments(
-            key, timeout, retry_times, retry_delay, blocking_timeout
-        )
-        return await acquire_by_key(
-            self._by_key, loop_engine(self._engine), name, lease, retry, token_of, limit
-        )
+        spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
+        engine = loop_engine(self._engine)
+        return token_of(await run_async(take(self._engine, engine, spec, retry, limit, []), engine))
 
     async def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.
@@ -73,7 +71,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         engine = loop_engine(self._engine)
-        return await run_async(self._release(engine, key, token), engine)
+        return await run_async(self._by_key.release(engine, key, token), engine)
 
     async def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
         """Set the remaining time of the lease on a key.
@@ -90,5 +88,5 @@ class Locker(Keys):
             NodesUnavailable, SetupError: too few nodes answered.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine = loop_engine(self._engine)
-        return await run_async(self._extend(engine, key, token, seconds), engine)
+        engine, length_ms = loop_engine(self._engine), lease_ms(seconds, DRIFT_FACTOR, "seconds")
+        return await run_async(self._by_key.extend(engine, key, token, length_ms), engine)
