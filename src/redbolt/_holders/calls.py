@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 __all__ = ["Calls", "await_calls", "make_calls"]
 
+T = TypeVar("T")
 Calls: TypeAlias = Generator[Callable[[], Any], Any, Any]
 """An algorithm that yields calls: threads make them, and tasks await what they return."""
 
 
-def make_calls(calls: Calls) -> Any:
+def make_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:
     """Make the calls of an algorithm in this thread, and return its result."""
     try:
         call = next(calls)
@@ -23,10 +24,11 @@ def make_calls(calls: Calls) -> Any:
             else:
                 call = calls.send(result)
     except StopIteration as end:
-        return end.value
+        outcome: T = end.value
+        return outcome
 
 
-async def await_calls(calls: Calls) -> Any:
+async def await_calls(calls: Generator[Callable[[], Any], Any, T]) -> T:
     """Await the calls of an algorithm, and return its result."""
     try:
         call = next(calls)
@@ -38,4 +40,5 @@ async def await_calls(calls: Calls) -> Any:
             else:
                 call = calls.send(result)
     except StopIteration as end:
-        return end.value
+        outcome: T = end.value
+        return outcome

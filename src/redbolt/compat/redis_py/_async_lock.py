@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -16,9 +15,10 @@ from redis.exceptions import LockError, LockNotOwnedError
 from redbolt._engine import Votes
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine
+from redbolt._holders.calls import await_calls
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt.compat.redis_py._common import Common, Plan, Question, Steps, random_token
+from redbolt.compat.redis_py._common import Common, Question, Steps, random_token
 
 __all__ = ["AsyncLock"]
 
@@ -179,9 +179,8 @@ class AsyncLock(Common[Redis]):
         else:
             token = self._encode(expected_token)
             votes = await self._put((RELEASE, (token,)))
-            done = (
-                votes is None or votes.deleted or token == self._rejected or await self._do(self._foreign())
-            )
+            done = votes is None or votes.deleted or token == self._rejected
+            done = done or await await_calls(self._foreign())
         if not done:
             raise self._refusal(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 
@@ -204,15 +203,7 @@ class AsyncLock(Common[Redis]):
 
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """Send the command of `extend`."""
-        ms, replace = int(additional_time * 1000), "1" if replace_ttl else "0"
-        token = self.local.token
-        if (script := self._other("lua_extend")) is not None:
-            done = await script(keys=[self.name], args=[token, ms, replace], client=self.redis)
-        else:
-            done = await self._do(self._add_time(token, ms, replace))
-        if not done:
-            raise self._refusal(LockNotOwnedError, "Cannot extend a lock that's no longer owned")
-        return True
+        return await await_calls(self._extending(additional_time, replace_ttl))
 
     def reacquire(self) -> Awaitable[Literal[True]]:
         """Reset the TTL of the key to ``timeout``.
@@ -229,22 +220,15 @@ class AsyncLock(Common[Redis]):
 
     async def do_reacquire(self) -> Literal[True]:
         """Send the command of `reacquire`."""
-        ms, token = int(self.timeout * 1000), self.local.token
-        if (script := self._other("lua_reacquire")) is not None:
-            done = await script(keys=[self.name], args=[token, ms], client=self.redis)
-        else:
-            done = await self._do(self._set_time(token, ms))
-        if not done:
-            raise self._refusal(LockNotOwnedError, "Cannot reacquire a lock that's no longer owned")
-        return True
+        return await await_calls(self._reacquiring())
 
     async def locked(self) -> bool:
         """Whether the key exists on the server, with any token."""
-        return await self._do(self._is_there())
+        return await await_calls(self._is_there())
 
     async def owned(self) -> bool:
         """Whether the key on the server holds the token of this lock."""
-        return await self._do(self._is_ours(self.local.token))
+        return await await_calls(self._is_ours(self.local.token))
 
     async def __aenter__(self) -> Self:
         if await self.acquire():
@@ -262,16 +246,6 @@ class AsyncLock(Common[Redis]):
             _log.warning("Lock was unlocked or no longer owned when exiting context manager.")
 
     # ---- sending commands ----
-
-    async def _do(self, plan: Plan[T]) -> T:
-        """Run a plan."""
-        try:
-            question = next(plan)
-            while True:
-                question = plan.send(await self._put(question))
-        except StopIteration as end:
-            result: T = end.value
-            return result
 
     async def _put(self, question: Question) -> Votes | None:
         """Send a question. Returns the votes with the reply, or None as `_ask` does."""
@@ -295,24 +269,8 @@ class AsyncLock(Common[Redis]):
         self, error: Exception, again: Callable[[Exception], Steps[T]], engine: LoopEngine
     ) -> T:
         """Retry after an error, as often as the client's `Retry` says, or raise the error."""
-        retry = self.redis.get_retry()
-        if retry is None:
-            raise error
-        first = True
-
-        async def once_more() -> T:
-            nonlocal error, first
-            if first:
-                first = False
-                raise error
-            try:
-                return await run_async(again(error), engine)
-            except self._fault as another:
-                error = another
-                raise
-
-        # A copy, because a back-off may have state that other tasks must not share.
-        result: T = await copy.deepcopy(retry).call_with_retry(once_more, _go_on)
+        retry, steps = self._retries(error, again)
+        result: T = await retry.call_with_retry(lambda: run_async(steps(), engine), _go_on)
         return result
 
 

@@ -1,12 +1,13 @@
 """The common part of the locks for threads and for asyncio: their commands, and how replies are interpreted.
 
 An attempt and a question are generators of steps. They raise the error that redis-py would raise. After an
-error they are repeated as often as the client's `Retry` says. A plan is a generator of questions. `Lock` and
-`AsyncLock` each have their own way to run them.
+error they are repeated as often as the client's `Retry` says. A plan yields the calls that put its questions;
+see `redbolt._holders.calls`.
 """
 
 from __future__ import annotations
 
+import copy
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
@@ -15,7 +16,7 @@ from types import SimpleNamespace
 from typing import Any, ClassVar, Generic, Literal, TypeAlias, TypeVar
 
 from redis import ConnectionPool, Redis
-from redis.exceptions import LockError
+from redis.exceptions import LockError, LockNotOwnedError
 
 from redbolt._base.clock import now_ns
 from redbolt._base.redirects import redirect, redirects
@@ -39,7 +40,7 @@ from redbolt.compat.redis_py._errors import BEHIND, error_of
 from redbolt.compat.redis_py._library import REDIS, SCRIPTS, hand_to_own_lock, library_for
 from redbolt.compat.redis_py._route import route_for
 
-__all__ = ["Common", "Plan", "Question", "Steps", "random_token"]
+__all__ = ["Common", "Question", "Steps", "random_token"]
 
 C = TypeVar("C")
 T = TypeVar("T")
@@ -47,7 +48,7 @@ Steps: TypeAlias = Generator[Step, Any, T]
 Arguments: TypeAlias = tuple[bytes, bytes, Settings, tuple[bytes, ...]]
 Question: TypeAlias = tuple[Command, tuple[bytes, ...]]
 """A command, and its arguments after the key."""
-Plan: TypeAlias = Generator[Question, Any, T]
+Plan: TypeAlias = Generator[Callable[[], Any], Any, T]
 
 _PAUSE_NS = 1_000_000
 _MOMENT_NS = 50_000_000  # time for a new connection, if the client retries without pauses
@@ -98,6 +99,7 @@ class Common(ABC, Generic[C]):
 
     _client_name: ClassVar[str]
     _for_asyncio: ClassVar[bool]
+    _put: Callable[[Question], Any]
     _rejected: bytes | None = None  # the token of a rejected release, which the engine may have repeated
 
     def __init__(
@@ -163,14 +165,6 @@ class Common(ABC, Generic[C]):
         class has those of the other library, the lock gets its own.
         """
         cls = type(self)
-        if (
-            cls.LUA_RELEASE_SCRIPT is _RELEASE
-            and cls.LUA_EXTEND_SCRIPT is _EXTEND
-            and cls.LUA_REACQUIRE_SCRIPT is _REACQUIRE
-            and type(cls.lua_release).__module__ == self._library.scripts
-            and not (cls.lua_extend is None or cls.lua_reacquire is None)
-        ):
-            return
         for name, ours in _OURS.items():
             script, text = getattr(cls, name), getattr(cls, f"{name.upper()}_SCRIPT")
             # A subclass may have its own text although the script of the base class is already registered.
@@ -277,6 +271,30 @@ class Common(ABC, Generic[C]):
             self._rejected = args[0]
         raise self._error(votes)
 
+    def _retries(
+        self, error: Exception, again: Callable[[Exception], Steps[T]]
+    ) -> tuple[Any, Callable[[], Steps[T]]]:
+        """The client's `Retry`, and the steps for each of its tries. The first has failed with ``error``,
+        which is raised if the client does not retry.
+        """
+        retry, first = self.redis.get_retry(), True
+        if retry is None:
+            raise error
+
+        def once_more() -> Steps[T]:
+            nonlocal error, first
+            if first:
+                first = False
+                raise error
+            try:
+                return (yield from again(error))
+            except self._fault as another:
+                error = another
+                raise
+
+        # A copy, because a back-off may have state that other callers must not share.
+        return copy.deepcopy(retry), once_more
+
     def _conclude(self, token: bytes, engine: Sender) -> Steps[bool]:
         """Wait until every earlier write of this token has a reply. False after the node timeout."""
         return self._wait_while(partial(engine.pending, token), self._limit_ns)
@@ -298,17 +316,31 @@ class Common(ABC, Generic[C]):
 
     # ---- plans ----
 
-    def _add_time(self, token: Any, ms: int, replace: str) -> Plan[bool]:
-        args = b"%d" % ms, replace.encode(), b"%d" % self._library.is_older
-        return (yield from self._renew(ADD_TIME, self._encode(token), *args))
+    def _extending(self, additional_time: float, replace_ttl: bool) -> Plan[Literal[True]]:
+        token, ms, replace = self.local.token, int(additional_time * 1000), "1" if replace_ttl else "0"
+        if (script := self._other("lua_extend")) is not None:
+            done = yield partial(script, keys=[self.name], args=[token, ms, replace], client=self.redis)
+        else:
+            args = b"%d" % ms, replace.encode(), b"%d" % self._library.is_older
+            done = yield from self._renew(ADD_TIME, self._encode(token), *args)
+        if not done:
+            raise self._refusal(LockNotOwnedError, "Cannot extend a lock that's no longer owned")
+        return True
 
-    def _set_time(self, token: Any, ms: int) -> Plan[bool]:
-        if ms <= 0 and not self._library.is_older:  # the key stays as it is
-            return (yield from self._has(self._encode(token))) or (yield from self._foreign())
-        return (yield from self._renew(SET_TIME, self._encode(token), b"%d" % ms))
+    def _reacquiring(self) -> Plan[Literal[True]]:
+        token, ms = self.local.token, int(self.timeout * 1000)
+        if (script := self._other("lua_reacquire")) is not None:
+            done = yield partial(script, keys=[self.name], args=[token, ms], client=self.redis)
+        elif ms <= 0 and not self._library.is_older:  # the key stays as it is
+            done = (yield from self._has(self._encode(token))) or (yield from self._foreign())
+        else:
+            done = yield from self._renew(SET_TIME, self._encode(token), b"%d" % ms)
+        if not done:
+            raise self._refusal(LockNotOwnedError, "Cannot reacquire a lock that's no longer owned")
+        return True
 
     def _renew(self, command: Command, token: bytes, *args: bytes) -> Plan[bool]:
-        votes = yield command, (token, *args)
+        votes = yield partial(self._put, (command, (token, *args)))
         if votes is None:
             return (yield from self._has(token))
         return votes.verdict == GRANTED or (yield from self._foreign())
@@ -322,12 +354,12 @@ class Common(ABC, Generic[C]):
         return (yield from self._has(token)) or (yield from self._foreign())
 
     def _has(self, token: bytes) -> Plan[bool]:
-        votes = yield IS_OWNER, (token, b"%d" % len(token))
+        votes = yield partial(self._put, (IS_OWNER, (token, b"%d" % len(token))))
         return votes is not None and bool(votes.verdict == GRANTED)
 
     def _type(self) -> Plan[str]:
         """The type of the key, "string" or "none". For other types, raise the server's error."""
-        votes = yield TYPE, ()
+        votes = yield partial(self._put, (TYPE, ()))
         assert votes is not None  # it writes nothing
         found: str = votes.outcomes()[0][1]
         if found not in ("string", "none"):

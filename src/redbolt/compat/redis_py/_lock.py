@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import logging
 import time as mod_time
 from collections.abc import Callable
@@ -15,9 +14,10 @@ from redis.exceptions import LockError, LockNotOwnedError
 
 from redbolt._engine import Votes
 from redbolt._engine.drivers import run
+from redbolt._holders.calls import make_calls
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt.compat.redis_py._common import Common, Plan, Question, Steps, random_token
+from redbolt.compat.redis_py._common import Common, Question, Steps, random_token
 
 __all__ = ["Lock"]
 
@@ -167,7 +167,7 @@ class Lock(Common[Redis]):
         else:
             token = self._encode(expected_token)
             votes = self._put((RELEASE, (token,)))
-            done = votes is None or votes.deleted or token == self._rejected or self._do(self._foreign())
+            done = votes is None or votes.deleted or token == self._rejected or make_calls(self._foreign())
         if not done:
             raise self._refusal(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 
@@ -187,15 +187,7 @@ class Lock(Common[Redis]):
 
     def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """Send the command of `extend`."""
-        ms, replace = int(additional_time * 1000), "1" if replace_ttl else "0"
-        token = self.local.token
-        if (script := self._other("lua_extend")) is not None:
-            done = script(keys=[self.name], args=[token, ms, replace], client=self.redis)
-        else:
-            done = self._do(self._add_time(token, ms, replace))
-        if not done:
-            raise self._refusal(LockNotOwnedError, "Cannot extend a lock that's no longer owned")
-        return True
+        return make_calls(self._extending(additional_time, replace_ttl))
 
     def reacquire(self) -> Literal[True]:
         """Reset the TTL of the key to ``timeout``.
@@ -209,22 +201,15 @@ class Lock(Common[Redis]):
 
     def do_reacquire(self) -> Literal[True]:
         """Send the command of `reacquire`."""
-        ms, token = int(self.timeout * 1000), self.local.token
-        if (script := self._other("lua_reacquire")) is not None:
-            done = script(keys=[self.name], args=[token, ms], client=self.redis)
-        else:
-            done = self._do(self._set_time(token, ms))
-        if not done:
-            raise self._refusal(LockNotOwnedError, "Cannot reacquire a lock that's no longer owned")
-        return True
+        return make_calls(self._reacquiring())
 
     def locked(self) -> bool:
         """Whether the key exists on the server, with any token."""
-        return self._do(self._is_there())
+        return make_calls(self._is_there())
 
     def owned(self) -> bool:
         """Whether the key on the server holds the token of this lock."""
-        return self._do(self._is_ours(self.local.token))
+        return make_calls(self._is_ours(self.local.token))
 
     def __enter__(self) -> Self:
         if self.acquire():
@@ -243,16 +228,6 @@ class Lock(Common[Redis]):
 
     # ---- sending commands ----
 
-    def _do(self, plan: Plan[T]) -> T:
-        """Run a plan."""
-        try:
-            question = next(plan)
-            while True:
-                question = plan.send(self._put(question))
-        except StopIteration as end:
-            result: T = end.value
-            return result
-
     def _put(self, question: Question) -> Votes | None:
         """Send a question. Returns what `_ask` does."""
         engine = self._engine
@@ -268,22 +243,6 @@ class Lock(Common[Redis]):
 
     def _insist(self, error: Exception, again: Callable[[Exception], Steps[T]]) -> T:
         """Retry after an error, as often as the client's `Retry` says, or raise the error."""
-        retry = self.redis.get_retry()
-        if retry is None:
-            raise error
-        first = True
-
-        def once_more() -> T:
-            nonlocal error, first
-            if first:
-                first = False
-                raise error
-            try:
-                return run(again(error), self._engine)
-            except self._fault as another:
-                error = another
-                raise
-
-        # A copy, because a back-off may have state that other threads must not share.
-        result: T = copy.deepcopy(retry).call_with_retry(once_more, lambda error: None)
+        retry, steps = self._retries(error, again)
+        result: T = retry.call_with_retry(lambda: run(steps(), self._engine), lambda error: None)
         return result
