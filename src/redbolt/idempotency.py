@@ -12,7 +12,7 @@ from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.signatures import lists_options
 from redbolt._idempotent.fingerprints import Fingerprint, fingerprint_maker
 from redbolt._idempotent.records import Codec, RecordFormat, record_key
-from redbolt._idempotent.runs import Server, lock_maker, read, read_async, run_once, run_once_async
+from redbolt._idempotent.runs import Server, lock_maker, run_once, run_once_async
 from redbolt._idempotent.values import find_class
 from redbolt._jobs.decorated import check_function, run_plain
 from redbolt._jobs.naming import LockName, name_maker, name_shape
@@ -87,7 +87,7 @@ def idempotent(
                 return records.encode(returned[0], digest)
 
             try:
-                return result_of(lock, read(lock) or run_once(lock, produce, keep_seconds), digest)
+                return result_of(lock, run_once(lock, produce, keep_seconds), digest)
             except LockError as error:
                 _attach(error, returned)
                 raise
@@ -100,8 +100,7 @@ def idempotent(
                 return records.encode(returned[0], digest)
 
             try:
-                record = await read_async(lock) or await run_once_async(lock, produce, keep_seconds)
-                return result_of(lock, record, digest)
+                return result_of(lock, await run_once_async(lock, produce, keep_seconds), digest)
             except LockError as error:
                 _attach(error, returned)
                 raise

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from redbolt._backends import Backend, backend_of
 from redbolt._engine import Votes
+from redbolt._engine.drivers import Round, Sender, Step, run, run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._idempotent.records import record_key
 from redbolt._jobs.decorated import ServerSource
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from redbolt._lock.asyncio import AsyncLock
     from redbolt._lock.sync import SyncLock
 
-__all__ = ["Server", "lock_maker", "read", "read_async", "run_once", "run_once_async"]
+__all__ = ["Server", "lock_maker", "run_once", "run_once_async"]
 
 Server: TypeAlias = NodeLike | Callable[[], NodeLike]
 
@@ -47,25 +48,13 @@ def lock_maker(
     return ServerSource(client).bind(prepare)
 
 
-def read(lock: SyncLock) -> bytes | None:
+def _reading(lock: SyncLock | AsyncLock, engine: Sender) -> Generator[Step, Any, bytes | None]:
     """The record, in one round trip and without acquiring the lock. None also after a fault or a redirection:
     the transaction that follows waits for the server, or reports the cause.
     """
-    engine, key = lock._engine, record_key(lock._key)
+    key = record_key(lock._key)
     votes = engine.votes(pack_command((b"GET", key)), 1)
-    engine.round(votes, EXISTS, key, (), 1, lock._profile.options.node_timeout_ns)
-    return _record_in(votes)
-
-
-async def read_async(lock: AsyncLock) -> bytes | None:
-    """As `read`, for tasks."""
-    engine, key = loop_engine(lock._engine), record_key(lock._key)
-    votes = engine.votes(pack_command((b"GET", key)), 1)
-    try:
-        await engine.round(votes, EXISTS, key, (), 1, lock._profile.options.node_timeout_ns)
-    except BaseException:
-        engine.cancel(votes)
-        raise
+    yield Round(votes, EXISTS, key, (), 1, lock._profile.options.node_timeout_ns)
     return _record_in(votes)
 
 
@@ -75,33 +64,39 @@ def _record_in(votes: Votes) -> bytes | None:
 
 
 def run_once(lock: SyncLock, produce: Callable[[], bytes], keep: float) -> bytes:
-    """Wait for the lock, and return the record. If there is none, produce it and store it for ``keep``."""
+    """Return the record. If there is none under the lock either, produce it and store it for ``keep``."""
+    engine = lock._engine
+    if record := run(_reading(lock, engine), engine):
+        return record
     key, tx = record_key(lock._key), None
     try:
         with lock.transaction(key, decode=False) as tx:
-            record: bytes | None = tx[key]
+            record = tx[key]
             if record is None:
                 record = produce()
                 tx.set(key, record, keep)
     except LockTimeout:  # the holder may be a caller that only reads the record
-        if tx is not None or (record := read(lock)) is None:
+        if tx is not None or (record := run(_reading(lock, engine), engine)) is None:
             raise
     return record
 
 
 async def run_once_async(lock: AsyncLock, produce: Callable[[], Awaitable[bytes]], keep: float) -> bytes:
     """As `run_once`, for tasks. Once the record is produced, a cancellation waits for the commit."""
+    engine = loop_engine(lock._engine)
+    if record := await run_async(_reading(lock, engine), engine):
+        return record
     key, tx = record_key(lock._key), None
     try:
         async with AsyncExitStack() as block:
             tx = await block.enter_async_context(lock.transaction(key, decode=False))
-            record: bytes | None = tx[key]
+            record = tx[key]
             if record is None:
                 record = await produce()
                 tx.set(key, record, keep)
                 await _finish(block.aclose())
     except LockTimeout:
-        if tx is not None or (record := await read_async(lock)) is None:
+        if tx is not None or (record := await run_async(_reading(lock, engine), engine)) is None:
             raise
     return record
 
