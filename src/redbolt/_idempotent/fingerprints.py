@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 from uuid import UUID
 
 from redbolt._idempotent.values import is_model, wrapped
-from redbolt._jobs.naming import cached, call_signature
+from redbolt._jobs.naming import call_signature
 
 __all__ = ["Fingerprint", "fingerprint_maker", "matches"]
 
@@ -38,28 +38,10 @@ def fingerprint_maker(fingerprint: Fingerprint, function: Callable[..., Any]) ->
     signature = call_signature(function)
     names = sorted(_chosen(fingerprint, signature))
     parameters = [signature.parameters[name] for name in names]
-    defaults = [parameter.default for parameter in parameters]
-
-    @cached
-    def places(count: int, *keywords: str) -> list[Any]:
-        """Where each value is among arguments and defaults. Binding is slow, and depends on no value."""
-        bound = signature.bind(*range(count), **{word: at for at, word in enumerate(keywords, count)})
-        return [
-            bound.arguments.get(one.name, () if one.default is one.empty else at)
-            for at, one in enumerate(parameters, count + len(keywords))
-        ]
+    defaults = [() if one.default is one.empty else one.default for one in parameters]  # also for **kwargs
 
     def make(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        values, chosen = (*args, *kwargs.values(), *defaults), []
-        for place in places(len(args), *kwargs):
-            if type(place) is int:
-                value = values[place]
-            elif type(place) is dict:  # **kwargs
-                value = {word: values[at] for word, at in place.items()}
-            else:  # *args
-                value = [values[at] for at in place]
-            chosen.append(value)
-        return _fingerprint(chosen)
+        return _fingerprint(list(map(signature.bind(*args, **kwargs).arguments.get, names, defaults)))
 
     return make
 
