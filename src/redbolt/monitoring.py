@@ -10,7 +10,6 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Final
 
 from redbolt._base import events, process
@@ -25,24 +24,10 @@ BOUNDS: Final = (
 )  # fmt: skip
 """Upper bounds of the histogram buckets in seconds. Longer durations go into an overflow bucket."""
 _MOST_GROUPS: Final = 200
-_DIGITS_AS_ZERO: Final = bytes.maketrans(b"123456789", b"0" * 9)
-_LONGEST_CACHED: Final = 256
 
 
 def group_of(name: str) -> str:
     """The name without its variable parts: ``order:17`` belongs to ``order:*``."""
-    if len(name) <= _LONGEST_CACHED and name.isascii():
-        return _group_of_pattern(name.encode().translate(_DIGITS_AS_ZERO))
-    return _without_numbers(name)
-
-
-@lru_cache(maxsize=1024)
-def _group_of_pattern(pattern: bytes) -> str:
-    """Names seldom repeat, but many differ only in their digits."""
-    return _without_numbers(pattern.decode())
-
-
-def _without_numbers(name: str) -> str:
     return ":".join(["*" if any(map(str.isdigit, part)) else part for part in name.split(":")])
 
 
