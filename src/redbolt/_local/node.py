@@ -12,6 +12,7 @@ from typing import Any
 
 from redbolt._local.server_program import server_version
 from redbolt._local.supervisor import Supervisor
+from redbolt._redis.packing import pack_command
 
 __all__ = ["LocalNode", "claim_port", "free_port"]
 
@@ -228,26 +229,16 @@ class LocalNode:
 
     def _answers(self) -> bool:
         """Whether the server replies. It opens the unix socket last, so it then also has the TCP port."""
+        login = [] if self.password is None else [(b"AUTH", self.password.encode())]
         try:
-            with socket.socket(socket.AF_UNIX) as connection:
+            with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as replies:
                 connection.settimeout(1)
                 connection.connect(self.unix_path)
-                connection.sendall(self._ping())
-                reply = b""
-                while reply.count(b"\n") < self._ping().count(b"*"):
-                    data = connection.recv(1024)
-                    if not data:
-                        return False
-                    reply += data
+                connection.sendall(pack_command(*login, (b"PING",)))
+                pong = [replies.readline() for _ in range(1 + len(login))][-1]
         except OSError:
             return False
-        return b"-LOADING" not in reply
-
-    def _ping(self) -> bytes:
-        if self.password is None:
-            return b"*1\r\n$4\r\nPING\r\n"
-        password = self.password.encode()
-        return b"*2\r\n$4\r\nAUTH\r\n$%d\r\n%b\r\n*1\r\n$4\r\nPING\r\n" % (len(password), password)
+        return bool(pong) and not pong.startswith(b"-LOADING")
 
     def _log_tail(self, lines: int = 15) -> str:
         try:

@@ -141,17 +141,13 @@ class Supervisor:
 
 def remove(folder: str) -> None:
     """Remove the folder. Retry if a child of a server is still writing to it."""
+    from shutil import rmtree  # here: it is slow to load
+
     for attempt in range(10):
-        try:
-            for path, folders, files in os.walk(folder, topdown=False):
-                for name in files:
-                    os.unlink(os.path.join(path, name))
-                for name in folders:
-                    os.rmdir(os.path.join(path, name))
-            os.rmdir(folder)
+        rmtree(folder, ignore_errors=True)
+        if not os.path.exists(folder):
             return
-        except OSError:
-            time.sleep(0.01 * attempt)
+        time.sleep(0.01 * attempt)
 
 
 def leave(signum: int, frame: object) -> None:
