@@ -96,7 +96,7 @@ def _acquire(
         return False
     started_ns = started_ns or (now_ns() if first is None else first.started_ns)
     before, queue = lock._lock_steps.lease_of(lock, caller), lock._lock_steps.queue_of(lease)
-    spec = spec or _spec_of(lock, queue)
+    spec = spec or lock._lock_spec
     if beside is not None:  # the others wait for this caller to stop writing
         spec, first = spec._replace(new_token=partial(layout.token_beside, beside.value)), None
     if first is None and before is not None and is_held_by(caller, before):
@@ -164,17 +164,6 @@ def _acquire(
         if acquired or not waiter.dismissed or (reader is not None and reader.run is not None):
             return acquired
         first = None
-
-
-def _spec_of(lock: RedisLock, queue: Queue | None) -> LockSpec:
-    """The spec of a lock. The waiters for a hot key share one, if their profile is all that it depends on."""
-    if queue is None or not (lock._profile.is_plain or lock._layout.is_reentrant):
-        return lock._lock_spec
-    profile, spec = queue.last_spec
-    if profile is not lock._profile:
-        spec = lock._lock_spec
-        queue.last_spec = lock._profile, spec
-    return spec
 
 
 def _may_try_at_once(

@@ -53,7 +53,6 @@ class Queue:
         engine: the engine for the lock's nodes.
         table: lists this queue and the lease of its key; None for a queue that nobody else finds.
         place: its key and its engine, under which the table lists it.
-        last_spec: a profile, and the `LockSpec` of its locks with this key.
         last_read: what the last transaction on the key has read; see `redbolt._transaction.call`.
         waiters: in order of arrival. The first one asks the servers.
         ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
@@ -88,7 +87,6 @@ class Queue:
         "known_first",
         "last_batch",
         "last_read",
-        "last_spec",
         "last_votes",
         "mention_ns",
         "method",
@@ -109,7 +107,6 @@ class Queue:
     def __init__(self, engine: Engine, key: bytes = b"", table: Any = None) -> None:
         self.engine, self.table, self.place = engine, table, (key, engine)
         self.last_read: Any = None
-        self.last_spec: tuple[object, LockSpec] = None, LockSpec(key, 0, 0, 0, 0)
         self._order: tuple[int, ...] = ()
         self.method = _NOT_WAITED
         self.reset()
