@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
+from functools import partial
 from inspect import isawaitable
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
@@ -22,7 +23,6 @@ from redbolt._holders.blocks import (
     block_of_destroyed_task,
     find_block,
     forget_block,
-    release_block,
 )
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.calls import await_calls
@@ -35,7 +35,7 @@ from redbolt._lock.transactions import AsyncTransactions
 from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.extend import extend, reacquire
 from redbolt._operations.in_task import give, take
-from redbolt._operations.leases import acquired_since, guard_remaining, undo
+from redbolt._operations.leases import acquired_since, undo
 from redbolt._operations.ownership import lease_of_caller
 from redbolt._operations.queries import find_holder, is_locked, is_owner
 from redbolt._operations.transfer import adopt
@@ -288,23 +288,9 @@ class AsyncLock(LockBase, AsyncTransactions):
             self._report_release_error(problem, error)
 
     async def _end(self, block: Block | None) -> None:
-        """End a block, and release what it owns; without one, what the caller holds."""
-        if block is not None:
-            forget_block(self, block)
-        if block is None or block.lease is None:
-            await _result(self.release())
-            return
-        try:
-            current = lease_of(self, block.caller)
-            await await_calls(release_block(block, current, self._release_of_block, self._lost_meanwhile))
-        finally:
-            guard_remaining(self, block.caller)
-
-    async def _release_of_block(self, lease: Lease | None) -> None:
-        """Release a lease, through `release` if that would find it: a derived class may extend the method."""
-        await (
-            _result(self.release()) if lease is self.lease else give(self, loop_engine(self._engine), lease)
-        )
+        """See `_ending`."""
+        give_lease = partial(give, self, loop_engine(self._engine))
+        await await_calls(self._ending(block, lambda: _result(self.release()), give_lease))
 
 
 _ACQUIRE, _RELEASE = AsyncLock.acquire, AsyncLock.release

@@ -15,12 +15,14 @@ from redbolt._base.signatures import NoOptions, constructor_of
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Engine, EngineChoice, is_of_slot
 from redbolt._engine.drivers import LockSpec
-from redbolt._holders.blocks import Block
-from redbolt._holders.callers import Caller, Name
+from redbolt._holders.blocks import Block, forget_block, release_block
+from redbolt._holders.callers import Caller, Name, lease_of
+from redbolt._holders.calls import Calls
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._lock.attributes import reduced, set_attribute, unexpected
 from redbolt._operations import steps
 from redbolt._operations.fence import counting
+from redbolt._operations.leases import guard_remaining
 from redbolt._operations.ownership import lease_of_caller, lease_of_others
 from redbolt._operations.transfer import hand_over
 from redbolt._profile import native
@@ -370,6 +372,24 @@ class LockBase(ABC):
         if not getattr(acquire, "__qualname__", "").endswith(".acquire"):
             key = self._key
             raise self._lock_errors.LockTimeout(f"lock {key!r} was not acquired in the time given", key)
+
+    def _ending(self, block: Block | None, release: Callable[[], Any], give: Callable[[Any], Any]) -> Calls:
+        """End a block, and release what it owns; without one, what the caller holds. A lease goes to ``give``
+        only if the method ``release``, which a derived class may extend, would not find it.
+        """
+        if block is not None:
+            forget_block(self, block)
+        if block is None or block.lease is None:
+            yield release
+            return
+
+        def release_lease(lease: Lease | None) -> Any:
+            return release() if lease is self.lease else give(lease)
+
+        try:
+            yield from release_block(block, lease_of(self, block.caller), release_lease, self._lost_meanwhile)
+        finally:
+            guard_remaining(self, block.caller)
 
     def _lost_meanwhile(self, reason: str) -> LockLost:
         key = self._key

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import TracebackType
 from typing import Self, Unpack
 
@@ -13,7 +14,6 @@ from redbolt._holders.blocks import (
     anchor_of_block,
     find_block,
     forget_block,
-    release_block,
 )
 from redbolt._holders.callers import Caller, calling_thread, lease_of
 from redbolt._holders.calls import make_calls
@@ -223,24 +223,8 @@ class SyncLock(LockBase, SyncTransactions):
     )
 
     def _end(self, block: Block | None) -> None:
-        """End a block, and release what it owns; without one, what the caller holds."""
-        if block is not None:
-            forget_block(self, block)
-        if block is None or block.lease is None:
-            self.release()
-            return
-        try:
-            current = lease_of(self, block.caller)
-            make_calls(release_block(block, current, self._release_of_block, self._lost_meanwhile))
-        finally:
-            guard_remaining(self, block.caller)
-
-    def _release_of_block(self, lease: Lease | None) -> None:
-        """Release a lease, through `release` if that would find it: a derived class may extend the method."""
-        if lease is self.lease:
-            self.release()
-        else:
-            self._lock_steps.give(self, lease)
+        """See `_ending`."""
+        make_calls(self._ending(block, self.release, partial(self._lock_steps.give, self)))
 
 
 _ACQUIRE, _RELEASE = SyncLock.acquire, SyncLock.release
