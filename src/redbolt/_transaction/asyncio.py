@@ -86,14 +86,9 @@ class AsyncTransaction(BlockTransaction[Text_co]):
             await sleep(0)  # the next holder runs first, and the code after this block during its commit
 
 
-class _Update(Update):
-    def perform(self, steps: Callable[[Sender], Generator[Step, Any, T]]) -> Coroutine[Any, Any, T]:
-        return _perform(self.call, steps)
-
-
 def update(function: Callable[[Transaction], T], call: Call) -> Coroutine[Any, Any, T]:
     """Run a function under the lock, and return its result; see `redbolt.asyncio.Lock.update`."""
-    return _update(_Update(function, call))
+    return _update(Update(function, call, _perform))
 
 
 async def _update(pending: Update) -> Any:

@@ -52,8 +52,8 @@ class Caller(Protocol):
     function: Callable[[Transaction], Any]
     call: Call
     context: Context
+    perform: Callable[..., Any]
 
-    def perform(self, steps: Callable[[Sender], Generator[Step, Any, Any]]) -> Any: ...
     def was_written(self, engine: Sender) -> Generator[Step, Any, bool]: ...
 
 
@@ -116,7 +116,7 @@ class Run(Transaction):
         )
 
     def was_written(self) -> Any:
-        return self._caller.perform(self._caller.was_written)
+        return self._caller.perform(self._call, self._caller.was_written)
 
 
 class Batch:

@@ -20,6 +20,11 @@ __all__ = ["Call", "SyncTransaction", "update"]
 T = TypeVar("T")
 
 
+def _perform(call: Call, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
+    engine = call.locks[0]._engine
+    return run(steps(engine), engine)
+
+
 class SyncTransaction(BlockTransaction[Text_co]):
     """The ``with`` block of a transaction in a thread; see `redbolt.Transaction`."""
 
@@ -39,12 +44,10 @@ class SyncTransaction(BlockTransaction[Text_co]):
             TransactionError: a key has another type.
             LockLost, NodesUnavailable: the server does not confirm the lock.
         """
-        engine = self._call.locks[0]._engine
-        return run(self._fetch(engine, key, more), engine)
+        return _perform(self._call, lambda engine: self._fetch(engine, key, more))
 
     def was_written(self) -> bool:
-        engine = self._call.locks[0]._engine
-        return run(self._was_written(engine), engine)
+        return _perform(self._call, self._was_written)
 
     def __enter__(self) -> Self:
         call, locks, reader = (
@@ -77,15 +80,9 @@ class SyncTransaction(BlockTransaction[Text_co]):
             raise
 
 
-class _Update(Update):
-    def perform(self, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
-        engine = self.call.locks[0]._engine
-        return run(steps(engine), engine)
-
-
 def update(function: Callable[[Transaction], T], call: Call) -> T:
     """Run a function under the lock, and return its result; see `redbolt.Lock.update`."""
-    pending, engine = _Update(function, call), call.locks[0]._engine
+    pending, engine = Update(function, call, _perform), call.locks[0]._engine
     locks = pending.begin(call.locks[0]._lock_steps.calling_thread())
     try:
         if call.acquire_all is not None:

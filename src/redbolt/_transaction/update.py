@@ -17,7 +17,6 @@ These rules hold:
 from __future__ import annotations
 
 import inspect
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
 from contextvars import copy_context
 from functools import partial
@@ -49,12 +48,13 @@ MAX_RUNS: Final = 64
 _NOT_PLAIN: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
-class Update(ABC):
+class Update:
     """One call of ``update``. After an error in `steps`, `abort` has to follow.
 
     Args:
         function: the function that the user passed.
         call: the other arguments.
+        perform: runs steps for a call as its lock does: in this thread, or as a coroutine.
 
     Attributes:
         locks: the locks as the caller holds them.
@@ -68,7 +68,9 @@ class Update(ABC):
     _has_written = False
     _started_ns = 0
 
-    def __init__(self, function: Callable[[Transaction], Any], call: Call) -> None:
+    def __init__(
+        self, function: Callable[[Transaction], Any], call: Call, perform: Callable[..., Any]
+    ) -> None:
         code = getattr(function.func if type(function) is partial else function, "__code__", None)
         if code is None and not callable(function):
             raise TypeError(
@@ -78,13 +80,10 @@ class Update(ABC):
             raise TypeError(PLAIN_ONLY)
         self.function = function
         self.call = call
+        self.perform = perform
         self.context = copy_context()
         self.is_alone = call.acquire_all is not None
         self._served: list[Waiter] = []
-
-    @abstractmethod
-    def perform(self, steps: Callable[[Sender], Generator[Step, Any, Any]]) -> Any:
-        """Run steps as the caller's lock does: in this thread, or as a coroutine."""
 
     # ---- each caller ----
 
