@@ -8,10 +8,12 @@ import os
 import sys
 import sysconfig
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from functools import partial
 from types import FrameType
 from typing import Any, Final, NamedTuple, TypeAlias
+from unittest.mock import patch
 
 import redis
 import redis.asyncio
@@ -233,8 +235,8 @@ class _Run:
         if str(words[0]).split()[0].upper() in _WRITES:
             self.wrote(" ".join(str(word) for word in words[:2]))
 
-    def wrote(self, what: str) -> None:
-        """Something is written now."""
+    def wrote(self, what: str, arguments: Sequence[Any] = ()) -> None:
+        """Something is written now; its arguments do not matter."""
         if self.lost and self._held:
             self.found.append((_place(sys._getframe(1)), what))
 
@@ -295,10 +297,15 @@ class LockLosses:
         with ExitStack() as stack:
             stack.callback(observe(run.note))
             for kind in (redis.connection.AbstractConnection, redis.asyncio.connection.AbstractConnection):
-                stack.enter_context(_replaced(kind, "send_command", _watched(run, kind.send_command)))
-                stack.enter_context(_replaced(kind, "pack_commands", _watched_all(run, kind.pack_commands)))
+                stack.enter_context(
+                    patch.object(kind, "send_command", _preceded(kind.send_command, run.sent))
+                )
+                stack.enter_context(
+                    patch.object(kind, "pack_commands", _watched_all(run, kind.pack_commands))
+                )
             for owner, name in writes:
-                stack.enter_context(_replaced(owner, name, _noting(run, getattr(owner, name), name)))
+                noting = _preceded(getattr(owner, name), partial(run.wrote, name))
+                stack.enter_context(patch.object(owner, name, noting))
             stack.callback(threading.settrace, before)
             stack.callback(sys.settrace, before)
             threading.settrace(run.trace)
@@ -317,16 +324,6 @@ async def _awaited(result: Any) -> Any:
     return await result
 
 
-def _watched(run: _Run, send: Callable[..., Any]) -> Callable[..., Any]:
-    """``send_command`` of redis-py's connections."""
-
-    def call(connection: Any, *words: Any, **options: Any) -> Any:
-        run.sent(words)
-        return send(connection, *words, **options)
-
-    return call
-
-
 def _watched_all(run: _Run, pack: Callable[..., Any]) -> Callable[..., Any]:
     """``pack_commands`` of redis-py's connections, which pipelines use."""
 
@@ -339,19 +336,11 @@ def _watched_all(run: _Run, pack: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _noting(run: _Run, function: Callable[..., Any], name: str) -> Callable[..., Any]:
+def _preceded(function: Callable[..., Any], note: Callable[[Sequence[Any]], None]) -> Callable[..., Any]:
+    """The function, after ``note`` has got its positional arguments behind the first."""
+
     def call(*arguments: Any, **options: Any) -> Any:
-        run.wrote(name)
+        note(arguments[1:])
         return function(*arguments, **options)
 
     return call
-
-
-@contextmanager
-def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
-    before = inspect.getattr_static(owner, name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        setattr(owner, name, before)
