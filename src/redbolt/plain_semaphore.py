@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from types import TracebackType
 from typing import Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._holders.released_at_end import ReleasedAtEnd
+from redbolt._holders.released_at_end import report_release_error
 from redbolt._lock.counts import CounterBase, add_permits, read_permits, set_permits, take_permits
 from redbolt._lock.sync import SyncLock
 from redbolt._profile.redisson import CountLayout
+from redbolt.errors import LockError
 
 __all__ = ["PlainSemaphore"]
 
@@ -18,7 +20,7 @@ class _CountLock(SyncLock):
     _layout_type = CountLayout
 
 
-class PlainSemaphore(ReleasedAtEnd, CounterBase):
+class PlainSemaphore(CounterBase):
     """A number of permits that threads and processes take and give back. A permit has no holder and no lease:
     if a program dies, its permits are gone until somebody calls `release`. Prefer `Semaphore`, unless you
     share this one with Redisson's RSemaphore.
@@ -88,3 +90,11 @@ class PlainSemaphore(ReleasedAtEnd, CounterBase):
                 f"no permit of {self!r} was free in the time given", lock._key
             )
         return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            self.release()
+        except LockError as problem:
+            report_release_error(problem, error)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from types import TracebackType
 from typing import Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import loop_engine
-from redbolt._holders.released_at_end import AsyncReleasedAtEnd
+from redbolt._holders.released_at_end import report_release_error
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.counts import CounterBase, add_permits, read_permits, set_permits, take_permits
 from redbolt._profile.redisson import CountLayout
+from redbolt.errors import LockError
 
 __all__ = ["PlainSemaphore"]
 
@@ -19,7 +21,7 @@ class _CountLock(AsyncLock):
     _layout_type = CountLayout
 
 
-class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
+class PlainSemaphore(CounterBase):
     """A number of permits that tasks and processes take and give back. A permit has no holder and no lease:
     if a program dies, its permits are gone until somebody calls `release`. Prefer `Semaphore`, unless you
     share this one with Redisson's RSemaphore.
@@ -89,3 +91,11 @@ class PlainSemaphore(AsyncReleasedAtEnd, CounterBase):
                 f"no permit of {self!r} was free in the time given", lock._key
             )
         return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            await self.release()
+        except LockError as problem:
+            report_release_error(problem, error)
