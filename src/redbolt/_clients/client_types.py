@@ -89,25 +89,17 @@ def is_client(thing: object) -> bool:
     """Return whether an object is a ``redis.Redis`` or ``valkey.Valkey`` client, for threads or for asyncio.
     Instances of derived classes count.
     """
-    return issubclass(type(thing), _client_classes())  # isinstance() can be deceived by a mock
+    return issubclass(type(thing), (*_CLIENTS, *_of_valkey("Valkey")))  # a mock can deceive isinstance()
 
 
 def is_pipeline(client: object) -> bool:
     """Return whether a client is a pipeline, which only collects commands."""
-    return issubclass(type(client), _pipeline_classes())
+    return issubclass(type(client), (*_PIPELINES, *_of_valkey("Pipeline")))
 
 
 def library_of(client: Any) -> str:
     """Return the library that a client belongs to: "redis" or "valkey"."""
     return "valkey" if issubclass(type(client), tuple(_of_valkey("Valkey"))) else "redis"
-
-
-def _client_classes() -> tuple[type, ...]:
-    return _CLIENTS if "valkey" not in sys.modules else (*_CLIENTS, *_of_valkey("Valkey"))
-
-
-def _pipeline_classes() -> tuple[type, ...]:
-    return (*_PIPELINES, *_of_valkey("Pipeline"))
 
 
 def _of_valkey(name: str) -> list[type]:

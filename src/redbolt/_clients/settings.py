@@ -182,17 +182,13 @@ def _connection(client: Any, kind: Any, settings: Any) -> dict[str, Any]:
     """Read the settings of connections of this class."""
     if not isinstance(kind, type) or not isinstance(settings, Mapping):
         raise TypeError(f"a {type(client).__name__} whose pool has no connection class is not a node")
-    if not any(issubclass(kind, module.AbstractConnection) for _, module in connection_modules() if module):
-        what = _obstacle(kind, settings)
-        return _settings(
-            settings, None if what is None else _honoured(_dialer(kind, settings, what), settings)
-        )
-    kind, settings = _outside_of_loops(kind, settings)
-    what = _obstacle(kind, settings)
-    return _settings(
-        settings,
-        None if what is None else _honoured(_tried(_dialer(kind, settings, what), "the client"), settings),
-    )
+    for_loops = any(issubclass(kind, one.AbstractConnection) for _, one in connection_modules() if one)
+    if for_loops:
+        kind, settings = _outside_of_loops(kind, settings)
+    if (what := _obstacle(kind, settings)) is None:
+        return _settings(settings, None)
+    dialer = _dialer(kind, settings, what)
+    return _settings(settings, _honoured(_tried(dialer, "the client") if for_loops else dialer, settings))
 
 
 def _outside_of_loops(kind: type, settings: Mapping[str, Any]) -> tuple[type, Mapping[str, Any]]:
