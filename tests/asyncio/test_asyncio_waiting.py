@@ -117,6 +117,7 @@ async def test_a_server_that_stands_still(engine_kind: str, valkeys: LocalNodes,
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 @in_tasks
 async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
     """Each task waits for a name of its own, and all are woken."""

@@ -20,6 +20,7 @@ def run(lock, clock, seconds=0.1):
     assert lock._queue.yields_until_ns
 
 
+@pytest.mark.timing
 def test_it_asks_for_the_queue_once_in_a_run(engine_kind, valkey, clock):
     lock = redbolt.Lock(valkey.url, "name", 60, engine=engine_kind)
     run(lock, clock, 0.002)
