@@ -2,41 +2,20 @@
 
 from __future__ import annotations
 
-from redbolt._engine.drivers import run
 from redbolt._lock.read_write import ReadWriteBase
-from redbolt._lock.sync import SyncLock
-from redbolt._operations.reenter import force_unlock, hold_count
 from redbolt._profile.redisson import ReadLayout, WriteLayout
+from redbolt.reentrant import ReentrantLock
 
 __all__ = ["ReadLock", "ReadWriteLock", "WriteLock"]
 
 
-class _Side(SyncLock):
-    """The base of both sides of a read-write lock."""
-
-    hold_count = hold_count
-
-    def force_unlock(self) -> bool:
-        """Release this side of the lock regardless of its holders, and wake the waiters. The holders are not
-        notified.
-
-        Returns:
-            Whether this side was held. A key of another type is not changed.
-
-        Raises:
-            NodesUnavailable, SetupError: the node did not reply, or is not set up for locks.
-        """
-        engine = self._engine
-        return run(force_unlock(self, engine, self._calling()), engine)
-
-
-class ReadLock(_Side):
+class ReadLock(ReentrantLock):
     """The side of a `ReadWriteLock` that several threads and processes may hold at once."""
 
     _layout_type = ReadLayout
 
 
-class WriteLock(_Side):
+class WriteLock(ReentrantLock):
     """The side of a `ReadWriteLock` that one thread holds alone."""
 
     _layout_type = WriteLayout
@@ -52,7 +31,8 @@ class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
 
     `read` and `write` are locks with all methods of `ReentrantLock`. Each can be acquired again by the thread
     that holds it. A thread that writes may also read, and keeps its read lock after releasing `write`. A read
-    lock cannot be upgraded. While a writer waits, new readers wait too.
+    lock cannot be upgraded. While a writer waits, new readers wait too. ``force_unlock`` releases only its
+    own side, for all of its holders.
 
     The data on the server is that of Redisson's RReadWriteLock, so Java services that use Redisson can share
     the lock.

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from redbolt._engine.drivers import run
 from redbolt._lock.redlock import QuorumLock
 from redbolt._lock.sync import SyncLock
 from redbolt._operations.reenter import force_unlock, hold_count
+from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout
 
 __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]
@@ -33,7 +36,7 @@ class ReentrantLock(SyncLock):
         ImportError: the requested engine is not installed.
     """
 
-    _layout_type = RedissonLayout
+    _layout_type: ClassVar[type[Layout]] = RedissonLayout
 
     hold_count = hold_count
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, ClassVar
 
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.redlock import QuorumLock
 from redbolt._operations.reenter import force_unlock, hold_count
+from redbolt._profile.layout import Layout
 from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout
 
 __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]
@@ -31,7 +32,7 @@ class ReentrantLock(AsyncLock):
         ImportError: the forced engine is not installed.
     """
 
-    _layout_type = RedissonLayout
+    _layout_type: ClassVar[type[Layout]] = RedissonLayout
 
     hold_count = hold_count
 
