@@ -8,8 +8,13 @@ from typing import ClassVar, NamedTuple, Protocol
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
+from redbolt.errors import LockLost, ReleaseUnconfirmed, quoted
 
-__all__ = ["Entry", "Grant", "SessionBackend", "Waiter"]
+__all__ = ["Entry", "Grant", "SessionBackend", "Unavailable", "Waiter"]
+
+
+class Unavailable(Exception):
+    """The servers have not answered. The request may still be executed, even later."""
 
 
 class Entry(NamedTuple):
@@ -81,6 +86,12 @@ class Grant:
     _generation: int = field(default_factory=lambda: process.generation)
 
     _silence: ClassVar[str]  # the reason of a loss by the clock
+    _gone: ClassVar[str]  # and of one that the servers report
+
+    @property
+    def name(self) -> str | bytes:
+        """The lock, for errors."""
+        raise NotImplementedError
 
     def confirmed_until_ns(self) -> int:
         """The time until which the servers are known to keep it."""
@@ -94,8 +105,8 @@ class Grant:
         """The record of the job with this name, and the servers' time of this run in milliseconds."""
         raise NotImplementedError
 
-    def release(self, record: bytes | None = None) -> None:
-        """Release it, and store the record of a job. Raises `LockLost` or `ReleaseUnconfirmed`."""
+    def remove_now(self, record: bytes | None, is_lost: bool) -> bool:
+        """Store the record of a job, and end it. Returns whether it was there, or raises `Unavailable`."""
         raise NotImplementedError
 
     def withdraw(self) -> None:
@@ -131,11 +142,26 @@ class Grant:
         """Why the lock was lost; empty if it was not."""
         return "" if self.held else self.lost
 
-    def lose(self, reason: str) -> None:
+    def note_gone(self) -> None:
         """The servers no longer have it. That is a loss, unless it was released."""
         if not self.ended and not self.lost:
-            self.lost = reason
+            self.lost = self._gone
             self.over.set()
+
+    def release(self, record: bytes | None = None) -> None:
+        """Release it. Without an answer, it is removed as soon as the servers are back."""
+        reason, name = self.reason, self.name
+        try:
+            found = self.remove_now(record, bool(reason))
+        except BaseException as error:
+            self.abandon()
+            if not isinstance(error, Unavailable):
+                raise
+            if not reason:
+                raise ReleaseUnconfirmed(f"cannot release {quoted(name)}: {error}", name) from error
+        if reason or not found:
+            self.lost = reason or self._gone
+            raise LockLost(f"lock {quoted(name)} was lost before it was released: {self.lost}", name)
 
     def end(self) -> None:
         """Note that it is no longer held."""

@@ -15,9 +15,9 @@ from typing import Final, Protocol
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._engine.registry import on_close
-from redbolt._sessions.backend import Waiter
+from redbolt._sessions.backend import Unavailable, Waiter
 from redbolt._sql.address import Address
-from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Statements, Unavailable, Values
+from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Statements, Values
 from redbolt.errors import SetupError
 
 __all__ = ["Database", "database_at"]

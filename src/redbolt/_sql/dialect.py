@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-__all__ = ["ADD", "COLUMNS", "FREE", "TAKE", "Conflict", "Connection", "NoTable", "Statements", "Unavailable"]
+from redbolt._sessions.backend import Unavailable
+
+__all__ = ["ADD", "COLUMNS", "FREE", "TAKE", "Conflict", "Connection", "NoTable", "Statements"]
 
 Values: TypeAlias = Mapping[str, bytes | int | None]
 Rows: TypeAlias = list[tuple[Any, ...]]
@@ -19,10 +21,6 @@ ADD: Final = "%(id)s, %(name)s, %(token)s, {fence}, {{now}} + %(length)s, '', ''
 FREE: Final = "expires <= {now} AND (heir_until <= {now} OR heir = %(heir)s)"
 TAKE: Final = "token = %(token)s, fence = {fence}, expires = {{now}} + %(length)s, heir_until = 0"
 _STALE: Final = "expires < {now} - 86400000000 AND record = ''"  # free for a day, and not a job's
-
-
-class Unavailable(Exception):
-    """The database has not answered. The statement may still be executed, even later."""
 
 
 class Conflict(Unavailable):

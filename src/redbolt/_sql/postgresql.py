@@ -10,18 +10,8 @@ from typing import Any, Final
 
 from redbolt._base.clock import now_ns
 from redbolt._base.extras import missing_extra
-from redbolt._sql.dialect import (
-    ADD,
-    COLUMNS,
-    FREE,
-    TAKE,
-    Conflict,
-    NoTable,
-    Rows,
-    Statements,
-    Unavailable,
-    Values,
-)  # fmt: skip
+from redbolt._sessions.backend import Unavailable
+from redbolt._sql.dialect import ADD, COLUMNS, FREE, TAKE, Conflict, NoTable, Rows, Statements, Values
 from redbolt.errors import SetupError
 
 try:

@@ -13,16 +13,15 @@ from typing import Final, NamedTuple, TypeVar
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
-from redbolt._sessions.backend import Entry, Grant, Waiter
+from redbolt._sessions.backend import Entry, Grant, Unavailable, Waiter
 from redbolt._sql.database import Database
-from redbolt._sql.dialect import Conflict, Rows, Unavailable
+from redbolt._sql.dialect import Conflict, Rows
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed, SetupError, quoted
 
 __all__ = ["Lease", "Row"]
 
 T = TypeVar("T")
 _MS: Final = 1_000_000
-_GONE: Final = "its row is gone from the database, or has another holder"
 _RETRY_NS: Final = 50 * _MS  # after a fault
 _HEIR_AFTER_NS: Final = 100 * _MS  # a waiter has waited so long before it asks to be the next
 _HEIR_US: Final = 1_000_000  # for so long nobody else may acquire; a live waiter signs in again
@@ -73,16 +72,23 @@ class Row:
         rows = self.run(self.statements.state, until_ns, background)
         return State(*rows[0]) if rows else State()
 
-    def ask(self, question: Callable[[int], T]) -> T:
-        """Call ``question(until_ns)`` until it gets an answer, or raise `NodesUnavailable`."""
+    def persist(self, question: Callable[[int], T]) -> T:
+        """Call ``question(until_ns)`` until it gets an answer, or the patience is over."""
         until_ns = now_ns() + self.patience_ns
         while True:
             try:
                 return question(until_ns)
             except Unavailable as error:
                 if now_ns() + _RETRY_NS >= until_ns:
-                    raise self.unavailable(str(error)) from error
+                    raise
                 time.sleep(0.002 if isinstance(error, Conflict) else _RETRY_NS / 1e9)
+
+    def ask(self, question: Callable[[int], T]) -> T:
+        """As `persist`, for a question of a user."""
+        try:
+            return self.persist(question)
+        except Unavailable as error:
+            raise self.unavailable(str(error)) from error
 
     def unavailable(self, cause: str) -> NodesUnavailable:
         """The error for a database that does not answer."""
@@ -135,6 +141,11 @@ class Lease(Grant):
     is_abandoned: bool = False
 
     _silence = "it could not be renewed before its lease ended"
+    _gone = "its row is gone from the database, or has another holder"
+
+    @property
+    def name(self) -> bytes:
+        return self.row.key
 
     def confirm(self, sent_ns: int) -> None:
         """Note that a statement has given it a full lease. Clocks may drift apart by 1%."""
@@ -171,7 +182,7 @@ class Lease(Grant):
             if not self.held:
                 self.due_ns = sent_ns + row.length_ns
             elif not self._change(row.statements.renew, sent_ns + row.patience_ns, True):
-                self.lose(_GONE)
+                self.note_gone()
             elif self.held:
                 self.confirm(sent_ns)
         except (Unavailable, SetupError):
@@ -180,7 +191,7 @@ class Lease(Grant):
 
     def is_there(self) -> bool:
         if self.row.ask(self.row.state).token != self.token:
-            self.lose(_GONE)
+            self.note_gone()
         return self.held
 
     def last_run(self) -> tuple[bytes, int]:
@@ -196,9 +207,8 @@ class Lease(Grant):
         with suppress(LockLost, ReleaseUnconfirmed):
             self.release()
 
-    def release(self, record: bytes | None = None) -> None:
-        row, reason, began_ns = self.row, self.reason, now_ns()
-        is_in_doubt = False
+    def remove_now(self, record: bytes | None, is_lost: bool) -> bool:
+        row, began_ns, is_in_doubt = self.row, now_ns(), False
 
         def remove(until_ns: int) -> bool:
             nonlocal is_in_doubt
@@ -213,20 +223,10 @@ class Lease(Grant):
                 is_in_doubt = True
                 raise
 
-        try:
-            self.record = record
-            row.database.forget(self)
-            self.end()
-            found = row.ask(remove)
-        except BaseException as error:
-            self.abandon()
-            if not isinstance(error, NodesUnavailable):
-                raise
-            if not reason:
-                raise ReleaseUnconfirmed(f"cannot release: {error}", row.key) from error
-        if reason or not found:
-            self.lost = reason or _GONE
-            raise LockLost(f"lock {quoted(row.key)} was lost before it was released: {self.lost}", row.key)
+        self.record = record
+        row.database.forget(self)
+        self.end()
+        return row.persist(remove)
 
 
 class _Acquire:

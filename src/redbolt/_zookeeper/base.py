@@ -15,8 +15,7 @@ from redbolt._lock.permits import check_permits
 from redbolt._profile.keywords import ZooKeeperKeywords
 from redbolt._sessions.base import SessionBase
 from redbolt._zookeeper.address import Settings, read_address
-from redbolt._zookeeper.folder import Folder
-from redbolt._zookeeper.recipe import Rule, folder_of
+from redbolt._zookeeper.recipe import Folder, Rule, folder_of
 from redbolt._zookeeper.session import Session, session_for
 from redbolt.errors import quoted
 

@@ -21,11 +21,12 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 
 from redbolt._base.clock import now_ns
 from redbolt._base.extras import missing_extra
+from redbolt._sessions.backend import Unavailable
 from redbolt._zookeeper.address import Settings
 from redbolt._zookeeper.validity import Validity
 from redbolt.errors import SetupError
 
-__all__ = ["Connection", "Unavailable"]
+__all__ = ["Connection"]
 
 _WRITES: Final = (Create, Create2, Delete, Transaction)
 _AWAY: Final = (
@@ -36,10 +37,6 @@ _RETRY: Final = {"max_tries": -1, "delay": 0.05, "max_delay": 0.5}
 _CONNECT: Final = 2.0  # seconds for a TCP connection
 _HANDSHAKE: Final = 4.0  # seconds for each step after it
 _MOST_QUEUED: Final = 100  # kazoo blocks its caller when a few hundred requests are unsent
-
-
-class Unavailable(Exception):
-    """The servers have not answered. The request may still be executed, even later."""
 
 
 class _Handler(SequentialThreadingHandler):  # type: ignore[misc]

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
-from urllib.parse import quote
+from urllib.parse import quote, unquote_to_bytes
 
 from kazoo.exceptions import NodeExistsError, NoNodeError
 from kazoo.protocol.serialization import (
@@ -29,12 +29,12 @@ from kazoo.protocol.serialization import (
 )
 
 from redbolt._base.clock import now_ns
-from redbolt._sessions.backend import Grant, Waiter
-from redbolt._zookeeper.connection import Unavailable
+from redbolt._base.tokens import new_token
+from redbolt._sessions.backend import Entry, Grant, Unavailable, Waiter
 from redbolt._zookeeper.session import PAUSE, Session
-from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed
+from redbolt.errors import NodesUnavailable
 
-__all__ = ["Contender", "Position", "Rule", "acquire", "contenders", "folder_of", "record_of"]
+__all__ = ["Contender", "Folder", "Rule", "folder_of"]
 
 _GONE: Final = "its node is gone from the servers"
 _NODE: Final = re.compile(r"(?:-(lock|read|write|permit)-|__(lock|rlock|READ|WRIT)__)(-?\d+)$")
@@ -101,13 +101,14 @@ class Contender(Grant):
     folder_changed: bool = False
 
     _silence = "the servers have not answered for so long that its session may have ended"
+    _gone = _GONE
+
+    @property
+    def name(self) -> str:
+        return self.folder
 
     def confirmed_until_ns(self) -> int:
         return self.session.valid_until_ns(self.session_id)
-
-    def note_gone(self) -> None:
-        """Its node was deleted."""
-        self.lose(_GONE)
 
     def note_folder_change(self, event: object) -> None:
         """Its folder has changed, so from now on the node needs a watch of its own."""
@@ -147,17 +148,27 @@ class Contender(Grant):
         except (Unavailable, NoNodeError):
             self.abandon()
 
-    def release(self, record: bytes | None = None) -> None:
-        outcome = None
+    def remove_now(self, record: bytes | None, is_lost: bool) -> bool:
+        session, outcome, tries = self.session, None, 0
+
+        def delete(until_ns: int) -> bool:
+            nonlocal tries
+            session.wait_until_ready(until_ns)
+            tries += 1
+            try:
+                session.ask(Delete(self.path, -1), until_ns)
+            except NoNodeError:
+                return tries > 1  # the reply to an earlier try was lost
+            return True
+
         if record is not None:
             write = Transaction([CheckVersion(self.path, -1), SetData(record_of(self.folder), record, -1)])
-            try:
-                outcome = self.session.persist(partial(self.session.ask, write))[-1]
-            except Unavailable as error:
-                outcome = error
-        _release(self)
-        if isinstance(outcome, Exception):
-            raise ReleaseUnconfirmed(f"the run of {self.folder!r} may not be recorded: {outcome!r}")
+            outcome = session.persist(partial(session.ask, write))[-1]
+        self.end()
+        found = session.persist(delete, _LEAST_NS if is_lost else max(_LEAST_NS, session.timeout_ns // 3))
+        if found and isinstance(outcome, Exception):
+            raise Unavailable(f"the run was not recorded: {outcome!r}")
+        return found
 
 
 def folder_of(root: str, name: str | bytes) -> str:
@@ -180,69 +191,93 @@ def _places(children: list[str]) -> list[Position]:
     return sorted([Position(int(node[3]), node[1] or _FOREIGN[node[2]], node.string) for node in nodes])
 
 
-def acquire(
-    session: Session,
-    folder: str,
-    rule: Rule,
-    data: bytes,
-    *,
-    deadline_ns: int | None,
-    waiter: Waiter,
-    keep_folder: bool,
-) -> None:
-    """Acquire a lock.
+class Folder(NamedTuple):
+    """The contenders for one lock. ``is_kept``: it is never deleted, since other libraries count on it."""
 
-    Args:
-        session: the session.
-        folder: where the contenders are.
-        rule: who goes first.
-        data: the holder's token, which the node stores.
-        deadline_ns: the deadline; None for no limit. In the past: there is one attempt.
-        waiter: gets the contender, unless the time is over and somebody else has the lock.
-        keep_folder: never delete the folder, since other libraries count on it.
+    session: Session
+    path: str
+    rule: Rule
+    is_kept: bool
 
-    Raises:
-        NodesUnavailable: the servers did not answer until the deadline; without one, for as long as a session
-            lasts.
-        SetupError: the servers refuse the request.
-    """
-    mark = os.urandom(16).hex()
-    replied_ns = now_ns()
-    sent = in_doubt = False  # whether there may be a node, and one that this server has not seen yet
-    me = None
-    try:
-        while not waiter.cancelled:
-            limit_ns = replied_ns + session.timeout_ns
-            if deadline_ns is not None:
-                limit_ns = max(deadline_ns, min(replied_ns, deadline_ns) + _LEAST_NS)
-            try:
-                session.wait_until_ready(limit_ns)
-                me = Contender(session, folder, mark, "", session.id)
-                children = session.children(folder, limit_ns, sync=in_doubt) if sent else []
-                stat, sent, in_doubt = None, True, False
-                if not any(
-                    child.startswith(mark) for child in children
-                ):  # none yet, or its session has ended
-                    stat, children = _enter(me, rule.kind, data, keep_folder, limit_ns)
-                before = _before(me, _places(children))
-                if rule.free(before):
-                    _confirm(me, stat, limit_ns)
-                    waiter.grant(me)
-                    return
-                replied_ns = now_ns()
-                if deadline_ns is not None and replied_ns >= deadline_ns:
-                    me.withdraw()
-                    return
-                _wait(me, rule.rivals(before), rule, deadline_ns, waiter)
-                replied_ns = now_ns()  # no reply was due in the meantime
-            except Unavailable as error:
-                in_doubt = True
-                if now_ns() >= limit_ns:
-                    raise NodesUnavailable(f"cannot acquire {folder!r}: {error}", folder) from error
-                time.sleep(PAUSE)
-    finally:
-        if me is not None and me is not waiter.granted and not me.ended:
-            me.abandon()
+    @property
+    def fault(self) -> str:
+        return self.session.fault
+
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+        """Without a deadline, it gives up when the servers have been silent for the length of a session."""
+        (session, folder, rule, is_kept), data = self, new_token(label)
+        mark = os.urandom(16).hex()
+        replied_ns = now_ns()
+        sent = in_doubt = False  # whether there may be a node, and one that this server has not seen yet
+        me = None
+        try:
+            while not waiter.cancelled:
+                limit_ns = replied_ns + session.timeout_ns
+                if deadline_ns is not None:
+                    limit_ns = max(deadline_ns, min(replied_ns, deadline_ns) + _LEAST_NS)
+                try:
+                    session.wait_until_ready(limit_ns)
+                    me = Contender(session, folder, mark, "", session.id)
+                    children = session.children(folder, limit_ns, sync=in_doubt) if sent else []
+                    stat, sent, in_doubt = None, True, False
+                    if not any(
+                        child.startswith(mark) for child in children
+                    ):  # none yet, or its session has ended
+                        stat, children = _enter(me, rule.kind, data, is_kept, limit_ns)
+                    before = _before(me, _places(children))
+                    if rule.free(before):
+                        _confirm(me, stat, limit_ns)
+                        waiter.grant(me)
+                        return
+                    replied_ns = now_ns()
+                    if deadline_ns is not None and replied_ns >= deadline_ns:
+                        me.withdraw()
+                        return
+                    _wait(me, rule.rivals(before), rule, deadline_ns, waiter)
+                    replied_ns = now_ns()  # no reply was due in the meantime
+                except Unavailable as error:
+                    in_doubt = True
+                    if now_ns() >= limit_ns:
+                        raise NodesUnavailable(f"cannot acquire {folder!r}: {error}", folder) from error
+                    time.sleep(PAUSE)
+        finally:
+            if me is not None and me is not waiter.granted and not me.ended:
+                me.abandon()
+
+    def free(self) -> int:
+        places = self.session.answer(self.path, partial(contenders, self.session, self.path))
+        return self.rule.free(places)
+
+    def entries(self) -> list[Entry]:
+        return self.session.answer(self.path, self._entries)
+
+    def _entries(self, until_ns: int) -> list[Entry]:
+        places = contenders(self.session, self.path, until_ns)
+        for at, first in enumerate(places):
+            with suppress(NoNodeError):  # it was released just now
+                data, stat = self.session.ask(GetData(f"{self.path}/{first.name}", None), until_ns)
+                others = [Entry(place.kind, place.name) for place in places[at + 1 :]]
+                return [Entry(first.kind, first.name, data or b"", stat.ctime), *others]
+        return []
+
+    def evict(self, entry: Entry) -> None:
+        self.session.answer(self.path, partial(self.session.remove, self.path, entry.name))
+
+    def names(self) -> list[bytes]:
+        above = self.path.rpartition("/")[0]
+        folders = self.session.answer(above, partial(self.session.children, above))
+        return [unquote_to_bytes(folder) for folder in sorted(folders) if "." not in folder]
+
+    def read_record(self) -> bytes:
+        read = partial(self.session.ask, GetData(record_of(self.path), None))
+        try:
+            return self.session.answer(self.path, read)[0] or b""
+        except NoNodeError:
+            return b""
+
+    def clear_record(self) -> None:
+        """Its node stays, since a run that is under way writes to it."""
+        self.session.answer(self.path, partial(self.session.ask, SetData(record_of(self.path), b"", -1)))
 
 
 def _enter(me: Contender, kind: str, data: bytes, keep_folder: bool, until_ns: int) -> tuple[Any, list[str]]:
@@ -312,34 +347,3 @@ def _wait(me: Contender, rivals: list[Position], rule: Rule, deadline_ns: int | 
             return
         if not waiter.cancelled:
             waiter.wake.wait((until_ns - now_ns()) / 1e9)
-
-
-def _release(contender: Contender) -> None:
-    """Delete the node of a holder. Without an answer, it is removed as soon as the servers are back."""
-    session, folder = contender.session, contender.folder
-    reason = contender.reason
-    tries = 0
-
-    def delete(until_ns: int) -> bool:
-        nonlocal tries
-        session.wait_until_ready(until_ns)
-        tries += 1
-        try:
-            session.ask(Delete(contender.path, -1), until_ns)
-        except NoNodeError:
-            return tries > 1  # the reply to an earlier try was lost
-        return True
-
-    try:
-        contender.end()
-        found = session.persist(delete, _LEAST_NS if reason else max(_LEAST_NS, session.timeout_ns // 3))
-    except BaseException as error:
-        contender.abandon()
-        if not isinstance(error, Unavailable):
-            raise
-        if not reason:
-            raise ReleaseUnconfirmed(f"cannot release {folder!r}: {error}", folder) from error
-        found = False
-    if reason or not found:
-        contender.lost = reason or _GONE
-        raise LockLost(f"lock {folder!r} was lost before it was released: {contender.lost}", folder)

@@ -22,8 +22,9 @@ from kazoo.protocol.states import EventType, WatchedEvent
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
+from redbolt._sessions.backend import Unavailable
 from redbolt._zookeeper.address import Settings
-from redbolt._zookeeper.connection import Connection, Unavailable
+from redbolt._zookeeper.connection import Connection
 from redbolt.errors import NodesUnavailable, SetupError
 
 __all__ = ["PAUSE", "Session", "close_sessions", "session_for"]
