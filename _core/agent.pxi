@@ -653,7 +653,6 @@ def set_clock_offset_ns(int64_t offset_ns):
     """Move the clock, for tests; see `redbolt._base.clock.set_offset_ns`."""
     rb_set_clock_offset_ns(offset_ns)
     with nogil:
-        wake_loss_waiters()
         if rb_load(&agent_runs):
             agent_wake()
 

@@ -119,7 +119,6 @@ cdef struct RenewedLease:       # a lease that the agent renews
     RenewedLease* next_voted
     int voted                   # it is on the list of leases with uncounted votes
     rb_event* wake_event        # set when the lease is lost, or NULL
-    rb_event moved              # where `wait` sleeps
     size_t key_length
     size_t token_length
     char bytes[1]               # the key, then the token

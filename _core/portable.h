@@ -5,7 +5,6 @@
 
 #include <errno.h>
 #include <fcntl.h>
-#include <limits.h>
 #include <netdb.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
@@ -317,7 +316,7 @@ static inline void rb_mutex_init(pthread_mutex_t *mutex) { pthread_mutex_init(mu
 
 /* ---- wake event: a word that a thread can sleep on ---- */
 
-#define RB_OPEN 1u /* the other bits count how often all waiters had to check again */
+#define RB_OPEN 1u /* the word after a wake */
 
 typedef struct {
     uint32_t word;
@@ -375,21 +374,14 @@ static inline int rb_event_set(rb_event *event) {
     return __atomic_load_n(&event->waiters, __ATOMIC_SEQ_CST) > 0;
 }
 
-static void rb_event_wake(rb_event *event, int how_many) {
+static void rb_event_wake(rb_event *event) {
 #if defined(__linux__)
-    syscall(SYS_futex, &event->word, FUTEX_WAKE_PRIVATE, how_many, NULL, NULL, 0);
+    syscall(SYS_futex, &event->word, FUTEX_WAKE_PRIVATE, 1, NULL, NULL, 0);
 #else
-    (void)how_many;
     pthread_mutex_lock(&event->mutex); /* or the broadcast could come between a waiter's check and its sleep */
     pthread_cond_broadcast(&event->moved);
     pthread_mutex_unlock(&event->mutex);
 #endif
-}
-
-/* Change the word, and wake all waiters. */
-static inline void rb_event_wake_all(rb_event *event) {
-    __atomic_fetch_add(&event->word, 2, __ATOMIC_SEQ_CST);
-    if (__atomic_load_n(&event->waiters, __ATOMIC_SEQ_CST) > 0) rb_event_wake(event, INT_MAX);
 }
 
 /* ---- utilities ---- */

@@ -180,7 +180,6 @@ cdef int64_t stop_renewing(Engine_* e, RenewedLease* k, bint drop) noexcept nogi
         rb_store(&k.stopped, 1)
         forget_waiting(k)
         heap_remove(e, k)
-        rb_event_wake_all(&k.moved)
         if e.lease_count == 0 and e.used_at != e.closings:
             due = 0  # connections may have been made since the engine was closed
         elif e.lease_count == 0 and was_listed and rb_load(&agent_keeps):
@@ -259,7 +258,6 @@ cdef RenewedLease* new_lease(Engine_* e, bytes key, bytes token, int renews, int
     memcpy(k.bytes, PyBytes_AS_STRING(key), key_length)
     memcpy(k.bytes + key_length, PyBytes_AS_STRING(token), token_length)
     k.tag = rb_hash(k.bytes + key_length, token_length)
-    rb_event_init(&k.moved)
     return k
 
 
@@ -433,28 +431,3 @@ cdef class Renewal:
         """The holder itself has found that the lease is lost."""
         if self.is_ours():
             change_now(self.k, LOSE, reason)
-
-    def wait(self, int64_t until_ns):
-        """Block until the lease is lost (True), or until `stop` or the clock time ``until_ns`` (False)."""
-        cdef int64_t most_ns
-        while self.is_ours():
-            most_ns = SLICE_NS if on_main_thread() else LONGEST_SLEEP_NS
-            with nogil:
-                wait_for_loss(self.k, until_ns, most_ns)
-            if not self.is_ours():
-                break
-            if rb_load(&self.k.lost):
-                return True
-            if rb_load(&self.k.stopped) or rb_now_ns() >= until_ns:
-                return False
-            if PyErr_CheckSignals() != 0:
-                rb_raise()
-        return False
-
-
-cdef void wait_for_loss(RenewedLease* k, int64_t until_ns, int64_t most_ns) noexcept nogil:
-    """Sleep once, unless the lease is lost or stopped."""
-    cdef uint32_t word = rb_event_word(&k.moved)  # read first: any later change ends the sleep
-    cdef int64_t left = until_ns - rb_now_ns()
-    if left > 0 and not rb_load(&k.lost) and not rb_load(&k.stopped):
-        rb_event_sleep(&k.moved, word, min(left, most_ns))

@@ -27,6 +27,8 @@ _REASONS = {
     RAN_OUT: "it ran out",
 }
 _CHECK_NS = 100_000_000
+_LEAST_CHECK_NS = 1_000_000
+_CHECKS = 16  # a thread that waits for a loss looks again after this part of the remaining validity
 _INHERITED = "it belongs to the parent of this process"
 
 
@@ -519,14 +521,12 @@ class Lost(Loss):
         lease = self._lease
         for end_ns in self._wake_times(timeout):
             assert lease is not None
-            renewal = lease.renewal
-            if renewal is not None:
-                check_ns = min(end_ns, now_ns() + _CHECK_NS)  # a handoff does not wake this thread
-                if renewal.wait(check_ns) or now_ns() >= check_ns:
-                    continue
-                end_ns = check_ns  # the renewal was stopped without a release
+            check_ns = end_ns
+            if lease.renewal is not None:  # the agent wakes nobody here, and gives a lease up before its end
+                pause_ns = (lease.valid_until_ns - now_ns()) // _CHECKS
+                check_ns = min(end_ns, now_ns() + min(max(_LEAST_CHECK_NS, pause_ns), _CHECK_NS))
             lease.expect()
-            sleep_until(end_ns, unless=partial(lease.ends_before, end_ns))
+            sleep_until(check_ns, unless=partial(lease.ends_before, end_ns))
         return self.is_set()
 
 

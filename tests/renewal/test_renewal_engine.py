@@ -234,9 +234,7 @@ def test_no_later_renewal_is_good_for_longer_than_the_least_doubt(one: Engine, c
 def test_the_holder_has_found_out_that_it_is_lost(one: Engine, valkey: LocalNode, clock: Clock) -> None:
     kept = keep(one)
     renewal = kept.renewal
-    waiter = InBackground(lambda: renewal.wait(_clock.now_ns() + 60 * S))
     renewal.lose(GONE)
-    assert waiter.result()
     assert (renewal.lost, renewal.valid_until_ns, kept.is_told()) == (GONE, 0, True)
     renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * S)  # does not restore the validity
     assert (renewal.lost, renewal.valid_until_ns) == (GONE, 0)
@@ -244,15 +242,6 @@ def test_the_holder_has_found_out_that_it_is_lost(one: Engine, valkey: LocalNode
         clock(DUE)
         looked(one)
         assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
-
-
-def test_a_stop_wakes_a_thread_that_waits_for_the_loss(one: Engine) -> None:
-    renewal = keep(one).renewal
-    waiter = InBackground(lambda: renewal.wait(_clock.now_ns() + 3600 * S))
-    time.sleep(0.02)
-    renewal.stop()
-    assert waiter.result() is False
-    assert renewal.wait(_clock.now_ns() + 3600 * S) is False
 
 
 def test_it_is_busy_until_the_nodes_have_answered(engine_of, clock: Clock) -> None:
@@ -504,7 +493,7 @@ def test_signal_handlers(engine: Engine, valkeys: LocalNodes, how: str) -> None:
                     kept.renewal.pause()
                     kept.renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * S)
                     kept.renewal.resume()
-                    kept.renewal.wait(_clock.now_ns() + S // 1000)
+                    kept.gate.wait(_clock.now_ns() + S // 1000)
                     kept.renewal.stop()
                     ask(engine, RELEASE, kept.token, key=key)
                 finally:

@@ -228,15 +228,14 @@ def test_it_is_lost_when_a_quorum_does_not_have_it(
     engine: Engine, valkeys: LocalNodes, clock: Clock, how: str
 ) -> None:
     kept = keep(engine)
-    waiter = InBackground(lambda: kept.renewal.wait(_clock.now_ns() + 3600 * S))
     for node in valkeys[0], valkeys[2], valkeys[4]:
         raw(node, "DEL", KEY)
         if how == "foreign":
             raw(node, "SET", KEY, "foreign", "PX", 600_000)
     clock(DUE)
     assert kept.lost() == GONE
-    assert waiter.result() is True
-    assert (kept.renewal.valid_until_ns, kept.renewal.renewed, kept.is_told()) == (0, 0, True)
+    eventually(kept.is_told)
+    assert (kept.renewal.valid_until_ns, kept.renewal.renewed) == (0, 0)
     rest = b"foreign" if how == "foreign" else None
     eventually(lambda: tokens(valkeys) == [rest, None, rest, None, rest], what="what was left is deleted")
     settled(engine)
@@ -292,7 +291,6 @@ def test_it_is_lost_in_time_when_all_nodes_are_cut(
     engine = engine_of(*[proxy.url for proxy in proxies])
     kept = keep(engine)
     renewal, end_ns = kept.renewal, kept.votes.valid_until_ns
-    waiter = InBackground(lambda: renewal.wait(_clock.now_ns() + 3600 * S))
     for proxy in proxies:
         proxy.refuse()
         proxy.reset_connections()
@@ -302,9 +300,9 @@ def test_it_is_lost_in_time_when_all_nodes_are_cut(
     too_late_ns = give_up_ns(end_ns, round(LEASE * 1000), int(LIMIT * SLACK * S))
     clock((too_late_ns - _clock.now_ns()) / 1e9)
     assert kept.lost() == UNANSWERED
-    assert waiter.result() is True
     assert _clock.now_ns() < end_ns, "it is told before validity ends"
-    assert (renewal.valid_until_ns, kept.is_told()) == (0, True)
+    eventually(kept.is_told)
+    assert renewal.valid_until_ns == 0
     failed = renewal.failed
     for proxy in proxies:
         proxy.accept()

@@ -233,7 +233,7 @@ if not pid:
     for _ in range(3):
         renewal.pause(), renewal.resume(), renewal.shorten(0), renewal.note_unanswered(0), renewal.bound(0)
         renewal.lose(1), renewal.note(1, 1, 1), renewal.stop()
-    state = [renewal.valid_until_ns, renewal.busy, renewal.wait(1 << 62), renewal.lost]
+    state = [renewal.valid_until_ns, renewal.busy, renewal.lost]
     del kept, renewal
     os.write(writer, json.dumps([mine, state]).encode())
     os._exit(0)
@@ -264,7 +264,7 @@ def test_a_child_has_neither_timer_nor_connections(valkey: LocalNode) -> None:
     assert parents[0] == 1
     assert parents[1] >= 2  # the connection of the holder, and that of the agent
     assert childs == [0, 0]
-    assert state == [0, False, False, 0]
+    assert state == [0, False, 0]
     assert "timerfd" not in executed
     assert "socket" not in executed
     assert failed == 0
@@ -324,8 +324,7 @@ def test_the_wake_event_lives_as_long_as_the_renewal(valkey: LocalNode, clock: C
     del kept
     gc.collect()
     clock(LEASE)
-    assert renewal.wait(_clock.now_ns() + 5 * S)
-    assert renewal.lost == RAN_OUT
+    assert eventually(lambda: renewal.lost) == RAN_OUT
 
 
 def test_an_engine_that_only_its_lease_refers_to(valkeys: LocalNodes, clock: Clock) -> None:
@@ -463,7 +462,7 @@ def test_methods_from_many_threads(valkeys: LocalNodes) -> None:
             renewal.bound(now + 1000 * S)
             renewal.note_unanswered(1000 * S)
             renewal.resume()
-            renewal.wait(now + 100_000)
+            time.sleep(0.0001)
             assert (renewal.lost, renewal.valid_until_ns > now) == (0, True)
             engine.renew(b"key", TOKEN, Settings(30_000, 3, 0, S), Grant(0, now, now + 30 * S), NEVER)
             calls += 1
@@ -576,7 +575,7 @@ def test_a_signal_ends_the_wait_for_a_loss(valkey: LocalNode) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0.1)
         started = time.monotonic()
         with pytest.raises(Alarm):
-            kept.renewal.wait(_clock.now_ns() + 20 * S)
+            kept.gate.wait(_clock.now_ns() + 20 * S)
         assert time.monotonic() - started < 5 * SLACK
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)

@@ -61,9 +61,9 @@ def sleep_until(deadline_ns: int, unless: Callable[[], bool] | None = None) -> N
     """Sleep until the clock reads ``deadline_ns`` or later, or until ``unless()`` is true after
     `wake_sleepers`.
     """
-    with _moved:
+    with (moved := _moved):
         while (left := deadline_ns - now_ns()) > 0 and not (unless is not None and unless()):
-            _moved.wait(min(left / 1e9, system.LONGEST_WAIT))
+            moved.wait(min(left / 1e9, system.LONGEST_WAIT))
 
 
 def wake_sleepers() -> None:
@@ -81,9 +81,11 @@ def on_wake_sleepers(hook: Callable[[], object]) -> None:
     _wake_hooks.append(hook)
 
 
-def _after_fork() -> None:
+def _new_condition() -> None:
+    """The old one may be locked by a thread that a forked child does not have, or fail with greenlets."""
     global _moved
-    _moved = threading.Condition()  # the old one may be locked by a thread that does not exist in the child
+    _moved = threading.Condition()
 
 
-process.on_fork(_after_fork)
+process.on_fork(_new_condition)
+process.on_patch(_new_condition)

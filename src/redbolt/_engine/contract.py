@@ -310,7 +310,7 @@ class Renewal(Protocol):
         """Whether it is busy, and fewer nodes than the quorum have answered the renewal."""
 
     def stop(self) -> None:
-        """Stop renewing, and report no loss any more. Threads in `wait` are woken. May be called again."""
+        """Stop renewing, and report no loss any more. May be called again."""
 
     def pause(self) -> None:
         """Begin no renewal until `resume`. The lease can be lost meanwhile."""
@@ -334,11 +334,6 @@ class Renewal(Protocol):
 
     def lose(self, reason: int) -> None:
         """The holder itself has found out that the lease is lost."""
-
-    def wait(self, until_ns: int) -> bool:
-        """Block until the lease is lost (True), or until it is stopped or the clock reads ``until_ns``
-        (False).
-        """
 
 
 class Engine(Protocol):

@@ -89,10 +89,9 @@ class Pool:
         AGENT.due(self.maintenance, 0)
 
     def wake_waiters(self) -> None:
-        """Wake all key trackers and event loops, and all threads that wait for the loss of a lease."""
+        """Wake all key trackers and event loops."""
         for conn_set in list(self.conn_sets):
             conn_set.wake_loop()
-        self.renewals.wake_waiters()
 
     def _on_news(self) -> None:
         """An address was resolved, or a dialer has finished."""

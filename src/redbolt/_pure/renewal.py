@@ -21,17 +21,15 @@ from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import Connection
 from redbolt._pure.request import Request
 from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
-from redbolt._pure.wake_event import WakeEvent
 from redbolt._redis.quorum import FAULT, WAITING, give_up_ns, renewal_due_ns, renewed_life_ms
 from redbolt._redis.timeouts import longest_ns
 
 if TYPE_CHECKING:
     from redbolt._pure.renewals import RenewalScheduler
 
-__all__ = ["CHECK_AGAIN_NS", "DROPPED", "Renewal", "RenewalRequest", "RestoreRequest"]
+__all__ = ["DROPPED", "Renewal", "RenewalRequest", "RestoreRequest"]
 
 _MS: Final = 1_000_000
-CHECK_AGAIN_NS = 1_000_000_000  # a poll does not notice that the machine was suspended
 _PUT_DOWN_S = 0.00005
 
 DROPPED: Final[Answer] = (FAULT, 0, "the renewal was given up")
@@ -75,7 +73,6 @@ class Renewal:
         self.wake_event = wake_event
         # One tuple, because several threads read and set it.
         self.validity = grant.started_ns, self.lease_ms, grant.valid_until_ns
-        self.waiters: list[WakeEvent] = []
         self.ref: weakref.ref[Renewal] = weakref.ref(self, renewals.on_gone)
         hash(self.ref)  # the first hash of a weak reference fails once its object is gone
 
@@ -115,8 +112,6 @@ class Renewal:
         if self.stopped and not self.in_hand:
             return
         self.stopped = True
-        if self.waiters:
-            self._wake_waiters()
         if self.generation != process.generation:
             return
         self.renewals.drop(self)
@@ -158,36 +153,11 @@ class Renewal:
         self.renewals.change(self)
 
     def lose(self, reason: int) -> None:
-        """Mark the lease as lost, and wake the threads that wait for that."""
+        """Mark the lease as lost, and wake its wake event."""
         if not self.lost:
             self.lost = reason
         if self.wake_event is not None:
             self.wake_event.wake()
-        self._wake_waiters()
-
-    def wait(self, until_ns: int) -> bool:
-        """Block until the lease is lost (True), or until it is stopped or ``until_ns`` has come (False)."""
-        wake_event = WakeEvent()
-        waiting = self.renewals.waiting
-        try:
-            self.waiters.append(wake_event)
-            waiting.add(wake_event)
-            while True:
-                process.check_process()
-                now = now_ns()
-                if self.lost:
-                    return True
-                if self.stopped or self.generation != process.generation or now >= until_ns:
-                    return False
-                wake_event.wait(min(until_ns, now + CHECK_AGAIN_NS))
-        finally:
-            waiting.discard(wake_event)
-            if wake_event in self.waiters:
-                self.waiters.remove(wake_event)
-
-    def _wake_waiters(self) -> None:
-        for wake_event in self.waiters.copy():
-            wake_event.wake()
 
     def _wait_for_agent(self) -> None:
         """Wait while the agent works on the lease. It stops when it sees the flag that the caller has set."""

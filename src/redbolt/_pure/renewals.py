@@ -22,10 +22,9 @@ from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, IDLE_NS, MOST_BACKLOG, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
-from redbolt._pure.renewal import CHECK_AGAIN_NS, DROPPED, Renewal, RenewalRequest, RestoreRequest
+from redbolt._pure.renewal import DROPPED, Renewal, RenewalRequest, RestoreRequest
 from redbolt._pure.request import LATE_UNDO, Request, undo_for
 from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
-from redbolt._pure.wake_event import WakeEvent
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, WAITING, YES, renewal_pause_ns, verdict
 
@@ -41,6 +40,7 @@ _BATCH = 128  # leases that are processed together
 _CROWDED = MOST_BACKLOG // 2  # unanswered bytes above which a node gets no renewals that can wait
 _MOST_READS = 8
 _LIMIT_NS = 1_000_000_000
+_CHECK_AGAIN_NS = 1_000_000_000  # a poll does not notice that the machine was suspended
 
 _QUEUED: Final[Answer] = (FAULT, 0, "an earlier write of the token is unanswered")
 
@@ -55,14 +55,12 @@ class RenewalScheduler:
         self._pool = pool
         self.all_nodes = (1 << len(pool.nodes)) - 1  # a bit for each node
         self._number: Callable[[], int] = itertools.count(1).__next__
-        self.waiting: set[WakeEvent] = set()  # wake events of the threads that wait for a loss
         self.reset()
 
     def reset(self) -> None:
         """Reset the state, as in a forked child: the parent's leases do not belong to the child."""
         self.conn_set: ConnectionSet | None = None
         self.answered: deque[RenewalRequest] = deque()
-        self.waiting.clear()
         self._due_ns = self.surplus_ns = NEVER
         self._changed: dict[weakref.ref[Renewal], None] = {}
         self._woken = False
@@ -198,11 +196,6 @@ class RenewalScheduler:
     def keeps(self) -> bool:
         """Say whether there are leases."""
         return bool(self._kept or self._changed)
-
-    def wake_waiters(self) -> None:
-        """Wake all threads that wait for a loss, so that they read the clock again."""
-        for wake_event in self.waiting.copy():
-            wake_event.wake()
 
     # ---- leases that the agent is working on ----
 
@@ -715,4 +708,4 @@ class RenewalScheduler:
             when_ns = heap[0][0]
             self._run_by(max(when_ns, now + _MS) if self._crowded else when_ns)
         if self._kept:
-            self._run_by(now + CHECK_AGAIN_NS)
+            self._run_by(now + _CHECK_AGAIN_NS)
