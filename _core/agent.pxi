@@ -16,13 +16,10 @@ cdef int agent_asked = 0            # `agent_due` was called since it last check
 cdef int agent_woken = 0            # it was woken, and has to run once more before it ends (start_mutex)
 cdef int agent_hurries = 0          # it ends as soon as it has no work
 cdef int agent_stays = 0            # it was asked to end, but has work
-cdef int agent_keeps = 0            # it sleeps until work is due, and may be able to end when the last renewal stops
-cdef int64_t agent_rests_ns = 0     # when it ends if no work arrives; 0: it has work
+cdef int64_t agent_rests_ns = 0     # when it ends if no work arrives
 cdef int64_t agent_ends_ns          # when it ends at the latest, once agent_stops is set
 cdef int[2] agent_pipe
 cdef int64_t agent_wakes_ns = MAX_NS # when it next runs without being woken
-cdef int agent_timer = -1           # ends its sleep at that time, also if the machine is suspended meanwhile
-cdef int64_t agent_timer_ns         # the time that agent_timer is set to
 
 cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
 cdef int64_t IDLE_NS = 30_000_000_000       # surplus connection sets idle for longer are closed
@@ -31,7 +28,7 @@ cdef int64_t FORK_NS = 100_000_000          # the longest time that a fork waits
 cdef int64_t SILENT_NS = 1_000_000_000      # a connection with no reply for longer (and 2 node timeouts) is replaced
 cdef int64_t CARES_NS = 5_000_000_000       # nodes of an engine unused for longer are not reconnected
 cdef int64_t AFTERMATH_NS = 1_000_000_000   # how long a closed engine still connects to send pending undos
-cdef int64_t UNTIMED_NS = 1_000_000_000     # the longest sleep while leases are renewed without a timer
+cdef int64_t NAP_NS = 1_000_000_000         # its longest sleep: poll() does not count the time of a suspend
 cdef int64_t FAREWELL_NS = 100_000_000      # at exit, the process waits at most so long to send its last deletes
 
 
@@ -66,46 +63,27 @@ cdef void wake() noexcept nogil:
 cdef int agent_start() noexcept nogil:
     """start_mutex is held."""
     cdef int error
-    global agent_asked, agent_hurries, agent_rests_ns
-    if open_tools() != 0:
+    global agent_asked, agent_hurries
+    if rb_pipe(agent_pipe) != 0:
         return errno
     agent_asked = 1
     agent_hurries = 0
-    agent_rests_ns = 0
     error = rb_thread(&agent_thread, agent_body, NULL, 0)
     if error:
-        close_tools()
+        rb_close_waker(agent_pipe)
     else:
         rb_store(&agent_runs, 1)
     return error
 
 
-cdef int open_tools() noexcept nogil:
-    global agent_timer, agent_timer_ns
-    if rb_pipe(agent_pipe) != 0:
-        return -1
-    agent_timer = rb_timer()
-    agent_timer_ns = MAX_NS
-    return 0
-
-
-cdef void close_tools() noexcept nogil:
-    global agent_timer
-    rb_close(agent_timer)
-    rb_close_waker(agent_pipe)
-    agent_timer = -1
-
-
-cdef void check_tools() noexcept nogil:
-    """Open the pipe and the timer again if the program has closed their descriptors."""
+cdef void check_pipe() noexcept nogil:
+    """Open the pipe again if the program has closed its descriptors."""
     global agent_woken
     pthread_mutex_lock(&start_mutex)
     agent_woken = 0
-    if not rb_is_ours(agent_pipe[0]) or not rb_is_ours(agent_pipe[1]) or (
-        agent_timer >= 0 and not rb_is_ours(agent_timer)
-    ):  # fmt: skip
-        close_tools()
-        open_tools()
+    if not rb_is_ours(agent_pipe[0]) or not rb_is_ours(agent_pipe[1]):
+        rb_close_waker(agent_pipe)
+        rb_pipe(agent_pipe)
     pthread_mutex_unlock(&start_mutex)
 
 
@@ -113,7 +91,7 @@ cdef bint may_end(bint asked, int64_t* due) noexcept nogil:
     """Whether the agent has had no work for long enough. Only unused connections are left to close."""
     cdef int64_t now = rb_now_ns()
     global agent_rests_ns
-    if asked or not agent_rests_ns or agent_rests_ns > now + REST_NS:  # the clock was moved
+    if asked or agent_rests_ns > now + REST_NS:  # the clock was moved
         agent_rests_ns = now + REST_NS
     if now < agent_rests_ns and not rb_load(&agent_hurries):
         due[0] = min(due[0], agent_rests_ns)
@@ -127,7 +105,7 @@ cdef bint agent_ends() noexcept nogil:
     pthread_mutex_lock(&start_mutex)
     ends = not agent_woken and not agent_stops
     if ends:
-        close_tools()
+        rb_close_waker(agent_pipe)
         pthread_detach(pthread_self())
         rb_store(&agent_runs, 0)
     pthread_mutex_unlock(&start_mutex)
@@ -156,22 +134,21 @@ cdef void end_before_fork() noexcept nogil:
 
 cdef void* agent_body(void* nothing) noexcept nogil:
     cdef pollfd* fds = NULL
-    cdef int room = 0, n, i
-    cdef int64_t due, renewal_due_at, idle_due, now, wait_ns
+    cdef int room = 0, n
+    cdef int64_t due, idle_due, now
     cdef char[64] drain
     cdef Engine_* e
     cdef pollfd* grown
     cdef bint ends, asked
-    global agent_timer_ns, agent_id, agent_rests_ns
+    global agent_id, agent_rests_ns
     agent_id = rb_thread_id()
     rb_name_thread(b"redbolt-agent")
     while True:
         rb_store64(&agent_wakes_ns, MAX_NS)  # set first: a later `agent_due` then wakes the agent
-        check_tools()
+        check_pipe()
         asked = rb_load(&agent_asked)
         rb_store(&agent_asked, 0)
-        rb_store(&agent_keeps, 0)
-        due = renewal_due_at = idle_due = MAX_NS
+        due = idle_due = MAX_NS
         pthread_mutex_lock(&agent_mutex)
         if rb_load(&agent_stops):
             now = rb_now_ns()
@@ -179,7 +156,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
                 pthread_mutex_unlock(&agent_mutex)
                 break
             due = now + MS
-        n = 2
+        n = 1
         e = agent_engines
         while e != NULL:
             n += most_descriptors(e)
@@ -193,23 +170,20 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         if room == 0:
             pthread_mutex_unlock(&agent_mutex)
             break
-        n = 2
+        n = 1
         e = agent_engines
         while e != NULL:
             n = service_idle_sets(e, fds, n, room, &due, &idle_due)
             e = e.next
         e = agent_engines
         while e != NULL:  # after the idle sets: writes for a lease follow earlier unanswered ones
-            n = renew_leases(e, fds, n, room, &due, &renewal_due_at, &idle_due)
+            n = renew_leases(e, fds, n, room, &due, &idle_due)
             e = e.next
-        due = min(due, renewal_due_at)
         n = see_off_retired(fds, n, room, &due)
         ends = False
         if due != MAX_NS:
-            agent_rests_ns = 0
+            agent_rests_ns = rb_now_ns() + REST_NS
             rb_store(&agent_stays, 1)
-            if not asked:  # else the caller may be done soon, and then the agent checks whether it may end
-                rb_store(&agent_keeps, 1)
         elif may_end(asked, &due):
             tidy()
             ends = agent_ends()
@@ -218,24 +192,14 @@ cdef void* agent_body(void* nothing) noexcept nogil:
             break
         if asked:  # what is queued by the next requests is then due later, and need not wake the agent
             due = min(due, rb_now_ns() + HELD_NS)
-        due = min(due, idle_due)
+        now = rb_now_ns()
+        due = min(due, idle_due, now + NAP_NS)
         fds[0].fd = agent_pipe[0]
         fds[0].events = POLLIN
-        fds[1].fd = agent_timer  # poll ignores it if it is below 0
-        fds[1].events = POLLIN
-        for i in range(n):
-            fds[i].revents = 0
-        now = rb_now_ns()
-        if agent_timer < 0 and renewal_due_at != MAX_NS:
-            due = min(due, now + UNTIMED_NS)
         rb_store64(&agent_wakes_ns, due)
-        rb_set_timer(agent_timer, due, &agent_timer_ns)
-        wait_ns = min(due - now, LONGEST_SLEEP_NS)
-        poll(fds, n, -1 if due == MAX_NS else <int>((wait_ns + MS - 1) // MS) if wait_ns > 0 else 0)
+        poll(fds, n, <int>((due - now + MS - 1) // MS) if due > now else 0)
         while rb_is_ours(agent_pipe[0]) and read(agent_pipe[0], drain, sizeof(drain)) > 0:
             pass
-        if fds[1].revents:
-            agent_timer_ns = 0  # it has expired: setting it again clears the event
     free(fds)
     return NULL
 
@@ -608,14 +572,13 @@ cdef bint retired_ended(RetiredConnection* one) noexcept nogil:
 
 cdef void in_child() noexcept nogil:
     """After a fork: no agent, no engines, fresh mutexes. The parent's data is left as it is."""
-    global agent_runs, agent_engines, agent_retired, agent_timer, agent_id, renewal_mutex_wanted, retired_new
+    global agent_runs, agent_engines, agent_retired, agent_id, renewal_mutex_wanted, retired_new
     rb_mutex_init(&agent_mutex)
     rb_mutex_init(&renewal_mutex)
     rb_mutex_init(&start_mutex)
     rb_mutex_init(&retired_mutex)
     rb_mutex_init(&runs_mutex)
     agent_runs = agent_id = 0
-    agent_timer = -1
     memset(renewal_text, 0, sizeof(renewal_text))  # the parent's agent may have been writing it
     memset(renewal_text_round, 0, sizeof(renewal_text_round))
     renewal_mutex_wanted = 0

@@ -27,7 +27,6 @@
 #if defined(__linux__)
 #include <linux/futex.h>
 #include <sys/syscall.h>
-#include <sys/timerfd.h>
 #endif
 
 #ifndef MSG_NOSIGNAL
@@ -80,10 +79,6 @@ static uint64_t rb_fd_is[RB_MOST_FDS]; /* unused pages take no memory */
 static uint64_t rb_what_is(int fd) {
     struct stat s;
     if (fstat(fd, &s)) return 0;
-#if defined(__linux__)
-    struct itimerspec left; /* timers share their inode with other kinds of descriptors */
-    if (!(s.st_mode & S_IFMT) && timerfd_gettime(fd, &left)) return 0;
-#endif
     return ((uint64_t)s.st_ino * 1099511628211u ^ (uint64_t)s.st_dev) | (uint64_t)1 << 63;
 }
 
@@ -213,43 +208,6 @@ static inline void rb_close_waker(int *ends) {
     rb_close(ends[1]);
     rb_close(ends[0]);
     ends[0] = ends[1] = -1;
-}
-
-/* A descriptor that ends a poll() at a given time of the library's clock, even if the machine is suspended meanwhile;
- * -1 if the system has none. */
-static int rb_timer(void) {
-#if defined(__linux__)
-    return rb_mark(timerfd_create(CLOCK_BOOTTIME, TFD_NONBLOCK | TFD_CLOEXEC));
-#else
-    return -1;
-#endif
-}
-
-/* Set the timer, unless it is set to this time already. `armed` holds the time that is set; INT64_MAX: none. */
-static void rb_set_timer(int fd, int64_t when, int64_t *armed) {
-#if defined(__linux__)
-    struct itimerspec at = {{0, 0}, {0, 0}};
-    if (when != INT64_MAX) {
-        when -= __atomic_load_n(&rb_clock_offset_ns, __ATOMIC_RELAXED);
-        if (when <= 0) when = 1; /* zero would mean never */
-        at.it_value.tv_sec = when / 1000000000;
-        at.it_value.tv_nsec = when % 1000000000;
-    }
-    if (fd < 0 || when == *armed) return;
-    if (timerfd_settime(fd, TFD_TIMER_ABSTIME, &at, NULL) == 0) *armed = when;
-#else
-    (void)fd, (void)when, (void)armed;
-#endif
-}
-
-/* poll() with a timeout in nanoseconds, rounded up to milliseconds where the system has no ppoll(). */
-static inline int rb_poll(struct pollfd *fds, int n, int64_t nanoseconds) {
-#if defined(__linux__)
-    struct timespec limit = {nanoseconds / 1000000000, nanoseconds % 1000000000};
-    return ppoll(fds, (nfds_t)n, &limit, NULL);
-#else
-    return poll(fds, (nfds_t)n, (int)((nanoseconds + 999999) / 1000000));
-#endif
 }
 
 /* ---- threads of the library: no signal is delivered to them ---- */

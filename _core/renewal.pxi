@@ -138,7 +138,7 @@ cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) 
         if not heap_add(e, k):
             return -1
         plan(e, k)
-        return k.due_ns if agent_timer >= 0 else min(k.due_ns, rb_now_ns() + UNTIMED_NS)
+        return 0 if rb_load64(&agent_wakes_ns) < k.started_ns - NAP_NS else k.due_ns  # it has slept through a suspend
     if what == STOP or what == DROP_IT:
         return stop_renewing(e, k, what == DROP_IT)
     if is_over(k):
@@ -174,7 +174,6 @@ cdef int64_t change(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) 
 cdef int64_t stop_renewing(Engine_* e, RenewedLease* k, bint drop) noexcept nogil:
     """Stop the renewal: nothing more is sent for the lease."""
     cdef int64_t due = MAX_NS
-    cdef bint was_listed = k.place >= 0
     k.wake_event = NULL
     if not k.stopped:
         rb_store(&k.stopped, 1)
@@ -182,8 +181,6 @@ cdef int64_t stop_renewing(Engine_* e, RenewedLease* k, bint drop) noexcept nogi
         heap_remove(e, k)
         if e.lease_count == 0 and e.used_at != e.closings:
             due = 0  # connections may have been made since the engine was closed
-        elif e.lease_count == 0 and was_listed and rb_load(&agent_keeps):
-            due = 0  # the agent may be able to end soon
     if drop:
         lease_free(k)
     return due

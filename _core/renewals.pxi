@@ -128,9 +128,7 @@ cdef void forget_token(Engine_* e, RenewedLease* k) noexcept nogil:
 
 # ---- called by the agent ----
 
-cdef int renew_leases(
-    Engine_* e, pollfd* fds, int n, int room, int64_t* due, int64_t* renewal_due_at, int64_t* idle_due
-) noexcept nogil:
+cdef int renew_leases(Engine_* e, pollfd* fds, int n, int room, int64_t* due, int64_t* idle_due) noexcept nogil:
     """Read the replies on the renewal connections, count the votes, and do what is due."""
     cdef int batches
     cdef uint64_t unresponsive_before
@@ -149,7 +147,7 @@ cdef int renew_leases(
     if e.renewal_set != NULL:
         n = poll_renewal_set(e, fds, n, room, due)
     if e.lease_count:
-        renewal_due_at[0] = min(renewal_due_at[0], e.leases[0].due_ns)
+        due[0] = min(due[0], e.leases[0].due_ns)
     pthread_mutex_unlock(&renewal_mutex)
     if unresponsive_nodes(e) & ~unresponsive_before:  # the idle connections have to probe these nodes
         due[0] = min(due[0], rb_now_ns())

@@ -76,9 +76,6 @@ cdef extern from "portable.h" nogil:
     int rb_socket_error(int)
     int rb_pipe(int*)
     void rb_close_waker(int*)
-    int rb_poll(pollfd*, int, int64_t)
-    int rb_timer()
-    void rb_set_timer(int, int64_t, int64_t*)
     int sched_yield()
     int rb_thread(pthread_t*, void* (*)(void*) noexcept nogil, void*, int)
     int rb_generation

@@ -156,52 +156,6 @@ def test_the_agent_is_woken_only_for_what_is_due_first(valkeys: LocalNodes) -> N
     assert (first.renewal.lost, last.renewal.lost) == (0, 0)
 
 
-def timers() -> list[tuple[str, float]]:
-    """Clock and seconds left of each timer descriptor of this process."""
-    found = []
-    for fd in os.listdir("/proc/self/fdinfo"):
-        try:
-            with open(f"/proc/self/fdinfo/{fd}") as info:
-                fields = dict(line.strip().split(": ", 1) for line in info if ": " in line)
-        except FileNotFoundError:  # the descriptor of the listing itself
-            continue
-        if "it_value" in fields:
-            seconds, nanoseconds = map(int, fields["it_value"].strip("()").split(","))
-            found.append((fields["clockid"].strip(), seconds + nanoseconds / 1e9))
-    return found
-
-
-@pytest.mark.timing
-@only_linux
-def test_its_timer_counts_while_the_machine_is_suspended(valkeys: LocalNodes, clock: Clock) -> None:
-    """The timer is set to the first due time, on the clock that the library uses."""
-    boottime = str(time.CLOCK_BOOTTIME)
-    is_set = [0.0, 0.0]
-
-    def is_between() -> bool:
-        [(clock_id, left)] = timers()
-        assert clock_id == boottime
-        assert is_set[0] < left < is_set[1]
-        return True
-
-    kept = keep(engine_of(*valkeys), limit=0.1)
-    is_set[:] = 7, 10.001
-    eventually(is_between)
-    clock(4)
-    is_set[:] = 3, 6.001
-    eventually(is_between)
-    clock(-4)
-    is_set[:] = 7, 10.001
-    eventually(is_between)
-    hurry = keep(engine_of(*valkeys), b"hurry", lease=15.0, limit=0.1)
-    is_set[:] = 2, 5.001
-    eventually(is_between)
-    hurry.renewal.stop()
-    kept.renewal.stop()
-    redbolt.close()
-    eventually(lambda: timers() == [], what="the agent has ended, and its timer with it")
-
-
 # ---- forks ----
 
 FORKS = """
@@ -212,14 +166,13 @@ from tests.support.clients import eventually
 from tests.support.leases import keep
 
 def descriptors():
-    found = []
+    kinds = []
     for fd in os.listdir("/proc/self/fd"):
         try:
-            found.append(os.readlink(f"/proc/self/fd/{fd}").partition(":[")[::2])
+            kinds.append(os.readlink(f"/proc/self/fd/{fd}").partition(":[")[0])
         except FileNotFoundError:
             pass  # that of the listing
-    kinds = [kind if kind != "anon_inode" else name.rstrip("]") for kind, name in found]
-    return kinds.count("timerfd"), kinds.count("socket")
+    return kinds.count("socket")
 
 url, look = given
 kept = keep(engine_for((redbolt.Node.from_url(url),), "native"), lease=1.0)
@@ -258,14 +211,12 @@ print([os.readlink(f"/proc/self/fd/{fd}") for fd in fds if os.path.lexists(f"/pr
     "asan" in os.environ.get("LD_PRELOAD", ""),
     reason="AddressSanitizer's allocator stays locked in a child if another thread was inside at the fork",
 )
-def test_a_child_has_neither_timer_nor_connections(valkey: LocalNode) -> None:
+def test_a_child_has_no_connections(valkey: LocalNode) -> None:
     with command(FORKS, valkey.url, LOOK) as process:
         parents, (childs, state), executed, failed = told(process)
-    assert parents[0] == 1
-    assert parents[1] >= 2  # the connection of the holder, and that of the agent
-    assert childs == [0, 0]
+    assert parents >= 2  # the connection of the holder, and that of the agent
+    assert childs == 0
     assert state == [0, False, 0]
-    assert "timerfd" not in executed
     assert "socket" not in executed
     assert failed == 0
 
