@@ -4,7 +4,6 @@
 
 cdef pthread_mutex_t agent_mutex    # the list of engines, and the retired connections
 cdef pthread_mutex_t renewal_mutex  # see data.pxd
-cdef int renewal_mutex_wanted = 0   # how many threads wait for it
 cdef pthread_mutex_t start_mutex    # starting, stopping and waking; no other mutex is locked while it is held
 cdef Engine_* agent_engines = NULL
 cdef RetiredConnection* agent_retired = NULL  # the connections that `take_retired` took over
@@ -572,7 +571,7 @@ cdef bint retired_ended(RetiredConnection* one) noexcept nogil:
 
 cdef void in_child() noexcept nogil:
     """After a fork: no agent, no engines, fresh mutexes. The parent's data is left as it is."""
-    global agent_runs, agent_engines, agent_retired, agent_id, renewal_mutex_wanted, retired_new
+    global agent_runs, agent_engines, agent_retired, agent_id, retired_new
     rb_mutex_init(&agent_mutex)
     rb_mutex_init(&renewal_mutex)
     rb_mutex_init(&start_mutex)
@@ -581,7 +580,6 @@ cdef void in_child() noexcept nogil:
     agent_runs = agent_id = 0
     memset(renewal_text, 0, sizeof(renewal_text))  # the parent's agent may have been writing it
     memset(renewal_text_round, 0, sizeof(renewal_text_round))
-    renewal_mutex_wanted = 0
     agent_engines = NULL
     agent_retired = retired_new = NULL
     rb_store64(&agent_wakes_ns, MAX_NS)

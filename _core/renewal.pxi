@@ -3,7 +3,7 @@
 from cython cimport final, freelist, no_gc
 
 cdef enum:
-    MOST_AT_ONCE = 256          # leases that are processed before other threads can get renewal_mutex
+    MOST_AT_ONCE = 256          # leases that are processed before their renewals are sent
     MOST_RENEWAL_ARGUMENTS = 3                   # arguments of the commands that renew and restore a lease: key, token, TTL
 
 cdef int LEASE_GONE = _engine.GONE
@@ -186,16 +186,6 @@ cdef int64_t stop_renewing(Engine_* e, RenewedLease* k, bint drop) noexcept nogi
     return due
 
 
-cdef int64_t change_waiting(RenewedLease* k, int what, int64_t a, int64_t b, int64_t c) noexcept nogil:
-    cdef int64_t due
-    rb_add(&renewal_mutex_wanted, 1)
-    pthread_mutex_lock(&renewal_mutex)
-    rb_add(&renewal_mutex_wanted, -1)
-    due = change(k, what, a, b, c)
-    pthread_mutex_unlock(&renewal_mutex)
-    return due
-
-
 cdef int64_t change_now(RenewedLease* k, int what, int64_t a=0, int64_t b=0, int64_t c=0) noexcept:
     """Call `change`. No thread waits for renewal_mutex while it holds the GIL, or for the GIL while it holds
     renewal_mutex: the agent needs renewal_mutex.
@@ -207,7 +197,9 @@ cdef int64_t change_now(RenewedLease* k, int what, int64_t a=0, int64_t b=0, int
         pthread_mutex_unlock(&renewal_mutex)
     else:
         with nogil:
-            due = change_waiting(k, what, a, b, c)
+            pthread_mutex_lock(&renewal_mutex)
+            due = change(k, what, a, b, c)
+            pthread_mutex_unlock(&renewal_mutex)
     if due >= 0 and due != MAX_NS:
         error = agent_due(due)
         if error and what == BEGIN:
@@ -309,9 +301,7 @@ cdef int take_back_now(RenewedLease* k) except -1:
 
 cdef void end_renewals(Engine_* e) noexcept nogil:
     """The engine is closed: report all its leases as lost, since they are no longer renewed."""
-    rb_add(&renewal_mutex_wanted, 1)
     pthread_mutex_lock(&renewal_mutex)
-    rb_add(&renewal_mutex_wanted, -1)
     while e.lease_count:
         lose(e, e.leases[0], LEASE_UNANSWERED)
     pthread_mutex_unlock(&renewal_mutex)

@@ -2,19 +2,6 @@
 # see `redbolt._engine.Renewal`. renewal_mutex guards all of this, and the agent never needs the GIL for it.
 
 
-cdef void make_way() noexcept nogil:
-    """Let waiting threads lock renewal_mutex: a thread that unlocks it and locks it again at once mostly gets it."""
-    cdef int i
-    if not rb_load(&renewal_mutex_wanted):
-        return
-    pthread_mutex_unlock(&renewal_mutex)
-    for i in range(100):
-        if not rb_load(&renewal_mutex_wanted):
-            break
-        sched_yield()
-    pthread_mutex_lock(&renewal_mutex)
-
-
 # ---- the heap ----
 
 cdef inline void heap_set(Engine_* e, int place, RenewedLease* k) noexcept nogil:
@@ -141,7 +128,6 @@ cdef int renew_leases(Engine_* e, pollfd* fds, int n, int room, int64_t* due, in
     batches = 2 + e.lease_count // MOST_AT_ONCE
     while do_what_is_due(e) and batches:
         batches -= 1
-        make_way()
     if e.renewal_set != NULL:
         retire_renewal_set(e, idle_due)
     if e.renewal_set != NULL:
@@ -178,7 +164,6 @@ cdef void service_renewal_connections(Engine_* e, int64_t* due) noexcept nogil:
         count_voted(e)
         if e.node[i].pending_undos > pending_undos:
             due[0] = min(due[0], now)  # the idle connections send them
-        make_way()
 
 
 cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* due) noexcept nogil:

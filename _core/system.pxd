@@ -76,7 +76,6 @@ cdef extern from "portable.h" nogil:
     int rb_socket_error(int)
     int rb_pipe(int*)
     void rb_close_waker(int*)
-    int sched_yield()
     int rb_thread(pthread_t*, void* (*)(void*) noexcept nogil, void*, int)
     int rb_generation
     void rb_watch_forks(void (*)() noexcept nogil)
