@@ -578,8 +578,6 @@ cdef void in_child() noexcept nogil:
     rb_mutex_init(&retired_mutex)
     rb_mutex_init(&runs_mutex)
     agent_runs = agent_id = 0
-    memset(renewal_text, 0, sizeof(renewal_text))  # the parent's agent may have been writing it
-    memset(renewal_text_round, 0, sizeof(renewal_text_round))
     agent_engines = NULL
     agent_retired = retired_new = NULL
     rb_store64(&agent_wakes_ns, MAX_NS)

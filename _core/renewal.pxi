@@ -14,8 +14,6 @@ cdef int LEASE_RAN_OUT = _engine.RAN_OUT
 cdef int64_t MOST_SLACK_NS = 500_000_000
 cdef int64_t FULL_NS = 10_000_000       # delay of a renewal while too many commands are unanswered
 cdef int64_t LATE_NS = 500_000_000      # how late the agent may run on a busy machine
-cdef Text[MOST_VARIANTS] renewal_text             # the renewal that is being sent, per variant
-cdef uint64_t[MOST_VARIANTS] renewal_text_round   # its request number
 
 
 cdef inline bint is_over(const RenewedLease* k) noexcept nogil:

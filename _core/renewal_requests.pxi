@@ -12,47 +12,32 @@ cdef bint may_be_sent(const RenewedLease* k, int64_t now) noexcept nogil:
     return now < k.round_ends_ns and now < too_late_ns(k)
 
 
-cdef Text* packed_renewal(RenewedLease* k, int variant) noexcept nogil:
+cdef bint put_renewal(RenewedLease* k, Connection* conn, int variant) noexcept nogil:
+    """Queue the renewal on a renewal connection; it is flushed later. The connection's mutex is held."""
     cdef Bytes[MOST_RENEWAL_ARGUMENTS] arg
     cdef char[24] digits
-    if renewal_text_round[variant] != k.request:
-        renewal_text_round[variant] = 0
-        renewal_text[variant].length = 0
-        renewal_arguments(k, k.ttl_ms, digits, arg)
-        if not pack(&renewal_text[variant], k.command, variant, arg):
-            return NULL
-        renewal_text_round[variant] = k.request
-    return &renewal_text[variant]
-
-
-cdef PendingReply renewal_slot(const RenewedLease* k, int variant) noexcept nogil:
+    cdef Text text
     cdef PendingReply reply_slot
+    cdef bint done
+    renewal_arguments(k, k.ttl_ms, digits, arg)
+    if node_has_late_undo(k.engine.node[conn.node], &arg[0], k.tag, k.engine.nodes == 1):
+        return False
+    memset(&text, 0, sizeof(text))
     memset(&reply_slot, 0, sizeof(reply_slot))
     reply_slot.tag = k.tag
     reply_slot.sent_ns = k.round_started_ns
     reply_slot.due_ns = k.round_started_ns + k.node_timeout_ns
     reply_slot.command = <int8_t>k.command
     reply_slot.variant = <uint8_t>variant
-    return reply_slot
-
-
-cdef bint put_renewal(RenewedLease* k, Connection* conn, int variant) noexcept nogil:
-    """Queue the renewal on a renewal connection; it is flushed later. The connection's mutex is held."""
-    cdef Text* text = packed_renewal(k, variant)
-    cdef PendingReply reply_slot = renewal_slot(k, variant)
-    cdef Bytes key
-    key.bytes = k.bytes
-    key.length = k.key_length
-    if node_has_late_undo(k.engine.node[conn.node], &key, k.tag, k.engine.nodes == 1):
-        return False
     reply_slot.request = k.request
     reply_slot.lease = k
-    if text == NULL or not conn_add(conn, text.length, &reply_slot):
-        return False
-    conn_queue(conn, text.bytes, text.length)
-    k.refs += 1
-    k.sent |= bit_of(conn.node)
-    return True
+    done = pack(&text, k.command, variant, arg) and conn_add(conn, text.length, &reply_slot)
+    if done:
+        conn_queue(conn, text.bytes, text.length)
+        k.refs += 1
+        k.sent |= bit_of(conn.node)
+    text_free(&text)
+    return done
 
 
 cdef void renew_again(Engine_* e, Connection* conn, PendingReply* reply_slot) noexcept nogil:
@@ -70,10 +55,9 @@ cdef void renew_again(Engine_* e, Connection* conn, PendingReply* reply_slot) no
         take_vote(e, conn.node, reply_slot, FAULT)
 
 
-cdef uint64_t writes_elsewhere(Engine_* e, RenewedLease* k, bint follow) noexcept nogil:
-    """A bit for each node that has an unanswered write of the token on another connection set. With ``follow``,
-    the renewal is queued behind that write, and its reply is not counted as a vote. After this call, other
-    requests also look for the token on the renewal connections.
+cdef uint64_t writes_elsewhere(Engine_* e, RenewedLease* k) noexcept nogil:
+    """A bit for each node that has an unanswered write of the token on another connection set. After this call,
+    other requests also look for the token on the renewal connections.
     """
     cdef uint64_t bit = late_bit(k.tag)
     cdef uint64_t found = 0
@@ -90,23 +74,10 @@ cdef uint64_t writes_elsewhere(Engine_* e, RenewedLease* k, bint follow) noexcep
             pthread_mutex_lock(&conn.mutex)
             if conn_has_tag(conn, k.tag):
                 found |= bit_of(i)
-                if follow and not e.node[i].unresponsive:
-                    renew_behind(k, cs, conn)
             pthread_mutex_unlock(&conn.mutex)
         cs = cs.next
     pthread_mutex_unlock(&e.mutex)
     return found
-
-
-cdef void renew_behind(RenewedLease* k, ConnectionSet* cs, Connection* conn) noexcept nogil:
-    """The engine's and the connection's mutexes are held."""
-    cdef int variant = safe_variant(conn, k.command)
-    cdef Text* text = packed_renewal(k, variant)
-    cdef PendingReply reply_slot = renewal_slot(k, variant)
-    if text == NULL or not conn_put(conn, text.bytes, text.length, &reply_slot):
-        return
-    k.sent |= bit_of(conn.node)
-    cs.late_since |= late_bit(k.tag)
 
 
 cdef void begin_renewal(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil:
@@ -125,7 +96,7 @@ cdef void begin_renewal(Engine_* e, RenewedLease* k, int64_t now) noexcept nogil
     rb_store64(<int64_t*>&k.answered, 0)
     rb_store64(<int64_t*>&k.open, <int64_t>(bit_of(e.nodes - 1) * 2 - 1))
     e.renewal_set.used_ns = now
-    elsewhere = writes_elsewhere(e, k, True)
+    elsewhere = writes_elsewhere(e, k)
     for i in range(e.nodes):
         conn = &e.renewal_set.conn[i]
         opened = False
@@ -167,7 +138,7 @@ cdef void restore_token(Engine_* e, RenewedLease* k) noexcept nogil:
     reply_slot.command = <int8_t>k.restore
     reply_slot.undo = pack_undo(prepared[k.restore].undo, arg, k.tag, now + ttl_ms * MS)
     if reply_slot.undo != NULL:
-        nodes &= ~writes_elsewhere(e, k, False)
+        nodes &= ~writes_elsewhere(e, k)
     for i in range(e.nodes):
         conn = &e.renewal_set.conn[i]
         if reply_slot.undo == NULL or not nodes & bit_of(i) or conn.state != READY:

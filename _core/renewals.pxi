@@ -215,7 +215,7 @@ cdef void renew_waiting(Engine_* e, int node) noexcept nogil:
         k.waiting &= ~bit_of(node)
         done = False
         if conn.state == READY and not e.node[node].unresponsive and may_be_sent(k, now):
-            if not writes_elsewhere(e, k, False) & bit_of(node):
+            if not writes_elsewhere(e, k) & bit_of(node):
                 pthread_mutex_lock(&conn.mutex)
                 done = put_renewal(k, conn, e.node[node].variant[k.command])
                 pthread_mutex_unlock(&conn.mutex)

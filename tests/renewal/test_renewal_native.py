@@ -454,33 +454,6 @@ def test_an_unresponsive_node_is_probed_while_a_lease_is_renewed(valkeys: LocalN
     assert kept.renewal.lost == 0
 
 
-def test_a_renewal_follows_what_its_holder_has_written(clock: Clock) -> None:
-    """A renewal must not overtake an unanswered write of the holder, so it uses the holder's connection."""
-    late: list[Argv] = []
-
-    def answer(argv: Argv) -> bytes | None:
-        if late or b"12345" in argv:
-            late.append(argv)
-            return None
-        return OK
-
-    with ScriptedNode(answer=answer, background=handshake) as node:
-        engine = engine_of(node)
-        kept = keep(engine)
-        extend = InBackground(lambda: ask(engine, EXTEND, TOKEN, b"12345", limit=60.0))  # longer than `DUE`
-        eventually(lambda: late)
-        clock(DUE)
-        eventually(lambda: len(late) >= 2)
-        # If the clock jumps while the agent works, the agent takes the first renewal for unanswered.
-        extension, *renewals = [one for one in node.received() if one.argv in late]
-        assert (extension.name, extension.argv[-1]) == ("SET", b"12345")
-        assert {(one.name, one.argv[-1]) for one in renewals} == {("EVAL", b"30000")}
-        assert {one.connection for one in renewals} == {extension.connection}
-        node.peers[extension.connection].send(OK + b":1\r\n" * len(renewals))
-        assert said(extend.result()) == [YES]
-        kept.renewal.stop()
-
-
 # ---- arguments, and signals ----
 
 
