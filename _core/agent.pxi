@@ -344,7 +344,7 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
         if conn.slots:
             conn_read(e, NULL, conn)
     elif conn.state != CLOSED:
-        conn_advance(e, NULL, conn, connect_events(conn))
+        conn_advance(e, NULL, conn, stirring(conn))
     if conn.step_ns:
         conn_next_step(e, NULL, conn)
         due[0] = min(due[0], conn.step_ns or now)
@@ -363,7 +363,7 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
     if conn.state == READY and first and node.pending_undos:
         conn_read(e, NULL, conn)  # it may have ended since it was last read
         if conn.state == READY:
-            send_pending_undos(node, conn, now)
+            send_pending_undos(node, conn, now, now + SILENT_NS)
     if conn.state == READY and first and node.unresponsive and not conn.slots and is_cared_for(e, now):
         ask_whether_there(e, conn, now)
     if conn.state == READY and conn.slots:
@@ -413,24 +413,14 @@ cdef void ask_whether_there(Engine_* e, Connection* conn, int64_t now) noexcept 
     conn_put(conn, PING, strlen(PING), &reply_slot)
 
 
-cdef short connect_events(Connection* conn) noexcept nogil:
-    """Whether a connect has succeeded or failed, without waiting."""
-    cdef pollfd one
-    one.fd = conn.fd
-    one.events = POLLOUT
-    one.revents = 0
-    if conn.fd >= 0:
-        poll(&one, 1, 0)
-    return one.revents
-
-
-cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t now) noexcept nogil:
-    """Send the node's pending undos on a connection that is ready."""
+cdef void send_pending_undos(NodeState* node, Connection* conn, int64_t sent_ns, int64_t due_ns) noexcept nogil:
+    """Send the node's pending undos on a connection that is ready. They count as sent at ``sent_ns``."""
     cdef int i, left = 0
     pthread_mutex_lock(&node.mutex)
-    node_expire_undos(node, now)
+    node_expire_undos(node, rb_now_ns())
     for i in range(node.pending_undos):
-        if conn_put_undo(conn, node.pending_undo[i], now + SILENT_NS):
+        if conn_put_undo(conn, node.pending_undo[i], due_ns):
+            slot_at(conn, conn.slots - 1).sent_ns = sent_ns
             packed_free(node.pending_undo[i])
         else:
             node.pending_undo[left] = node.pending_undo[i]

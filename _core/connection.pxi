@@ -547,20 +547,11 @@ cdef int8_t handshake_step(const NodeState* node, const Connection* conn, int i)
 cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nogil:
     """Mark the connection as ready, and send the node its pending undos first, unless it is a key tracker's."""
     cdef NodeState* node = e.node[conn.node]
-    cdef int64_t now = rb_now_ns()
-    cdef PackedCommand** pending_undo = NULL
-    cdef int i, pending_undos = 0
     conn.state = READY
     node.has_tls = conn.tls != NULL
     conn.is_probed = 0
     conn.step_ns = 0
     pthread_mutex_lock(&node.mutex)
-    if not conn.kind:
-        node_expire_undos(node, now)
-        pending_undo = node.pending_undo
-        pending_undos = node.pending_undos
-        node.pending_undo = NULL
-        node.pending_undos = node.pending_undo_room = 0
     node.unresponsive = 0
     if conn.has_replied:  # else it counts as reachable after its first reply
         node_is_there(node)
@@ -572,15 +563,8 @@ cdef void conn_ready(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept n
         memset(node.answered, 0, sizeof(node.answered))
         node_knows_all(node)
     pthread_mutex_unlock(&node.mutex)
-    for i in range(pending_undos):
-        if not conn_put_undo(conn, pending_undo[i], now + conn.node_timeout_ns):
-            pthread_mutex_lock(&node.mutex)
-            node_add_undo(node, packed_keep(pending_undo[i]))
-            pthread_mutex_unlock(&node.mutex)
-        else:
-            slot_at(conn, conn.slots - 1).sent_ns = conn.born_ns  # they are the reason why the connection was made
-        packed_free(pending_undo[i])
-    free(pending_undo)
+    if not conn.kind:  # they may be the reason why the connection was made
+        send_pending_undos(node, conn, conn.born_ns, rb_now_ns() + conn.node_timeout_ns)
     if conn.wanted and cs != NULL:
         notify(cs, NODE_READY, conn.node, 0, 0)
     conn.wanted = 0

@@ -252,6 +252,7 @@ cdef Renewal new_renewal(Engine engine, RenewedLease* k, WakeEvent wake_event):
     """Takes over the caller's reference to the lease."""
     cdef Renewal renewal = Renewal.__new__(Renewal)
     cdef int64_t begun
+    cdef bint interrupted
     renewal.k = k
     renewal.generation = rb_generation
     renewal.engine = engine
@@ -264,37 +265,38 @@ cdef Renewal new_renewal(Engine engine, RenewedLease* k, WakeEvent wake_event):
         raise MemoryError()
     if begun < 0:
         change_now(k, STOP)
-        take_back_now(k)
+        with nogil:
+            interrupted = delete_token(k, k.maybe_written, True)
+        if interrupted:
+            rb_raise()
         reason = strerror(<int>(-1 - begun)).decode("utf-8", "replace")
         raise RuntimeError(f"no thread can be started to renew the lease: {reason}")
     return renewal
 
 
-cdef int take_back_now(RenewedLease* k) except -1:
-    """Delete the token and wait for the replies, since no agent can renew the lease."""
+cdef bint delete_token(RenewedLease* k, uint64_t nodes, bint waits) noexcept nogil:
+    """Delete the token of a lease that cannot be kept on these nodes. Returns whether a signal handler has raised an
+    exception while it waited for the replies.
+    """
     cdef Request r
     cdef char[24] digits
-    cdef int undo = prepared[k.restore].undo if k.restore >= 0 else -1
-    if undo < 0:
-        return 0
+    if k.restore < 0 or not nodes:
+        return False
     memset(&r, 0, sizeof(r))
     renewal_arguments(k, 0, digits, r.arg)
     r.args = 2
     r.engine = k.engine
-    r.command = undo
+    r.command = prepared[k.restore].undo
     r.tag = k.tag
-    r.quorum = max(1, rb_bits(k.maybe_written & (bit_of(k.engine.nodes - 1) * 2 - 1)))
+    r.quorum = max(1, rb_bits(nodes & (bit_of(k.engine.nodes - 1) * 2 - 1)))
     r.asked = <uint64_t>-1
-    r.maybe_written = k.maybe_written
+    r.maybe_written = nodes
     r.node_timeout_ns = k.node_timeout_ns
     r.undo_life_ns = DELETE_LIFE_NS
-    r.waits = True
-    with nogil:
-        run_request(&r)
+    r.waits = waits
+    run_request(&r)
     free(r.causes)
-    if r.interrupted:
-        rb_raise()
-    return 0
+    return r.interrupted
 
 
 cdef void end_renewals(Engine_* e) noexcept nogil:

@@ -201,7 +201,7 @@ cdef void count_renewal_votes(Engine_* e, RenewedLease* k) noexcept nogil:
         renewal_granted(e, k)
     elif outcome == REFUSED:
         lose(e, k, LEASE_GONE)
-        forget_token(e, k)
+        delete_token(k, k.maybe_written & ~k.no, False)
     elif outcome == UNDECIDED:
         renewal_failed(e, k)
 

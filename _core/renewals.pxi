@@ -90,29 +90,6 @@ cdef inline void forget_waiting(RenewedLease* k) noexcept nogil:
     k.waiting = 0
 
 
-cdef void forget_token(Engine_* e, RenewedLease* k) noexcept nogil:
-    """The lease is lost because too many nodes do not have the token: delete it on the other nodes."""
-    cdef Request r
-    cdef char[24] digits
-    cdef int undo = prepared[k.restore].undo if k.restore >= 0 else -1
-    if undo < 0:
-        return
-    memset(&r, 0, sizeof(r))
-    renewal_arguments(k, 0, digits, r.arg)
-    r.args = 2
-    r.engine = e
-    r.command = undo
-    r.tag = k.tag
-    r.quorum = 1
-    r.asked = <uint64_t>-1
-    r.maybe_written = k.maybe_written & ~k.no
-    r.node_timeout_ns = k.node_timeout_ns
-    r.undo_life_ns = DELETE_LIFE_NS
-    if r.maybe_written:
-        run_request(&r)
-        free(r.causes)
-
-
 # ---- called by the agent ----
 
 cdef int renew_leases(Engine_* e, pollfd* fds, int n, int room, int64_t* due, int64_t* idle_due) noexcept nogil:
@@ -170,7 +147,6 @@ cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* d
     """Service a renewal connection like an idle one. A connection that becomes ready takes over pending undos. The
     engine's mutex is held until their tokens are noted, so that no request overlooks them.
     """
-    cdef char[CAUSE] cause
     cdef int64_t node_timeout_ns = e.node[conn.node].connect_ns
     cdef bint shaky = conn.state < READY, was_probed = conn.is_probed
     if shaky:
@@ -179,12 +155,9 @@ cdef void advance_renewals(Engine_* e, Connection* conn, int64_t now, int64_t* d
     service_connection(e, conn, False, now, due)
     if was_probed and conn.state == CLOSED and e.waiting & bit_of(conn.node):
         conn_open(e, NULL, conn, conn.node_timeout_ns)  # it ended while it was idle: that is not a vote yet
+    give_up_connecting(e, NULL, conn, now)
     if node_timeout_ns and CLOSED < conn.state < HANDSHAKE:
-        if now >= conn.opened_ns + node_timeout_ns:
-            snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(node_timeout_ns // MS))
-            conn_fail(e, NULL, conn, cause, True)
-        else:
-            due[0] = min(due[0], conn.opened_ns + node_timeout_ns)
+        due[0] = min(due[0], conn.opened_ns + node_timeout_ns)
     if shaky:
         e.renewal_set.late |= late_tags(conn)
     pthread_mutex_unlock(&conn.mutex)
