@@ -482,7 +482,6 @@ cdef void conn_connected(Engine_* e, ConnectionSet* cs, Connection* conn) noexce
         rb_no_delay(conn.fd)
         rb_keep_alive(conn.fd)
         node.turn = conn.place
-    rb_wait_for(conn.fd, SLICE_NS)
     conn.replied_ns = rb_now_ns()
     conn.reader = rb_reader(&conn.reply)
     if conn.reader == NULL:
@@ -710,25 +709,14 @@ cdef void conn_read(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept no
             continue
         if size < 0 and errno == EAGAIN:
             return
-        conn_take(e, cs, conn, chunk, size, errno)
+        if size <= 0:
+            conn_fail(e, cs, conn, strerror(errno) if size else <char*>b"the server closed the connection", True)
+        elif conn.tls == NULL:
+            conn_take_replies(e, cs, conn, chunk, size)
+        else:
+            conn_decipher(e, cs, conn, chunk, size)
         if size < <ssize_t>sizeof(chunk):
             return
-
-
-cdef void conn_take(
-    Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size, int error
-) noexcept nogil:
-    """Process the result of one recv(): bytes, end of file, or an error. The mutex is held."""
-    if size < 0:
-        conn_fail(e, cs, conn, strerror(error), True)
-        return
-    if size == 0:
-        conn_fail(e, cs, conn, b"the server closed the connection", True)
-        return
-    if conn.tls == NULL:
-        conn_take_replies(e, cs, conn, chunk, size)
-    else:
-        conn_decipher(e, cs, conn, chunk, size)
 
 
 cdef void conn_decipher(Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size) noexcept nogil:

@@ -178,13 +178,6 @@ static int rb_is_to_itself(int fd) {
     return 1;
 }
 
-/* Let a plain recv() on a connected socket block for this long. All other calls use MSG_DONTWAIT. */
-static inline void rb_wait_for(int fd, int64_t nanoseconds) {
-    struct timeval limit = {nanoseconds / 1000000000, nanoseconds % 1000000000 / 1000};
-    setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &limit, sizeof limit);
-    fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) & ~O_NONBLOCK);
-}
-
 static inline int rb_socket_error(int fd) {
     int error = 0;
     socklen_t size = sizeof error;

@@ -304,7 +304,7 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
     cdef int[MOST_NODES] place
     cdef int64_t deadline = r.started_ns + r.node_timeout_ns
     cdef int64_t now, wait_ns
-    cdef int i, n, got, last = 0
+    cdef int i, n, got
     cdef short interest, events
     while True:
         count_votes(r)
@@ -326,7 +326,6 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
                 fds[n].events = interest
                 fds[n].revents = 0
                 place[i] = n
-                last = i
                 n += 1
             elif CLOSED < conn.state < HANDSHAKE:  # waits for a name lookup, or for room in a socket's backlog
                 wait_ns = min(wait_ns, MS)
@@ -334,10 +333,7 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
                 wait_ns = max(0, min(wait_ns, conn.step_ns - now))
             if CLOSED < conn.state < HANDSHAKE and e.node[i].connect_ns:
                 wait_ns = max(0, min(wait_ns, conn.opened_ns + e.node[i].connect_ns - now))
-        if n == 1 and wait_ns == SLICE_NS and fds[0].events == POLLIN:
-            got = await_one(r, &cs.conn[last])
-        else:
-            got = poll(fds, n, <int>((wait_ns + MS - 1) // MS))
+        got = poll(fds, n, <int>((wait_ns + MS - 1) // MS))
         if got <= 0 and (wait_ns == SLICE_NS or got < 0):
             look_for_signals(r)
             if r.interrupted or r.forked:
@@ -365,23 +361,6 @@ cdef void give_up_connecting(Engine_* e, ConnectionSet* cs, Connection* conn, in
     if node_timeout_ns and CLOSED < conn.state < HANDSHAKE and now >= conn.opened_ns + node_timeout_ns:
         snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(node_timeout_ns // MS))
         conn_fail(e, cs, conn, cause, True)
-
-
-cdef int await_one(Request* r, Connection* conn) noexcept nogil:
-    """Wait for one slice on a single connection and process what arrives. This saves one system call over poll().
-
-    Sockets have a receive timeout of one slice, which applies to a recv() without MSG_DONTWAIT.
-    """
-    cdef char[CHUNK] chunk
-    cdef ssize_t size = recv(conn.fd, chunk, sizeof(chunk), 0)
-    cdef int error = errno
-    if size < 0 and (error == EAGAIN or error == EINTR):
-        return 0 if error == EAGAIN else -1
-    pthread_mutex_lock(&conn.mutex)
-    conn_take(r.engine, r.conn_set, conn, chunk, size, error)
-    send_if_ready(r, conn)
-    pthread_mutex_unlock(&conn.mutex)
-    return 1
 
 
 cdef void look_for_signals(Request* r) noexcept nogil:

@@ -72,7 +72,6 @@ cdef extern from "portable.h" nogil:
     void rb_no_delay(int)
     void rb_keep_alive(int)
     int rb_is_to_itself(int)
-    void rb_wait_for(int, int64_t)
     int rb_socket_error(int)
     int rb_pipe(int*)
     void rb_close_waker(int*)
