@@ -210,7 +210,7 @@ cdef void conn_reset(Connection* conn) noexcept nogil:
     conn.shaking = conn.extended = 0
     conn.has_replied = conn.has_unproven = 0
     conn.degraded = conn.alone = conn.stolen = conn.drains = conn.is_probed = 0
-    conn.wanted = conn.trusted = conn.probes = conn.silent = conn.unneeded = conn.channels = 0
+    conn.wanted = conn.trusted = conn.probes = conn.silent = conn.unneeded = conn.channel = 0
     conn.again_ns = conn.held_ns = conn.grants_ns = conn.step_ns = 0
 
 

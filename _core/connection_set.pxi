@@ -62,7 +62,6 @@ cdef void conn_set_free(Engine_* e, ConnectionSet* cs) noexcept nogil:
         text_free(&cs.conn[i].out)
         free(cs.conn[i].reply_slot)
         free(cs.conn[i].reply.text)
-        free(cs.conn[i].channel)
     conn_set_free_memory(cs)
 
 

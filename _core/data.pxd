@@ -189,9 +189,7 @@ cdef struct Connection:
     int leaves                  # the loop has to stop listening to the old descriptor first; then
     int left_fd                 # this descriptor is closed,
     RetiredConnection* left     # or this connection is retired, if it is not NULL
-    uint64_t* channel           # hashes of the channels that it subscribed to
-    int channels
-    int topic_room
+    uint64_t channel            # hash of the channel that it subscribed to last; 0: none
     uint8_t[MOST_COMMANDS] proven  # a bit per variant: answered on this connection
     size_t fed                  # bytes since the last complete reply
     uint64_t skips              # bytes still to come of a value that is too long

@@ -59,24 +59,3 @@ cdef inline int lacks_tracking(NodeState* node, int kind) noexcept nogil:
     if kind == ORDINARY or not (node.no_push or (node.no_tracking and kind == TRACKING_WATCH)):
         return 0
     return HUNG_UP if has_hung_up or rb_load64(&node.track_again_ns) else 1  # another thread may set or clear it
-
-
-cdef bint knows_channel(Connection* conn, uint64_t channel) noexcept nogil:
-    cdef int i
-    for i in range(conn.channels):
-        if conn.channel[i] == channel:
-            return True
-    return False
-
-
-cdef bint note_channel(Connection* conn, uint64_t channel) noexcept nogil:
-    cdef uint64_t* grown
-    if conn.channels == conn.topic_room:
-        grown = <uint64_t*>realloc(conn.channel, (4 + 2 * conn.topic_room) * sizeof(uint64_t))
-        if grown == NULL:
-            return False
-        conn.channel = grown
-        conn.topic_room = 4 + 2 * conn.topic_room
-    conn.channel[conn.channels] = channel
-    conn.channels += 1
-    return True

@@ -35,7 +35,7 @@ cdef char* SUBSCRIBE = b"*2\r\n$9\r\nSUBSCRIBE\r\n"
 cdef bint put_ttl(
     Connection* conn, const Bytes* key, uint64_t key_id, const Bytes* channel, int64_t node_timeout_ns
 ) noexcept nogil:
-    """Ask for the TTL of a key. Subscribe to the channel first if this was not done. The mutex is held."""
+    """Ask for the TTL of a key. Subscribe to the channel first, unless it was the last one. The mutex is held."""
     cdef Text text
     cdef PendingReply reply_slot
     cdef Bytes[1] arg
@@ -49,7 +49,7 @@ cdef bint put_ttl(
     reply_slot.due_ns = reply_slot.sent_ns + node_timeout_ns
     if channel.length:
         topic_mark = rb_hash(channel.bytes, channel.length)
-        if not knows_channel(conn, topic_mark):
+        if topic_mark != conn.channel:
             done = (
                 text_add(&text, SUBSCRIBE, strlen(SUBSCRIBE))
                 and text_add(&text, head, rb_length_line(head, channel.length))
@@ -58,7 +58,8 @@ cdef bint put_ttl(
             )
             subscribing = text.length
             reply_slot.command = SUBSCRIPTION
-            done = done and note_channel(conn, topic_mark) and conn_add(conn, subscribing, &reply_slot)
+            done = done and conn_add(conn, subscribing, &reply_slot)
+            conn.channel = topic_mark if done else 0
     arg[0] = key[0]
     reply_slot.command = <int8_t>ASK_TTL
     reply_slot.key_id = key_id

@@ -86,7 +86,7 @@ cdef void on_push(ConnectionSet* cs, Connection* conn) noexcept nogil:
 
 cdef void on_refused_subscription(Engine_* e, ConnectionSet* cs, Connection* conn, const char* text) noexcept nogil:
     """Process a normal reply to a subscription: an error, or a reply that does not belong to it."""
-    conn.channels = 0
+    conn.channel = 0
     if not is_error(&conn.reply):
         conn_fail(e, cs, conn, b"a reply that does not belong to the command", False)
     elif passes(error_meaning(&conn.reply)):

@@ -584,7 +584,7 @@ class LoopConnections(Protocol):
             key: the key.
             nodes: a bit for each node to ask.
             node_timeout_ns: a node that has not answered by then is unresponsive, and TRACKING_LOST.
-            channel: a channel to subscribe to, unless that was done on this connection before. A message
+            channel: a channel to subscribe to, which is not repeated for the same one in a row. A message
                 there is a KEY_CHANGED with the id of the channel.
         """
 
