@@ -170,7 +170,7 @@ def test_few_threads_dial_at_once(valkey: LocalNode, gate: Gate) -> None:
 def test_a_queued_connect_is_not_started_once_it_is_cancelled(valkey: LocalNode, gate: Gate) -> None:
     node = Node.from_client(own(valkey, Gated, gate=gate))
     assert node.dialer is not None
-    dialing = Dialing(node, node.dialer, lambda: None, lambda: None)
+    dialing = Dialing(node, node.dialer, lambda: None)
     dials = [dialing.begin() for _ in range(6)]
     eventually(lambda: gate.waiting == 4)
     for dial in dials[2:]:
@@ -412,7 +412,7 @@ def test_a_dial_that_is_forgotten_closes_what_it_made(valkey: LocalNode) -> None
     before = fd_count()
     node = Node.from_client(own(valkey, Plain))
     assert node.dialer is not None
-    dialing = Dialing(node, node.dialer, lambda: None, lambda: None)
+    dialing = Dialing(node, node.dialer, lambda: None)
     dials = [dialing.begin()]
     eventually(lambda: dials[0].done)
     assert fd_count() == before + 1

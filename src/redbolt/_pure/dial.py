@@ -42,9 +42,10 @@ _inherited: list[socket.socket] = []
 class Dial:
     """One connection that is being made. Once it is ``done``, it has a ``socket``, or else a ``cause``."""
 
-    __slots__ = ("_unwanted", "cause", "connection", "done", "socket", "thread")
+    __slots__ = ("_unwanted", "address", "cause", "connection", "done", "socket", "thread")
 
-    def __init__(self) -> None:
+    def __init__(self, address: tuple[str, int] | None) -> None:
+        self.address = address  # None: that of the client
         self.done = False
         self.cause = ""
         self.connection: Any = None  # kept as long as its socket is used
@@ -81,12 +82,8 @@ class Dial:
 class Dialing:
     """The dials of one node."""
 
-    def __init__(
-        self, node: Node, dialer: Dialer, on_done: Callable[[], None], on_moved: Callable[[], None]
-    ) -> None:
+    def __init__(self, node: Node, dialer: Dialer, on_done: Callable[[], None]) -> None:
         self._node = node
-        self._on_moved = on_moved  # the server was found, at another address than before
-        self._address: tuple[str, int] | None = None  # the last one that was found
         self._dialer = dialer
         self._on_done = on_done
         self._speaks_3 = False
@@ -95,15 +92,14 @@ class Dialing:
         _all.add(self)
 
     def after_fork(self) -> None:
-        """Forget threads that do not exist in the child process, and a server that may have changed."""
-        self.renew()
+        """Forget threads that do not exist in the child process."""
         self._queue: deque[Dial] = deque()
         self.workers: dict[object, Dial | None] = {}
         """The running threads, each with the dial that it is making."""
 
-    def begin(self) -> Dial:
+    def begin(self, address: tuple[str, int] | None = None) -> Dial:
         """Open a connection as soon as fewer than four others are being opened."""
-        dial, workers = Dial(), self.workers
+        dial, workers = Dial(address), self.workers
         self._queue.append(dial)
         if len(workers) < _MOST_AT_ONCE:
             me = object()
@@ -116,25 +112,6 @@ class Dialing:
                     raise
                 dial.cause, dial.done = str(error), True  # no thread can be started
         return dial
-
-    def renew(self) -> None:
-        """Have the next connection ask for the address of the server: it may be another one by now."""
-        self._is_known = False
-
-    def look_up(self) -> None:
-        """Ask for the address of the server again, in the background: another one may be the primary."""
-        try:
-            threading.Thread(target=self._resolve, name="redbolt-resolver", daemon=True).start()
-        except RuntimeError:  # no thread can be started: the next connection asks
-            pass
-
-    def _resolve(self) -> None:
-        self.renew()
-        try:
-            self._find()
-        except (OSError, UnicodeError, LookupError):
-            pass  # the next connection says why
-        self._on_done()
 
     def _work(self, me: object) -> None:
         queue, workers = self._queue, self.workers
@@ -180,7 +157,7 @@ class Dialing:
     def _connect(self, dial: Dial, hello: bool) -> None:
         connection: Any = None
         try:
-            connection = dial.connection = self._dialer.make(self._find())
+            connection = dial.connection = self._dialer.make(dial.address)
             self._speaks_3 = str(getattr(connection, "protocol", None)) == "3"
             if self._speaks_3 and not hello:
                 connection.protocol = 2
@@ -209,16 +186,6 @@ class Dialing:
             dial.connection = None
             _hang_up(connection)
             raise
-
-    def _find(self) -> tuple[str, int] | None:
-        """The address of a server that has to be asked for."""
-        if self._node.discovery is None or self._is_known:
-            return self._address
-        found = self._node.discovery.find()
-        before, self._address, self._is_known = self._address, found, True
-        if before not in (None, found):
-            self._on_moved()
-        return found
 
     def _cause_of(self, error: BaseException) -> str:
         """Return the text for an error. Its own text is used only if its class does not put secrets there."""

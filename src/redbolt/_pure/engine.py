@@ -252,7 +252,7 @@ class Engine:
         """Find the servers again whose address is asked for."""
         for node in self._nodes:
             if node.config.discovery is not None:
-                node.look_up()
+                node.resolver.refresh()
 
     def unavailable(self) -> int:
         """Return a bit for each node that would not be asked now, or cannot grant a lock yet."""

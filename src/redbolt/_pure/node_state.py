@@ -82,7 +82,7 @@ class NodeState:
             from redbolt._pure.dial import Dialing  # here: few programs need it, and it loads ssl
 
             self.connect_ns = 0
-            self.dialing = Dialing(node, node.dialer, on_resolved, self._moved)
+            self.dialing = Dialing(node, node.dialer, on_resolved)
         self.first_address = 0  # index of the address to try first, in any list that the name resolves to
         self.reset()
 
@@ -158,31 +158,15 @@ class NodeState:
             self.moved_ns = 0  # older connections are as good as this one
             return False
         self.moved_ns = self._turned_ns = now
-        self._renew_address()
+        self.resolver.renew()
         self.forget()
         return True
-
-    def look_up(self) -> None:
-        """Find the server again. Its connections are kept unless it has another address."""
-        if self.dialing is None:
-            self.resolver.refresh()
-        else:
-            self.dialing.look_up()
 
     def find_again(self) -> None:
         """Find the server before its next use, if its address is asked for."""
         if self.config.discovery is not None:
             self.resolver.forget()
-            if self.dialing is not None:
-                self.dialing.renew()
             self._moved()
-
-    def _renew_address(self) -> None:
-        """New connections look the server up again."""
-        if self.dialing is None:
-            self.resolver.renew()
-        else:
-            self.dialing.renew()
 
     def _moved(self) -> None:
         """The server has another address by now."""
@@ -202,16 +186,16 @@ class NodeState:
         self.unconfirmed = True
         self._next_ns = _after_pause(now, self.back_off_ns)
         self._apart[0] = self._apart[0] or _after_pause(now, _FIRST_BACK_OFF_NS)
-        if self.dialing is None and self.config.discovery is None:
+        if self.config.discovery is None:
             self.resolver.refresh()
         else:
-            self._renew_address()
+            self.resolver.renew()
 
     def ended(self, cause: str, now: int, at_once: bool) -> None:
         """A working connection has ended. ``at_once`` permits the next connect immediately."""
         self.cause = cause
         if self.config.discovery is not None:
-            self._renew_address()
+            self.resolver.renew()
         if at_once or not self.unconfirmed:
             self._next_ns = now
         if at_once or not self._apart[0]:

@@ -11,7 +11,7 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, select, strerror
 from redbolt._pure import descriptors
 from redbolt._pure.descriptors import NOBODY
-from redbolt._pure.resolve import Address, LookUp
+from redbolt._pure.resolve import Address
 
 if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
@@ -100,17 +100,18 @@ class Opening:
         self._next = 0  # how many addresses were tried
         self._switch_ns = 0  # if not 0: the next address is tried then
         self._dial: Dial | None = None  # creates the socket, if the node has a dialer
-        self._look_up = node.resolver.addresses() if node.dialing is None else LookUp()
+        self._look_up = node.resolver.addresses()
 
     def open_up(self, now: int, events: int) -> None:
         """Continue opening it, as far as possible without blocking."""
         if self.state == RESOLVING:
-            if self.node.dialing is not None:
+            if not self._look_up.done:
+                return
+            if not self._look_up.addresses:
+                self.end(f"cannot resolve its name: {self._look_up.error}")
+            elif self.node.dialing is not None:
                 self._take_over(self.node.dialing)
-            elif self._look_up.done:
-                if not self._look_up.addresses:
-                    self.end(f"cannot resolve its name: {self._look_up.error}")
-                    return
+            else:
                 self._begin(now)
         elif self.again_ns:
             if now >= self.again_ns:
@@ -199,7 +200,7 @@ class Opening:
         """Have the dialer connect, and use its socket. The dialer does the whole handshake."""
         dial = self._dial
         if dial is None:
-            dial = self._dial = dialing.begin()
+            dial = self._dial = dialing.begin(self._look_up.addresses[0][1])
         if dial.done and dial.socket is None:
             self.end(dial.cause)
         elif dial.done:

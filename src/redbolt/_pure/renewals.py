@@ -520,7 +520,7 @@ class RenewalScheduler:
             renewal.note_unanswered(request.length_ms * _MS - renewal.settings.drift_ns)
         for node, answer in zip(self._pool.nodes, request.answers, strict=True):
             if answer is not None and answer[2].startswith("ASK ") and node.config.discovery is not None:
-                node.look_up()  # so that the cluster renews the lease
+                node.resolver.refresh()  # so that the cluster renews the lease
         renewal.failed += 1
         pause_ns = renewal_pause_ns(renewal.failures, renewal.lease_ms)
         renewal.failures += 1

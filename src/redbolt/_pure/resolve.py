@@ -14,7 +14,7 @@ from redbolt.node import Node
 __all__ = ["Address", "LookUp", "Resolver"]
 
 Address: TypeAlias = tuple[int, Any]
-"""Family and socket address."""
+"""Family and socket address. For a dialer, which resolves names itself: 0, and host and port or None."""
 
 
 class LookUp:
@@ -34,6 +34,7 @@ class Resolver:
     def __init__(self, node: Node, on_done: Callable[[], None], on_moved: Callable[[], None]) -> None:
         self._discovery = node.discovery
         self._on_moved = on_moved  # the server was found, at another address than before
+        self._is_dialed = node.dialer is not None
         self._host = node.host
         self._port = node.port
         self._on_done = on_done
@@ -74,7 +75,10 @@ class Resolver:
     def _known_at_once(self, node: Node) -> LookUp | None:
         found = LookUp()
         found.done = True
-        if node.path is not None:
+        if self._is_dialed and node.discovery is None:
+            found.addresses = [(0, None)]
+            return found
+        if node.path is not None and not self._is_dialed:
             found.addresses = [(AF_UNIX, node.path)]
             return found
         if node.discovery is not None:
@@ -106,9 +110,12 @@ class Resolver:
         try:
             if self._discovery is not None:
                 self._host, self._port = self._discovery.find()
-            asking.addresses = _ask_for(self._host, self._port, 0)
+            place = self._host, self._port
+            asking.addresses = [(0, place)] if self._is_dialed else _ask_for(*place, 0)
         except (OSError, UnicodeError, LookupError) as error:
             asking.error = (error.strerror if isinstance(error, OSError) else None) or str(error)
+        except Exception as error:  # of a credential provider, whose text may have a password
+            asking.error = f"{type(error).__name__} was raised while asking for the server"
         self._finish(asking)
 
     def _finish(self, asking: LookUp) -> None:
