@@ -334,7 +334,6 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
     cdef char[CAUSE] cause
     cdef int64_t replace_ns
     cdef long long silent_ms
-    cdef PendingReply* oldest
     conn_check_descriptor(e, NULL, conn)
     if conn.state == READY or conn.state == HANDSHAKE:
         if conn.held_ns > now and not rb_load(&agent_stops):
@@ -367,18 +366,7 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
     if conn.state == READY and first and node.unresponsive and not conn.slots and is_cared_for(e, now):
         ask_whether_there(e, conn, now)
     if conn.state == READY and conn.slots:
-        oldest = slot_at(conn, 0)
-        if now < oldest.due_ns:
-            due[0] = min(due[0], oldest.due_ns)
-        else:
-            silent_ms = (oldest.due_ns - oldest.sent_ns) // MS
-            snprintf(cause, sizeof(cause), b"no answer within %lld ms", silent_ms)
-            node_is_unresponsive(node, cause)
-            replace_ns = replace_silent_ns(node, oldest)
-            if now >= replace_ns:
-                conn_fail(e, NULL, conn, cause, False)
-            else:
-                due[0] = min(due[0], replace_ns)
+        check_silence(e, NULL, conn, now, due)
     if conn.state == CLOSED and first:
         pthread_mutex_lock(&node.mutex)
         node_expire_undos(node, now)
@@ -391,11 +379,31 @@ cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t n
                 due[0] = min(due[0], next_connect(node))
 
 
-cdef inline int64_t replace_silent_ns(const NodeState* node, const PendingReply* oldest) noexcept nogil:
-    """When a connection is replaced whose oldest reply is overdue. Earlier if another server may take the place of a
-    silent one: its address is asked for when the connection ends.
+cdef void check_silence(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
+    """If the oldest reply is overdue, the node is unresponsive. Later the connection is replaced; earlier if another
+    server may take the place of a silent one: its address is asked for when the connection ends. ``cs`` is that of an
+    event loop, or NULL in the agent. The mutex is held.
     """
-    return oldest.sent_ns + max(SILENT_NS, (2 if node.discovery == NULL else 1) * (oldest.due_ns - oldest.sent_ns))
+    cdef NodeState* node = e.node[conn.node]
+    cdef PendingReply* oldest = slot_at(conn, 0)
+    cdef int64_t replace_ns, limit_ns = oldest.due_ns - oldest.sent_ns
+    cdef char[CAUSE] cause
+    if now < oldest.due_ns:
+        due[0] = min(due[0], oldest.due_ns)
+        return
+    snprintf(cause, sizeof(cause), b"no answer within %lld ms", <long long>(limit_ns // MS))
+    if not conn.silent:
+        node_is_unresponsive(node, cause)
+    if not conn.silent and cs != NULL:
+        if cs.kind:
+            notify(cs, TRACKING_LOST, conn.node, 0, 0)
+        conn.silent = 1
+        agent_due(now)
+    replace_ns = oldest.sent_ns + max(SILENT_NS, (2 if node.discovery == NULL else 1) * limit_ns)
+    if now >= replace_ns:
+        conn_fail(e, cs, conn, cause, False)
+    else:
+        due[0] = min(due[0], replace_ns)
 
 
 cdef void ask_whether_there(Engine_* e, Connection* conn, int64_t now) noexcept nogil:

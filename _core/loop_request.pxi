@@ -403,10 +403,7 @@ cdef void look_at_limits(Engine_* e, ConnectionSet* cs, Connection* conn, int64_
     """
     cdef NodeState* node = e.node[conn.node]
     cdef char[CAUSE] cause
-    cdef PendingReply* oldest
     cdef int64_t node_timeout_ns = most_connecting_ns(cs, conn)
-    cdef int64_t due
-    cdef long long silent_ms
     if conn.state < READY:
         if now >= conn.opened_ns + node_timeout_ns:
             snprintf(cause, sizeof(cause), b"no connection within %lld ms", <long long>(node_timeout_ns // MS))
@@ -416,26 +413,8 @@ cdef void look_at_limits(Engine_* e, ConnectionSet* cs, Connection* conn, int64_
             return
         give_up_connecting(e, cs, conn, now)
         next_ns[0] = min(next_ns[0], connect_due(e, cs, conn))
-        return
-    if conn.slots == 0:
-        return
-    oldest = slot_at(conn, 0)
-    if now < oldest.due_ns:
-        next_ns[0] = min(next_ns[0], oldest.due_ns)
-        return
-    silent_ms = (oldest.due_ns - oldest.sent_ns) // MS
-    snprintf(cause, sizeof(cause), b"no answer within %lld ms", silent_ms)
-    if not conn.silent:
-        node_is_unresponsive(node, cause)
-        if cs.kind:
-            notify(cs, TRACKING_LOST, conn.node, 0, 0)
-        conn.silent = 1
-        agent_due(now)
-    due = replace_silent_ns(node, oldest)
-    if now >= due:
-        conn_fail(e, cs, conn, cause, False)
-    else:
-        next_ns[0] = min(next_ns[0], due)
+    elif conn.slots:
+        check_silence(e, cs, conn, now, next_ns)
 
 
 cdef int64_t loop_run_timers(Engine_* e, ConnectionSet* cs) noexcept nogil:

@@ -174,7 +174,7 @@ cdef void flush_renewals(Connection* conn) noexcept nogil:
 
 cdef void renew_waiting(Engine_* e, int node) noexcept nogil:
     """A node's connection is ready or has failed: send the renewals that wait for it, or count a fault."""
-    cdef Connection* conn = &e.renewal_set.conn[node]
+    cdef Connection* conn = NULL if e.renewal_set == NULL else &e.renewal_set.conn[node]
     cdef int64_t now = rb_now_ns()
     cdef RenewedLease* k
     cdef bint done
@@ -187,7 +187,7 @@ cdef void renew_waiting(Engine_* e, int node) noexcept nogil:
             continue
         k.waiting &= ~bit_of(node)
         done = False
-        if conn.state == READY and not e.node[node].unresponsive and may_be_sent(k, now):
+        if conn != NULL and conn.state == READY and not e.node[node].unresponsive and may_be_sent(k, now):
             if not writes_elsewhere(e, k) & bit_of(node):
                 pthread_mutex_lock(&conn.mutex)
                 done = put_renewal(k, conn, e.node[node].variant[k.command])
@@ -310,20 +310,9 @@ cdef void retire_renewal_set(Engine_* e, int64_t* due) noexcept nogil:
         due[0] = min(due[0], idle_ns)
         return
     close_renewal_set(e)
-    for i in range(e.lease_count):
-        fail_waiting(e, e.leases[i])
-    e.waiting = 0
-    memset(e.queued_bytes, 0, sizeof(e.queued_bytes))
-    count_voted(e)
-
-
-cdef void fail_waiting(Engine_* e, RenewedLease* k) noexcept nogil:
-    """Count a fault for each node whose connection the renewal waits for: the connections were closed."""
-    cdef int i
     for i in range(e.nodes):
-        if k.waiting & bit_of(i):
-            k.waiting &= ~bit_of(i)
-            vote_on(e, k, i, FAULT)
+        renew_waiting(e, i)
+    count_voted(e)
 
 
 cdef void end_renewal_set(Engine_* e) noexcept nogil:

@@ -592,12 +592,19 @@ class Connection(Opening):
         self.cause = self.overdue_text()
         self.state = DEAD if self.state < HANDSHAKE else BROKEN
 
-    def blame(self) -> None:
-        """Mark the node as unresponsive, because the connection is overdue. An idle connection does not
-        count, since the network may have dropped it.
+    def check_silence(self, now: int) -> int:
+        """If what it `awaits` is overdue, mark the node as unresponsive, and after a longer time give up. An
+        idle connection does not count against the node, since the network may have dropped it. Return when
+        to check again.
         """
-        if not self.answer_by_ns:
-            self.node.mark_unresponsive(self.overdue_text())
+        due_ns = self.due_ns()
+        if due_ns <= now:
+            if not self.answer_by_ns:
+                self.node.mark_unresponsive(self.overdue_text())
+            due_ns = self.replace_ns()
+            if due_ns <= now:
+                self.give_up()
+        return min(due_ns, self.due_again_ns())
 
     def open(self) -> bool:
         """Whether it can be read."""

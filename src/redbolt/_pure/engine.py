@@ -644,10 +644,9 @@ class Engine:
         for node in self._nodes:
             node.forget_old(now)
         for conn in conn_set.conns:
-            if conn is not None and conn.awaits() and conn.due_ns() <= now:
-                conn.blame()
-                if conn.replace_ns() <= now:
-                    conn.give_up()
+            if conn is not None and conn.awaits():
+                conn.check_silence(now)
+                if conn.state > READY:
                     self._pool.clean_up_after(conn)
 
     def time_out(self, conn_set: ConnectionSet, request: Request) -> None:

@@ -347,16 +347,11 @@ class Maintenance:
 
     def _check_silence(self, conn: Connection, now: int) -> None:
         """Mark a node with an overdue reply as unresponsive. After a longer time, give the connection up."""
-        due, node = conn.due_ns(), conn.node
-        if due <= now:
-            conn.blame()
-            due = conn.replace_ns()
-            if due <= now:
-                conn.give_up()
-                self._pool.clean_up_after(conn)
-                return
-        self._run_by(due)
-        self._run_by(conn.due_again_ns())
+        due_ns, node = conn.check_silence(now), conn.node
+        if conn.state > READY:
+            self._pool.clean_up_after(conn)
+            return
+        self._run_by(due_ns)
         urgent = node.unresponsive or conn.state != READY or conn.out or conn.may_fall_back()
         if (urgent or node.failed_undos or self._pool.closed_ns) and conn.polled[0] != -1:
             self.descriptors[conn.polled[0]] = conn.polled[1]

@@ -676,18 +676,14 @@ class RenewalScheduler:
         for conn in list(conn_set.conns):
             if conn is None or conn.state > READY or not conn.awaits():
                 continue
-            due_ns, node = conn.due_ns(), conn.node
-            if due_ns <= now:
-                if not node.unresponsive and not conn.answer_by_ns:
-                    conn.blame()
-                    self._pool.wake()  # maintenance reconnects, and checks whether the node answers again
-                due_ns = conn.replace_ns()
-                if due_ns <= now:
-                    conn.give_up()
-                    self._follow_up(conn_set, conn, now)
-                    continue
-            self._run_by(due_ns)
-            self._run_by(conn.due_again_ns())
+            was_unresponsive = conn.node.unresponsive
+            due_ns = conn.check_silence(now)
+            if conn.node.unresponsive and not was_unresponsive:
+                self._pool.wake()  # maintenance reconnects, and checks whether the node answers again
+            if conn.state > READY:
+                self._follow_up(conn_set, conn, now)
+            else:
+                self._run_by(due_ns)
 
     # ---- time ----
 
