@@ -306,18 +306,13 @@ class RenewalScheduler:
         """Remove the leases that are due from the heap, at most `_BATCH`, and return them."""
         heap, now = self._heap, now_ns()
         due: list[Renewal] = []
-        early: list[_Entry] = []
-        while heap and len(due) < _BATCH and heap[0][0] - _MOST_SLACK_NS <= now:
-            entry = heappop(heap)
-            renewal = self._counts(entry)
-            if renewal is None:
-                continue
-            if entry[0] - renewal.slack_ns > now:
-                early.append(entry)
-            else:
+        while heap and len(due) < _BATCH:
+            renewal = self._counts(heap[0])
+            if renewal is not None:
+                if heap[0][0] - renewal.slack_ns > now:
+                    break
                 due.append(renewal)
-        for entry in early:
-            heappush(heap, entry)
+            heappop(heap)
         return due
 
     # ---- renewals ----

@@ -73,16 +73,7 @@ def _packer(variant: Sequence[bytes | int]) -> Callable[[Sequence[bytes]], bytes
             fill += (len(word), word)
         return template % tuple(fill)
 
-    # Each release and each acquire has one of these forms, and the loop takes twice as long.
-    def of_two(arguments: Sequence[bytes]) -> bytes:
-        key, token = arguments[0], arguments[1]
-        return template % (len(key), key, len(token), token)
-
-    def of_three(arguments: Sequence[bytes]) -> bytes:
-        key, token, third = arguments[0], arguments[1], arguments[2]
-        return template % (len(key), key, len(token), token, len(third), third)
-
-    return of_two if numbers == [0, 1] else of_three if numbers == [0, 1, 2] else packer
+    return packer
 
 
 def _pack_open(variant: Sequence[bytes | int], arguments: Sequence[bytes]) -> bytes:
