@@ -53,8 +53,6 @@ cdef class LoopConnections:
     cdef bint ends              # to be closed after these calls, in the loop's thread
     cdef bint flushes           # the adapter was told to call `flush`
     cdef bint notifies             # an event is being delivered
-    cdef uint64_t reentrant     # a bit per node whose reader may run inside itself
-    cdef list woken             # callbacks of tasks that continue when `read` ends: callback, future, context
     cdef int64_t timers_ns      # when the adapter will call `run_timers`
     cdef int64_t wants_ns       # when it should
     cdef unsigned long thread   # the loop's thread
@@ -265,32 +263,8 @@ cdef class LoopConnections:
     # ---- called by the loop ----
 
     def read(self, int index):
-        """Read from this node. Tasks that waited for its reply continue before this returns."""
-        cdef list woken = []
-        self.woken = woken
-        try:
-            self.advance(index, POLLIN)
-        finally:
-            self.woken = None
-            if woken:
-                self.be_reentrant(index, woken[0][1])
-                let_go_on(woken)
-
-    cdef int be_reentrant(self, int index, future) except -1:
-        """Allow the reader of this node to run inside itself. A task that continues while the loop reads may run the
-        loop again, from inside (`nest_asyncio` does so). The reader must then work, too, but a context cannot be
-        entered twice.
-        """
-        if not 0 <= index < MOST_NODES or self.reentrant >> index & 1:
-            return 0
-        self.reentrant |= bit_of(index)
-        if self.cs != NULL and self.cs.conn[index].fd >= 0:
-            try:
-                reader = future.get_loop()._selector.get_key(self.cs.conn[index].fd).data[0]
-                reader._context = HERE
-            except (AttributeError, KeyError, TypeError, ValueError):
-                pass  # another kind of loop, which does not run inside itself
-        return 0
+        """Read from this node."""
+        self.advance(index, POLLIN)
 
     def write(self, int index):
         """Write to this node: its socket accepts more data, or is connected."""
@@ -405,7 +379,6 @@ cdef class LoopConnections:
                 events &= READABLE | (conn.listened & WRITABLE)
             if events != conn.listened:
                 conn.listened = -1  # unknown, in case an interrupt comes
-                self.reentrant &= ~bit_of(i)
                 self.listen(i, conn.fd, events)
                 conn.listened = events
             self.wants_ns = min(self.wants_ns, connect_due(self.e, cs, conn))
@@ -462,8 +435,6 @@ cdef class LoopConnections:
         if given_up or future is None or future.done():
             return 0
         try:
-            if self.woken is not None:
-                take_waiter(future, self.woken)
             future.set_result(granted if tries else None)
         except RuntimeError:
             pass  # the loop was closed
@@ -472,51 +443,6 @@ cdef class LoopConnections:
 
 cdef int READABLE = _engine.READABLE
 cdef int WRITABLE = _engine.WRITABLE
-
-
-cdef int take_waiter(future, list woken) except -1:
-    """Take the callback of the waiting task from a future, to call it when `read` ends. The future itself would call
-    it only in the next iteration of the loop, which takes a large part of the time of an acquire and release. Only a
-    single callback is taken.
-    """
-    cdef list callbacks = getattr(future, "_callbacks", None)
-    if callbacks is not None and len(callbacks) == 1:
-        callback, context = callbacks[0]
-        future.remove_done_callback(callback)
-        woken.append((callback, future, context))
-    return 0
-
-
-class Here:
-    """Replaces a context when no context is to be entered."""
-
-    @staticmethod
-    def run(callback, *arguments):
-        return callback(*arguments)
-
-
-cdef object HERE = Here()
-
-
-cdef int let_go_on(list woken) except -1:
-    """Call all callbacks. After an interrupt, or if one of them runs the loop, the loop calls the rest."""
-    woken.reverse()
-    if len(woken) > 1:
-        woken[0][1].get_loop().call_soon(leave_to_loop, woken)
-    try:
-        while woken:
-            callback, future, context = woken.pop()
-            context.run(callback, future)
-    finally:
-        leave_to_loop(woken)
-    return 0
-
-
-def leave_to_loop(list woken):
-    """Have the loop call the remaining callbacks."""
-    while woken:
-        callback, future, context = woken.pop()
-        future.get_loop().call_soon(callback, future, context=context)
 
 
 cdef LoopRequest* take_done(ConnectionSet* cs) noexcept:

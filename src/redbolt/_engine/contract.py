@@ -589,9 +589,7 @@ class LoopConnections(Protocol):
         """
 
     def read(self, index: int) -> None:
-        """Data has come from that node. Each future whose round is decided by it gets its result, and a task
-        that awaits one may resume before this returns. So the loop calls this, not a task.
-        """
+        """Data has come from that node. Each future whose round is decided by it gets its result."""
 
     def write(self, index: int) -> None:
         """More can be sent to that node, or it is connected now."""
