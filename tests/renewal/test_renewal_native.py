@@ -24,12 +24,11 @@ import redbolt
 from redbolt._base import clock as _clock
 from redbolt._engine import RAN_OUT, Engine, Settings, engine_for
 from redbolt._redis.commands import EXTEND, HAND_OFF, REENTRANT_HAND_OFF, REENTRANT_SET_COUNT, RELEASE
-from redbolt._redis.quorum import YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.leases import DUE, LEASE, NEVER, Kept, keep, tokens
 from tests.support.monitor import Monitor
-from tests.support.requests import KEY, TOKEN, Grant, InBackground, ask, by_name, said
+from tests.support.requests import KEY, TOKEN, Grant, InBackground, ask, by_name
 from tests.support.resp import OK
 from tests.support.scripted import Received, ScriptedNode
 from tests.support.steps import Argv, handshake
