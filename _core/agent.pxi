@@ -132,14 +132,13 @@ cdef void end_before_fork() noexcept nogil:
 
 
 cdef void* agent_body(void* nothing) noexcept nogil:
-    cdef pollfd* fds = NULL
-    cdef int room = 0, n
+    cdef Text fds  # what it polls
     cdef int64_t due, idle_due, now
     cdef char[64] drain
     cdef Engine_* e
-    cdef pollfd* grown
     cdef bint ends, asked
     global agent_id, agent_rests_ns
+    memset(&fds, 0, sizeof(fds))
     agent_id = rb_thread_id()
     rb_name_thread(b"redbolt-agent")
     while True:
@@ -155,30 +154,18 @@ cdef void* agent_body(void* nothing) noexcept nogil:
                 pthread_mutex_unlock(&agent_mutex)
                 break
             due = now + MS
-        n = 1
+        take_retired()
+        fds.length = 0
+        watch(&fds, agent_pipe[0], POLLIN)
         e = agent_engines
         while e != NULL:
-            n += most_descriptors(e)
-            e = e.next
-        n += take_retired()
-        if n > room:
-            grown = <pollfd*>realloc(fds, n * sizeof(pollfd))
-            if grown != NULL:
-                fds = grown
-                room = n
-        if room == 0:
-            pthread_mutex_unlock(&agent_mutex)
-            break
-        n = 1
-        e = agent_engines
-        while e != NULL:
-            n = service_idle_sets(e, fds, n, room, &due, &idle_due)
+            service_idle_sets(e, &fds, &due, &idle_due)
             e = e.next
         e = agent_engines
         while e != NULL:  # after the idle sets: writes for a lease follow earlier unanswered ones
-            n = renew_leases(e, fds, n, room, &due, &idle_due)
+            renew_leases(e, &fds, &due, &idle_due)
             e = e.next
-        n = see_off_retired(fds, n, room, &due)
+        see_off_retired(&fds, &due)
         ends = False
         if due != MAX_NS:
             agent_rests_ns = rb_now_ns() + REST_NS
@@ -193,13 +180,11 @@ cdef void* agent_body(void* nothing) noexcept nogil:
             due = min(due, rb_now_ns() + HELD_NS)
         now = rb_now_ns()
         due = min(due, idle_due, now + NAP_NS)
-        fds[0].fd = agent_pipe[0]
-        fds[0].events = POLLIN
         rb_store64(&agent_wakes_ns, due)
-        poll(fds, n, <int>((due - now + MS - 1) // MS) if due > now else 0)
+        poll(<pollfd*>fds.bytes, fds.length // sizeof(pollfd), <int>((due - now + MS - 1) // MS) if due > now else 0)
         while rb_is_ours(agent_pipe[0]) and read(agent_pipe[0], drain, sizeof(drain)) > 0:
             pass
-    free(fds)
+    text_free(&fds)
     return NULL
 
 
@@ -232,23 +217,13 @@ cdef bint has_more_to_send() noexcept nogil:
     return found
 
 
-cdef int most_descriptors(Engine_* e) noexcept nogil:
-    cdef ConnectionSet* cs
-    cdef int n = 0
-    pthread_mutex_lock(&e.mutex)
-    cs = e.all
-    while cs != NULL:
-        n += e.nodes
-        cs = cs.next
-    if e.renewal_set == NULL and rb_load(&e.lease_count):
-        n += e.nodes  # the renewal connections may be opened in this turn
-    pthread_mutex_unlock(&e.mutex)
-    return n
+cdef inline void watch(Text* fds, int fd, short events) noexcept nogil:
+    """Add a descriptor to the agent's next poll. Without memory, it is looked at when that has ended."""
+    cdef pollfd one = pollfd(fd=fd, events=events, revents=0)
+    text_add(fds, <char*>&one, sizeof(one))
 
 
-cdef int service_idle_sets(
-    Engine_* e, pollfd* fds, int n, int room, int64_t* due, int64_t* idle_due
-) noexcept nogil:
+cdef void service_idle_sets(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) noexcept nogil:
     """Service the idle connection sets of one engine. No other thread can take one of them meanwhile."""
     cdef ConnectionSet* cs
     cdef bint first = True
@@ -265,12 +240,11 @@ cdef int service_idle_sets(
         close_idle_sets(e)  # opened after the engine was closed, and not needed any more
     cs = e.idle
     while cs != NULL:
-        n = service_set(e, cs, first, fds, n, room, now, due)
+        service_set(e, cs, first, fds, now, due)
         first = False
         cs = cs.next_idle
     close_surplus(e, now, IDLE_NS, idle_due)
     pthread_mutex_unlock(&e.mutex)
-    return n
 
 
 cdef bint has_pending_undos(Engine_* e) noexcept nogil:
@@ -307,9 +281,7 @@ cdef inline bint is_cared_for(Engine_* e, int64_t now) noexcept nogil:
     return e.loops or rb_load(&e.lease_count) or now - e.used_ns < CARES_NS
 
 
-cdef int service_set(
-    Engine_* e, ConnectionSet* cs, bint first, pollfd* fds, int n, int room, int64_t now, int64_t* due
-) noexcept nogil:
+cdef void service_set(Engine_* e, ConnectionSet* cs, bint first, Text* fds, int64_t now, int64_t* due) noexcept nogil:
     cdef Connection* conn
     cdef int i
     for i in range(e.nodes):
@@ -317,16 +289,13 @@ cdef int service_set(
         pthread_mutex_lock(&conn.mutex)
         service_connection(e, conn, first, now, due)
         cs.late |= late_tags(conn)
-        if n < room and (conn.slots or conn.out.length or conn.state < READY) and conn_interest(conn):
+        if (conn.slots or conn.out.length or conn.state < READY) and conn_interest(conn):
             if (
                 e.node[i].unresponsive or conn.state < READY or (conn.out.length and not conn.held_ns)
                 or e.node[i].late_undo != NULL or may_fall_back(conn)
             ):  # fmt: skip
-                fds[n].fd = conn.fd
-                fds[n].events = conn_interest(conn)
-                n += 1
+                watch(fds, conn.fd, conn_interest(conn))
         pthread_mutex_unlock(&conn.mutex)
-    return n
 
 
 cdef void service_connection(Engine_* e, Connection* conn, bint first, int64_t now, int64_t* due) noexcept nogil:
@@ -477,10 +446,9 @@ cdef void forget_conn_set(Engine_* e, ConnectionSet* cs) noexcept nogil:
     e.idle_ns = max(e.idle_ns, cs.used_ns)
 
 
-cdef int take_retired() noexcept nogil:
-    """Take over the connections retired since the last call; returns how many retired ones there are in all."""
+cdef void take_retired() noexcept nogil:
+    """Take over the connections retired since the last call."""
     cdef RetiredConnection* one
-    cdef int n = 0
     global retired_new, agent_retired
     pthread_mutex_lock(&retired_mutex)
     while retired_new != NULL:
@@ -489,14 +457,9 @@ cdef int take_retired() noexcept nogil:
         one.next = agent_retired
         agent_retired = one
     pthread_mutex_unlock(&retired_mutex)
-    one = agent_retired
-    while one != NULL:
-        n += 1
-        one = one.next
-    return n
 
 
-cdef int see_off_retired(pollfd* fds, int n, int room, int64_t* due) noexcept nogil:
+cdef void see_off_retired(Text* fds, int64_t* due) noexcept nogil:
     """Send the rest, shut down our side, and read until the server closes. Then the undos may be sent elsewhere."""
     cdef RetiredConnection** link = &agent_retired
     cdef RetiredConnection* one
@@ -510,17 +473,13 @@ cdef int see_off_retired(pollfd* fds, int n, int room, int64_t* due) noexcept no
         elif not retired_ended(one):
             alive += 1
             due[0] = min(due[0], one.until_ns)
-            if n < room:
-                fds[n].fd = one.fd
-                fds[n].events = POLLIN | POLLOUT if one.out.length else POLLIN
-                n += 1
+            watch(fds, one.fd, POLLIN | POLLOUT if one.out.length else POLLIN)
             link = &one.next
             continue
         link[0] = one.next
         if one.pending_undos:
             due[0] = min(due[0], now)
         free_retired(one)
-    return n
 
 
 cdef void free_retired(RetiredConnection* one) noexcept nogil:

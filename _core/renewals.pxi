@@ -92,12 +92,12 @@ cdef inline void forget_waiting(RenewedLease* k) noexcept nogil:
 
 # ---- called by the agent ----
 
-cdef int renew_leases(Engine_* e, pollfd* fds, int n, int room, int64_t* due, int64_t* idle_due) noexcept nogil:
+cdef void renew_leases(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) noexcept nogil:
     """Read the replies on the renewal connections, count the votes, and do what is due."""
     cdef int batches
     cdef uint64_t unresponsive_before
     if e.renewal_set == NULL and not rb_load(&e.lease_count):
-        return n
+        return
     unresponsive_before = unresponsive_nodes(e)
     pthread_mutex_lock(&renewal_mutex)
     if e.renewal_set != NULL:
@@ -108,13 +108,12 @@ cdef int renew_leases(Engine_* e, pollfd* fds, int n, int room, int64_t* due, in
     if e.renewal_set != NULL:
         retire_renewal_set(e, idle_due)
     if e.renewal_set != NULL:
-        n = poll_renewal_set(e, fds, n, room, due)
+        poll_renewal_set(e, fds, due)
     if e.lease_count:
         due[0] = min(due[0], e.leases[0].due_ns)
     pthread_mutex_unlock(&renewal_mutex)
     if unresponsive_nodes(e) & ~unresponsive_before:  # the idle connections have to probe these nodes
         due[0] = min(due[0], rb_now_ns())
-    return n
 
 
 cdef uint64_t unresponsive_nodes(Engine_* e) noexcept nogil:
@@ -332,7 +331,7 @@ cdef void close_renewal_set(Engine_* e) noexcept nogil:
     pthread_mutex_unlock(&e.mutex)
 
 
-cdef int poll_renewal_set(Engine_* e, pollfd* fds, int n, int room, int64_t* due) noexcept nogil:
+cdef void poll_renewal_set(Engine_* e, Text* fds, int64_t* due) noexcept nogil:
     """Add the renewal connections to the poll, and note the tokens that other requests have to look for there."""
     cdef Connection* conn
     cdef uint64_t late = 0
@@ -348,14 +347,11 @@ cdef int poll_renewal_set(Engine_* e, pollfd* fds, int n, int room, int64_t* due
             due[0] = min(due[0], slot_at(conn, 0).due_ns if not e.node[i].unresponsive else MAX_NS)
         if conn.step_ns:
             due[0] = min(due[0], conn.step_ns)
-        if n < room and (conn.slots or conn.out.length or conn.state < READY) and conn_interest(conn):
-            fds[n].fd = conn.fd
-            fds[n].events = conn_interest(conn)
-            n += 1
+        if (conn.slots or conn.out.length or conn.state < READY) and conn_interest(conn):
+            watch(fds, conn.fd, conn_interest(conn))
         elif conn.state < HANDSHAKE:
             due[0] = min(due[0], rb_now_ns() + MS)
         pthread_mutex_unlock(&conn.mutex)
     e.renewal_set.late = late
     e.renewal_set.late_since = 0
     pthread_mutex_unlock(&e.mutex)
-    return n
