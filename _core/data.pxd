@@ -19,6 +19,7 @@ from tls cimport rb_tls, rb_tls_settings
 
 cdef enum:
     MOST_NODES = 64
+    MOST_PENDING_UNDOS = 1024
     MOST_COMMANDS = 96
     MOST_VARIANTS = 4
     MOST_CHUNKS = 20
@@ -252,9 +253,8 @@ cdef struct NodeState:
     int hang_ups                # handshakes of key trackers in a row on which it closed the connection
     int64_t track_again_ns      # when `no_push` and `no_tracking` end if a hang-up has set them; else 0
     int64_t lacks_ns            # since when it is known to lack a feature, 0: it lacks none
-    PackedCommand** pending_undo
+    PackedCommand* pending_undo[MOST_PENDING_UNDOS]
     int pending_undos
-    int pending_undo_room
     PackedCommand* late_undo    # a list with a reference to each late undo; one that has no other reference is done,
                                 # unless it waits to be repeated
 

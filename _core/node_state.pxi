@@ -10,7 +10,6 @@ from dataclasses import replace
 from redbolt._base import process as _process
 
 cdef enum:
-    MOST_PENDING_UNDOS = 1024
     MOST_HANG_UPS = 5
 
 cdef int64_t MS = 1_000_000
@@ -167,7 +166,6 @@ cdef void node_free(NodeState* node) noexcept nogil:
         packed_free(packed)
     for i in range(node.pending_undos):
         packed_free(node.pending_undo[i])
-    free(node.pending_undo)
     for i in range(8):
         text_free(&node.handshake[i])
     rb_tls_free(node.tls)
@@ -301,22 +299,12 @@ cdef void node_check_plain(NodeState* node, int place) noexcept nogil:
 
 cdef void node_add_undo(NodeState* node, PackedCommand* packed) noexcept nogil:
     """Keep a delete for the next connection. Takes over the reference. The node's mutex is held."""
-    cdef PackedCommand** grown
-    cdef int room
     if packed == NULL:
         return
     if node.pending_undos == MOST_PENDING_UNDOS:
         packed_free(node.pending_undo[0])
         node.pending_undos -= 1
         memmove(node.pending_undo, node.pending_undo + 1, node.pending_undos * sizeof(PackedCommand*))
-    if node.pending_undos == node.pending_undo_room:
-        room = max(8, 2 * node.pending_undo_room)
-        grown = <PackedCommand**>realloc(node.pending_undo, room * sizeof(PackedCommand*))
-        if grown == NULL:
-            packed_free(packed)
-            return
-        node.pending_undo = grown
-        node.pending_undo_room = room
     node.pending_undo[node.pending_undos] = packed
     node.pending_undos += 1
 
