@@ -77,8 +77,7 @@ cdef bint pack(Text* text, int command, int variant, const Bytes* arg) noexcept 
     if prepared[command].packed_argument:
         a = &arg[prepared[command].packed_argument]
         memcpy(&more, a.bytes, 4)
-        size = rb_length_line(head, f.words + more)
-        head[0] = 42  # "*" in place of "$"
+        size = snprintf(head, sizeof(head), b"*%zu\r\n", <size_t>(f.words + more))
         if not text_add(text, head, size):
             return False
     for i in range(f.chunks):
@@ -93,7 +92,7 @@ cdef bint pack(Text* text, int command, int variant, const Bytes* arg) noexcept 
                 return False
             continue
         a = &arg[chunk.argument]
-        size = rb_length_line(head, a.length)
+        size = snprintf(head, sizeof(head), b"$%zu\r\n", <size_t>a.length)
         if not (text_add(text, head, size) and text_add(text, a.bytes, a.length)):
             return False
     return True

@@ -364,7 +364,6 @@ cdef struct Request:
     int64_t ended_ns
     int yes
     int no
-    int faults
     int deleted
     int verdict
     uint64_t sent               # a bit per node that it was sent to or queued for

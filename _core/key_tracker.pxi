@@ -38,38 +38,27 @@ cdef bint put_ttl(
     """Ask for the TTL of a key. Subscribe to the channel first, unless it was the last one. The mutex is held."""
     cdef Text text
     cdef PendingReply reply_slot
-    cdef Bytes[1] arg
     cdef char[24] head
-    cdef uint64_t topic_mark
-    cdef size_t subscribing = 0
+    cdef uint64_t channel_id = rb_hash(channel.bytes, channel.length)
     cdef bint done = True
     memset(&text, 0, sizeof(text))
     memset(&reply_slot, 0, sizeof(reply_slot))
     reply_slot.sent_ns = rb_now_ns()
     reply_slot.due_ns = reply_slot.sent_ns + node_timeout_ns
-    if channel.length:
-        topic_mark = rb_hash(channel.bytes, channel.length)
-        if topic_mark != conn.channel:
-            done = (
-                text_add(&text, SUBSCRIBE, strlen(SUBSCRIBE))
-                and text_add(&text, head, rb_length_line(head, channel.length))
-                and text_add(&text, channel.bytes, channel.length)
-                and text_add(&text, b"\r\n", 2)
-            )
-            subscribing = text.length
-            reply_slot.command = SUBSCRIPTION
-            done = done and conn_add(conn, subscribing, &reply_slot)
-            conn.channel = topic_mark if done else 0
-    arg[0] = key[0]
+    if channel.length and channel_id != conn.channel:
+        reply_slot.command = SUBSCRIPTION
+        done = (
+            text_add(&text, SUBSCRIBE, strlen(SUBSCRIBE))
+            and text_add(&text, head, snprintf(head, sizeof(head), b"$%zu\r\n", <size_t>channel.length))
+            and text_add(&text, channel.bytes, channel.length)
+            and text_add(&text, b"\r\n", 2)
+            and conn_put(conn, text.bytes, text.length, &reply_slot)
+        )
+        conn.channel = channel_id if done else 0
+        text.length = 0
     reply_slot.command = <int8_t>ASK_TTL
     reply_slot.key_id = key_id
-    if done and pack(&text, ASK_TTL, 0, arg) and conn_add(conn, text.length - subscribing, &reply_slot):
-        conn_write(conn, text.bytes, text.length)
-    elif done and subscribing:  # its pending reply is already queued
-        conn_write(conn, text.bytes, subscribing)
-        done = False
-    else:
-        done = False
+    done = done and pack(&text, ASK_TTL, 0, key) and conn_put(conn, text.bytes, text.length, &reply_slot)
     text_free(&text)
     return done
 

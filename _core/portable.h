@@ -363,25 +363,6 @@ static inline void rb_hex(const unsigned char *bytes, int size, char *out) {
     }
 }
 
-/* Write decimal digits; returns how many. */
-static inline int rb_digits(char *out, uint64_t value) {
-    char reversed[20];
-    int size = 0;
-    do reversed[size++] = (char)('0' + value % 10);
-    while (value /= 10);
-    for (int i = 0; i < size; i++) out[i] = reversed[size - 1 - i];
-    return size;
-}
-
-/* Write "$17\r\n", which precedes an argument of 17 bytes. snprintf() would take a tenth of the packing time. */
-static inline int rb_length_line(char *out, size_t length) {
-    out[0] = '$';
-    int size = 1 + rb_digits(out + 1, length);
-    out[size++] = '\r';
-    out[size++] = '\n';
-    return size;
-}
-
 static inline int rb_raise(void) { return -1; } /* lets an exception that is already set propagate */
 
 #endif

@@ -33,7 +33,7 @@ cdef void renewal_arguments(RenewedLease* k, int64_t ttl_ms, char* digits, Bytes
     arg[0].length = k.key_length
     arg[1] = token_of(k)
     arg[2].bytes = digits
-    arg[2].length = rb_digits(digits, <uint64_t>ttl_ms)
+    arg[2].length = snprintf(digits, 24, b"%llu", <unsigned long long>ttl_ms)
 
 
 cdef inline void lease_free(RenewedLease* k) noexcept nogil:

@@ -280,7 +280,7 @@ cdef void set_fault_of(Request* r, int i, NodeState* node, const char* head) noe
 
 cdef void count_votes(Request* r) noexcept nogil:
     cdef int i, still_open = 0, asked = 0
-    r.yes = r.no = r.faults = 0
+    r.yes = r.no = 0
     for i in range(r.engine.nodes):
         if not r.asked >> i & 1:
             continue
@@ -291,8 +291,6 @@ cdef void count_votes(Request* r) noexcept nogil:
             r.no += 1
         elif r.vote[i] == OPEN:
             still_open += 1
-        else:
-            r.faults += 1
     r.verdict = verdict(r.yes, r.no, still_open, asked, r.quorum)
 
 

@@ -90,8 +90,6 @@ cdef extern from "portable.h" nogil:
     void rb_event_wake(rb_event*)
     uint32_t rb_random()
     int rb_bits(uint64_t)
-    int rb_digits(char*, uint64_t)
-    int rb_length_line(char*, size_t)
     void rb_hex(const unsigned char*, int, char*)
 
 cdef extern from "portable.h":
