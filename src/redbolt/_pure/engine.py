@@ -345,7 +345,7 @@ class Engine:
         """Send the command to every node that can receive it now."""
         now = now_ns()
         if now - conn_set.used_ns > _STALE_NS or (conn_set.unfinished and conn_set.is_overdue(now)):
-            self.catch_up(conn_set, now)
+            self.catch_up(conn_set, request, now)
             now = now_ns()
         votes.started_ns = request.begun_ns = now
         if request.node_timeout_ns % _MS:
@@ -624,7 +624,7 @@ class Engine:
             timeout = max(0, min(timeout, -((now - due_ns) // _MS)))
         return timeout if request.open else 0
 
-    def catch_up(self, conn_set: ConnectionSet, now: int) -> None:
+    def catch_up(self, conn_set: ConnectionSet, request: Request, now: int) -> None:
         """Read what arrived since the last use, so that this request replaces closed connections."""
         self._pool.drop_stolen(conn_set)
         connections = None if conn_set.loop_connections is None else conn_set.loop_connections()
@@ -634,13 +634,7 @@ class Engine:
         for fd, events in conn_set.poll.poll(0):
             conn = conn_set.by_fd.get(fd)
             if conn is not None:
-                conn.proceed(now, events)
-                if events & ~select.POLLOUT and conn.open():
-                    conn.receive(None)
-                if conn.state > READY:
-                    self._pool.clean_up_after(conn)
-                else:
-                    conn_set.register(conn)
+                self.on_events(conn_set, conn, request, events)
         for node in self._nodes:
             node.forget_old(now)
         for conn in conn_set.conns:

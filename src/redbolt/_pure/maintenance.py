@@ -10,14 +10,12 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
-from redbolt._base import greenlets
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import select
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
     CLOSED_BY_PROGRAM,
-    CONNECTING,
     DEAD,
     READY,
     RETIRED,
@@ -333,10 +331,11 @@ class Maintenance:
         )
 
     def _service_set(self, conn_set: ConnectionSet, now: int) -> None:
+        events = dict(conn_set.poll.poll(0)) if conn_set.is_unfinished() else {}
         for conn in list(conn_set.conns):
             if conn is None or not conn.awaits():
                 continue
-            conn.proceed(now, _events_of(conn))
+            conn.proceed(now, events.get(conn.polled[0], 0))
             if conn.open():
                 conn.receive(None)
             conn_set.register(conn)
@@ -459,14 +458,3 @@ def _is_read(conn: Connection, now: int) -> bool:
         return now < conn.replace_ns()
     except IndexError:  # the last reply was just read
         return True
-
-
-def _events_of(conn: Connection) -> int:
-    """Return the events of a connection, without waiting."""
-    if conn.polled[0] == -1 or (conn.state != CONNECTING and not conn.out):
-        return 0
-    poll = greenlets.poll()
-    poll.register(*conn.polled)
-    for _, events in poll.poll(0):
-        return events
-    return 0
