@@ -95,10 +95,8 @@ cdef inline void forget_waiting(RenewedLease* k) noexcept nogil:
 cdef void renew_leases(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) noexcept nogil:
     """Read the replies on the renewal connections, count the votes, and do what is due."""
     cdef int batches
-    cdef uint64_t unresponsive_before
     if e.renewal_set == NULL and not rb_load(&e.lease_count):
         return
-    unresponsive_before = unresponsive_nodes(e)
     pthread_mutex_lock(&renewal_mutex)
     if e.renewal_set != NULL:
         service_renewal_connections(e, due)
@@ -112,17 +110,6 @@ cdef void renew_leases(Engine_* e, Text* fds, int64_t* due, int64_t* idle_due) n
     if e.lease_count:
         due[0] = min(due[0], e.leases[0].due_ns)
     pthread_mutex_unlock(&renewal_mutex)
-    if unresponsive_nodes(e) & ~unresponsive_before:  # the idle connections have to probe these nodes
-        due[0] = min(due[0], rb_now_ns())
-
-
-cdef uint64_t unresponsive_nodes(Engine_* e) noexcept nogil:
-    cdef uint64_t unresponsive_before = 0
-    cdef int i
-    for i in range(e.nodes):
-        if e.node[i].unresponsive:
-            unresponsive_before |= bit_of(i)
-    return unresponsive_before
 
 
 cdef void service_renewal_connections(Engine_* e, int64_t* due) noexcept nogil:
