@@ -42,8 +42,6 @@ class Listener:
         ticket: the word that its messages begin with; empty if it gets none.
     """
 
-    __slots__ = ("__weakref__", "asked", "board", "events", "key_ids", "ticket", "wake_event")
-
     def __init__(self, board: Board, wake_event: WakeEvent, ticket: bytes = b"") -> None:
         self.board, self.wake_event, self.ticket = board, wake_event, ticket
         self.events: deque[Event] = deque()
@@ -147,7 +145,6 @@ class Board(ABC):
 class _ThreadListener(Listener):
     """One of the waiting threads reads the connections for all, so a single one is woken by its socket."""
 
-    __slots__ = ()
     board: _ThreadBoard
 
     def wake(self) -> None:

@@ -40,24 +40,6 @@ class LoopEngine:
         end: retires the connections for good. It does not refer to this object.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_boards",
-        "attempt",
-        "cancel",
-        "end",
-        "engine",
-        "loop",
-        "nodes",
-        "pending",
-        "post",
-        "round",
-        "sleep_until",
-        "unavailable",
-        "undo",
-        "votes",
-    )  # fmt: skip
-
     def __init__(self, loop: Loop, engine: Engine) -> None:
         self.loop = loop
         self.engine = engine

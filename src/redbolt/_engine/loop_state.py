@@ -37,8 +37,6 @@ _running_loop = asyncio._get_running_loop
 class Alarm:
     """A callback at a time of the library's clock. It can be cancelled."""
 
-    __slots__ = ("callback", "due_ns")
-
     def __init__(self, due_ns: int, callback: Callable[[], object] | None) -> None:
         self.due_ns = due_ns
         self.callback = callback
@@ -46,11 +44,6 @@ class Alarm:
 
 class Loop:
     """The state of one event loop."""
-
-    __slots__ = (
-        "__weakref__", "_alarms", "_cancelled", "_context", "_generator", "_numbers", "_rings", "_rings_ns",
-        "_sleepers", "_watcher", "engines", "generation", "ref", "waiting",
-    )  # fmt: skip
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self.ref = weakref.ref(loop)
@@ -244,8 +237,6 @@ def _wake(future: Future[None]) -> None:
 
 class WakeEvent:
     """An event that a task waits for, and that any thread may set. See `redbolt._engine.WakeEvent`."""
-
-    __slots__ = ("_future", "_loop", "_open")
 
     def __init__(self, loop: Loop) -> None:
         self._loop = weakref.ref(loop)

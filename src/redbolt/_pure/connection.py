@@ -112,32 +112,6 @@ PendingReply: TypeAlias = tuple[Request, int, int]
 class Connection(Opening):
     """A connection to one node."""
 
-    __slots__ = (
-        "_resent_up_to",
-        "answer_by_ns",
-        "backlog",
-        "busy",
-        "carried",
-        "channels",
-        "degraded",
-        "fresh_until_ns",
-        "grants_ns",
-        "has_replied",
-        "has_unproven",
-        "lost",
-        "out",
-        "proven",
-        "reader",
-        "room_ns",
-        "run",
-        "trusted",
-        "unanswered",
-        "until_ns",
-        "useless",
-        "wanted",
-        "wrong",
-    )  # fmt: skip
-
     most_backlog = MOST_BACKLOG  # beyond this, no command is added
     full_backlog = MOST_BACKLOG  # beyond this, no request is sent
 

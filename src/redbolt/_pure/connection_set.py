@@ -26,21 +26,6 @@ __all__ = ["ConnectionSet"]
 class ConnectionSet:
     """Only the request in ``owner`` may use the connections. ``owner`` is None while the set is idle."""
 
-    __slots__ = (
-        "by_fd",
-        "conns",
-        "events",
-        "flush_is_due",
-        "lock",
-        "loop_connections",
-        "outbox",
-        "owner",
-        "poll",
-        "tracking",
-        "unfinished",
-        "used_ns",
-    )  # fmt: skip
-
     def __init__(self, nodes: int, owner: Request | None, now: int, tracking: bool | None = None) -> None:
         self.owner = owner
         self.tracking = tracking  # for a key tracker: whether it uses CLIENT TRACKING; None: for requests

@@ -42,8 +42,6 @@ _inherited: list[socket.socket] = []
 class Dial:
     """One connection that is being made. Once it is ``done``, it has a ``socket``, or else a ``cause``."""
 
-    __slots__ = ("_unwanted", "address", "cause", "connection", "done", "socket", "thread")
-
     def __init__(self, address: tuple[str, int] | None) -> None:
         self.address = address  # None: that of the client
         self.done = False

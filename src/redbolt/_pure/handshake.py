@@ -27,8 +27,6 @@ _PING_DATA: Final = pack_command((b"PING",))
 class _Greeting(Request):
     """Stands for a command of the handshake."""
 
-    __slots__ = ()
-
     def __init__(self) -> None:
         super().__init__(PreparedCommand(TYPE), (b"",), 0, 0, 0)
 

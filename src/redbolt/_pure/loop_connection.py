@@ -22,7 +22,6 @@ _REPLY_WEIGHT = 8192  # what the replies to its companions add: they may be long
 class LoopConnection(Connection):
     """A connection of an event loop. Commands are sent at the end of the loop iteration, undos at once."""
 
-    __slots__ = ("stuck",)
     most_backlog = _MOST_OF_ALL
     full_backlog = _MOST_OF_ALL // 2  # requests wait; the rest is for commands that cannot wait
 

@@ -58,31 +58,6 @@ _ONLY_TRACKS = "the connections of the loop are a key tracker, which sends no co
 class LoopConnections:
     """See `redbolt._engine.LoopConnections`. Unanswered requests refer neither to it nor to its loop."""
 
-    __slots__ = (
-        "__weakref__",
-        "_answered",
-        "_asked",
-        "_closed",
-        "_conn_set",
-        "_ends",
-        "_engine",
-        "_flush_by_ns",
-        "_generation",
-        "_interrupted",
-        "_lone",
-        "_order",
-        "_placeholder",
-        "_pool",
-        "_posted",
-        "_requests",
-        "_size",
-        "_thread",
-        "_timers_ns",
-        "adapter",
-        "tracking",
-        "turn_ns",
-    )  # fmt: skip
-
     def __init__(
         self, engine: Engine, pool: Pool, order: tuple[int, ...], adapter: LoopAdapter, tracking: bool | None
     ) -> None:

@@ -37,38 +37,6 @@ def _after_pause(now: int, bound_ns: int) -> int:
 class NodeState:
     """What the engine knows of one node."""
 
-    __slots__ = (
-        "_apart",
-        "_lacks_ns",
-        "_next_ns",
-        "_run_by",
-        "_track_again_ns",
-        "_turned_ns",
-        "back_off_ns",
-        "cause",
-        "config",
-        "connect_ns",
-        "dialing",
-        "failed_undos",
-        "first_address",
-        "grants_ns",
-        "hang_ups",
-        "index",
-        "moved_ns",
-        "no_hello",
-        "no_name",
-        "no_ping",
-        "no_push",
-        "no_tracking",
-        "pending_undos",
-        "proven",
-        "resolver",
-        "unconfirmed",
-        "unreachable",
-        "unresponsive",
-        "variants",
-    )  # fmt: skip
-
     def __init__(
         self, index: int, node: Node, on_resolved: Callable[[], None], run_by: Callable[[int], None]
     ) -> None:

@@ -50,32 +50,6 @@ _KEEP_ALIVE: Final = tuple(
 class Opening:
     """A connection until its socket is open. `Connection` adds the protocol."""
 
-    __slots__ = (
-        "_addresses",
-        "_dial",
-        "_identity",
-        "_look_up",
-        "_next",
-        "_probes",
-        "_switch_ns",
-        "again_ns",
-        "box",
-        "cause",
-        "conn_set",
-        "connect_by_ns",
-        "fd",
-        "lock",
-        "node",
-        "node_timeout_ns",
-        "opened_ns",
-        "place",
-        "polled",
-        "sane",
-        "sock",
-        "state",
-        "was_backing_off",
-    )  # fmt: skip
-
     def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
         self.conn_set = conn_set
         self.lock = conn_set.lock

@@ -216,19 +216,6 @@ class Renewal:
 class RenewalRequest(Request):
     """One renewal, sent to all nodes."""
 
-    __slots__ = (
-        "closed",
-        "length_ms",
-        "listed",
-        "over_ns",
-        "quorum",
-        "ref",
-        "renewals",
-        "restored",
-        "sent",
-        "started_ns",
-        "verdict",
-    )  # fmt: skip
     kept = True
 
     def __init__(self, renewal: Renewal, prepared: PreparedCommand, now: int, nodes: int) -> None:
@@ -270,7 +257,6 @@ class RenewalRequest(Request):
 class RestoreRequest(Request):
     """Restores the token on one node. Nothing waits for the reply."""
 
-    __slots__ = ("ref", "renewals")
     kept = True
 
     def __init__(self, renewal: Renewal, prepared: PreparedCommand, now: int, ttl_ms: int) -> None:

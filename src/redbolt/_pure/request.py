@@ -50,32 +50,6 @@ LATE_UNDO: Answer = (FAULT, 0, "the undo of an unanswered write may still delete
 class Request:
     """One command for all nodes, and their answers. Its pending replies on all connections refer to it."""
 
-    __slots__ = (
-        "answers",
-        "arguments",
-        "asked",
-        "asking",
-        "begun_ns",
-        "command",
-        "companions",
-        "deleted",
-        "doubted",
-        "due_ns",
-        "expires_ns",
-        "generation",
-        "left_out",
-        "maybe_written",
-        "measured",
-        "no",
-        "node_timeout_ns",
-        "open",
-        "queued_elsewhere",
-        "rejected",
-        "token",
-        "waiting",
-        "written",
-        "yes",
-    )  # fmt: skip
     kept = False  # True: each reply is a vote, whichever call reads it; see `redbolt._pure.renewals`
 
     def __init__(
@@ -169,8 +143,6 @@ class Request:
 class LoopRequest(Request):
     """A request of an event loop. Until it is decided, each reply is a vote, whichever call reads it."""
 
-    __slots__ = ("answered", "drift_ns", "kept", "lease_ms", "quorum")
-
     def __init__(
         self,
         prepared: PreparedCommand,
@@ -196,8 +168,6 @@ class LoopRequest(Request):
 class Companions:
     """The commands that are sent behind a request's own, and their replies; see `redbolt._engine.Votes`."""
 
-    __slots__ = ("answers", "count", "data", "latest", "least", "replies")
-
     def __init__(self, data: bytes, count: int, least: int, nodes: int) -> None:
         self.data = data
         self.count = count
@@ -217,8 +187,6 @@ class Companions:
 
 class Companion(Request):
     """The pending replies to the companions of a request, as they were sent once to one node."""
-
-    __slots__ = ("companions_of",)
 
     def __init__(self, request: Request, companions: Companions, index: int) -> None:
         super().__init__(PREPARED[TTL.index], (request.key,), request.node_timeout_ns, 0, 0)
@@ -264,8 +232,6 @@ class Ignored(Request):
 class Placeholder(Request):
     """Owns the connection set of an event loop or a key tracker. ``requests`` ran when it was given up."""
 
-    __slots__ = ("requests",)
-
     def __init__(self, nodes: int) -> None:
         super().__init__(PREPARED[TTL.index], (b"",), 0, 0, nodes)
         self.requests: list[LoopRequest] = []
@@ -273,8 +239,6 @@ class Placeholder(Request):
 
 class TtlQuery(Request):
     """A query for a key's TTL, for a key tracker. Nothing waits for the reply, which becomes an event."""
-
-    __slots__ = ("data", "key_id")
 
     def __init__(self, key: bytes, node_timeout_ns: int) -> None:
         super().__init__(PREPARED[TTL.index], (key,), node_timeout_ns, 0, 0)
@@ -284,8 +248,6 @@ class TtlQuery(Request):
 
 class Subscription(Request):
     """Subscribes a key tracker to a pub/sub channel. The reply is a push message or an error."""
-
-    __slots__ = ("data",)
 
     def __init__(self, channel: bytes, ttl_query: TtlQuery) -> None:
         super().__init__(ttl_query.command, (channel,), ttl_query.node_timeout_ns, 0, 0)

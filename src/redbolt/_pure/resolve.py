@@ -20,8 +20,6 @@ Address: TypeAlias = tuple[int, Any]
 class LookUp:
     """One name lookup. ``addresses`` stays empty if it failed."""
 
-    __slots__ = ("addresses", "done", "error")
-
     def __init__(self) -> None:
         self.done = False
         self.addresses: list[Address] = []

@@ -111,20 +111,6 @@ class _Garbage(Exception):
 class Reader:
     """Splits what a server sends into replies, and keeps incomplete data for the next call."""
 
-    __slots__ = (
-        "_buffer",
-        "_kind",
-        "_last",
-        "_lists",
-        "_missing",
-        "_parts",
-        "_passed",
-        "_scanned",
-        "_values",
-        "fault",
-        "skips",
-    )
-
     def __init__(self) -> None:
         self.fault: str | None = None
         self.skips = 0  # bytes still to come of a value that is too long
@@ -289,11 +275,6 @@ _ANSWERS: dict[Decoder, dict[Reply, Answer]] = {
 
 class PreparedCommand:
     """A command, prepared for sending it and for reading its replies."""
-
-    __slots__ = (
-        "after", "answers", "argument_count", "begins", "decoder", "deletes", "extends", "index", "last",
-        "native", "packed_argument", "packers", "proofs", "tries", "undo", "undone", "writes",
-    )  # fmt: skip
 
     def __init__(self, command: Command) -> None:
         self.index = command.index

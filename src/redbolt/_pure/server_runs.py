@@ -27,8 +27,6 @@ class Run:
     answered at ``seen_ns``.
     """
 
-    __slots__ = ("born_ns", "seen_ns")
-
     def __init__(self, born_ns: int, now: int) -> None:
         self.born_ns = born_ns
         self.seen_ns = now

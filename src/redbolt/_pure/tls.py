@@ -15,8 +15,6 @@ class TlsSocket:
     Reading and sending exclude each other, because OpenSSL allows no two threads in one session.
     """
 
-    __slots__ = ("_lock", "_sock", "family")
-
     def __init__(self, sock: ssl.SSLSocket) -> None:
         self._sock = sock
         self._lock = threading.Lock()

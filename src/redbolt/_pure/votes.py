@@ -11,18 +11,6 @@ __all__ = ["Votes"]
 class Votes:
     """The result of one request; see `redbolt._engine.Votes`."""
 
-    __slots__ = (
-        "_along",
-        "_nodes",
-        "_request",
-        "asking",
-        "ended_ns",
-        "started_ns",
-        "token",
-        "valid_until_ns",
-        "verdict",
-    )  # fmt: skip
-
     def __init__(self, nodes: int, commands: bytes = b"", count: int = 0, least: int = 0) -> None:
         self.verdict = UNDECIDED
         self.token = b""

@@ -13,8 +13,6 @@ __all__ = ["WakeEvent"]
 class WakeEvent:
     """See `redbolt._engine.WakeEvent`. The lock stays acquired until `wake` is called."""
 
-    __slots__ = ("_closed",)
-
     def __init__(self) -> None:
         self._closed = threading.Lock()
         self._closed.acquire()

@@ -14,7 +14,6 @@ __all__ = ["new_line"]
 class _Line(OrderedDict[Any, None]):
     """The methods of a deque that a queue needs. `remove` raises KeyError for an item that is absent."""
 
-    __slots__ = ()
     append = OrderedDict.setdefault
     remove = OrderedDict.__delitem__
 

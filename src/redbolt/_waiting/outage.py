@@ -28,8 +28,6 @@ class Outage:
         causes: why each node could not answer; always replaced as a whole.
     """
 
-    __slots__ = ("_ended", "_faulty_ns", "_warned", "_warned_ns", "causes", "since_ns", "tried_ns")
-
     def __init__(self) -> None:
         self.since_ns = self.tried_ns = 0
         self.causes: dict[str, str] = {}

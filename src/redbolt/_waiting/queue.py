@@ -34,7 +34,6 @@ _LONGEST_YIELD_NS: Final = 110_000_000  # redis-py polls every 100 ms
 class Waiting(str):
     """The method of waiting: "queue", "tracking", "channel" or "polling"; ``reason`` says why."""
 
-    __slots__ = ("reason",)
     reason: str
 
     def __new__(cls, method: str, reason: str) -> Waiting:
@@ -75,32 +74,6 @@ class Queue:
         tries: how many attempts the waiters have made.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_order",
-        "_swept_ns",
-        "arrival",
-        "engine",
-        "handed_off_ns",
-        "handoffs",
-        "hot_until_ns",
-        "known_first",
-        "last_batch",
-        "last_read",
-        "last_votes",
-        "mention_ns",
-        "method",
-        "missed_handoffs",
-        "outage",
-        "place",
-        "releases",
-        "stall_checker",
-        "table",
-        "ticket",
-        "tries",
-        "waiters",
-        "yields_until_ns",
-    )  # fmt: skip
     registers = False  # whether attempts tell the server who waits; see `for_attempt`
     is_shared = False  # whether several may hold the lock at once
 
@@ -345,7 +318,6 @@ class SharedQueue(Queue):
     handed off.
     """
 
-    __slots__ = ()
     is_shared = True
 
 

@@ -20,7 +20,6 @@ _LEAD_MS = b"1200"  # longer than the pause between two tries of a writer
 class WriterQueue(Queue):
     """Each try of a waiting writer makes later readers wait."""
 
-    __slots__ = ()
     registers = True
 
     def for_attempt(self, spec: LockSpec) -> LockSpec:
@@ -30,7 +29,6 @@ class WriterQueue(Queue):
 class ReaderQueue(SharedQueue):
     """A group consists of the readers that are waiting when its first reader enters."""
 
-    __slots__ = ("_behind", "_group", "_left")
     registers = True
 
     def reset(self) -> None:

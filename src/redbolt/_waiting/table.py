@@ -34,8 +34,6 @@ class Table:
         room: with more leases than this, `sweep` is due.
     """
 
-    __slots__ = ("__weakref__", "_queues", "leases", "name", "queues", "room", "runs")
-
     def __init__(self, servers: Servers, command: Command) -> None:
         self.name = servers, command.index
         self.leases: dict[bytes, weakref.ref[Lease]] = {}

@@ -61,24 +61,6 @@ class Waiter:
     It refers weakly to objects of an event loop, which may end while it waits.
     """
 
-    __slots__ = (
-        "_engine",
-        "_open",
-        "accepted",
-        "accepts_handoff",
-        "dismissed",
-        "endless_ns",
-        "generation",
-        "gone",
-        "handed",
-        "listener",
-        "new_token",
-        "reader",
-        "reserved_ns",
-        "spec",
-        "wake_event",
-    )  # fmt: skip
-
     def __init__(
         self,
         spec: LockSpec,
