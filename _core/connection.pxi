@@ -8,8 +8,8 @@ cdef enum:
     FULL_BACKLOG = 2_097_152    # beyond this, the requests of a loop wait; the rest is for commands that cannot wait
     REQUEST_WEIGHT = 1024       # what each loop request adds to it, since the node needs time for short ones, too
     REPLY_WEIGHT = 8192         # what the replies to its companions add: they may be long
-    MOST_FED = 1_048_576        # bytes of one reply; redbolt._engine.MAX_REPLY
-    MOST_VALUE = 1_015_808      # redbolt._engine.MAX_VALUE
+    MOST_FED = 1_048_576        # bytes of one reply; redbolt._engine.contract.MAX_REPLY
+    MOST_VALUE = 1_015_808      # redbolt._engine.contract.MAX_VALUE
     MOST_CHUNKS_READ = 8        # before other connections are read
     MOST_RETIRED = 32
     HANDSHAKE_LOGIN = -1        # an error ends the connection
@@ -29,7 +29,7 @@ cdef int64_t TRUSTED_NS = 2_000_000_000     # a connection without replies for l
 cdef int64_t SHORTEST_PROBE_NS = 10_000_000
 cdef int64_t LONGEST_PROBE_NS = 250_000_000
 cdef char* PING = b"*1\r\n$4\r\nPING\r\n"
-cdef bytes _too_long = b"-%b\r\n" % _engine.TOO_LONG.encode()
+cdef bytes _too_long = b"-%b\r\n" % contract.TOO_LONG.encode()
 cdef const char* TOO_LONG = _too_long       # the reply that replaces a value of more than MOST_VALUE bytes
 cdef char* ASKING = b"*1\r\n$6\r\nASKING\r\n"
 

@@ -8,7 +8,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from redbolt._base import tokens as _tokens
-from redbolt._engine import MAX_KEY, common_order
+from redbolt._engine.contract import MAX_KEY, common_order
 from redbolt._redis.packing import MAX_PACKED
 
 cdef Py_ssize_t longest = MAX_KEY

@@ -1,19 +1,19 @@
 # Events of a key tracker: its connection set keeps them in order of arrival until the adapter gets them.
 
-from redbolt import _engine
+from redbolt._engine import contract
 
 cdef enum:              # kinds of connection sets
     ORDINARY = 0
     PLAIN_WATCH = 1
     TRACKING_WATCH = 2
 
-cdef int KEY_CHANGED = _engine.KEY_CHANGED
-cdef int TTL_REPORTED = _engine.TTL_REPORTED
-cdef int TRACKING_LOST = _engine.TRACKING_LOST
-cdef int HUNG_UP = _engine.HUNG_UP
-cdef int NODE_READY = _engine.NODE_READY
-cdef int MESSAGE = _engine.MESSAGE
-cdef size_t MOST_EVENT_BYTES = 4 * _engine.MAX_REPLY
+cdef int KEY_CHANGED = contract.KEY_CHANGED
+cdef int TTL_REPORTED = contract.TTL_REPORTED
+cdef int TRACKING_LOST = contract.TRACKING_LOST
+cdef int HUNG_UP = contract.HUNG_UP
+cdef int NODE_READY = contract.NODE_READY
+cdef int MESSAGE = contract.MESSAGE
+cdef size_t MOST_EVENT_BYTES = 4 * contract.MAX_REPLY
 
 
 cdef void notify(

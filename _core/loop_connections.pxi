@@ -441,8 +441,8 @@ cdef class LoopConnections:
         return 0
 
 
-cdef int READABLE = _engine.READABLE
-cdef int WRITABLE = _engine.WRITABLE
+cdef int READABLE = contract.READABLE
+cdef int WRITABLE = contract.WRITABLE
 
 
 cdef LoopRequest* take_done(ConnectionSet* cs) noexcept:

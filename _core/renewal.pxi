@@ -6,10 +6,10 @@ cdef enum:
     MOST_AT_ONCE = 256          # leases that are processed before their renewals are sent
     MOST_RENEWAL_ARGUMENTS = 3                   # arguments of the commands that renew and restore a lease: key, token, TTL
 
-cdef int LEASE_GONE = _engine.GONE
-cdef int LEASE_UNANSWERED = _engine.UNANSWERED
-cdef int LEASE_HELD_TOO_LONG = _engine.HELD_TOO_LONG
-cdef int LEASE_RAN_OUT = _engine.RAN_OUT
+cdef int LEASE_GONE = contract.GONE
+cdef int LEASE_UNANSWERED = contract.UNANSWERED
+cdef int LEASE_HELD_TOO_LONG = contract.HELD_TOO_LONG
+cdef int LEASE_RAN_OUT = contract.RAN_OUT
 
 cdef int64_t MOST_SLACK_NS = 500_000_000
 cdef int64_t FULL_NS = 10_000_000       # delay of a renewal while too many commands are unanswered

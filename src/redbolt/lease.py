@@ -13,7 +13,8 @@ from typing import Any, NamedTuple, Protocol
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, as_seconds
 from redbolt._base.clock import NEVER, now_ns, sleep_until, wake_sleepers
-from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Renewal
+from redbolt._engine import Renewal
+from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._engine.settings import Grant
 from redbolt.errors import LockError
 

@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Engine, Event
+from redbolt._engine import Engine, Event
+from redbolt._engine.contract import NODE_READY, TRACKING_LOST, TTL_REPORTED
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw

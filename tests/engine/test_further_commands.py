@@ -9,7 +9,8 @@ import pytest
 from redis import Redis
 
 from redbolt import Node
-from redbolt._engine import MAX_VALUE, TOO_LONG, Settings, engine_for
+from redbolt._engine import Settings, engine_for
+from redbolt._engine.contract import MAX_VALUE, TOO_LONG
 from redbolt._engine.event_loop import loop_engine
 from redbolt._redis.commands import ACQUIRE, COMMIT, EXISTS, IS_OWNER, REENTRANT_ACQUIRE, RELEASE
 from redbolt._redis.packing import MAX_PACKED, pack_arguments, pack_command

@@ -8,15 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import (
-    KEY_CHANGED,
-    MAX_KEY,
-    MAX_REPLY,
-    NODE_READY,
-    TRACKING_LOST,
-    TTL_REPORTED,
-    Event,
-)
+from redbolt._engine import Event
+from redbolt._engine.contract import KEY_CHANGED, MAX_KEY, MAX_REPLY, NODE_READY, TRACKING_LOST, TTL_REPORTED
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode

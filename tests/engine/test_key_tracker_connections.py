@@ -12,7 +12,8 @@ import redis.connection
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import HUNG_UP, KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED, Event, engine_for
+from redbolt._engine import Event, engine_for
+from redbolt._engine.contract import HUNG_UP, KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, YES

@@ -15,7 +15,8 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import NODE_READY, TRACKING_LOST, Engine, engine_for
+from redbolt._engine import Engine, engine_for
+from redbolt._engine.contract import NODE_READY, TRACKING_LOST
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.quorum import YES
 from tests.support.clients import SLACK, eventually

@@ -14,7 +14,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import MAILBOX, MESSAGE, NODE_READY, TRACKING_LOST, Event, Settings, thread_tracker
+from redbolt._engine import Event, Settings, thread_tracker
+from redbolt._engine.contract import MAILBOX, MESSAGE, NODE_READY, TRACKING_LOST
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._pure.descriptors import NOBODY, identity
 from redbolt._redis.quorum import YES

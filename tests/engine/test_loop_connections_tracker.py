@@ -7,12 +7,8 @@ from typing import Any
 
 import pytest
 
-from redbolt._engine import (
-    KEY_CHANGED,
-    NODE_READY,
-    TTL_REPORTED,
-    Event,
-)
+from redbolt._engine import Event
+from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._redis.commands import DELETE_RECEIPT, EXISTS
 from redbolt._redis.quorum import GRANTED, OPEN, YES
 from tests.engine.loop_connections.helpers import urls

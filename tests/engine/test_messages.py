@@ -2,7 +2,7 @@
 
 import pytest
 
-from redbolt._engine import MAILBOX, MAX_KEY, MESSAGE
+from redbolt._engine.contract import MAILBOX, MAX_KEY, MESSAGE
 from tests.support.clients import raw
 from tests.support.key_trackers import armed, changed, heard
 

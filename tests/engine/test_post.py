@@ -11,7 +11,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from redbolt._engine import MAX_KEY, Engine
+from redbolt._engine import Engine
+from redbolt._engine.contract import MAX_KEY
 from redbolt._redis.commands import ACQUIRE, DELETE_RECEIPT, RELEASE
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode

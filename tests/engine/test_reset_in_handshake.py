@@ -4,7 +4,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from redbolt._engine import HUNG_UP, NODE_READY, TRACKING_LOST
+from redbolt._engine.contract import HUNG_UP, NODE_READY, TRACKING_LOST
 from tests.support.key_trackers import LIMIT, heard
 from tests.support.proxy import FaultProxy
 from tests.support.twemproxy import HOST, sharding_proxy

@@ -13,7 +13,8 @@ from collections.abc import Callable
 import pytest
 
 from redbolt._base import clock as _clock
-from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED, Engine
+from redbolt._engine import Engine
+from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._redis.commands import ACQUIRE, RELEASE, SET_TIME
 from redbolt._redis.quorum import YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes

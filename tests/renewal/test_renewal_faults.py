@@ -11,7 +11,8 @@ import pytest
 
 import redbolt
 from redbolt._base import clock as _clock
-from redbolt._engine import GONE, UNANSWERED, Engine
+from redbolt._engine import Engine
+from redbolt._engine.contract import GONE, UNANSWERED
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import give_up_ns
 from redbolt.local import LocalNode, LocalNodes

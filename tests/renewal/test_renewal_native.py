@@ -22,7 +22,8 @@ import pytest
 
 import redbolt
 from redbolt._base import clock as _clock
-from redbolt._engine import RAN_OUT, Engine, Settings, engine_for
+from redbolt._engine import Engine, Settings, engine_for
+from redbolt._engine.contract import RAN_OUT
 from redbolt._redis.commands import EXTEND, HAND_OFF, REENTRANT_HAND_OFF, REENTRANT_SET_COUNT, RELEASE
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw

@@ -2,23 +2,6 @@
 
 from redbolt._engine.choice import EngineChoice, choose, engine
 from redbolt._engine.contract import (
-    GONE,
-    HELD_TOO_LONG,
-    HUNG_UP,
-    KEY_CHANGED,
-    MAILBOX,
-    MAX_KEY,
-    MAX_REPLY,
-    MAX_VALUE,
-    MESSAGE,
-    NODE_READY,
-    RAN_OUT,
-    READABLE,
-    TOO_LONG,
-    TRACKING_LOST,
-    TTL_REPORTED,
-    UNANSWERED,
-    WRITABLE,
     Engine,
     Event,
     LoopAdapter,
@@ -26,30 +9,12 @@ from redbolt._engine.contract import (
     Renewal,
     Votes,
     WakeEvent,
-    common_order,
 )
 from redbolt._engine.factory import chosen, engine_for, is_of_slot
 from redbolt._engine.registry import close_engines, engines, on_close, on_idle
 from redbolt._engine.settings import AttemptSettings, Settings
 
 __all__ = [
-    "GONE",
-    "HELD_TOO_LONG",
-    "HUNG_UP",
-    "KEY_CHANGED",
-    "MAILBOX",
-    "MAX_KEY",
-    "MAX_REPLY",
-    "MAX_VALUE",
-    "MESSAGE",
-    "NODE_READY",
-    "RAN_OUT",
-    "READABLE",
-    "TOO_LONG",
-    "TRACKING_LOST",
-    "TTL_REPORTED",
-    "UNANSWERED",
-    "WRITABLE",
     "AttemptSettings",
     "Engine",
     "EngineChoice",
@@ -63,7 +28,6 @@ __all__ = [
     "choose",
     "chosen",
     "close_engines",
-    "common_order",
     "engine",
     "engine_for",
     "engines",

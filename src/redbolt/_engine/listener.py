@@ -14,17 +14,8 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
-from redbolt._engine import (
-    MAILBOX,
-    MESSAGE,
-    NODE_READY,
-    TRACKING_LOST,
-    TTL_REPORTED,
-    Engine,
-    Event,
-    on_close,
-    on_idle,
-)
+from redbolt._engine import Engine, Event, on_close, on_idle
+from redbolt._engine.contract import MAILBOX, MESSAGE, NODE_READY, TRACKING_LOST, TTL_REPORTED
 from redbolt._engine.drivers import WakeEvent
 from redbolt._engine.thread_tracker import ThreadTracker
 

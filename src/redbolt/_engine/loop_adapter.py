@@ -6,11 +6,8 @@ from collections.abc import Callable
 from functools import partial
 
 from redbolt._base.clock import NEVER
-from redbolt._engine import (
-    READABLE,
-    WRITABLE,
-    LoopConnections,
-)
+from redbolt._engine import LoopConnections
+from redbolt._engine.contract import READABLE, WRITABLE
 from redbolt._engine.loop_state import Alarm, Loop
 
 __all__ = ["LoopAdapter"]

@@ -17,7 +17,8 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import MAX_KEY, Engine, Votes
+from redbolt._engine import Engine, Votes
+from redbolt._engine.contract import MAX_KEY
 from redbolt._engine.drivers import SLICE_NS, Attempt, LockSpec, Round, Sender, Step, Wait
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions

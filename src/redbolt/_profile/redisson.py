@@ -6,7 +6,7 @@ from typing import ClassVar, Final
 
 from redbolt._base import process
 from redbolt._base.tokens import client_id, read_client_id
-from redbolt._engine import MAX_KEY
+from redbolt._engine.contract import MAX_KEY
 from redbolt._profile.layout import CommandCall, Layout, related_key
 from redbolt._redis.commands import (
     COUNT_ACQUIRE,

@@ -18,9 +18,9 @@ from itertools import takewhile
 from operator import is_not
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from redbolt import _engine
 from redbolt._base.clock import now_ns
 from redbolt._base.system import select
+from redbolt._engine import contract
 from redbolt._pure import handshake
 from redbolt._pure.node_state import NodeState
 from redbolt._pure.opening import (
@@ -417,7 +417,7 @@ class Connection(Opening):
                     self._be_ready()
                 if self.wanted:
                     self.wanted = False
-                    self.conn_set.notify(_engine.NODE_READY, node.index)
+                    self.conn_set.notify(contract.NODE_READY, node.index)
         if not unanswered:
             self.backlog = 0  # another thread may have added to it at the same time
             if self.run is not None:
@@ -437,11 +437,11 @@ class Connection(Opening):
         elif kind == LETTER and isinstance(subject, bytes) and self.is_used():
             channel, _, text = subject.partition(b" ")
             self.fresh_until_ns = now_ns() + IDLE_NS
-            self.conn_set.notify(_engine.MESSAGE, self.node.index, key_id_of(channel), text)
+            self.conn_set.notify(contract.MESSAGE, self.node.index, key_id_of(channel), text)
         elif isinstance(subject, bytes) and self.is_used():
             key_id = key_id_of(subject) if subject else 0
             self.fresh_until_ns = now_ns() + IDLE_NS
-            self.conn_set.notify(_engine.KEY_CHANGED, self.node.index, key_id)
+            self.conn_set.notify(contract.KEY_CHANGED, self.node.index, key_id)
 
     def discard_input(self) -> bool:
         """Read and discard data. Return False if there is none now, or if the connection has ended (DEAD)."""
@@ -538,10 +538,10 @@ class Connection(Opening):
         if not self.is_used():
             return
         if isinstance(value, bytes):
-            conn_set.notify(_engine.TRACKING_LOST, self.node.index, 0, int(not passes(meaning_of(value))))
+            conn_set.notify(contract.TRACKING_LOST, self.node.index, 0, int(not passes(meaning_of(value))))
         elif isinstance(value, int) and isinstance(request, TtlQuery):
             self.lost = False
-            conn_set.notify(_engine.TTL_REPORTED, self.node.index, request.key_id, value)
+            conn_set.notify(contract.TTL_REPORTED, self.node.index, request.key_id, value)
 
     def _is_outdated(self, request: Request) -> bool:
         """Whether it must not be repeated: it writes nothing, or its token was written or replaced later."""

@@ -12,7 +12,8 @@ from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import select
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import errors_for_any_client
-from redbolt._engine import TRACKING_LOST
+from redbolt._engine import contract
+from redbolt._engine.contract import TRACKING_LOST
 from redbolt._engine.settings import AttemptSettings, Grant, Settings
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
@@ -70,7 +71,7 @@ class Engine:
         self.nodes = nodes
         self._size = len(nodes)
         self._all_nodes = (1 << len(nodes)) - 1  # a bit for each node
-        self._order = _engine.common_order(nodes)[::-1]
+        self._order = contract.common_order(nodes)[::-1]
         self._pool = Pool(nodes)
         self._nodes = self._pool.nodes
         self._round_ns = 0  # how long recent rounds with an adaptive timeout took

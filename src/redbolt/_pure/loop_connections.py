@@ -16,7 +16,8 @@ from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import select
 from redbolt._base.tokens import fresh_token
-from redbolt._engine import READABLE, TRACKING_LOST, WRITABLE, LoopAdapter
+from redbolt._engine import LoopAdapter
+from redbolt._engine.contract import READABLE, TRACKING_LOST, WRITABLE
 from redbolt._engine.settings import AttemptSettings
 from redbolt._pure.connection import HANDSHAKE, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet

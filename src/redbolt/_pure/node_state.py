@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import HUNG_UP
+from redbolt._engine.contract import HUNG_UP
 from redbolt._pure.request import PendingUndo
 from redbolt._pure.resolve import Resolver
 from redbolt._redis.commands import COMMANDS

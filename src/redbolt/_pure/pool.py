@@ -14,9 +14,9 @@ import time
 import weakref
 from functools import partial
 
-from redbolt import _engine
 from redbolt._base import clock, process
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._engine import contract
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import (
     BROKEN,
@@ -208,7 +208,7 @@ class Pool:
             self.conn_sets.add(conn_set)
         if interrupted:
             for node in self.nodes:
-                conn_set.notify(_engine.TRACKING_LOST, node.index)
+                conn_set.notify(contract.TRACKING_LOST, node.index)
         return conn_set
 
     def follow(self, request: Request, conn_set: ConnectionSet, fresh: bool) -> None:
@@ -252,7 +252,7 @@ class Pool:
                         other.fresh_until_ns = 0  # it may lead to the wrong server, too
             if not conn.lost or conn.useless:
                 conn_set.notify(
-                    _engine.TRACKING_LOST, node.index, 0, node.loss_value() if conn.useless else 0
+                    contract.TRACKING_LOST, node.index, 0, node.loss_value() if conn.useless else 0
                 )
             if conn.state == BROKEN:
                 for request, _, _ in conn.unanswered:  # if only the reply was lost, it was executed by now

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import select
-from redbolt._engine import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
+from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import CLOSED_BY_PROGRAM, HANDSHAKE, IDLE_NS, MOST_BACKLOG, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet

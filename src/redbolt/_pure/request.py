@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypeAlias
 
 from redbolt._base import process
-from redbolt._engine import MAX_KEY
+from redbolt._engine.contract import MAX_KEY
 from redbolt._pure.resp import BULK, ERROR, INTEGER, PREPARED, STATUS, Answer, PreparedCommand, Reply, text_of
 from redbolt._redis.commands import TTL
 from redbolt._redis.packing import MAX_PACKED, pack_command

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
-from redbolt._engine import MAILBOX, MAX_KEY, MAX_REPLY, MAX_VALUE, TOO_LONG
+from redbolt._engine.contract import MAILBOX, MAX_KEY, MAX_REPLY, MAX_VALUE, TOO_LONG
 from redbolt._redis.commands import COMMANDS, Command, Decoder
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import FAULT, NO, YES

@@ -12,7 +12,8 @@ from copy import copy
 from typing import Any, Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import TOO_LONG, Votes
+from redbolt._engine import Votes
+from redbolt._engine.contract import TOO_LONG
 from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
 from redbolt._redis.packing import MAX_PACKED, pack_command

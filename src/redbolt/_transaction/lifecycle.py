@@ -14,7 +14,8 @@ from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import Errors
-from redbolt._engine import TOO_LONG, Votes
+from redbolt._engine import Votes
+from redbolt._engine.contract import TOO_LONG
 from redbolt._engine.drivers import Sender, Step
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served, redirection

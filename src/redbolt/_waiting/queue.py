@@ -14,7 +14,8 @@ from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, on_offset
-from redbolt._engine import Engine, Votes, common_order, on_close, on_idle
+from redbolt._engine import Engine, Votes, on_close, on_idle
+from redbolt._engine.contract import common_order
 from redbolt._engine.drivers import LockSpec
 from redbolt._waiting.line import new_line
 from redbolt._waiting.outage import Outage
@@ -102,7 +103,7 @@ class Queue:
 
     @property
     def order(self) -> tuple[int, ...]:
-        """The order in which nodes are asked; see `redbolt._engine.common_order`."""
+        """The order in which nodes are asked; see `redbolt._engine.contract.common_order`."""
         self._order = self._order or common_order(self.engine.nodes)
         return self._order
 

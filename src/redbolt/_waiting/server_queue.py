@@ -16,7 +16,8 @@ from zlib import crc32
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine import MAX_KEY, Engine, Settings
+from redbolt._engine import Engine, Settings
+from redbolt._engine.contract import MAX_KEY
 from redbolt._engine.drivers import Attempt, Sender
 from redbolt._redis.commands import ACQUIRE, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT, Command
 from redbolt._redis.keys import has_stray_braces, related_key

@@ -14,7 +14,8 @@ from typing import Any, Final, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import MESSAGE, Settings, Votes
+from redbolt._engine import Settings, Votes
+from redbolt._engine.contract import MESSAGE
 from redbolt._engine.drivers import SLICE_NS, Attempt, Sender, Step, Wait
 from redbolt._engine.outcomes import causes, foreign_key, unavailable_error
 from redbolt._redis.commands import HAND_OFF

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from redbolt._base.clock import NEVER
-from redbolt._engine import HUNG_UP, KEY_CHANGED, NODE_READY, TTL_REPORTED
+from redbolt._engine.contract import HUNG_UP, KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._engine.drivers import Sender, Wait
 from redbolt._engine.listener import Listener, board_for
 from redbolt._waiting.queue import Queue, Waiting

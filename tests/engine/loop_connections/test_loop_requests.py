@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from redbolt._engine import MAX_KEY, Votes
+from redbolt._engine import Votes
+from redbolt._engine.contract import MAX_KEY
 from redbolt._redis.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,

@@ -15,7 +15,8 @@ import redis
 import redis.connection
 
 import redbolt
-from redbolt._engine import MAX_REPLY, engine_for
+from redbolt._engine import engine_for
+from redbolt._engine.contract import MAX_REPLY
 from redbolt._redis.commands import EXISTS, IS_OWNER, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from tests.engine.loop_faults.helpers import LONG, Beat, retire

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 import redbolt._pure
-from redbolt._engine import NODE_READY, TRACKING_LOST, TTL_REPORTED, Settings
+from redbolt._engine import Settings
+from redbolt._engine.contract import NODE_READY, TRACKING_LOST, TTL_REPORTED
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._pure.request import key_id_of
 from redbolt._redis.commands import ACQUIRE, EXISTS, RELEASE

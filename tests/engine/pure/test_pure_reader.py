@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 
-from redbolt._engine import MAX_KEY, MAX_REPLY
+from redbolt._engine.contract import MAX_KEY, MAX_REPLY
 from redbolt._pure.resp import (
     ERROR,
     OTHER,

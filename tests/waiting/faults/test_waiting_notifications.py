@@ -193,6 +193,7 @@ def test_a_key_of_another_type(deployment: Deployment, caplog: pytest.LogCapture
     assert len(caplog.messages) == 1
 
 
+@pytest.mark.timing
 @only(
     ("value", "said"),
     [("5", "holds '5' and never expires"), ("x\n" * 99, "x\\n...' and never"), ("0123456789abcdef" * 2, "")],
@@ -204,6 +205,7 @@ def test_a_lock_that_is_named_like_its_data(deployment, caplog, clock, value, sa
     waiting = deployment.waiter()
     clock(1)
     eventually(lambda: all(calls(server, "GETRANGE") for server in deployment.servers))
+    eventually(lambda: caplog.messages or not said)
     with (
         pytest.raises(redbolt.LockTimeout, match=re.escape(said or "somebody")),
         deployment.lock(blocking=False),
