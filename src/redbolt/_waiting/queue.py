@@ -35,6 +35,7 @@ _LONGEST_YIELD_NS: Final = 110_000_000  # redis-py polls every 100 ms
 class Waiting(str):
     """The method of waiting: "queue", "tracking", "channel" or "polling"; ``reason`` says why."""
 
+    __slots__ = ("reason",)
     reason: str
 
     def __new__(cls, method: str, reason: str) -> Waiting:
