@@ -55,7 +55,11 @@ class RedisServers:
         return max(found)
 
     def snapshot(self):
-        return [{key: store.dump(key) for key in store.scan_iter()} for store in self._current_stores()]
+        """Without the latches of earlier releases, which vanish at any moment."""
+        return [
+            {key: store.dump(key) for key in store.scan_iter() if b"unlock_latch" not in key}
+            for store in self._current_stores()
+        ]
 
     def restore(self, snapshot):
         """Replace all data, in one step on each server."""

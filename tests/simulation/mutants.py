@@ -49,7 +49,7 @@ _Patches = Iterator[contextlib.AbstractContextManager[object]]
 def sent_as(command: Command, *form: Part) -> _Patches:
     """Always send a command in this variant, whatever the server supports."""
     plans = list(resp.PREPARED)
-    plans[command.index] = resp.PreparedCommand(replace(command, variants=(form,), native=1))
+    plans[command.index] = resp.PreparedCommand(replace(command, variants=(form,)))
     for module in (maintenance, engine, loop_connections, request, resp):
         yield mock.patch.object(module, "PREPARED", tuple(plans))
 
