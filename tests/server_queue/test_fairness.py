@@ -160,4 +160,6 @@ def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey
     for waiter in waiters:
         waiter.result()
     for name in *makers, "Leader":
-        assert 0 < sum(name in words for words in seen) <= 2 * 2 * took, name
+        # For a fair lock, a process sends three requests every 1.5 s: both ends of the span may have some.
+        edge = 3 if name == "Fair" else 0
+        assert 0 < sum(name in words for words in seen) <= 2 * (2 * took + edge), name

@@ -1,5 +1,6 @@
 """A process that loops on a lock yields to others. Where there are none, that does no harm."""
 
+import uuid
 from functools import partial
 
 import pytest
@@ -22,12 +23,13 @@ def run(lock, clock, seconds=0.1):
 
 @pytest.mark.timing
 def test_it_asks_for_the_queue_once_in_a_run(engine_kind, valkey, clock):
-    lock = redbolt.Lock(valkey.url, "name", 60, engine=engine_kind)
+    name = uuid.uuid4().hex.encode()  # the turns of an earlier test would count towards the run
+    lock = redbolt.Lock(valkey.url, name, 60, engine=engine_kind)
     run(lock, clock, 0.002)
     raw(valkey, "CONFIG", "RESETSTAT")
     for _ in range(RUN_TURNS - 1):
         with lock:
-            assert raw(valkey, "KEYS", "*") == [b"name"]
+            assert raw(valkey, "KEYS", "*") == [name]
     assert calls(valkey, "ZRANGE") == 1
 
 
