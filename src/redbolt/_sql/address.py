@@ -23,6 +23,7 @@ class Address(NamedTuple):
         settings: the arguments of the driver.
         shown: for messages; it has no password.
         table: differs for addresses that may lead to different tables.
+        key: equal for addresses that may share connections.
         engine: opens the connections, so that its hooks run; None to use the settings.
     """
 
@@ -30,6 +31,7 @@ class Address(NamedTuple):
     settings: dict[str, Any]
     shown: str
     table: str
+    key: object
     engine: Any = None
 
     @property
@@ -71,7 +73,7 @@ def read_address(given: Any) -> Address:
     if given.dialect.is_async or given.driver not in address.dialect.DRIVERS:
         return address
     table = address.table if given.url.database else f"engine {id(given)}"  # a creator or a hook knows it
-    return address._replace(engine=given, table=table)
+    return address._replace(engine=given, table=table, key=given)
 
 
 @lru_cache(64)
@@ -91,4 +93,4 @@ def _of_settings(kind: str, settings: dict[str, Any]) -> Address:
     shown = f"{kind}://{place}/{settings.get('dbname') or settings.get('database') or ''}"
     # On PostgreSQL, these choose the schema.
     more = [settings.get(name) for name in ("user", "options", "service") if kind == "postgresql"]
-    return Address(kind, settings, shown, f"{shown} {more}")
+    return Address(kind, settings, shown, f"{shown} {more}", f"{kind} {settings}")

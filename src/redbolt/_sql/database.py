@@ -153,7 +153,7 @@ class Database:
             self._used_ns = now_ns()
             if self._thread is None and not in_background:  # it also closes the connections
                 self._start()
-        self.fault, self.replied_ns = "", now_ns()
+        self.fault, self.replied_ns = "", self._used_ns
         return rows
 
     @contextmanager
@@ -248,9 +248,8 @@ _lock = threading.RLock()
 def database_at(address: Address) -> Database:
     """The database of this process with these settings."""
     process.check_process()
-    key = address.engine or (address.kind, repr(address.settings))
     with _lock:
-        return _databases.get(key) or _databases.setdefault(key, Database(address))
+        return _databases.get(address.key) or _databases.setdefault(address.key, Database(address))
 
 
 def _close() -> None:

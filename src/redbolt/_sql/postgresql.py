@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import selectors
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Final
 
 from redbolt._base.clock import now_ns
 from redbolt._base.extras import missing_extra
+from redbolt._base.system import select
 from redbolt._sessions.backend import Unavailable
 from redbolt._sql.dialect import ADD, COLUMNS, FREE, TAKE, Conflict, NoTable, Rows, Statements, Values
 from redbolt.errors import SetupError
@@ -44,7 +44,7 @@ STATEMENTS: Final = Statements.of(
     delete="DELETE FROM redbolt_locks",
 )
 _KEYWORDS: Final = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.get_defaults())
-_BYTEA, _BIGINT = 17, 20
+_BYTEA, _BIGINT, _FAILED = 17, 20, int(psycopg.pq.ExecStatus.FATAL_ERROR)
 # A failure to connect has no code.
 _REFUSED: Final = (
     "password|authentication failed|does not exist|pg_hba|permission denied for|not permitted|no such "
@@ -91,8 +91,8 @@ class Connection:
             refusal = re.search(f".*({_REFUSED}).*", str(error))  # it has a line for each address
             raise SetupError(refusal[0]) if refusal else Unavailable(str(error).partition("\n")[0]) from error
         self._link = self._opened.pgconn
-        self._selector = getattr(selectors, "PollSelector", selectors.SelectSelector)()
-        self._selector.register(self._link.socket, selectors.EVENT_READ)
+        self._poll = select.poll()
+        self._poll.register(self._link.socket, select.POLLIN)
 
     def run(self, statement: str, values: Values, until_ns: int) -> Rows:
         text, names = _numbered(statement)
@@ -104,9 +104,9 @@ class Connection:
             link.send_query_params(text, data, types, [1] * len(data), 1)
             while True:
                 while (is_unsent := link.flush()) or link.is_busy():
-                    if (left := (until_ns - now_ns()) / 1e9) <= 0:
+                    if (left := (until_ns - now_ns()) / 1e6) <= 0:
                         raise Unavailable("no reply in time")
-                    self._selector.select(0.001 if is_unsent else left)
+                    self._poll.poll(1 if is_unsent else left)
                     link.consume_input()
                 if (result := link.get_result()) is None:
                     return _rows(results[-1])  # an error of the commit follows the rows
@@ -119,7 +119,7 @@ class Connection:
 
 
 def _rows(result: Any) -> Rows:
-    if result.status == psycopg.pq.ExecStatus.FATAL_ERROR:
+    if result.status == _FAILED:
         code = (result.error_field(psycopg.pq.DiagnosticField.SQLSTATE) or b"08").decode()
         text = result.error_message.decode(errors="replace").partition("\n")[0]
         if code == "42P01":
