@@ -214,6 +214,7 @@ def test_a_granted_try_is_not_undone(engine_of) -> None:
 
 
 @pytest.mark.timing
+@pytest.mark.every_case
 def test_the_undo_follows_an_unanswered_try_on_its_connection(engine_of) -> None:
     with ScriptedNode(
         [expect("SET"), expect(is_delete), send(OK + b":1\r\n"), serve(by_name(SET=OK))]

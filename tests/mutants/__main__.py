@@ -23,6 +23,8 @@ def run_mutant(built: Path, mutant: Mutant) -> Outcome:
     switch = {SWITCH: str(MUTANTS.index(mutant))}
     with mutated(built, mutant) as copy:
         first = run_pytest(copy, "--quick", *mutant.tests, **switch)
+        if first.status == 5:  # none is quick: fairness needs real time
+            first = run_pytest(copy, *mutant.tests, "-k", "Lock and not Write and not Reentrant", **switch)
         return first if first.objection() else run_pytest(copy, *reversed(first.failures), **switch)
 
 

@@ -34,7 +34,7 @@ class Outcome(NamedTuple):
         if accident := ACCIDENT.search(self.output):
             return f"died by accident: {accident[0]}"
         if self.status == 5:
-            return "`make test` runs none of its tests"
+            return "none of its tests has run"
         if self.status not in (0, 1):
             return f"pytest ended with status {self.status}"
         killed = {engine for case in self.failures for engine in _engines_of(case)}
