@@ -141,7 +141,7 @@ def eventually(predicate: Callable[[], T], timeout: float = 5.0, what: str = "")
 
     Args:
         predicate: called at least once, and once more after the time is up.
-        timeout: seconds (x SLACK) after which it raises AssertionError; default 5.
+        timeout: seconds (x SLACK) after which it raises `Late`; default 5.
         what: a description of the condition, for the error message.
     """
     limit = timeout * SLACK
@@ -160,6 +160,6 @@ def eventually(predicate: Callable[[], T], timeout: float = 5.0, what: str = "")
             cause = error
         if late:
             last = f"it raised {cause}" if cause else f"it was {value!r}"
-            raise AssertionError(f"not within {limit:g} s: {what or predicate}; at last {last}") from cause
+            raise Late(f"not within {limit:g} s: {what or predicate}; at last {last}") from cause
         time.sleep(pause)
         pause = min(pause * 1.5, 0.05)
