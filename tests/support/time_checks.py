@@ -12,7 +12,7 @@ class Late(AssertionError):
 
 @contextmanager
 def check_of_time(*also: type[Exception]) -> Iterator[None]:
-    """Say that the assertions in this block fail if the machine stalls, and that none of them is about safety.
+    """Say that a stall can fail the assertions in this block, and that none of them is about safety.
 
     Args:
         also: errors that a stall causes here too, such as `LockLost` at the end of a short lease.
