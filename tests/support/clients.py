@@ -16,6 +16,8 @@ from redis.backoff import NoBackoff
 from redis.connection import AbstractConnection
 from redis.retry import Retry
 
+from tests.support.time_checks import Late
+
 from .resp import command
 
 T = TypeVar("T")
