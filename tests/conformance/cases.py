@@ -36,8 +36,6 @@ def cases(name, needs, fits, features, lacks, kinds_of_callers):
             is_its_turn = (engine, callers) == variants[(number + len(name)) % len(variants)]
             if is_its_turn and not (markers or features or lacks):
                 markers.append("every_case")
-            if lock_type.needs == "quorum":
-                markers.append("timing")  # by default, a node has 50 ms to answer
             yield pytest.param(
                 engine,
                 (deployment, lock_type, callers),

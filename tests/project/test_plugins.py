@@ -1,11 +1,14 @@
 """The suite's own pytest plugins: which cases run, and how often."""
 
+import os
 import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from tests.conformance.lock_types import TYPES
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
@@ -46,23 +49,98 @@ def test_third(): pytest.skip("only on Linux")
 """
 
 FAILURES = """
-attempts = []
-def test_plain():
-    attempts.append("plain")
-    assert attempts.count("plain") == 2
+import redbolt
+from tests.support.clients import eventually
+from tests.support.time_checks import check_of_time
+def late():
+    with check_of_time():
+        assert 2 < 1
+def deadline():
+    eventually(lambda: False, 0)
+def unavailable():
+    raise redbolt.NodesUnavailable("no answer")
+def lost():
+    raise redbolt.LockLost("gone")
+def lost_as_foreseen():
+    with check_of_time(redbolt.LockLost):
+        lost()
+def unsafe():
+    assert ["one", "another"] == ["one"]
+def not_raised():
+    with check_of_time(), pytest.raises(redbolt.LockLost):
+        pass
+def after(first, second):
+    try:
+        first()
+    finally:
+        second()
+def unsafe_then_late():
+    after(unsafe, late)
+def unsafe_then_unavailable():
+    after(unsafe, unavailable)
+def late_then_unsafe():
+    after(late, unsafe)
+def late_then_lost():
+    after(late, lost)
+def group():
+    raise ExceptionGroup("of tasks", [TimeoutError(), AssertionError("two holders")])
+failures = pytest.mark.parametrize("fail", [
+    late, deadline, unavailable, lost, lost_as_foreseen, unsafe, not_raised, unsafe_then_late,
+    unsafe_then_unavailable, late_then_unsafe, late_then_lost, group,
+])
+@pytest.fixture
+def is_first(request, seen=set()):
+    yield request.node.name not in seen
+    seen.add(request.node.name)
+def set_clock(seconds):
+    time.time = lambda real=time.time: real() + seconds
+@failures
+def test_plain(is_first, fail):
+    is_first and fail()
+@failures
 @pytest.mark.timing
-@pytest.mark.parametrize("needed", [2, 3])
-def test_timed(needed):
-    attempts.append(needed)
-    assert attempts.count(needed) == needed
-def test_clock():
-    time.time = lambda real=time.time: real() + 60
-    assert False
+def test_timed(is_first, fail):
+    is_first and fail()
+@failures
+def test_forward(is_first, fail):
+    set_clock(60)
+    is_first and fail()
+@failures
+def test_back(is_first, fail):
+    set_clock(-60)
+    is_first and fail()
+@pytest.mark.timing
+def test_always_late():
+    late()
+@pytest.mark.timing
+def test_unsafe_teardown(is_first, request):
+    if is_first:
+        request.addfinalizer(unsafe)
+        late()
+"""
+
+# The servers forget the first holder of each case, so that a rival gets in. A second attempt would pass.
+RARE_FAULT = """
+import pytest
+seen = set()
+def pytest_itemcollected(item):
+    item.add_marker("timing")
+@pytest.fixture(autouse=True)
+def _forgetful_servers(request, _leaves_nothing, scene):
+    enter = scene.enter
+    def enter_and_forget(*entry):
+        visit = enter(*entry)
+        scene.servers.erase()
+        return visit
+    if request.node.name not in seen:
+        scene.enter = enter_and_forget
+    seen.add(request.node.name)
 """
 
 NEIGHBOURS = """
 from pathlib import Path
 from tests.support.clients import eventually
+from tests.support.time_checks import check_of_time
 pytestmark = pytest.mark.timing
 busy, failed = (Path(__file__).with_name(name) for name in ("busy", "failed"))
 def test_noisy():
@@ -74,7 +152,8 @@ def test_sensitive():
     eventually(lambda: busy.exists() or failed.exists(), 30)
     disturbed = busy.exists()
     failed.touch()
-    assert not disturbed
+    with check_of_time():
+        assert not disturbed
 """
 
 
@@ -118,12 +197,37 @@ def test_a_quick_case_that_misses_a_program_fails_in_ci(tmp_path, monkeypatch, i
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
-def test_only_timing_tests_get_a_second_attempt(tmp_path, workers):
+def test_only_checks_of_time_get_a_second_attempt(tmp_path, workers):
     output = run(tmp_path, FAILURES, "-n", workers)
-    assert cases("PASSED", output) == ["timed[2]"]
-    assert cases("FAILED", output) == ["plain", "timed[3]"]
-    assert re.search(r"tried a second time =+\n.*test_timed\[2\].*\n.*test_timed\[3\]", output)
-    assert "test_clock failed while the wall clock was set" in output
+    of_time = ["late", "deadline", "unavailable", "lost_as_foreseen", "late_then_lost"]
+    excused = [f"{test}[{failure}]" for test in ("timed", "forward", "back") for failure in of_time]
+    assert cases("PASSED", output) == sorted([*excused, "forward[lost]"])
+    assert "skipped" not in output
+    assert re.search(r"tried a second time =+\n(.*\n)*.*test_always_late - ", output)
+
+
+def test_a_fault_of_exclusion_in_the_first_attempt_fails_the_run_for_each_type(tmp_path, monkeypatch):
+    (tmp_path / "rare_fault.py").write_text(RARE_FAULT)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    rule = "tests/conformance/test_conformance.py::test_a_block_begins_held_and_leaves_the_lock_free"
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-p",
+        "rare_fault",
+        "--quick",
+        "-k",
+        "valkeys",
+        "--tb=line",
+        rule,
+    ]
+    ran = subprocess.run([*command, "-m", "every_case"], cwd=ROOT, capture_output=True, text=True)
+
+    failed = re.findall(r"^FAILED .*\[valkeys-(.*?)-(?:threads|tasks)-", ran.stdout, re.MULTILINE)
+    assert sorted(failed) == sorted(lock_type.name for lock_type in TYPES), ran.stdout
+    assert "tried a second time" not in ran.stdout
+    assert ran.returncode == 1
 
 
 def test_a_second_attempt_runs_alone(tmp_path):

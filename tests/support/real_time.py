@@ -1,17 +1,41 @@
-"""A pytest plugin for failures that the machine may cause: a missed time limit, a wall clock that was set."""
+"""A pytest plugin for failures that the machine may cause: a missed time limit, a wall clock that was set.
+
+Only these get a second attempt. Any other failure is final, in every test: a rare race fails just once too.
+"""
 
 from __future__ import annotations
 
 import fcntl
+import queue
+import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import redis
 from _pytest.runner import runtestprotocol
 
+import redbolt
+from tests.support.time_checks import Late
+
 CLOCK_SET = 0.05  # seconds: corrections of a running clock are much smaller
+
+# These say that a time limit has passed, and nothing about who holds a lock or what was written.
+TIME_LIMITS = (
+    Late,
+    TimeoutError,
+    queue.Empty,
+    subprocess.TimeoutExpired,
+    redis.TimeoutError,
+    redbolt.LockTimeout,
+    redbolt.NodesUnavailable,
+    redbolt.ReleaseUnconfirmed,
+)
+FAILED_CHECKS = (AssertionError, pytest.fail.Exception)
+
+ERRORS = pytest.StashKey[list[BaseException]]()  # of the set-up, the call and the teardown of an attempt
 
 
 def _ahead() -> float:
@@ -36,32 +60,76 @@ def _machine(item: pytest.Item, mode: int) -> Iterator[None]:
             fcntl.flock(machine, fcntl.LOCK_UN)  # a forked child may keep the file open
 
 
-def _attempt(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
-    """Run a test, and report a failure as a skip if the wall clock was set meanwhile. When a virtual machine
-    is migrated, it stops for seconds; then its clock is set, and leases expire too early on the servers.
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    """An error, and those that were on their way when it was raised. What `Late` wraps is left out."""
+    while error is not None:
+        yield error
+        if isinstance(error, Late) and error.__cause__ is not None:
+            error = error.__cause__
+        error = error.__context__
+
+
+def _is_excused(error: BaseException, excuses: tuple[type[BaseException], ...]) -> bool:
+    """Whether an error is one of ``excuses``, or follows from a check of time, and hides no other check."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(_is_excused(member, excuses) for member in error.exceptions)
+    if isinstance(error, pytest.PytestUnhandledThreadExceptionWarning) and error.__cause__ is not None:
+        return _is_excused(error.__cause__, excuses)
+
+    chain = list(_chain(error))
+    if any(isinstance(link, FAILED_CHECKS) and not isinstance(link, Late) for link in chain):
+        return False
+    return isinstance(error, excuses) or any(isinstance(link, Late) for link in chain)
+
+
+def _deserves_second_attempt(item: pytest.Item, clock_step: float) -> bool:
+    """When a virtual machine is migrated, it stops for seconds, and then its wall clock is set. That can make
+    any test miss a time limit. A step forward also ends leases early on the servers.
     """
+    if clock_step > CLOCK_SET:
+        excuses = (*TIME_LIMITS, redbolt.LockLost)
+    elif clock_step < -CLOCK_SET or item.get_closest_marker("timing"):
+        excuses = TIME_LIMITS
+    else:
+        return False
+
+    errors = item.stash[ERRORS]
+    return bool(errors) and all(_is_excused(error, excuses) for error in errors)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.failed and call.excinfo is not None:
+        item.stash[ERRORS].append(call.excinfo.value)
+    return report
+
+
+def _attempt(item: pytest.Item, nextitem: pytest.Item | None) -> tuple[list[pytest.TestReport], bool]:
+    """Run a test. Returns its reports, and whether the machine may have made it fail."""
+    item.stash[ERRORS] = []
     before = _ahead()
     reports = runtestprotocol(item, nextitem=nextitem, log=False)
-    step = _ahead() - before
-    for report in reports:
-        if report.failed and abs(step) > CLOCK_SET:
-            reason = f"{item.name} failed while the wall clock was set by {step:+.2f} s"
-            report.outcome = "skipped"
-            report.longrepr = str(item.path), (item.location[1] or 0) + 1, reason
-    return reports
+    is_excused = _deserves_second_attempt(item, _ahead() - before)
+    del item.stash[ERRORS]  # their frames would keep the test's connections open
+    return reports, is_excused
 
 
 def pytest_runtest_protocol(item: pytest.Function, nextitem: pytest.Item | None) -> bool:
-    """Give a test that is marked `timing`, and no other, a second attempt, while the other workers wait."""
+    """Run a test, and once more if only checks of time have failed. Other `timing` tests wait meanwhile."""
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     with _machine(item, fcntl.LOCK_SH):
-        reports = _attempt(item, nextitem)
-    failure = next((report for report in reports if report.failed), None)
-    if failure and item.get_closest_marker("timing"):
+        reports, is_excused = _attempt(item, nextitem)
+
+    if is_excused:
+        failure = next(report for report in reports if report.failed)
         crash = getattr(failure.longrepr, "reprcrash", failure.longrepr)
         with _machine(item, fcntl.LOCK_EX):
-            reports = _attempt(item, nextitem)
+            reports, _ = _attempt(item, nextitem)
         reports[0].first_failure = str(crash).partition("\n")[0]
+
     for report in reports:
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
@@ -72,6 +140,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     reports = [report for group in terminalreporter.stats.values() for report in group]
     retried = [report for report in reports if hasattr(report, "first_failure")]
     if retried:
-        terminalreporter.section("timing tests that were tried a second time", yellow=True)
+        terminalreporter.section("tests that were tried a second time", yellow=True)
         for report in retried:
             terminalreporter.line(f"{report.nodeid} - {report.first_failure}")
