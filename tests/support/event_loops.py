@@ -23,6 +23,7 @@ from redbolt._redis.quorum import GRANTED, drift_ns
 from .clients import SLACK, HasAddress, raw
 from .requests import KEY, LIMIT, TOKEN
 from .scripted import Peer, ScriptedNode
+from .time_checks import Late, check_of_time
 
 try:
     import uvloop
@@ -132,7 +133,8 @@ async def soon(predicate: Callable[[], T], timeout: float = 5.0, what: str = "")
             last = repr(result)
         except AssertionError as error:
             last = error
-        assert not late, f"not within {timeout * SLACK:g} s: {what or predicate}; at last {last}"
+        if late:
+            raise Late(f"not within {timeout * SLACK:g} s: {what or predicate}; at last {last}")
         await asyncio.sleep(pause)
         pause = min(pause * 1.5, 0.02)
 
@@ -362,5 +364,6 @@ async def within(seconds: float, awaitable: Awaitable[T]) -> T:
     started = now_ns()
     result = await awaitable
     took = (now_ns() - started) / 1e9
-    assert took < seconds * SLACK, f"it took {took:.3f} s"
+    with check_of_time():
+        assert took < seconds * SLACK, f"it took {took:.3f} s"
     return result

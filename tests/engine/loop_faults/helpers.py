@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import time
+from itertools import pairwise
 from typing import Any
 
-from tests.support.clients import SLACK
 from tests.support.event_loops import (
     Asker,
 )
+from tests.support.machine_stalls import Moment, Stalls
+from tests.support.time_checks import check_of_time
 
 LONG = 20.0  # seconds: a timeout that expires only if the test moves the clock
 
@@ -21,28 +22,37 @@ def urls(nodes: Any) -> list[str]:
 class Beat:
     """A task that wakes every few milliseconds, and fails the test if the loop was blocked.
 
-    The limit is in seconds (x SLACK). The default is above what a busy machine adds, and far below LONG.
+    Time in which the machine did not run the loop's thread does not count, so the limit needs no SLACK.
+
+    Args:
+        limit: the seconds for which the loop may be blocked at a stretch.
     """
 
-    def __init__(self, limit: float = 2.0) -> None:
-        self.limit = limit * SLACK
-        self.longest = 0.0
-        self._task = asyncio.create_task(self._run())
+    def __init__(self, limit: float = 0.4) -> None:
+        self._limit = limit
+        self._beats: list[Moment] = []
 
     async def _run(self) -> None:
         while True:
-            started = time.monotonic()
             await asyncio.sleep(0.005)
-            self.longest = max(self.longest, time.monotonic() - started)
+            self._beats.append(Moment.now())
 
     async def __aenter__(self) -> Beat:
+        self._stalls = Stalls()
+        self._beats.append(Moment.now())
+        self._task = asyncio.create_task(self._run())
         return self
 
     async def __aexit__(self, *error: object) -> None:
+        self._beats.append(Moment.now())
+        self._stalls.stop()
         self._task.cancel()
         await asyncio.sleep(0)
+
         if error == (None, None, None):
-            assert self.longest < self.limit, f"the loop stood still for {self.longest:.3f} s"
+            longest = max(self._stalls.time_without_them(*span) for span in pairwise(self._beats))
+            with check_of_time():
+                assert longest < self._limit, f"the loop stood still for {longest:.3f} s"
 
 
 def retire(asker: Asker) -> None:
