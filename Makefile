@@ -1,7 +1,7 @@
 # Each target does all the set-up it needs: the virtual environment, the dependencies, the extension.
 #
 #   make test PYTHON=python3.13 VENV=.venv-3.13     another Python, beside the first
-#   make test ARGS="-k lock -x"                     arguments for pytest (bench, mutants, soak: for those)
+#   make test ARGS="-k lock -x"                     arguments for pytest (bench, instructions, mutants, soak: for those)
 #   .ci/bare make test                              with all optional programs hidden, as CI runs it
 #
 # Tests mostly wait, so several processes share them, also on two cores; with ARGS there is one. One process may starve
@@ -29,7 +29,7 @@ OLDEST_TESTS ?= $(addsuffix .py,$(addprefix tests/lock/test_,errors node adoptio
 	tests/sql/test_sql.py::test_any_two_names_are_two_locks tests/sql/test_sql.py::test_a_lock_outlives_its_connections_and_a_fork \
 	$(addprefix tests/monitoring/test_exporters.py::test_,prometheus opentelemetry)
 
-.PHONY: setup bench bench-micro test test-rest test-all test-oldest test-types test-windows lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
+.PHONY: setup bench bench-micro instructions test test-rest test-all test-oldest test-types test-windows lint format sanitize wheel release-check mutants peer-suites soak simulate history docs clean
 .DEFAULT_GOAL := setup
 
 setup: $(VENV)/.core
@@ -53,6 +53,10 @@ bench: setup
 bench-micro: setup
 	$(PYTEST) bench/micro --benchmark-warmup=on --benchmark-disable-gc --benchmark-max-time=0.5 \
 		--benchmark-group-by=group --benchmark-sort=name --benchmark-columns=min,median,iqr,rounds $(ARGS)
+
+# Needs valgrind. Fails if a row costs more than was accepted; after a gain, ARGS=--lower records it.
+instructions: setup
+	$(BIN)/python -m bench instructions $(or $(ARGS),--check)
 
 test: setup
 	$(PYTEST) --quick $(or $(ARGS),$(SHARED))

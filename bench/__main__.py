@@ -58,7 +58,8 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         description=__doc__,
         epilog="`python -m bench stock --help`: many contenders for one lock; "
         "`python -m bench handoff --help`: how fast a lock is passed on; "
-        "`python -m bench renew --help`: what it costs that leases are renewed",
+        "`python -m bench renew --help`: what it costs that leases are renewed; "
+        "`python -m bench instructions --help`: what each usual line costs, counted by valgrind",
     )
     add = parser.add_argument
     add(
@@ -333,6 +334,10 @@ def main(argv: Sequence[str]) -> int:
         from bench.renew import command as renew
 
         return renew.main(list(argv[1:]))
+    if argv[:1] == ["instructions"]:
+        from bench.instructions import command as instructions
+
+        return instructions.main(list(argv[1:]))
     args = arguments(argv)
     try:
         return measure(args, argv)

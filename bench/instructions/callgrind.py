@@ -1,0 +1,84 @@
+"""Starts programs under valgrind's tool callgrind, and reads what it has counted."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import statistics
+import subprocess
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.harness.environments import Unavailable
+
+INSTALL = "`apt-get install valgrind` (Debian, Ubuntu) or `dnf install valgrind valgrind-devel` (Fedora)"
+
+
+def require() -> None:
+    """Raise `Unavailable` unless valgrind is installed."""
+    if shutil.which("valgrind") is None:
+        raise Unavailable(f"counting instructions needs valgrind, which is not on PATH: {INSTALL}")
+
+
+def command(dumps: Path, *options: str) -> list[str]:
+    """Return the words that go before a program. Its dumps are named as `dump` says."""
+    plain_text = ["--compress-strings=no", "--compress-pos=no"]
+    output = f"--callgrind-out-file={dumps}"
+    return ["valgrind", "--quiet", "--tool=callgrind", "--vgdb=no", *plain_text, output, *options]
+
+
+def dump(dumps: Path, number: int) -> Path:
+    """Return the file of a program's first, second, ... dump."""
+    return Path(f"{dumps}.{number}")
+
+
+def build_switch(folder: Path) -> Path:
+    """Compile switch.c, and return the library."""
+    if shutil.which("cc") is None:
+        raise Unavailable("counting instructions needs a C compiler, and `cc` is not on PATH")
+
+    library = folder / "switch.so"
+    compiler = ["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("switch.c")]
+    done = subprocess.run(compiler, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise Unavailable(f"cannot compile with valgrind's headers; try {INSTALL}\n{done.stderr}")
+    return library
+
+
+@dataclass(frozen=True)
+class Batch:
+    """Some calls of one row, and the dump that has their instructions."""
+
+    calls: int
+    dump: Path
+
+    def per_call(self) -> float:
+        summary = re.search(rb"^summary: (\d+)", self.dump.read_bytes(), re.MULTILINE)
+        if summary is None or int(summary[1]) == 0:
+            raise Unavailable(f"callgrind has counted nothing in {self.dump.name}")
+        return int(summary[1]) / self.calls
+
+
+def per_call(batches: list[Batch]) -> int:
+    """Return the instructions of a call in the median batch: a timer that goes off in one does not count."""
+    return round(statistics.median(batch.per_call() for batch in batches))
+
+
+def by_function(batches: list[Batch]) -> tuple[Counter[str], Counter[str]]:
+    """Return the instructions of all batches: those in each C function, and those in what it calls."""
+    own: Counter[str] = Counter()
+    called: Counter[str] = Counter()
+    for batch in batches:
+        function = ""
+        costs = own
+        for line in batch.dump.read_text(errors="replace").splitlines():
+            if line.startswith("fn="):
+                function = line.removeprefix("fn=")
+            elif line.startswith("calls="):  # the next line is the cost of these calls
+                costs = called
+            elif line[:1].isdigit():
+                _position, *instructions = line.split()
+                costs[function] += sum(map(int, instructions))
+                costs = own
+    return own, called

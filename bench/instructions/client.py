@@ -1,0 +1,93 @@
+"""Counts the client's rows: one Python process under callgrind runs them all, against an ordinary server."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import itertools
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from bench.harness import environments
+from bench.instructions import callgrind
+from bench.instructions.callgrind import Batch
+from bench.instructions.rivals import ROOT, contending
+from bench.instructions.rows import ROWS, Row, Shop
+from redbolt.local import LocalNodes
+
+WARM_UP = 80
+"""Calls before the count: they connect, load scripts, and let the interpreter specialize its code."""
+BATCHES = 5
+CALLS = 30
+"""In a batch."""
+
+
+@contextmanager
+def counting(rows: list[Row], folder: Path) -> Iterator[Callable[[], dict[str, list[Batch]]]]:
+    """Count in the background. Yields a function that waits for the end, and returns each row's batches."""
+    if not rows:
+        yield dict
+        return
+
+    dumps = folder / "client"
+    valgrind = callgrind.command(dumps, "--instr-atstart=no")
+    program = [sys.executable, "-m", __spec__.name, callgrind.build_switch(folder)]
+
+    def result() -> dict[str, list[Batch]]:
+        if status := process.wait():
+            raise environments.Unavailable(f"the client under valgrind has ended with status {status}")
+
+        numbers = itertools.count(1)
+        return {
+            row.name: [Batch(CALLS, callgrind.dump(dumps, next(numbers))) for _ in range(BATCHES)]
+            for row in rows
+        }
+
+    with LocalNodes(start_timeout=120) as (node,):
+        command = [*valgrind, *program, node.url, *(row.name for row in rows)]
+        with subprocess.Popen(command, cwd=ROOT, env=_environment(), stdin=subprocess.DEVNULL) as process:
+            try:
+                yield result
+            finally:
+                process.kill()
+
+
+def _environment() -> dict[str, str]:
+    """Return an environment in which the same code takes the same instructions each time."""
+    environment = {**os.environ, "PYTHONHASHSEED": "0", "REDBOLT_ENGINE": "native"}
+    for debugging in ("PYTHONMALLOC", "PYTHONDEVMODE", "PYTHONTRACEMALLOC", "PYTHONASYNCIODEBUG"):
+        environment.pop(debugging, None)
+    return environment
+
+
+def _run(row: Row, shop: Shop, calls: int) -> None:
+    for _ in range(calls // row.calls):
+        row.run(shop)
+
+
+def main(library: str, url: str, *names: str) -> None:
+    """Run the rows, with one dump for each batch."""
+    switch = ctypes.PyDLL(library)
+    shop = Shop(url)
+    gc.freeze()  # a full collection would cost as much as hundreds of calls
+    switch.start()
+
+    for name in names:
+        row = ROWS[name]
+        row.add_package()
+        shop.restock()
+        gc.collect()
+        with contending(row, url):
+            _run(row, shop, WARM_UP)
+            for _ in range(BATCHES):
+                switch.zero()
+                _run(row, shop, CALLS)
+                switch.dump()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,204 @@
+"""``python -m bench instructions``: counts what each usual line costs the client and the server.
+
+valgrind counts instructions, so a figure is the same on a busy machine as on a quiet one. It differs
+between builds of Python and of the server, so each is also given as a share of a peer's in the same run.
+The client has the native engine. In a "hot" row, three other processes contend for the lock.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from bench.harness import environments
+from bench.harness.report import json_file
+from bench.instructions import callgrind, client, report, server, shares
+from bench.instructions.callgrind import Batch
+from bench.instructions.rows import CLIENT, ROWS, SERVER, Row, with_peers
+from bench.instructions.shares import Count
+
+RECOUNTS = 2
+"""How often a contended row is counted again before its share is taken to be too high."""
+
+
+def arguments(argv: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench instructions", description=__doc__, epilog="Rows: " + "; ".join(ROWS)
+    )
+    parser.add_argument(
+        "--rows", type=matching, metavar="REGEX", help="only the rows that match, and their peers"
+    )
+    parser.add_argument(
+        "--json",
+        type=json_file,
+        nargs="?",
+        const="-",
+        metavar="FILE",
+        help="write all figures; without FILE to stdout, the table then goes to stderr",
+    )
+
+    add = parser.add_mutually_exclusive_group().add_argument
+    add(
+        "--profile",
+        type=one_row,
+        metavar="ROW",
+        help="say where the instructions of one row go, such as 'client: Lock'",
+    )
+    add(
+        "--check",
+        action="store_true",
+        help="fail if a share is a tenth above the accepted one, or a quarter in a contended row",
+    )
+    add(
+        "--lower",
+        action="store_true",
+        help="record gains and new rows in bench/instructions/accepted.json; raises no share",
+    )
+    add(
+        "--raise",
+        dest="raises",
+        action="store_true",
+        help="accept the higher shares of --rows; give the reason in the commit",
+    )
+
+    args = parser.parse_args(argv)
+    if args.raises and not args.rows:
+        parser.error("--raise needs --rows: name the rows that may cost more")
+    if args.profile and (args.rows or args.json):
+        parser.error("--profile takes neither --rows nor --json")
+    return args
+
+
+def matching(text: str) -> list[Row]:
+    """Return the row that has this name, or else those that match this regular expression."""
+    if text in ROWS:
+        return [ROWS[text]]
+
+    try:
+        rows = [row for name, row in ROWS.items() if re.search(text, name, re.IGNORECASE)]
+    except re.error as error:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a regular expression: {error}") from None
+    if not rows:
+        raise argparse.ArgumentTypeError(f"no row matches {text!r}; --help lists them")
+    return rows
+
+
+def one_row(text: str) -> Row:
+    rows = matching(text)
+    if len(rows) > 1:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} matches several rows: {'; '.join(row.name for row in rows)}"
+        )
+    return rows[0]
+
+
+def installed(row: Row) -> bool:
+    """Install the package that a row needs, or say why the row is left out."""
+    try:
+        row.add_package()
+    except environments.Unavailable as error:
+        print(f"bench: {row.name} is left out: {error}", file=sys.stderr)
+        return False
+    return True
+
+
+@contextmanager
+def batches_of(rows: list[Row]) -> Iterator[dict[str, list[Batch]]]:
+    """Run the rows of the client and those of the server at the same time. Their dumps last for the block."""
+    with tempfile.TemporaryDirectory(prefix="redbolt-instructions-") as name:
+        folder = Path(name)
+        with client.counting([row for row in rows if row.side == CLIENT], folder) as wait_for_client:
+            of_server = server.count([row for row in rows if row.side == SERVER], folder)
+            of_client = wait_for_client()
+        yield of_client | of_server
+
+
+def instructions_of(rows: list[Row]) -> dict[str, int]:
+    with batches_of(rows) as batches:
+        return {name: callgrind.per_call(each) for name, each in batches.items()}
+
+
+def count_again(counts: dict[str, Count], accepted: Mapping[str, float]) -> None:
+    """Count the contended rows that fail again, since they depend on the scheduler; keep the lowest."""
+    for _ in range(RECOUNTS):
+        rows = [count.row for count in counts.values() if count.row.contended and count.fails(accepted)]
+        if not rows:
+            return
+
+        print(f"bench: counting again: {'; '.join(row.name for row in rows)}", file=sys.stderr)
+        again = shares.of(instructions_of(with_peers(rows)))
+        for row in rows:
+            counts[row.name] = min(counts[row.name], again[row.name], key=lambda count: count.share)
+
+
+def publish(counts: Mapping[str, Count], accepted: Mapping[str, float], json_to: str | None) -> None:
+    print(
+        *report.table(counts.values(), accepted),
+        sep="\n",
+        file=sys.stderr if json_to == "-" else sys.stdout,
+        flush=True,
+    )
+    if json_to == "-":
+        print(report.as_json(counts.values(), accepted))
+    elif json_to:
+        Path(json_to).write_text(report.as_json(counts.values(), accepted) + "\n")
+
+
+def check(counts: Mapping[str, Count], accepted: Mapping[str, float]) -> int:
+    failed = [count for count in counts.values() if count.fails(accepted)]
+    for count in failed:
+        print(f"bench: {report.failure(count, accepted)}", file=sys.stderr)
+    return 1 if failed else 0
+
+
+def record(before: Mapping[str, float], after: Mapping[str, float]) -> None:
+    shares.write(after)
+    changes = [
+        f"{name}: {before.get(name, 'new')} -> {share}"
+        for name, share in after.items()
+        if share != before.get(name)
+    ]
+    print(*changes or ["No accepted share has changed."], sep="\n", file=sys.stderr)
+
+
+def run(args: argparse.Namespace) -> int:
+    callgrind.require()
+    if args.profile:
+        args.profile.add_package()
+        with batches_of([args.profile]) as batches:
+            print(*report.profile(args.profile.name, batches[args.profile.name]), sep="\n")
+        return 0
+
+    rows = args.rows or list(ROWS.values())
+    if args.check or args.lower or args.raises:
+        rows = [row for row in rows if row.peer]  # these need no download
+    else:
+        rows = [row for row in rows if installed(row)]
+    if not rows:
+        raise environments.Unavailable("no row is left to count; only those of redbolt have shares")
+
+    accepted = shares.read()
+    counts = shares.of(instructions_of(with_peers(rows)))
+    if args.check:
+        count_again(counts, accepted)
+    publish(counts, accepted, args.json)
+
+    if args.lower:
+        record(accepted, shares.lowered(accepted, counts.values()))
+    elif args.raises:
+        record(accepted, shares.raised(accepted, counts.values()))
+    return check(counts, accepted) if args.check else 0
+
+
+def main(argv: Sequence[str]) -> int:
+    args = arguments(argv)
+    try:
+        return run(args)
+    except environments.Unavailable as error:
+        print(f"bench: {error}", file=sys.stderr)
+        return 1

@@ -1,0 +1,62 @@
+"""The other processes of a contended row, which take turns with the one that makes the row's calls."""
+
+from __future__ import annotations
+
+import select
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from bench.harness.environments import Unavailable
+from bench.instructions.rows import ROWS, SOLD, Row, Shop
+
+ROOT = Path(__file__).parents[2]
+RIVALS = 3
+HOLD = 0.005
+"""Seconds that a rival keeps the lock, so that the others are waiting again when it releases."""
+
+
+@contextmanager
+def contending(row: Row, url: str) -> Iterator[None]:
+    """Run the row's rivals, if it has any. Each has had a turn when the block begins."""
+    command = [sys.executable, "-m", __spec__.name, row.name, url]
+    with ExitStack() as stack:
+        rivals = [
+            stack.enter_context(
+                subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            )
+            for _ in range(RIVALS if row.contended else 0)
+        ]
+        for rival in rivals:
+            rival.stdout.readline()
+
+        yield
+
+        if any(rival.poll() is not None for rival in rivals):
+            raise Unavailable(f"a rival in the row {row.name!r} has failed")
+
+
+def take_turn(row: Row, shop: Shop) -> None:
+    with row.rivals_lock(shop):
+        sold = int(shop.client.get(SOLD) or 0)
+        time.sleep(HOLD)
+        shop.client.set(SOLD, sold + 1)
+
+
+def main(name: str, url: str) -> None:
+    """Take turns until the standard input is closed, as it also is when the parent dies."""
+    row = ROWS[name]
+    row.add_package()
+    shop = Shop(url)
+    take_turn(row, shop)
+    print("ready", flush=True)
+
+    while not select.select([sys.stdin], [], [], 0)[0]:
+        take_turn(row, shop)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

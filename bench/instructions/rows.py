@@ -1,0 +1,252 @@
+"""The rows of the meter: what each one calls, and which peer it is compared with."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import redis
+
+import redbolt
+import redbolt.asyncio
+from bench.harness import environments
+
+CLIENT = "client"
+SERVER = "server"
+HOT = "hot"
+"""The name of the lock in the contended rows."""
+SOLD = "sold"
+TIMEOUT = 20
+"""Seconds for an answer. Under valgrind on a busy machine, the usual timeout would add repeated requests."""
+TASK_CALLS = 10
+"""Calls in one run of the event loop, whose own start and end should count for little."""
+
+SCRIPT = """if tonumber(redis.call('get', KEYS[1])) < 1 then return -1 end
+return redis.call('decrby', KEYS[1], ARGV[1])"""
+SCRIPT_WITH_ID = """local before = redis.call('get', KEYS[2])
+if before then return before end
+if tonumber(redis.call('get', KEYS[1])) < tonumber(ARGV[1]) then return -1 end
+local left = redis.call('decrby', KEYS[1], ARGV[1])
+redis.call('set', KEYS[2], left, 'px', '86400000')
+return left"""
+
+
+def connect(url: str) -> redis.Redis:
+    return redis.Redis.from_url(url, socket_timeout=TIMEOUT, socket_connect_timeout=TIMEOUT)
+
+
+def enter_and_leave(lock: AbstractContextManager[Any]) -> None:
+    with lock:
+        pass
+
+
+def add_one(tx: Any) -> None:
+    tx[SOLD] = int(tx[SOLD] or 0) + 1
+
+
+class Shop:
+    """What the rows use: a client of one server, goods that never run out, and names that never repeat."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self.client = connect(url)
+        self.names = map("name:{:06}".format, itertools.count())
+        self.loop = asyncio.new_event_loop()
+
+        self.decrement = self.client.register_script("return redis.call('decr', KEYS[1])")
+        self.script = self.client.register_script(SCRIPT)
+        self.script_with_id = self.client.register_script(SCRIPT_WITH_ID)
+
+        self.stock = self.new_stock()
+        self.logged_stock = self.new_stock(log="changes")
+        self.task_stock = redbolt.asyncio.Stock(url, node_timeout=TIMEOUT)
+        # Over so long a period, the limiter's state does not expire between two calls.
+        self.limiter = redbolt.RateLimiter(self.client, "api", "10000/24h", node_timeout=TIMEOUT)
+
+    def restock(self) -> None:
+        """Replace the server's data, so that a row does not depend on those before it."""
+        self.client.flushall()
+        self.stock.add({"chair": 10**9, "ticket": 10**9})
+        self.stock.reserve({"ticket": 1}, id="open", ttl=3600)
+
+    def new(self, kind: Any = redbolt.Lock, *arguments: Any, **options: Any) -> Any:
+        """Return a lock with a new name."""
+        return kind(self.client, next(self.names), *arguments, node_timeout=TIMEOUT, **options)
+
+    def new_stock(self, **options: Any) -> redbolt.Stock:
+        return redbolt.Stock(self.client, node_timeout=TIMEOUT, **options)
+
+    def redis_py_lock(self) -> Any:
+        return self.client.lock(next(self.names), 30)
+
+    def hot_lock(self) -> redbolt.Lock:
+        return redbolt.Lock(self.client, HOT, node_timeout=TIMEOUT)
+
+    def hot_python_redis_lock(self) -> Any:
+        import redis_lock
+
+        return redis_lock.Lock(self.client, HOT, expire=30)
+
+    def sell_under(self, lock: AbstractContextManager[Any]) -> None:
+        with lock:
+            self.client.set(SOLD, int(self.client.get(SOLD) or 0) + 1)
+
+    def sell_in_transaction(self, lock: redbolt.Lock) -> None:
+        with lock.transaction(SOLD) as tx:
+            add_one(tx)
+
+    def take(self, stock: Any, article: str = "chair") -> Any:
+        return stock.take({article: 1}, id=next(self.names))
+
+    def take_for_customer(self) -> None:
+        order = next(self.names)
+        self.stock.take({"chair": 1}, id=order, customer=order, limit=2)
+
+    def take_sold_out(self) -> None:
+        with suppress(redbolt.OutOfStock):
+            self.take(self.stock, "lamp")
+
+    def take_by_script_with_id(self) -> None:
+        self.script_with_id(["stock:chair", f"redbolt_stock:{{stock:}}:{next(self.names)}"], [1])
+
+    def reserve_and_confirm(self) -> None:
+        order = next(self.names)
+        self.stock.reserve({"ticket": 1}, id=order, ttl=3600)
+        self.stock.confirm(order)
+
+    async def lock_in_task(self) -> None:
+        async with redbolt.asyncio.Lock(self.url, next(self.names), node_timeout=TIMEOUT):
+            pass
+
+    def in_task(self, call: Callable[[], Awaitable[object]]) -> None:
+        async def repeat() -> None:
+            for _ in range(TASK_CALLS):
+                await call()
+
+        self.loop.run_until_complete(repeat())
+
+
+@dataclass(frozen=True)
+class Row:
+    """One usual line of an application.
+
+    Attributes:
+        side: whose instructions are counted, `CLIENT` or `SERVER`.
+        peer: the title of the row of that side whose count is the unit of this one; None for a row that is
+            not redbolt's, which has no share and is not checked.
+        calls: how many calls one `run` makes.
+        rivals_lock: in a contended row, the method of `Shop` that makes the lock of the other processes.
+        package: the environment in bench/pins that the row needs.
+    """
+
+    side: str
+    title: str
+    run: Callable[[Shop], object]
+    peer: str | None = None
+    calls: int = 1
+    rivals_lock: Callable[[Shop], Any] | None = None
+    package: str | None = None
+
+    @property
+    def name(self) -> str:
+        return f"{self.side}: {self.title}"
+
+    @property
+    def peer_name(self) -> str | None:
+        return None if self.peer is None else f"{self.side}: {self.peer}"
+
+    @property
+    def contended(self) -> bool:
+        return self.rivals_lock is not None
+
+    def add_package(self) -> None:
+        """Make the row's package importable; it is installed if need be. redis-py stays the same."""
+        if self.package:
+            sys.path.append(environments.site_packages(self.package))
+
+
+def _with(make: Callable[[Shop], Any]) -> Callable[[Shop], None]:
+    return lambda shop: enter_and_leave(make(shop))
+
+
+def _three_locks(shop: Shop) -> redbolt.MultiLock:
+    return redbolt.MultiLock(shop.new(), shop.new(), shop.new())
+
+
+_LOCK = "redis-py lock"
+_SALE = "redis-py sale"
+_SCRIPT = "redis-py script"
+
+# The peer of a contended row is uncontended, so that only one of the two counts varies.
+_ROWS = [
+    Row(CLIENT, _LOCK, _with(Shop.redis_py_lock)),
+    Row(CLIENT, "Lock", _with(Shop.new), _LOCK),
+    Row(CLIENT, "Lock, fence", _with(lambda shop: shop.new(fence=True)), _LOCK),
+    Row(CLIENT, "ReentrantLock", _with(lambda shop: shop.new(redbolt.ReentrantLock)), _LOCK),
+    Row(CLIENT, "read lock", _with(lambda shop: shop.new(redbolt.ReadWriteLock).read), _LOCK),
+    Row(CLIENT, "Semaphore", _with(lambda shop: shop.new(redbolt.Semaphore, 10)), _LOCK),
+    Row(CLIENT, "MultiLock of three", _with(_three_locks), _LOCK),
+    Row(CLIENT, "Lock, task", lambda shop: shop.in_task(shop.lock_in_task), _LOCK, TASK_CALLS),
+    Row(CLIENT, _SALE, lambda shop: shop.sell_under(shop.redis_py_lock())),
+    Row(CLIENT, "transaction", lambda shop: shop.sell_in_transaction(shop.new()), _SALE),
+    Row(CLIENT, "update", lambda shop: shop.new().update(add_one, SOLD), _SALE),
+    Row(CLIENT, _SCRIPT, lambda shop: shop.decrement(["other"])),
+    Row(CLIENT, "take", lambda shop: shop.take(shop.stock), _SCRIPT),
+    Row(CLIENT, "take, new Stock", lambda shop: shop.take(shop.new_stock()), _SCRIPT),
+    Row(
+        CLIENT,
+        "take, task",
+        lambda shop: shop.in_task(lambda: shop.take(shop.task_stock)),
+        _SCRIPT,
+        TASK_CALLS,
+    ),
+    Row(
+        CLIENT, "RateLimiter, new name", lambda shop: shop.new(redbolt.RateLimiter, "5/s").acquire(), _SCRIPT
+    ),
+    Row(CLIENT, "hot Lock", _with(Shop.hot_lock), _LOCK, rivals_lock=Shop.hot_lock),
+    Row(
+        CLIENT,
+        "hot transaction",
+        lambda shop: shop.sell_in_transaction(shop.hot_lock()),
+        _SALE,
+        rivals_lock=Shop.hot_lock,
+    ),
+    Row(
+        CLIENT,
+        "hot python-redis-lock",
+        _with(Shop.hot_python_redis_lock),
+        rivals_lock=Shop.hot_python_redis_lock,
+        package="python-redis-lock",
+    ),
+    Row(SERVER, "GET", lambda shop: shop.client.get("stock:chair")),
+    Row(SERVER, _LOCK, _with(Shop.redis_py_lock)),
+    Row(SERVER, "Lock", _with(Shop.new), _LOCK),
+    Row(SERVER, "script", lambda shop: shop.script(["stock:chair"], [1])),
+    Row(SERVER, "script with an id", Shop.take_by_script_with_id),
+    Row(SERVER, "take", lambda shop: shop.take(shop.stock), "script"),
+    Row(SERVER, "take, log", lambda shop: shop.take(shop.logged_stock), "script"),
+    Row(SERVER, "take, customer", Shop.take_for_customer, "script"),
+    Row(SERVER, "take beside a reservation", lambda shop: shop.take(shop.stock, "ticket"), "script"),
+    Row(SERVER, "sold out", Shop.take_sold_out, "script"),
+    Row(SERVER, "reserve and confirm", Shop.reserve_and_confirm, "script"),
+    Row(SERVER, "RateLimiter", lambda shop: shop.limiter.acquire(), "script"),
+    Row(
+        SERVER,
+        "hot Lock, with a GET and a SET",
+        lambda shop: shop.sell_under(shop.hot_lock()),
+        _LOCK,
+        rivals_lock=Shop.hot_lock,
+    ),
+]
+ROWS = {row.name: row for row in _ROWS}
+
+
+def with_peers(rows: list[Row]) -> list[Row]:
+    """Return these rows and their peers, in the order of the table."""
+    names = {row.name for row in rows} | {row.peer_name for row in rows}
+    return [row for row in _ROWS if row.name in names]

@@ -1,0 +1,71 @@
+"""Counts the server's rows: one server under callgrind serves them all, and this process is its client."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+from bench.harness.environments import Unavailable
+from bench.instructions import callgrind
+from bench.instructions.callgrind import Batch
+from bench.instructions.rivals import RIVALS, contending
+from bench.instructions.rows import SOLD, Row, Shop
+from redbolt.local import LocalNodes, find_server
+
+BATCHES = 5
+CALLS = 200
+"""In a batch, and before the first one. The server collects Lua's garbage after every 50 scripts."""
+OPTIONS = (
+    "--dump-before=echoCommand",  # an ECHO ends a batch
+    "--toggle-collect=serverCron",  # what the server does by the clock is left out,
+    "--collect-atstart=yes",  # and all else is counted
+)
+
+
+class Laps:
+    """Cuts the server's work into batches."""
+
+    def __init__(self, shop: Shop, dumps: Path) -> None:
+        self._shop = shop
+        self._dumps = dumps
+        self._number = 0
+        self._sold = 0
+
+    def run(self, row: Row) -> Batch:
+        """Make the calls of one batch. In a contended row, the turns of the rivals are calls too."""
+        for _ in range(CALLS // (RIVALS + 1) if row.contended else CALLS):
+            row.run(self._shop)
+
+        sold_before = self._sold
+        sold, _ = self._shop.client.pipeline(transaction=False).get(SOLD).echo("dump").execute()
+        self._sold = int(sold or 0)
+        self._number += 1
+
+        dump = callgrind.dump(self._dumps, self._number)
+        if not dump.exists():
+            raise Unavailable("callgrind does not find the function echoCommand in this build of the server")
+        return Batch(self._sold - sold_before if row.contended else CALLS, dump)
+
+
+def count(rows: list[Row], folder: Path) -> dict[str, list[Batch]]:
+    """Return the batches of each row."""
+    if not rows:
+        return {}
+
+    dumps = folder / "server"
+    program = folder / "counted-server"
+    program.write_text(
+        f'#!/bin/sh\nexec {shlex.join([*callgrind.command(dumps, *OPTIONS), find_server()])} "$@"\n'
+    )
+    program.chmod(0o755)
+
+    batches = {}
+    with LocalNodes(server=program, config=("--hz", "1"), start_timeout=120) as (node,):
+        shop = Shop(node.url)
+        laps = Laps(shop, dumps)
+        for row in rows:
+            shop.restock()
+            with contending(row, node.url):
+                laps.run(row)  # warms up
+                batches[row.name] = [laps.run(row) for _ in range(BATCHES)]
+    return batches

@@ -1,0 +1,77 @@
+"""A row's count as a share of its peer's, and the file of the shares that were last accepted."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.instructions.rows import ROWS, Row
+
+ACCEPTED = Path(__file__).with_name("accepted.json")
+MARGIN = 0.10
+CONTENDED_MARGIN = 0.25
+"""How far a share may be above the accepted one."""
+NOISE = 0.02
+CONTENDED_NOISE = 0.10
+"""A smaller gain is not recorded, or the luckiest of all runs would become the standard."""
+
+
+@dataclass(frozen=True)
+class Count:
+    """The instructions of one call of a row; and their share of its peer's in that run, if it has a peer."""
+
+    row: Row
+    instructions: int
+    share: float | None
+
+    def fails(self, accepted: Mapping[str, float]) -> bool:
+        """Whether the share is too far above the accepted one, or none has been accepted."""
+        if self.share is None:
+            return False
+        if self.row.name not in accepted:
+            return True
+
+        margin = CONTENDED_MARGIN if self.row.contended else MARGIN
+        return self.share > accepted[self.row.name] * (1 + margin)
+
+    def gains(self, accepted: Mapping[str, float]) -> bool:
+        """Whether the share is clearly below the accepted one."""
+        if self.share is None or self.row.name not in accepted:
+            return False
+
+        noise = CONTENDED_NOISE if self.row.contended else NOISE
+        return self.share < accepted[self.row.name] * (1 - noise)
+
+
+def of(instructions: Mapping[str, int]) -> dict[str, Count]:
+    """Return the counts of one run, which has the peer of each of its rows."""
+    counts = {}
+    for name, count in instructions.items():
+        row = ROWS[name]
+        share = round(count / instructions[row.peer_name], 4) if row.peer_name else None
+        counts[name] = Count(row, count, share)
+    return counts
+
+
+def lowered(accepted: Mapping[str, float], counts: Iterable[Count]) -> dict[str, float]:
+    """Return the accepted shares with the gains, and with the rows that had none yet."""
+    better = [count for count in counts if count.gains(accepted) or count.row.name not in accepted]
+    return {**accepted, **{count.row.name: count.share for count in better if count.share is not None}}
+
+
+def raised(accepted: Mapping[str, float], counts: Iterable[Count]) -> dict[str, float]:
+    """Return the accepted shares with each share that is higher now."""
+    shares = {count.row.name: count.share for count in counts if count.share is not None}
+    return {**accepted, **{name: max(share, accepted.get(name, 0)) for name, share in shares.items()}}
+
+
+def read() -> dict[str, float]:
+    return json.loads(ACCEPTED.read_text())
+
+
+def write(accepted: Mapping[str, float]) -> None:
+    """Write the shares in the order of the table, without those of rows that no longer exist."""
+    ordered = {name: accepted[name] for name in ROWS if name in accepted}
+    ACCEPTED.write_text(json.dumps(ordered, indent=2) + "\n")
