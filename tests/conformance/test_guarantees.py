@@ -1,6 +1,10 @@
-"""Each sentence of the guarantees names its tests in guarantees.toml. Those with no other home are here."""
+"""Each sentence of the guarantees names its tests in guarantees.toml. Those with no other home are here,
+and in the other test_guarantees_*.py files.
+"""
 
 import re
+import subprocess
+import sys
 import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +16,7 @@ import redbolt
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
+from tests.support.time_checks import check_of_time
 
 TESTS = Path(__file__).parents[1]
 CHECKED_BY = tomllib.loads(Path(__file__).with_name("guarantees.toml").read_text())
@@ -45,6 +50,22 @@ def test_the_named_statements_and_tests_exist():
     assert set().union(*CHECKED_BY.values()) - known == set()
 
 
+def named_tests_with_a_single_attempt():
+    """The tests in the named files that have a case without the `timing` mark, as pytest collects them."""
+    names = {test.partition("::")[0] for tests in CHECKED_BY.values() for test in tests}
+    files = [path for path in TESTS.rglob("test_*.py") if path.name in names]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", "-m", "not timing", *files]
+    collected = subprocess.run(command, cwd=TESTS.parent, capture_output=True, text=True)
+    assert collected.returncode == 0, collected.stdout + collected.stderr
+    return set(re.findall(r"^tests/(?:\w+/)*(test_\w+\.py::\w+)", collected.stdout, flags=re.MULTILINE))
+
+
+@pytest.mark.slow
+def test_each_statement_has_a_test_that_gets_no_second_attempt():
+    single = named_tests_with_a_single_attempt()
+    assert [words for words, tests in CHECKED_BY.items() if single.isdisjoint(tests)] == []
+
+
 def permanent_keys(node):
     return [key for key in raw(node, "KEYS", "*") if raw(node, "PTTL", key) == -1]
 
@@ -59,7 +80,6 @@ def test_the_default_lease_has_30_seconds(engine_kind, valkey):
         assert 20_000 < raw(valkey, "PTTL", "name") <= 30_000
 
 
-@pytest.mark.timing
 def test_the_replica_timeout_is_added_to_the_node_timeout(engine_kind, valkey):
     lock = redbolt.Lock(
         valkey.url, "name", engine=engine_kind, node_timeout=0.1, replicas=1, replica_timeout=0.1
@@ -84,7 +104,10 @@ def test_a_multi_lock_waits_for_the_server_of_each_member(engine_kind, valkeys):
     started = time.monotonic()
     with pytest.raises(redbolt.ReleaseUnconfirmed):
         lock.release()
-    assert 1.5 * limit < time.monotonic() - started < 3 * limit
+    took = time.monotonic() - started
+    assert took > 1.5 * limit
+    with check_of_time():
+        assert took < 3 * limit
     for node in nodes:
         node.resume()
 
@@ -104,8 +127,9 @@ def test_the_release_of_an_inner_hold_behind_a_renewal_ends_in_time(engine_kind,
         proxy.delay(down=0.85 * limit)
         eventually(lambda: renewal.awaits_quorum)
         started = time.monotonic()
-        lock.release()
-        assert time.monotonic() - started < 1.35 * limit
+        with check_of_time(redbolt.LockLost):
+            lock.release()
+            assert time.monotonic() - started < 1.35 * limit
         proxy.heal()
         redbolt.close()
 

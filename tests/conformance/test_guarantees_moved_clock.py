@@ -1,0 +1,151 @@
+"""Guarantees on both engines, with limits so long that only the test's own move of the clock reaches them."""
+
+import socket
+import threading
+
+import pytest
+
+import redbolt
+from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.requests import InBackground, attempt, by_name
+from tests.support.resp import OK, PONG, error
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import Step, expect, expect_end, hang_up, tell, wait
+
+T = 600
+LEASE = 10 * T
+PATIENCE = 60  # real seconds for what must happen, far less than T
+
+
+def test_held_and_left_end_with_the_lease_without_a_request(make, clock):
+    with ScriptedNode(answer=by_name(SET=OK)) as node:
+        lock = make(node.url, timeout=LEASE, node_timeout=T)
+        assert lock.acquire()
+        requests = node.received()
+        assert lock.left() <= 0.99 * LEASE - 0.002
+
+        clock(lock.left() - T)
+        assert lock.held
+        assert 0 < lock.left() <= T
+
+        clock(T)
+        assert not lock.held
+        assert lock.left() == 0
+        assert node.received() == requests
+
+
+@pytest.mark.parametrize(
+    ("scheme", "options", "limit"),
+    [
+        pytest.param("redis", {"node_timeout": T}, T, id="given"),
+        pytest.param("redis", {}, 1, id="default"),
+        pytest.param("rediss", {}, 3, id="default with TLS"),
+    ],
+)
+@pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
+def test_an_acquire_on_a_silent_server_ends_after_t(engine_kind, clock, lock_type, scheme, options, limit):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(PATIENCE)
+        url = f"{scheme}://127.0.0.1:{listener.getsockname()[1]}"
+        where = url if lock_type == "Lock" else [url]
+        lock = getattr(redbolt, lock_type)(where, "name", LEASE, engine=engine_kind, **options)
+        call = InBackground(lambda: lock.acquire(blocking=False))
+
+        with listener.accept()[0]:
+            clock(limit)
+            with pytest.raises(NodesUnavailable, match=f"within {limit * 1000} ms"):
+                call.result(PATIENCE)
+
+
+def test_t_includes_the_replica_timeout(make, clock):
+    with ScriptedNode(answer=lambda argv: None) as node:
+        lock = make(node.url, timeout=LEASE, node_timeout=T, replicas=1, replica_timeout=100)
+        call = InBackground(lambda: lock.acquire(blocking=False))
+        eventually(node.received, PATIENCE)
+
+        clock(T + 100)
+        with pytest.raises(NodesUnavailable, match=f"within {(T + 100) * 1000} ms"):
+            call.result(PATIENCE)
+
+
+def test_a_release_that_too_few_servers_answer_is_unconfirmed_after_t(make, valkeys, clock):
+    with ScriptedNode(answer=by_name(SET=OK, PING=PONG, DELIFEQ=None)) as silent:
+        lock = make([valkeys[0].url, silent.url], timeout=LEASE, node_timeout=T)
+        assert lock.acquire()
+        call = InBackground(lock.release)
+        eventually(lambda: silent.received("DELIFEQ"), PATIENCE)
+
+        clock(T)
+        with pytest.raises(ReleaseUnconfirmed):
+            call.result(PATIENCE)
+
+
+def test_a_release_counts_the_servers_that_never_had_the_token(make, valkeys):
+    """Two servers delete the token, which is no quorum of five without the two that had refused it."""
+    for node in list(valkeys)[3:]:
+        raw(node, "SET", "name", "other")
+    lock = make([node.url for node in valkeys], timeout=LEASE, node_timeout=T)
+    assert lock.acquire()
+    valkeys[0].kill()
+
+    lock.release()
+    eventually(lambda: not any(raw(node, "EXISTS", "name") for node in list(valkeys)[1:3]), PATIENCE)
+    assert [raw(node, "GET", "name") for node in list(valkeys)[3:]] == [b"other"] * 2
+
+
+def test_an_error_names_each_server_and_its_cause(make):
+    with (
+        ScriptedNode(answer=by_name(SET=error("LOADING the data"))) as loading,
+        ScriptedNode(answer=by_name(SET=error("READONLY replica"))) as replica,
+    ):
+        lock = make([loading.url, replica.url], timeout=LEASE, node_timeout=T, quorum=2)
+        with pytest.raises(NodesUnavailable) as caught:
+            lock.acquire(blocking=False)
+
+    for node, cause in ((loading, "LOADING"), (replica, "READONLY")):
+        address = f"{node.host}:{node.port}"
+        assert cause in caught.value.causes[address]
+        assert address in str(caught.value)
+        assert cause in str(caught.value)
+
+
+def test_a_holder_that_is_paused_beyond_its_lease_is_replaced_and_told(engine_kind, valkey, clock):
+    paused, rival = (
+        redbolt.Lock(valkey.url, "name", LEASE, engine=engine_kind, node_timeout=T) for _ in range(2)
+    )
+
+    with pytest.raises(LockLost), paused:
+        clock(LEASE)
+        raw(valkey, "PEXPIRE", "name", 0)  # the server's clock has moved as well
+        assert rival.acquire(blocking=False)
+        assert not paused.held
+
+    assert rival.owned()
+    rival.release()
+
+
+def test_a_connection_with_an_unanswered_delete_is_reset_in_the_end(engine_of, clock):
+    """Only a proxy can deliver the delete after that."""
+    retired, expired = threading.Event(), threading.Event()
+
+    def is_reset(peer):
+        eventually(lambda: peer._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR), PATIENCE)
+
+    script = [expect("SET"), expect("EVAL"), expect_end(), tell(retired), wait(expired)]
+    script += [Step("is reset", is_reset), hang_up()]
+    with ScriptedNode(script, answer=by_name(PING=PONG), timeout=PATIENCE) as node:
+        engine = engine_of(node.url)
+        call = InBackground(lambda: attempt(engine, lease=LEASE, limit=20))
+        eventually(node.received, PATIENCE)
+        clock(20 * SLACK)
+        call.result(PATIENCE)
+        eventually(lambda: node.received("EVAL"), PATIENCE)
+
+        clock(31)  # the longest that a silent connection is kept
+        assert retired.wait(PATIENCE)
+
+        clock(LEASE)
+        expired.set()
+        node.check()
+        engine.close()

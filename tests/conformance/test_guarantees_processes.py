@@ -1,0 +1,129 @@
+"""Guarantees about forks, interrupts, exits and the GIL, checked in ways that no stall can fail."""
+
+import ctypes
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+import redbolt
+from tests.programs import finish
+from tests.support.clients import agents, eventually, raw
+from tests.support.requests import by_name
+from tests.support.resp import OK, PONG
+from tests.support.scripted import ScriptedNode
+
+pytestmark = pytest.mark.slow
+
+PATIENCE = 60  # seconds for what must happen, far less than the lease and the node timeout
+
+PROLOGUE = """
+import os, signal, sys
+import redbolt
+from redbolt._base.clock import set_offset_ns
+from tests.support.clients import eventually
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+lock = redbolt.Lock(sys.argv[1], "name", 6000, renew=True, node_timeout=600, engine=sys.argv[2])
+
+def make_a_renewal_due():
+    set_offset_ns(2001 * 10**9)
+"""
+
+FORK = """
+assert lock.acquire()
+renewal = lock.lease.renewal
+if os.fork() == 0:
+    sys.exit(lock.held)
+assert os.wait()[1] == 0
+
+assert not renewal.renewed
+make_a_renewal_due()
+eventually(lambda: renewal.renewed and lock.left() > 5000, 60)
+assert lock.owned()
+lock.release()
+"""
+
+INTERRUPTED = """
+try:
+    lock.acquire()
+except KeyboardInterrupt:
+    print("interrupted", lock.held)
+"""
+
+EXIT = """
+assert lock.acquire()
+make_a_renewal_due()
+input()
+sys.exit(3)
+"""
+
+
+@contextmanager
+def running(code, node, engine_kind):
+    """Run the code in a process that has a renewed `lock` on the node."""
+    command = [
+        sys.executable,
+        "-W",
+        "ignore::DeprecationWarning",
+        "-c",
+        PROLOGUE + code,
+        node.url,
+        engine_kind,
+    ]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_the_parent_renews_after_a_fork(engine_kind, valkey):
+    with running(FORK, valkey, engine_kind) as process:
+        finish(process, 2 * PATIENCE)
+    assert not raw(valkey, "EXISTS", "name")
+
+
+def test_an_interrupt_does_not_wait_for_the_server_and_undoes_the_attempt(engine_kind):
+    with ScriptedNode(answer=lambda argv: None) as node, running(INTERRUPTED, node, engine_kind) as process:
+        (attempt,) = eventually(lambda: node.received("SET"), PATIENCE)
+        process.send_signal(signal.SIGINT)
+
+        assert finish(process, PATIENCE) == "interrupted False\n"
+        undo = eventually(lambda: node.received("EVAL"), PATIENCE)[0]
+        assert attempt.argv[2] in undo.argv
+
+
+def test_an_exit_waits_for_neither_the_lease_nor_a_renewal(engine_kind):
+    def grant_but_never_renew(argv):
+        return OK if len(node.received("SET")) == 1 else None
+
+    with (
+        ScriptedNode(answer=by_name(SET=grant_but_never_renew, PING=PONG)) as node,
+        running(EXIT, node, engine_kind) as process,
+    ):
+        eventually(lambda: len(node.received("SET")) > 1, PATIENCE)
+        assert process.communicate("\n", PATIENCE) == ("", "")
+        assert process.returncode == 3
+
+
+def test_a_python_thread_renews_in_the_pure_engine(valkey, clock):
+    lock = redbolt.Lock(valkey.url, "name", 6000, renew=True, node_timeout=600, engine="pure")
+    with lock:
+        clock(2001)
+        eventually(lambda: lock.left() > 5000, PATIENCE)
+        assert agents("pure")
+
+
+def test_holding_the_gil_for_a_lease_loses_the_lock_in_the_pure_engine(valkey):
+    lock = redbolt.Lock(valkey.url, "name", 1, renew=True, node_timeout=600, engine="pure")
+    assert lock.acquire(blocking_timeout=PATIENCE)
+
+    ctypes.PyDLL(None).usleep(1_100_000)  # a call through PyDLL keeps the GIL
+    assert not lock.held
+    assert lock.lost.is_set()
+    with pytest.raises(redbolt.LockLost):
+        lock.release()

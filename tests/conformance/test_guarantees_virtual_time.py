@@ -1,0 +1,191 @@
+"""Guarantees about durations and turns, in the simulation, where each delay is exact on any machine."""
+
+import asyncio
+import functools
+import itertools
+from contextlib import contextmanager
+
+import pytest
+
+import redbolt.asyncio
+from redbolt import Node, NodesUnavailable, ReleaseUnconfirmed
+from tests.simulation.data import Commands
+from tests.simulation.scene import Scene
+from tests.simulation.turns import Turns
+from tests.simulation.world import Server
+
+T = 0.4
+TOLERANCE = 0.005  # for round trips and turns of the event loop
+
+
+class Servers(Scene):
+    """Five independent servers, and a coroutine function that uses them."""
+
+    def __init__(self):
+        super().__init__(seed=0, events=0)
+        self.script = None
+        self.servers = [Server(self.world, 20_000 + number, 1.0, True) for number in range(5)]
+
+    async def run(self):
+        await self.script()
+        await redbolt.asyncio.close()
+
+    def lock(self, servers, name="name", **options):
+        nodes = [Node("127.0.0.1", server.port) for server in servers]
+        options = {"engine": "pure", "node_timeout": T, **options}
+        if len(nodes) == 1:
+            return redbolt.asyncio.Lock(nodes[0], name, 60, **options)
+        return redbolt.asyncio.RedLock(nodes, name, 60, **options)
+
+    @contextmanager
+    def takes(self, shortest, longest=None):
+        """Check that the block takes this many seconds, or any time between two limits."""
+        started_ns = self.world.now
+        yield
+        seconds = (self.world.now - started_ns) / 1e9
+        assert shortest - TOLERANCE <= seconds <= (longest or shortest) + TOLERANCE
+
+
+@pytest.fixture
+def scene():
+    return Servers()
+
+
+def simulated(test):
+    """Run an async test in the virtual time of its `scene`."""
+
+    @functools.wraps(test)
+    def run(scene, **parameters):
+        scene.script = functools.partial(test, scene=scene, **parameters)
+        scene.result(seed=0, mutant=None)
+
+    return run
+
+
+def pause(servers):
+    for server in servers:
+        server.pause()
+
+
+@pytest.mark.parametrize(("count", "stopped"), [(1, 1), (5, 3), (5, 5)])
+@pytest.mark.parametrize("wait", [0, 0.1, 3])
+@simulated
+async def test_an_acquire_without_a_quorum_ends_within_its_wait_and_t(count, stopped, wait, scene):
+    lock = scene.lock(scene.servers[:count])
+    pause(scene.servers[:stopped])
+
+    with scene.takes(max(wait, T), wait + T), pytest.raises(NodesUnavailable):
+        await lock.acquire(blocking=wait > 0, blocking_timeout=wait or None)
+
+
+@simulated
+async def test_a_multi_lock_needs_at_most_t_for_each_member(scene):
+    servers = scene.servers[:3]
+    lock = redbolt.asyncio.MultiLock(*[scene.lock([server]) for server in servers])
+    assert await lock.acquire()
+    pause(servers)
+
+    with scene.takes(T, 3 * T), pytest.raises(ReleaseUnconfirmed):
+        await lock.release()
+
+
+@simulated
+async def test_a_commit_without_an_answer_is_given_up_after_ten_seconds(scene):
+    server = scene.servers[0]
+
+    with scene.takes(10, 10 + T), pytest.raises(ReleaseUnconfirmed, match="was written is not known"):
+        async with scene.lock([server]).transaction("key") as tx:
+            tx["key"] = "value"
+            server.pause()
+
+
+@simulated
+async def test_a_silent_server_delays_one_call_and_is_left_out_until_it_answers(scene):
+    lock = scene.lock(scene.servers[:3], quorum=3)
+    silent = scene.servers[0]
+    silent.pause()
+    with scene.takes(T), pytest.raises(NodesUnavailable, match="no answer within"):
+        await lock.acquire(blocking=False)
+
+    for _ in range(10):
+        with scene.takes(0), pytest.raises(NodesUnavailable):
+            await lock.acquire(blocking=False)
+
+    executed = []
+    silent.on_command = lambda peer, words: executed.append(words[0])
+    silent.resume()
+    await asyncio.sleep(TOLERANCE)
+    assert executed.count(b"SET") == 1
+    assert await lock.acquire(blocking=False)
+    await lock.release()
+
+
+@pytest.mark.parametrize(("node_timeout", "cost"), [(0.02, 0.01), (0.4, 0.1), (5, 0.25)])
+@simulated
+async def test_a_dropped_idle_connection_costs_a_quarter_of_t_once(node_timeout, cost, scene):
+    lock = scene.lock(scene.servers[:1], node_timeout=node_timeout)
+    assert await lock.acquire(blocking=False)
+    await lock.release()
+    await asyncio.sleep(20)
+    for connection in scene.servers[0].connections:
+        connection.stall()
+
+    for seconds in (cost, 0):
+        with scene.takes(seconds):
+            assert await lock.acquire(blocking=False)
+            await lock.release()
+
+
+@pytest.mark.parametrize("grace", [None, 60])
+@simulated
+async def test_only_a_restart_grace_keeps_an_emptied_server_from_granting_twice(grace, scene):
+    """Two of three servers have the token. One of them restarts, and forms a quorum with the third."""
+    servers = scene.servers[:3]
+    first = scene.lock(servers, restart_grace=grace)
+    second = scene.lock(servers, restart_grace=grace, local_queue=False)
+    assert await first.acquire()
+    await asyncio.sleep(1)
+    Commands(servers[0])(b"DEL", b"name")
+    servers[1].crash(forgets=True)
+    servers[1].start()
+    await asyncio.sleep(2)
+
+    if grace is None:
+        assert await second.acquire(blocking=False)
+    else:
+        with pytest.raises(NodesUnavailable, match="restart_grace"):
+            await second.acquire(blocking=False)
+    assert first.held
+    assert second.held == (grace is None)
+
+
+def play_first_run_with(condition):
+    """Play the first seed of `Turns` that meets the condition. The run raises if it exceeds a limit."""
+    seed = next(seed for seed in itertools.count() if condition(Turns(seed, 0)))
+    return Turns(seed, 0).result(seed, mutant=None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outsiders", [0, 1])
+def test_each_waiter_gets_a_turn_within_the_limit(outsiders):
+    outcome = play_first_run_with(
+        lambda run: run.fault == run.no_fault and len(run.servers) == 1 and run.outsiders == outsiders
+    )
+    assert outcome.seen["turns counted"] >= 60
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", [1, 30])
+def test_lost_waiters_leave_the_lock_unused_within_the_limit(lost):
+    outcome = play_first_run_with(
+        lambda run: len(run.absent) == lost and len(run.servers) == 1 and not run.outsiders
+    )
+    assert outcome.grants >= 60
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["lose_messages", "silence", "fail_nodes"])
+@pytest.mark.parametrize("count", [1, 3])
+def test_no_fault_leaves_a_free_lock_unused_for_over_two_seconds(fault, count):
+    outcome = play_first_run_with(lambda run: run.fault.__name__ == fault and len(run.servers) == count)
+    assert outcome.grants >= 30
