@@ -28,6 +28,7 @@ _reserved.bind(("127.0.0.1", 0))
 atexit.register(_reserved.close)
 ADDRESS = "{}:{}".format(*_reserved.getsockname())
 ZOOKEEPER_URL = f"zookeeper://{ADDRESS}"
+DATABASE_URL = f"postgresql://{ADDRESS}/shop"
 URL = f"redis://{ADDRESS}"
 """No server listens there. Creating a lock sends nothing."""
 OWN = "an_attribute_of_ones_own"
@@ -210,6 +211,14 @@ def _on_zookeeper(lock_class, *arguments):
     return lock_class(ZOOKEEPER_URL, "name", *arguments)
 
 
+def _on_database(lock_class, **options):
+    return lock_class(DATABASE_URL, "name", **options)
+
+
+def _loss_on_database(lock_path):
+    return _on_database(find(lock_path), thread_local=False).lost
+
+
 def _closed(leader):
     leader.close()
     return leader
@@ -227,12 +236,18 @@ _IN_BOTH_APIS = {
     "Lock().transaction()": lambda kind: _lock(kind).transaction("key"),
     "MultiLock": lambda kind: kind(_lock(_beside(kind, "Lock"))),
     "PlainSemaphore": _lock,
+    "RateLimiter": lambda kind: kind(URL, "name", "10/s"),
     "ReadWriteLock": _lock,
     "ReentrantRedLock": lambda kind: kind([URL], "name"),
     "Semaphore": lambda kind: kind(URL, "name", 2),
+    "Stock": lambda kind: kind(URL),
     "read_write.ReadLock": _lock,
     "read_write.WriteLock": _lock,
     "servers.Servers": lambda kind: _beside(kind, "connect")(URL),
+    "sql.Lock": _on_database,
+    "sql.MultiLock": lambda kind: kind(_on_database(_beside(kind, "sql.Lock"))),
+    "sql.ReentrantLock": _on_database,
+    "sql.Servers": lambda kind: _beside(kind, "connect")(DATABASE_URL),
     "zookeeper.Lock": _on_zookeeper,
     "zookeeper.MultiLock": lambda kind: kind(_on_zookeeper(_beside(kind, "zookeeper.Lock"))),
     "zookeeper.ReadWriteLock": _on_zookeeper,
@@ -243,6 +258,7 @@ _IN_BOTH_APIS = {
 
 SAMPLES = {
     **{f"redbolt{api}.{name}": make for api in ("", ".asyncio") for name, make in _IN_BOTH_APIS.items()},
+    "redbolt.Admission": lambda kind: kind(),
     "redbolt.EngineChoice": lambda kind: redbolt.engine("pure"),
     "redbolt.Field": lambda kind: kind("key", "name"),
     "redbolt.FingerprintMismatch": _error,
@@ -259,6 +275,12 @@ SAMPLES = {
     "redbolt.Member": lambda kind: kind("key", "name"),
     "redbolt.Node": lambda kind: kind(),
     "redbolt.NodesUnavailable": _error,
+    "redbolt.OrderEnded": _error,
+    "redbolt.OrderMismatch": _error,
+    "redbolt.OutOfStock": _error,
+    "redbolt.OutcomeUnknown": _error,
+    "redbolt.OverLimit": _error,
+    "redbolt.RateLimited": _error,
     "redbolt.RedLock": lambda face: face([URL], "name"),
     "redbolt.ReentrantLock": _lock,
     "redbolt.ReleaseUnconfirmed": _error,
@@ -267,6 +289,7 @@ SAMPLES = {
     "redbolt.SetupError": _error,
     "redbolt.TransactionConflict": _error,
     "redbolt.TransactionError": _error,
+    "redbolt.admin.Held": lambda kind: kind("name", "node"),
     "redbolt.asyncio.Lock": _lock,
     "redbolt.asyncio.Lock().guard()": lambda face: _lock(face).guard(),
     "redbolt.asyncio.Locker": lambda face: face(URL),
@@ -274,6 +297,7 @@ SAMPLES = {
     "redbolt.asyncio.RedLock": lambda face: face([URL], "name"),
     "redbolt.asyncio.ReentrantLock": _lock,
     "redbolt.asyncio.election.Leader": _lock,
+    "redbolt.asyncio.sql.Lost": lambda kind: _loss_on_database("redbolt.asyncio.sql.Lock"),
     "redbolt.compat.redis_py.AsyncLock": lambda face: face(redis.asyncio.from_url(URL), "name"),
     "redbolt.compat.redis_py.Lock": lambda face: face(redis.from_url(URL), "name"),
     "redbolt.election.Leader": lambda kind: _closed(_lock(kind)),
@@ -289,5 +313,6 @@ SAMPLES = {
     "redbolt.monitoring.Histogram": lambda kind: kind(),
     "redbolt.monitoring.Stats": lambda kind: kind(),
     "redbolt.pytest_plugin.lock_losses()": lambda fixture: fixture.__wrapped__(),
+    "redbolt.sql.Lost": lambda kind: _loss_on_database("redbolt.sql.Lock"),
 }  # fmt: skip
 """How to make a sample object, by the path of the class or of the call that returns the object."""
