@@ -18,6 +18,7 @@ from redbolt.local import LocalNodes
 from tests.programs import finish, program
 from tests.support.both_apis import WAYS
 from tests.support.clients import SLACK, raw
+from tests.support.time_checks import check_of_time
 
 RESOLVER = r"""
 #define _GNU_SOURCE
@@ -112,8 +113,9 @@ def test_an_unresponsive_first_address_is_skipped_on_the_next_attempt(
 ) -> None:
     """The next attempt starts with the next address. An address that worked is tried first from then on."""
     first, second = run("silent", api=api, dead=silent_port, good=valkeys[0].port)
-    assert first < 3 * SLACK
-    assert second < 0.2 * SLACK
+    with check_of_time():
+        assert first < 3 * SLACK
+        assert second < 0.2 * SLACK
 
 
 @pytest.mark.parametrize("api", WAYS)

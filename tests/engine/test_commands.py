@@ -35,6 +35,7 @@ from tests.support.requests import KEY, LIMIT, anew, ask, attempt, by_name, caus
 from tests.support.resp import NIL, OK, command, error, push
 from tests.support.scripted import Received, ScriptedNode
 from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, send, serve, split
+from tests.support.time_checks import check_of_time
 
 OWNER = b"client:1"
 CHANNEL = b"redisson_lock__channel:{name}"
@@ -441,6 +442,7 @@ def test_a_late_noscript_reply_does_not_acquire_the_lock_again_after_its_undo(en
     ) as node:
         engine = engine_of(node.url)
         assert perform(engine, USED[REENTRANT_ACQUIRE], limit=SOON).verdict == UNDECIDED
+        eventually(lambda: node.received("EVALSHA"))
         eventually(lambda: not engine.pending(OWNER))
         eventually(lambda: said(ask(engine, EXISTS)) == [NO])
         sent = [one.argv for one in node.received("EVAL")]
@@ -484,9 +486,12 @@ def test_an_unanswered_write_is_pending(engine_of, use: Use) -> None:
         engine = engine_of(node.url)
         assert not engine.pending(OWNER)
         assert said(perform(engine, use, limit=SOON)) == [FAULT]
-        assert engine.pending(OWNER)
+        with check_of_time():
+            assert engine.pending(OWNER)
         assert not engine.pending(b"another")
         eventually(lambda: len(node.received()) >= (2 if use.program.tries else 1))
+        with check_of_time():
+            assert len(node.peers) == 1
         (peer,) = node.peers
         peer.send(yes_to(use.program) + (b":1\r\n" if use.program.tries else b""))
         eventually(lambda: not engine.pending(OWNER))

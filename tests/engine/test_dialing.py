@@ -27,6 +27,7 @@ from tests.support.requests import InBackground, by_name
 from tests.support.resp import OK, error, push, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, hang_up
+from tests.support.time_checks import check_of_time
 
 E = 0.15 * SLACK
 
@@ -87,12 +88,14 @@ def test_a_slow_connect_never_blocks_a_lock_longer_than_its_node_timeout(
     started = time.monotonic()
     with pytest.raises(NodesUnavailable, match="no connection within 200 ms"):
         lock.acquire(blocking=False)
-    assert time.monotonic() - started < 0.2 + E
+    with check_of_time():
+        assert time.monotonic() - started < 0.2 + E
     started = time.monotonic()
     with pytest.raises(NodesUnavailable, match="left out until it answers again"):
         lock.acquire(blocking=False)  # the node is known to be unresponsive
-    assert time.monotonic() - started < E
-    assert gate.waiting == 1
+    with check_of_time():
+        assert time.monotonic() - started < E
+        assert gate.waiting == 1
 
 
 @pytest.mark.timing
@@ -102,8 +105,10 @@ def test_the_other_nodes_are_not_held_up(valkeys: LocalNodes, gate: Gate) -> Non
     for _ in range(5):
         started = time.monotonic()
         with lock:
-            assert time.monotonic() - started < E
-    assert gate.waiting == 1
+            with check_of_time():
+                assert time.monotonic() - started < E
+    with check_of_time():
+        assert gate.waiting == 1
 
 
 def acquired(lock: Lock) -> bool:
@@ -122,7 +127,8 @@ def test_an_acquire_waits_for_a_long_dial(valkey: LocalNode, gate: Gate) -> None
     eventually(lambda: time.monotonic() > begun + 0.3)  # so that several attempts find the gate closed
     gate.open.set()
     assert waiting.result()
-    assert gate.passed == 1
+    with check_of_time():
+        assert gate.passed == 1
 
 
 @pytest.mark.timing
@@ -138,7 +144,8 @@ def test_a_connect_that_takes_seconds_is_not_abandoned(valkey: LocalNode, gate: 
     gate.open.set()
     assert eventually(lambda: acquired(lock))
     lock.release()
-    assert gate.passed == 1
+    with check_of_time():
+        assert gate.passed == 1
 
 
 @pytest.mark.timing
@@ -151,7 +158,8 @@ def test_a_closed_engine_wants_it_no_more(valkey: LocalNode, gate: Gate) -> None
     redbolt.close()
     gate.open.set()
     eventually(lambda: gate.passed == 1 and fd_count() <= before and dialers() == 0)
-    assert b"name=Gated" not in raw(valkey, "CLIENT", "LIST")
+    with check_of_time():
+        assert b"name=Gated" not in raw(valkey, "CLIENT", "LIST")
 
 
 def test_few_threads_dial_at_once(valkey: LocalNode, gate: Gate) -> None:
@@ -368,9 +376,10 @@ def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: Local
         with pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
         lock._engine.close()
-        for _ in range(3):
-            with pytest.raises(NodesUnavailable, match="left out"):
-                lock.acquire(blocking=False)
+        with check_of_time():
+            for _ in range(3):
+                with pytest.raises(NodesUnavailable, match="left out"):
+                    lock.acquire(blocking=False)
     finally:
         valkey.resume()
     assert eventually(lambda: acquired(lock))

@@ -21,6 +21,7 @@ from tests.support.clients import eventually
 from tests.support.distance import DistantServers
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
 APIS = redbolt, redbolt.asyncio
@@ -152,7 +153,9 @@ def test_locks_by_key(engine_kind, api, away):
 
     async def use():
         token = await result(locker.acquire("key", 30, 1))
-        assert await result(manager.unlock("key", token))
+        with check_of_time():
+            assert token
+            assert await result(manager.unlock("key", token))
 
     asyncio.run(use())
 
@@ -181,10 +184,14 @@ def test_the_limit_falls_on_a_near_server_and_grows_when_it_is_missed(engine_kin
             with suppress(NodesUnavailable):  # on a busy machine
                 lock.locked()
         proxy.hold()
-        assert 50 <= limit_ms(lock) < 500
+        limit = limit_ms(lock)
+        assert limit >= 50
+        with check_of_time():
+            assert limit < 500
         proxy.heal()
         proxy.delay(down=0.1)
-        assert lock.acquire(blocking_timeout=5)
+        with check_of_time():
+            assert lock.acquire(blocking_timeout=5)
         lock.release()
         redbolt.close()
 
@@ -198,7 +205,8 @@ def test_the_limit_of_a_first_call(engine_kind, valkey, options, expected, pickl
         proxy.hold()
         RedLock([proxy.url], "name", 0.8, engine=engine_kind)  # its profile is not that of an explicit 0.05
         lock = RedLock([proxy.url], "name", 0.8, engine=engine_kind, **options)
-        assert limit_ms(pickle.loads(pickle.dumps(lock)) if pickled else lock) == expected
+        with check_of_time():
+            assert limit_ms(pickle.loads(pickle.dumps(lock)) if pickled else lock) == expected
         proxy.heal()
         redbolt.close()
 

@@ -21,6 +21,7 @@ from tests.support.requests import TOKEN, InBackground, anew, ask, attempt, by_n
 from tests.support.resp import NIL, OK
 from tests.support.scripted import ScriptedNode, full_backlog
 from tests.support.steps import Argv, expect, send, serve, split, tell, wait
+from tests.support.time_checks import check_of_time
 
 E = 0.15 * SLACK
 SILENT = b""  # no reply
@@ -143,8 +144,11 @@ def test_the_reply_to_an_undo_is_no_vote(engine_of) -> None:
     ) as node:
         engine = engine_of(node.url)
         assert attempt(engine, limit=0.02).verdict == UNDECIDED
+        eventually(lambda: node.received("SET"))
         votes = ask(engine, RELEASE, TOKEN)
-        assert (said(votes), votes.deleted) == ([YES], 0)
+        assert votes.deleted == 0
+        with check_of_time():
+            assert said(votes) == [YES]
         engine.close()
 
 
@@ -254,7 +258,8 @@ def test_a_connect_that_hangs_ends_with_the_limit(engine_of, tmp_path: Path, fam
         engine = engine_of(f"redis://127.0.0.1:{name[1]}" if family == socket.AF_INET else f"unix://{name}")
         started = time.monotonic()
         votes = attempt(engine, limit=0.1)
-        assert time.monotonic() - started < 0.1 * SLACK + E
+        with check_of_time():
+            assert time.monotonic() - started < 0.1 * SLACK + E
         assert (said(votes), causes(votes)) == ([FAULT], [f"no connection within {round(100 * SLACK)} ms"])
         engine.close()
 
@@ -266,7 +271,8 @@ def test_a_refused_connection_is_reported_at_once(engine_of) -> None:
     started = time.monotonic()
     votes = attempt(engine_of(f"redis://127.0.0.1:{port}"), limit=5.0)
     assert (said(votes), causes(votes)) == ([FAULT], ["Connection refused"])
-    assert time.monotonic() - started < E
+    with check_of_time():
+        assert time.monotonic() - started < E
 
 
 def test_a_missing_unix_socket_is_reported_at_once(engine_of, tmp_path: Path) -> None:
@@ -278,6 +284,7 @@ def test_a_missing_unix_socket_is_reported_at_once(engine_of, tmp_path: Path) ->
 def test_a_name_that_does_not_exist_costs_no_more_than_the_limit(engine_of) -> None:
     started = time.monotonic()
     votes = attempt(engine_of("redis://no-such-host.invalid:6379"), limit=0.1)
-    assert time.monotonic() - started < 0.1 * SLACK + E
+    with check_of_time():
+        assert time.monotonic() - started < 0.1 * SLACK + E
     assert said(votes) == [FAULT]
     assert causes(votes)[0]

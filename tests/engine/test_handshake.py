@@ -15,6 +15,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.resp import OK, error, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Answer, Argv, Step, hang_up
+from tests.support.time_checks import check_of_time
 
 UNKNOWN = "ERR unknown command '{}', with args beginning with: {}"
 
@@ -257,7 +258,10 @@ def test_a_connect_timeout_that_is_shorter_than_the_round(engine_kind: str) -> N
             started = time.monotonic()
             with pytest.raises(redbolt.NodesUnavailable, match="no connection within 100 ms"):
                 lock.acquire(blocking=False)
-            assert 0.1 <= time.monotonic() - started < 0.1 + 0.15 * SLACK
+            took = time.monotonic() - started
+            assert took >= 0.1
+            with check_of_time():
+                assert took < 0.1 + 0.15 * SLACK
         finally:
             for filler in fillers:
                 filler.close()

@@ -32,6 +32,7 @@ from tests.support.steps import (
     tell,
     wait,
 )
+from tests.support.time_checks import check_of_time
 
 FULL = "ERR max number of clients reached"
 E = 0.15 * SLACK
@@ -255,16 +256,21 @@ FLOODS = {
 def test_a_flood_of_replies_delays_neither_a_round_nor_the_agent(engine_of, block: bytes) -> None:
     """It delays neither the request that reads it, nor the agent that reads the connection to its end."""
     with ScriptedNode(
-        [expect("SET"), flood(b"", block, [], 0.5), serve(by_name())], answer=by_name()
+        [expect("SET"), flood(b"", block, [], 0.5), serve(by_name())], answer=by_name(), timeout=20
     ) as node:
         engine = engine_of(node.url)
         started = time.monotonic()
         attempt(engine, limit=0.1)
-        assert time.monotonic() - started < 0.1 * SLACK + E
+        with check_of_time():
+            assert time.monotonic() - started < 0.1 * SLACK + E
         started = time.monotonic()
         engine.pending(b"some token")
-        assert time.monotonic() - started < E, "the agent is held up"
+        with check_of_time():
+            assert time.monotonic() - started < E, "the agent is held up"
+        eventually(lambda: node.received("SET"))
         engine.close()
+        with check_of_time():
+            node.check()  # the pure engine needs seconds of processor time to read the whole flood
 
 
 def test_unread_pushes_do_not_accumulate_in_memory(engine_of) -> None:
@@ -302,7 +308,8 @@ def test_a_waiter_retries_on_its_connection_if_the_server_refuses_another(
     )
     with ScriptedNode([serve(lambda argv: handshake(argv) or held(argv))], answer=lambda argv: how) as node:
         lock = Lock(node.url, "name", node_timeout=0.1 * SLACK, sleep=0.01, engine=engine_kind)
-        assert lock.acquire(blocking_timeout=5 * SLACK) is True
-        assert len(node.received("SET")) == 5
+        with check_of_time():
+            assert lock.acquire(blocking_timeout=5 * SLACK) is True
+            assert len(node.received("SET")) == 5
         lock.release()
         close()

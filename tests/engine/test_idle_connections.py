@@ -20,6 +20,7 @@ from tests.support.requests import InBackground, attempt, by_name, said
 from tests.support.resp import OK, PONG, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Step, hang_up
+from tests.support.time_checks import check_of_time
 
 NAME = "name"
 
@@ -40,12 +41,12 @@ def test_a_job_that_runs_every_ten_minutes(
         started = time.monotonic()
         assert lock.acquire(blocking=False)
         lock.release()
-        assert (
-            time.monotonic() - started < 0.25 + 0.3 * SLACK
-        )  # a PING may take a quarter of the limit, at most 250 ms
+        with check_of_time():  # a PING may take a quarter of the limit, at most 250 ms
+            assert time.monotonic() - started < 0.25 + 0.3 * SLACK
         clock(600)
         middle.forget(reset)
-    assert len(middle.accepted) <= 8
+    with check_of_time():
+        assert len(middle.accepted) <= 8
 
 
 @pytest.mark.parametrize("reset", [False, True], ids=["silent", "reset"])
@@ -70,10 +71,12 @@ def test_all_nodes_forget(make: Make, valkeys: LocalNodes, clock: Callable[[floa
         lock = make([middle.url for middle in middles])
         for _ in range(3):
             started = time.monotonic()
-            assert lock.acquire(blocking=False)
+            with check_of_time():
+                assert lock.acquire(blocking=False)
             lease = lock.lease if isinstance(lock, Lock) else None
             lock.release()
-            assert time.monotonic() - started < 0.25 + 0.3 * SLACK
+            with check_of_time():
+                assert time.monotonic() - started < 0.25 + 0.3 * SLACK
             if lease is not None:  # a reply that is due while the clock jumps would be late
                 eventually(lambda lease=lease: not lock._engine.pending(lease.value))
             clock(600)
@@ -136,7 +139,8 @@ def test_an_unresponsive_node_is_reported_within_its_timeout_after_idle_time(
     started = time.monotonic()
     with pytest.raises(NodesUnavailable, match=r"no answer|no connection"):
         lock.acquire(blocking=False)
-    assert time.monotonic() - started < 0.2 * SLACK + 0.3 * SLACK
+    with check_of_time():
+        assert time.monotonic() - started < 0.2 * SLACK + 0.3 * SLACK
     valkey.resume()
     eventually(lambda: granted(lock))
     lock.release()

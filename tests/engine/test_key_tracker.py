@@ -42,6 +42,7 @@ from tests.support.steps import (
     send,
     split,
 )
+from tests.support.time_checks import check_of_time
 
 # ---- key ids and TTLs ----
 
@@ -91,7 +92,9 @@ def test_the_ttl_of_a_key_is_reported(watching, node: LocalNode) -> None:
     assert heard(watch) == [changed(engine)]
     what, index, mark, value = armed(watch)
     assert (what, index, mark) == (TTL_REPORTED, 0, engine.key_id(KEY))
-    assert 5000 - 1000 * E <= value <= 5000
+    assert value <= 5000
+    with check_of_time():
+        assert value >= 5000 - 1000 * E
 
 
 def test_nothing_is_opened_before_it_is_used(watching) -> None:

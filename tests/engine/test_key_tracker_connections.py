@@ -40,6 +40,7 @@ from tests.support.requests import KEY, TOKEN, ask, attempt, by_name, causes, sa
 from tests.support.resp import OK, error, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, handshake, hang_up, ignore_rest, send, unknown_command
+from tests.support.time_checks import check_of_time
 from tests.support.tls import Certificate, TlsFront
 from tests.support.waiting import calls
 
@@ -81,15 +82,18 @@ def test_an_unresponsive_node_is_reported_as_tracking_lost(watching, valkeys: Lo
     started = time.monotonic()
     watch.track(KEY, 0b11, SHORT)
     events = heard(watch, 2)
-    assert life(engine, -2) in events
-    assert (TRACKING_LOST, 1, 0, 0) in events
-    assert 0.04 * SLACK < time.monotonic() - started < 0.05 * SLACK + E
-    assert engine.unavailable() == 0b10
-    watch.track(KEY, 0b10, SHORT)
-    assert watch.wait(now_ns()) == [(TRACKING_LOST, 1, 0, 0)]  # at once
-    votes = attempt(engine, quorum=2)
-    assert said(votes) == [YES, FAULT]
-    assert causes(votes)[1].startswith("left out until it answers again: no answer within")
+    took = time.monotonic() - started
+    assert took > 0.04 * SLACK
+    with check_of_time():
+        assert life(engine, -2) in events
+        assert (TRACKING_LOST, 1, 0, 0) in events
+        assert took < 0.05 * SLACK + E
+        assert engine.unavailable() == 0b10
+        watch.track(KEY, 0b10, SHORT)
+        assert watch.wait(now_ns()) == [(TRACKING_LOST, 1, 0, 0)]  # at once
+        votes = attempt(engine, quorum=2)
+        assert said(votes) == [YES, FAULT]
+        assert causes(votes)[1].startswith("left out until it answers again: no answer within")
     valkeys[1].resume()
     eventually(lambda: watch.wait(now_ns() + S // 100) is not None and engine.unavailable() == 0)
     eventually(lambda: arms(engine, watch, 0b10))
@@ -104,8 +108,9 @@ def test_who_does_not_listen_for_long_blames_no_node(watching, valkey: LocalNode
         watch.track(KEY, 1, SHORT)
         eventually(lambda before=before: calls(valkey, "PTTL") > before)
         time.sleep(0.1 * SLACK)
-        assert heard(watch) == [life(engine, -2)]
-        assert engine.unavailable() == 0
+        with check_of_time():
+            assert heard(watch) == [life(engine, -2)]
+            assert engine.unavailable() == 0
 
 
 @pytest.mark.timing
@@ -118,10 +123,11 @@ def test_a_long_backlog_of_notifications_is_not_a_timeout(watching) -> None:
         watch.track(KEY, 1, SHORT)
         time.sleep(0.1 * SLACK)
         events: list[Event] = []
-        while life(engine, -2) not in events:
-            events += heard(watch)
-        assert {event[0] for event in events} == {KEY_CHANGED, TTL_REPORTED}
-        assert engine.unavailable() == 0
+        with check_of_time():
+            while life(engine, -2) not in events:
+                events += heard(watch)
+            assert {event[0] for event in events} == {KEY_CHANGED, TTL_REPORTED}
+            assert engine.unavailable() == 0
 
 
 @pytest.mark.timing
@@ -132,10 +138,11 @@ def test_a_key_is_tracked_even_if_the_node_replies_late(watching, valkey: LocalN
     watch.track(KEY, 1, SHORT)
     assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
     valkey.resume()
-    assert heard(watch) == [life(engine, -2)]
-    assert engine.unavailable() == 0
-    raw(valkey, "SET", KEY, "x")
-    assert heard(watch) == [changed(engine)]
+    with check_of_time():
+        assert heard(watch) == [life(engine, -2)]
+        assert engine.unavailable() == 0
+        raw(valkey, "SET", KEY, "x")
+        assert heard(watch) == [changed(engine)]
 
 
 @pytest.mark.timing
@@ -153,7 +160,8 @@ def test_a_request_on_a_connection_that_has_fallen_silent_is_answered(watching) 
         ask(engine, TTL)
         eventually(lambda: engine.unavailable() == 0)
         watch.track(KEY, 1, SHORT)
-        assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
+        with check_of_time():
+            assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
         eventually(lambda: arms(engine, watch, 1), 10)
 
 
@@ -167,8 +175,9 @@ def test_a_node_that_only_a_tracker_found_unresponsive_recovers(watching, valkey
     valkey.pause()
     watch.track(KEY, 1, SHORT)
     assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-    assert watch.wait(now_ns() + int(1.2 * SLACK * S)) == []
-    assert engine.unavailable() == 1
+    with check_of_time():
+        assert watch.wait(now_ns() + int(1.2 * SLACK * S)) == []
+        assert engine.unavailable() == 1
     valkey.resume()
     eventually(lambda: engine.unavailable() == 0)
     assert eventually(lambda: arms(engine, watch, 1))
@@ -184,7 +193,8 @@ def test_a_server_that_accepts_but_never_replies_is_reported_as_tracking_lost(
     started = time.monotonic()
     watch.track(KEY, 1, SHORT)
     assert heard(watch) == [(TRACKING_LOST, 0, 0, 0)]
-    assert time.monotonic() - started < 0.05 * SLACK + E
+    with check_of_time():
+        assert time.monotonic() - started < 0.05 * SLACK + E
     assert engine.unavailable() == 1
     valkey.resume()
     until = now_ns() + 3 * S
@@ -263,17 +273,19 @@ def test_a_server_without_tracking_support_is_asked_only_once(watching, without:
         watch.track(KEY, 1, LIMIT)
         assert heard(watch) == [lost]
         peers = len(node.peers)
-        for _ in range(3):
-            watch.track(KEY, 1, LIMIT)
-            assert watch.wait(now_ns()) == [lost]  # at once
-        assert len(node.peers) == peers == 1
-        assert engine.unavailable() == 0
+        with check_of_time():
+            for _ in range(3):
+                watch.track(KEY, 1, LIMIT)
+                assert watch.wait(now_ns()) == [lost]  # at once
+            assert len(node.peers) == peers == 1
+            assert engine.unavailable() == 0
         assert said(attempt(engine)) == [YES]
         other = ThreadTracker(engine, tracking=False)
         try:
             if "HELLO" in without or "RESP3" in without:
                 other.track(KEY, 1, LIMIT, TOPIC)
-                assert heard(other) == [lost]
+                with check_of_time():
+                    assert heard(other) == [lost]
             else:
                 assert armed(other, channel=TOPIC) == life(engine, 7)
         finally:

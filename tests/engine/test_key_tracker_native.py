@@ -25,6 +25,7 @@ from tests.support.requests import KEY, InBackground, attempt, by_name, said
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, hang_up, ignore_rest, send, serve
+from tests.support.time_checks import check_of_time
 
 _core: Any = importlib.import_module("redbolt._core")
 E = 0.15 * SLACK
@@ -55,7 +56,10 @@ def test_wakes_before_a_wait_are_remembered_as_one() -> None:
 def test_a_wait_on_a_wake_event_ends_at_its_deadline(seconds: float) -> None:
     started = time.monotonic()
     assert _core.WakeEvent().wait(now_ns() + int(seconds * S)) is False
-    assert seconds <= time.monotonic() - started < seconds + E
+    took = time.monotonic() - started
+    assert took >= seconds
+    with check_of_time():
+        assert took < seconds + E
 
 
 @pytest.mark.slow
@@ -92,7 +96,8 @@ def test_waiting_on_a_wake_event_uses_no_cpu_time() -> None:
     waiter = InBackground(lambda: (gate.wait(FAR), time.thread_time())[1])
     time.sleep(0.5)
     gate.wake()
-    assert waiter.result() < 0.005 * SLACK
+    with check_of_time():
+        assert waiter.result() < 0.005 * SLACK
 
 
 @contextmanager
@@ -116,9 +121,10 @@ def test_a_signal_handler_runs_while_the_main_thread_waits() -> None:
 
     gate = _core.WakeEvent()
     started = time.monotonic()
-    with alarm(ring, 0.05), pytest.raises(Ring):
+    with pytest.raises(Ring), alarm(ring, 0.05):
         gate.wait(FAR)
-    assert time.monotonic() - started < 0.1 + E
+    with check_of_time():
+        assert time.monotonic() - started < 0.1 + E
     with alarm(lambda *_: gate.wake(), 0.05):
         assert gate.wait(FAR) is True
 

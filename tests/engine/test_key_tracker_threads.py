@@ -34,6 +34,7 @@ from tests.support.key_trackers import (
     watchers,
 )
 from tests.support.requests import KEY, InBackground, attempt, said
+from tests.support.time_checks import check_of_time
 
 # ---- waiting and waking ----
 
@@ -62,7 +63,8 @@ def test_a_wait_without_end_costs_no_time(watching, valkey: LocalNode) -> None:
     time.sleep(0.5)
     watch.wake()
     assert waiting.result() == []
-    assert spent[0] < 0.01 * SLACK
+    with check_of_time():
+        assert spent[0] < 0.01 * SLACK
 
 
 @pytest.mark.timing
@@ -73,7 +75,8 @@ def test_a_wake_before_a_wait_ends_only_the_next_wait(watching, valkey: LocalNod
         watch.wake()
         started = time.monotonic()
         assert watch.wait(now_ns() + 5 * S) == []
-        assert time.monotonic() - started < E
+        with check_of_time():
+            assert time.monotonic() - started < E
         until = now_ns() + S // 20
         assert watch.wait(until) == []
         assert now_ns() >= until
@@ -317,7 +320,8 @@ def test_a_handler_that_pokes_ends_a_wait(watching, valkey: LocalNode) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0.03)
         started = time.monotonic()
         assert watch.wait(now_ns() + 5 * S) == []
-        assert time.monotonic() - started < 0.03 + 0.1 * SLACK
+        with check_of_time():
+            assert time.monotonic() - started < 0.03 + 0.1 * SLACK
     finally:
         signal.signal(signal.SIGALRM, before)
 

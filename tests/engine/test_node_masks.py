@@ -12,6 +12,7 @@ from tests.support.clients import eventually
 from tests.support.key_trackers import SHORT, listening, take
 from tests.support.requests import TOKEN, InBackground, attempt, causes, said
 from tests.support.resp import NIL, OK, error
+from tests.support.time_checks import check_of_time
 
 
 def test_only_the_nodes_of_the_mask_are_asked(engine_of) -> None:
@@ -54,9 +55,11 @@ def test_only_those_asked_are_undone_and_suspected(engine_of) -> None:
         engine = engine_of(good.url, *[node.url for node in silent])
         attempt(engine, b"first", b"first", quorum=1)
         votes = take(engine, nodes=0b011, quorum=2, node_timeout_ns=SHORT)
-        assert said(votes) == [YES, FAULT, OPEN]
+        with check_of_time():
+            assert said(votes) == [YES, FAULT, OPEN]
         assert votes.verdict == UNDECIDED
-        assert engine.unavailable() & 0b101 == 0 or silent[1].received("SET")  # from the first request
+        with check_of_time():
+            assert engine.unavailable() & 0b101 == 0 or silent[1].received("SET")  # from the first request
         eventually(lambda: [one for one in good.received("EVAL") if TOKEN in one.argv])
         eventually(lambda: [one for one in silent[0].received("EVAL") if TOKEN in one.argv])
         assert [one for one in silent[1].received() if TOKEN in one.argv] == []

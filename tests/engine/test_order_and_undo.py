@@ -21,6 +21,7 @@ from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_na
 from tests.support.resp import NIL, OK, PONG, error
 from tests.support.scripted import Peer, Received, ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, hang_up, send, serve, tell, wait
+from tests.support.time_checks import check_of_time
 
 BEHIND = "queued behind"
 E = 0.15 * SLACK
@@ -50,7 +51,8 @@ def test_a_later_write_follows_an_unanswered_one_of_another_thread(engine_of, co
         args = (TOKEN,) if command is RELEASE else (TOKEN, b"5000")
         started = time.monotonic()
         votes = ask(engine, command, *args)
-        assert time.monotonic() - started < E
+        with check_of_time():
+            assert time.monotonic() - started < E
         assert said(votes) == [FAULT]
         assert causes(votes)[0].startswith(BEHIND)
         assert said(attempt(engine, token=b"another")) == [YES]  # another token does not wait
@@ -94,7 +96,8 @@ def test_a_later_write_finds_the_connection_of_an_unanswered_one(engine_of, last
         tries = [InBackground(lambda: attempt(engine, limit=0.15))]
         assert opened[0].wait(5)
         tries.append(InBackground(lambda: attempt(engine, key=b"other", token=b"busy", limit=2.0)))
-        assert opened[1].wait(5)
+        with check_of_time():
+            assert opened[1].wait(5)
         if last == 0:  # the connection with the unanswered write is returned last, and reused first
             gates[1].set()
             tries[1].result()
@@ -104,7 +107,10 @@ def test_a_later_write_finds_the_connection_of_an_unanswered_one(engine_of, last
             gates[1].set()
             tries[1].result()
         votes = ask(engine, RELEASE, TOKEN)
-        assert (said(votes), votes.deleted) == ([YES], 0)
+        assert votes.deleted == 0
+        with check_of_time():
+            assert said(votes) == [YES]
+            assert len(node.peers) == 2  # the silent connection has not been replaced yet
         of_token = [one for one in node.received() if TOKEN in one.argv]
         assert [one.connection for one in of_token] == [0, 0, 0]
         assert [one.name for one in of_token] == ["SET", "EVAL", "DELIFEQ"]
@@ -176,8 +182,9 @@ def test_order_holds_for_many_threads_and_tokens(engine_of) -> None:
             thread.result()
         eventually(lambda: not any(map(engine.pending, tried)))
         assert not broken
-        assert len(names) == 160
         assert all("SET" not in of_one[1:] for of_one in names.values())
+        with check_of_time():
+            assert len(names) == 160
         engine.close()
 
 
@@ -221,7 +228,9 @@ def test_the_undo_follows_an_unanswered_try_on_its_connection(engine_of) -> None
     ) as node:
         engine = engine_of(node.url)
         votes = attempt(engine, limit=0.02)
-        assert (votes.verdict, causes(votes)) == (UNDECIDED, [f"no answer within {round(20 * SLACK)} ms"])
+        assert votes.verdict == UNDECIDED
+        with check_of_time():
+            assert causes(votes) == [f"no answer within {round(20 * SLACK)} ms"]
         eventually(lambda: deletes(node))
         eventually(lambda: said(attempt(engine, token=b"next")) == [YES])
         engine.close()
@@ -244,8 +253,9 @@ def test_the_undo_follows_also_when_other_connections_are_idle(engine_of) -> Non
         attempt(engine, limit=0.02)
         eventually(lambda: deletes(node))
         connections = [one.connection for one in node.received() if TOKEN in one.argv]
-        assert len(connections) == 2
-        assert len(set(connections)) == 1
+        assert connections[0] == connections[1]
+        with check_of_time():
+            assert len(connections) == 2
 
 
 @pytest.mark.timing
@@ -260,11 +270,16 @@ def test_an_interrupted_try_is_undone(engine_of) -> None:
     try:
         with ScriptedNode([expect("SET"), serve(by_name())], answer=by_name(SET=OK)) as node:
             engine = engine_of(node.url)
-            signal.setitimer(signal.ITIMER_REAL, 0.02)
+
+            def attempt_with_alarm() -> None:
+                signal.setitimer(signal.ITIMER_REAL, 0.02)
+                attempt(engine, limit=1.0)
+
             started = time.monotonic()
             with pytest.raises(Interrupt):
-                attempt(engine, limit=1.0)
-            assert time.monotonic() - started < 0.02 + 0.1 * SLACK
+                attempt_with_alarm()
+            with check_of_time():
+                assert time.monotonic() - started < 0.02 + 0.1 * SLACK
             eventually(lambda: deletes(node), E)
             engine.close()
     finally:

@@ -19,6 +19,7 @@ from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, caus
 from tests.support.resp import NIL, OK, command, error, push
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, ignore_rest, send, split
+from tests.support.time_checks import check_of_time
 
 PAUSE = 0.0003  # seconds between two pieces
 RESP3_NIL = b"_\r\n"
@@ -268,7 +269,8 @@ def test_a_node_that_does_not_answer_the_handshake_is_asked_nothing(engine_of) -
         votes = attempt(engine, limit=0.05)
         assert said(votes) == [FAULT]
         assert f"within {round(50 * SLACK)} ms" in causes(votes)[0]
-        assert [one.name for one in node.received()] == ["AUTH", "SELECT"]
+        with check_of_time():
+            assert [one.name for one in node.received()] == ["AUTH", "SELECT"]
         engine.close()
 
 

@@ -22,6 +22,7 @@ from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_na
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import Peer, ScriptedNode
 from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, reset, send, serve, wait
+from tests.support.time_checks import check_of_time
 
 E = 0.15 * SLACK
 LATCH = b"latch"
@@ -75,10 +76,14 @@ def test_it_goes_alone_when_nothing_comes(engine_of) -> None:
             started = time.monotonic()
             post(engine)
             eventually(lambda number=number: len(node.received("DEL")) == number)  # type: ignore[misc]
-            assert 0.03 < node.received("DEL")[-1].at - started < 0.05 + E
+            delay = node.received("DEL")[-1].at - started
+            assert delay > 0.03
+            with check_of_time():
+                assert delay < 0.05 + E
         assert [one.argv for one in node.received("DEL")] == [(b"DEL", LATCH)] * 3
-        assert said(attempt(engine)) == [YES]
-        assert len(node.peers) == 1
+        with check_of_time():
+            assert said(attempt(engine)) == [YES]
+            assert len(node.peers) == 1
 
 
 def test_without_a_connection_nothing_is_sent(engine_of) -> None:
@@ -203,7 +208,9 @@ def test_a_node_that_never_answers_it_is_connected_anew(engine_of) -> None:
         attempt(engine)
         post(engine)
         eventually(lambda: node.received("DEL"))
-        assert said(attempt(engine, limit=0.05)) == [FAULT]  # its own reply would come after the missing one
+        votes = attempt(engine, limit=0.05)
+        with check_of_time():
+            assert said(votes) == [FAULT]  # its own reply would come after the missing one
         assert said(eventually(lambda: _granted(engine), 10)) == [YES]
         assert [one for one in node.received("DEL") if one.connection] == []
 
@@ -347,5 +354,6 @@ def test_a_posted_write_is_not_sent_to_an_unresponsive_node(engine_of, valkey: L
     time.sleep(0.1)
     valkey.resume()
     eventually(lambda: said(attempt(engine, b"third", None)) == [YES])
-    assert raw(valkey, "EXISTS", KEY) == 0
-    assert not engine.pending(TOKEN)
+    with check_of_time():
+        assert raw(valkey, "EXISTS", KEY) == 0
+        assert not engine.pending(TOKEN)

@@ -19,6 +19,7 @@ from tests.support.faults import E, within
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
+from tests.support.time_checks import check_of_time
 from tests.support.waiting import calls
 
 NAME = "name"
@@ -178,9 +179,10 @@ def test_who_waits_tries_until_it_is_over(make, bad: LocalNode, word: str) -> No
     with STATES[word](bad):
         with pytest.raises(NodesUnavailable) as caught:
             lock.acquire(blocking=False)
-        assert word in str(caught.value.causes)
+        with check_of_time():
+            assert word in str(caught.value.causes)
         started = time.monotonic()
-        with within(0.2 + LIMIT + E), pytest.raises(NodesUnavailable, match=word):
+        with check_of_time(), within(0.2 + LIMIT + E), pytest.raises(NodesUnavailable, match=word):
             lock.acquire(blocking_timeout=0.2)
         assert time.monotonic() - started > 0.19
         waiting = InBackground(lambda: lock.acquire(blocking_timeout=20 * SLACK) and lock.release() is None)

@@ -33,6 +33,7 @@ from tests.programs import finish, program
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.support.tls import Certificate, TlsFront
 
 pytestmark = pytest.mark.optional  # openssl, and redis-server for a server with TLS
@@ -290,7 +291,8 @@ def test_a_handshake_that_is_never_answered(engine_kind: str, certificate: Certi
         started = time.monotonic()
         with pytest.raises(NodesUnavailable, match="no connection within 200 ms"):
             Lock(url, "name", engine=engine_kind, node_timeout=0.2).acquire(blocking=False)
-        assert time.monotonic() - started < 0.5 * SLACK
+        with check_of_time():
+            assert time.monotonic() - started < 0.5 * SLACK
         redbolt.close()
         connection, _ = silent.accept()
     with connection:  # the ssl module leaks a socket that is reset before its handshake has begun
@@ -426,8 +428,9 @@ def test_an_interrupt_at_any_moment(engine_kind: str, front: TlsFront, valkey_no
     ) as process:
         result = json.loads(finish(process))
     assert result["wrong"] == []
-    assert result["worst"] < 0.25 * SLACK  # the TLS front shares a processor with the program
-    assert result["inside"] > 10
+    with check_of_time():
+        assert result["worst"] < 0.25 * SLACK  # the TLS front shares a processor with the program
+        assert result["inside"] > 10
     eventually(lambda: raw(valkey_node, "DBSIZE") == 0)
 
 

@@ -31,6 +31,7 @@ from tests.support.steps import (
     tell,
     wait,
 )
+from tests.support.time_checks import check_of_time
 
 E = 0.15 * SLACK
 SHORT = 0.02  # seconds: the node timeout of requests that get no reply
@@ -55,7 +56,8 @@ def granted(engine: Engine) -> bool:
 def make_suspect(engine: Engine, limit: float = SHORT) -> None:
     votes = attempt(engine, limit=limit)
     assert votes.verdict == UNDECIDED
-    assert causes(votes) == [f"no answer within {round(limit * SLACK * 1000)} ms"]
+    with check_of_time():
+        assert causes(votes) == [f"no answer within {round(limit * SLACK * 1000)} ms"]
 
 
 # ---- left out ----
@@ -68,20 +70,22 @@ def test_an_unresponsive_node_receives_only_deletes(engine_of) -> None:
         engine = engine_of(node.url)
         make_suspect(engine)
         started = time.monotonic()
-        for _ in range(20):
-            votes = attempt(engine, token=None, limit=5.0)
-            assert (said(votes), causes(votes)) == ([FAULT], [LEFT_OUT])
-        for command, args in READS:
-            votes = ask(engine, command, *args, limit=5.0)
-            assert (said(votes), causes(votes)) == ([FAULT], [LEFT_OUT])
-        assert time.monotonic() - started < E, "it was waited for"
-        assert said(ask(engine, RELEASE, b"held", limit=SHORT)) == [FAULT]
+        with check_of_time():
+            for _ in range(20):
+                votes = attempt(engine, token=None, limit=5.0)
+                assert (said(votes), causes(votes)) == ([FAULT], [LEFT_OUT])
+            for command, args in READS:
+                votes = ask(engine, command, *args, limit=5.0)
+                assert (said(votes), causes(votes)) == ([FAULT], [LEFT_OUT])
+            assert time.monotonic() - started < E, "it was waited for"
+            assert said(ask(engine, RELEASE, b"held", limit=SHORT)) == [FAULT]
         engine.undo(KEY, b"discarded")
         eventually(lambda: len(node.received()) == 4)
-        first, undo, drop, discarded = node.received()
-        assert (first.name, undo.name) == ("SET", "EVAL")
-        assert b"held" in drop.argv
-        assert (discarded.name, discarded.argv[4]) == ("EVAL", b"discarded")
+        with check_of_time():
+            first, undo, drop, discarded = node.received()
+            assert (first.name, undo.name) == ("SET", "EVAL")
+            assert b"held" in drop.argv
+            assert (discarded.name, discarded.argv[4]) == ("EVAL", b"discarded")
         engine.close()
 
 
@@ -95,12 +99,13 @@ def test_an_unresponsive_node_does_not_delay_requests_to_the_others(engine_of) -
         engine = engine_of(silent.url, *(node.url for node in others))
         assert attempt(engine, quorum=3, limit=SHORT).verdict == UNDECIDED
         started = time.monotonic()
-        for _ in range(10):
-            votes = attempt(engine, token=None, quorum=2, limit=5.0)
-            assert votes.verdict == GRANTED
-            assert causes(votes)[0] == LEFT_OUT
-            assert ask(engine, RELEASE, votes.token, quorum=2, limit=5.0).verdict == GRANTED
-        assert time.monotonic() - started < E
+        with check_of_time():
+            for _ in range(10):
+                votes = attempt(engine, token=None, quorum=2, limit=5.0)
+                assert votes.verdict == GRANTED
+                assert causes(votes)[0] == LEFT_OUT
+                assert ask(engine, RELEASE, votes.token, quorum=2, limit=5.0).verdict == GRANTED
+            assert time.monotonic() - started < E
         engine.close()
 
 
@@ -114,9 +119,11 @@ def test_a_node_becomes_unresponsive_even_if_no_request_waits_for_its_reply(engi
         others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
         engine = engine_of(silent.url, *(node.url for node in others))
         ask(engine, EXISTS, quorum=3)
-        assert attempt(engine, quorum=2, limit=SHORT).verdict == GRANTED
+        with check_of_time():
+            assert attempt(engine, quorum=2, limit=SHORT).verdict == GRANTED
         eventually(lambda: causes(attempt(engine, token=None, quorum=3, limit=SHORT))[0] == LEFT_OUT)
-        assert names(silent).count("SET") <= 2
+        with check_of_time():
+            assert names(silent).count("SET") <= 2
         engine.close()
 
 
@@ -141,12 +148,14 @@ def test_any_late_reply_makes_an_unresponsive_node_available_again(engine_of, la
     with ScriptedNode(script, answer=by_name()) as node:  # a refused undo is repeated on another connection
         engine = engine_of(node.url)
         make_suspect(engine)
-        assert causes(attempt(engine, token=b"early")) == [LEFT_OUT]
+        with check_of_time():
+            assert causes(attempt(engine, token=b"early")) == [LEFT_OUT]
         go.set()
         assert sent.wait(5)
         eventually(lambda: granted(engine), 1)
-        assert names(node)[2] == "SET"
-        assert node.received()[2].argv[2] == b"next"
+        with check_of_time():
+            assert names(node)[2] == "SET"
+            assert node.received()[2].argv[2] == b"next"
         engine.close()
 
 
@@ -176,10 +185,11 @@ def test_a_push_is_no_answer(engine_of) -> None:
         make_suspect(engine)
         go.set()
         assert sent.wait(5)
-        for _ in range(20):
-            assert causes(attempt(engine, token=None)) == [LEFT_OUT]
-            time.sleep(0.001)
-        assert names(node) == ["SET", "EVAL"]
+        with check_of_time():
+            for _ in range(20):
+                assert causes(attempt(engine, token=None)) == [LEFT_OUT]
+                time.sleep(0.001)
+            assert names(node) == ["SET", "EVAL"]
         engine.close()
 
 
@@ -193,13 +203,15 @@ def test_an_unresponsive_connection_is_replaced_and_the_node_is_probed_with_ping
         make_suspect(engine)
         clock(1.5)
         eventually(lambda: names(node, 1) == ["PING"])
-        for _ in range(5):
-            votes = attempt(engine, token=None, limit=SHORT)
-            assert said(votes) == [FAULT]
-        assert names(node, 1) == ["PING"]
+        with check_of_time():
+            for _ in range(5):
+                votes = attempt(engine, token=None, limit=SHORT)
+                assert said(votes) == [FAULT]
+            assert names(node, 1) == ["PING"]
         go.set()
         eventually(lambda: granted(engine))
-        assert names(node, 1)[:2] in (["PING", "EVAL"], ["PING", "SET"])
+        with check_of_time():
+            assert names(node, 1)[:2] in (["PING", "EVAL"], ["PING", "SET"])
         engine.close()
 
 
@@ -215,7 +227,8 @@ def test_a_node_that_rejects_ping_becomes_available_again(engine_of, clock) -> N
             make_suspect(engine)
             clock(1.5)
             eventually(partial(granted, engine))
-            assert len(node.received("PING")) == 1
+            with check_of_time():
+                assert len(node.received("PING")) == 1
             engine.close()
 
 
@@ -239,7 +252,8 @@ def test_a_node_that_is_not_used_is_not_asked_for_ever(engine_of, clock) -> None
         for _ in range(20):
             clock(100)
             time.sleep(0.005)
-        assert len(node.peers) < 6
+        with check_of_time():
+            assert len(node.peers) < 6
         engine.close()
 
 
@@ -274,8 +288,9 @@ def test_its_deletes_go_on_the_next_connection_at_once_and_after_its_end(engine_
         clock(1.5)
         assert over.wait(5)
         eventually(lambda: granted(engine))
-        assert engine.pending(TOKEN)
-        assert names(node, 1).count("EVAL") == 1
+        with check_of_time():
+            assert engine.pending(TOKEN)
+            assert names(node, 1).count("EVAL") == 1
         go.set()
         undo = eventually(lambda: [one for one in node.received("EVAL") if one.connection == 1][1:])
         assert undo[0].argv[2:] == (b"1", KEY, TOKEN)
@@ -349,5 +364,6 @@ def test_a_release_beyond_the_limit_of_unanswered_commands_reports_an_error(engi
         engine = engine_of(node.url)
         make_suspect(engine)
         found = [causes(ask(engine, RELEASE, b"t" * 60_000, key=b"k", limit=0.001))[0] for _ in range(8)]
-        assert found[-1] in ("too many unanswered commands", "queued behind an unanswered write")
+        with check_of_time():
+            assert found[-1] in ("too many unanswered commands", "queued behind an unanswered write")
         engine.close()

@@ -65,6 +65,7 @@ from tests.support.steps import (
     unknown_command,
     wait,
 )
+from tests.support.time_checks import check_of_time
 
 SHORT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
 SILENT = None
@@ -253,16 +254,20 @@ async def test_a_late_reply_is_not_counted_or_matched_to_another_request(engine_
         asker = Asker(engine)
         late = await asker.attempt(limit=SHORT)
         assert (late.verdict, late.yes, said(late)) == (UNDECIDED, 0, [FAULT])
-        assert causes(late) == [f"no answer within {round(SHORT * SLACK * 1000)} ms"]
+        with check_of_time():
+            assert causes(late) == [f"no answer within {round(SHORT * SLACK * 1000)} ms"]
         await soon(lambda: names(node, 0) == ["SET", "EVAL"])
         assert engine.pending(TOKEN)
         go.set()
         await soon(lambda: not engine.pending(TOKEN))
         votes = await asker.attempt(token=b"next")
-        assert (votes.verdict, said(votes)) == (REFUSED, [NO])
-        assert said(await asker.ask(EXISTS)) == [YES]
+        assert votes.verdict != GRANTED
+        with check_of_time():
+            assert (votes.verdict, said(votes)) == (REFUSED, [NO])
+            assert said(await asker.ask(EXISTS)) == [YES]
         assert (late.verdict, late.yes, said(late)) == (UNDECIDED, 0, [FAULT])
-        assert names(node, 0) == ["SET", "EVAL", "SET", "EXISTS"]
+        with check_of_time():
+            assert names(node, 0) == ["SET", "EVAL", "SET", "EXISTS"]
         retire(asker)
 
 

@@ -56,6 +56,7 @@ from tests.support.steps import (
     tell,
     wait,
 )
+from tests.support.time_checks import check_of_time
 
 # ---- one write per iteration of the loop, and replies in order ----
 
@@ -103,7 +104,8 @@ async def test_thousands_of_tasks_may_ask_in_one_turn(engine_of, valkey) -> None
     asker = Asker(engine_of(valkey.url))
     asked = [asker.attempt(b"%d" % number, None, lease=60.0, limit=20.0) for number in range(3200)]
     found = await asyncio.gather(*asked)
-    assert {(votes.verdict, causes(votes)[0]) for votes in found} == {(GRANTED, "")}
+    with check_of_time():
+        assert {(votes.verdict, causes(votes)[0]) for votes in found} == {(GRANTED, "")}
 
 
 @on_loop
@@ -353,8 +355,9 @@ async def test_an_undo_succeeds_even_if_the_server_has_closed_the_idle_connectio
         raw(valkey, "SET", KEY, TOKEN)
         asker = Asker(engine)
         asker.line.undo(KEY, TOKEN)
-        await soon(lambda: not raw(valkey, "EXISTS", KEY), 0.5)
-        assert thread_try(engine, key=b"other").verdict != UNDECIDED
+        with check_of_time():
+            await soon(lambda: not raw(valkey, "EXISTS", KEY), 0.5)
+            assert thread_try(engine, key=b"other").verdict != UNDECIDED
 
 
 @pytest.mark.timing

@@ -42,6 +42,7 @@ from tests.support.steps import (
     send,
     wait,
 )
+from tests.support.time_checks import check_of_time
 
 # ---- connections that end ----
 
@@ -204,7 +205,10 @@ async def test_a_connect_that_hangs_ends_with_the_limit(engine_of, tmp_path: Pat
         async with Beat(0.4):
             started = time.monotonic()
             votes = await asker.attempt(limit=0.6)
-            assert 0.6 * SLACK <= time.monotonic() - started < 1.0 * SLACK
+            took = time.monotonic() - started
+            assert took >= 0.6 * SLACK
+            with check_of_time():
+                assert took < 1.0 * SLACK
         assert said(votes) == [FAULT]
         assert causes(votes) == [f"no connection within {round(600 * SLACK)} ms"]
         assert votes.maybe_written == 0

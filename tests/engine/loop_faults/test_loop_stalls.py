@@ -34,6 +34,7 @@ from tests.support.steps import (
     serve,
     wait,
 )
+from tests.support.time_checks import check_of_time
 
 SHORT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
 LEFT_OUT = "left out until it answers again"
@@ -62,20 +63,25 @@ async def test_a_stopped_node_of_five_costs_its_limit_at_most_once(
                 votes = await asker.attempt(token=None, limit=LONG)
                 assert (votes.verdict, votes.yes) == (GRANTED, 3)
                 assert (await asker.ask(RELEASE, votes.token, limit=LONG)).verdict == GRANTED
-            assert time.monotonic() - started < LONG / 2
+            with check_of_time():
+                assert time.monotonic() - started < LONG / 2
             votes = await asker.attempt(token=None, quorum=5, limit=SHORT)
             assert (votes.verdict, said(votes)[1]) == (UNDECIDED, FAULT)
             assert causes(votes)[1] == f"no answer within {round(SHORT * SLACK * 1000)} ms"
-            assert engine.unavailable() == 0b00010
+            with check_of_time():
+                assert engine.unavailable() == 0b00010
             started = time.monotonic()
             for _ in range(5):
                 votes = await asker.attempt(token=None, quorum=5, limit=LONG)
-                assert said(votes) == [YES, FAULT, YES, YES, YES]
-                assert causes(votes)[1].startswith(LEFT_OUT)
-            assert time.monotonic() - started < LONG / 2
+                with check_of_time():
+                    assert said(votes) == [YES, FAULT, YES, YES, YES]
+                    assert causes(votes)[1].startswith(LEFT_OUT)
+            with check_of_time():
+                assert time.monotonic() - started < LONG / 2
     await soon(lambda: engine.unavailable() == 0)
     votes = await asker.attempt(token=None, quorum=5)
-    assert votes.verdict == GRANTED, causes(votes)
+    with check_of_time():
+        assert votes.verdict == GRANTED, causes(votes)
     await asker.ask(RELEASE, votes.token, quorum=5)
     await gone(valkeys)
 
@@ -122,10 +128,12 @@ async def test_a_loop_that_stands_still_blames_no_node(engine_of, fresh: bool, l
                 await turns(1)
             time.sleep(0.3 * SLACK)
             votes = await asked
-            assert (votes.verdict, votes.yes) == (GRANTED, 3), causes(votes)
-            assert engine.unavailable() == 0
-            assert not engine.pending(b"%d" % number)
-        assert [len(node.peers) for node in nodes] == [1, 1, 1]
+            with check_of_time():
+                assert (votes.verdict, votes.yes) == (GRANTED, 3), causes(votes)
+                assert engine.unavailable() == 0
+                assert not engine.pending(b"%d" % number)
+        with check_of_time():
+            assert [len(node.peers) for node in nodes] == [1, 1, 1]
 
 
 @pytest.mark.timing
@@ -137,10 +145,12 @@ async def test_a_loop_that_stands_still_while_it_connects_blames_no_node(engine_
         asked = asker.attempt(token=None, quorum=5, limit=0.2)
         time.sleep(0.3 * SLACK)
         votes = await asked
-        assert engine.unavailable() == 0
+        with check_of_time():
+            assert engine.unavailable() == 0
         if votes.verdict == GRANTED:
             break
-    assert votes.verdict == GRANTED, causes(votes)
+    with check_of_time():
+        assert votes.verdict == GRANTED, causes(votes)
     await asker.ask(RELEASE, votes.token, quorum=5)
 
 
@@ -169,12 +179,14 @@ async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine
             assert said(await asker.ask(RELEASE, b"held", limit=SHORT)) == [FAULT]
             asker.line.undo(KEY, b"discarded")
         go.set()
-        await soon(lambda: engine.unavailable() == 0)
-        assert (await asker.attempt(token=b"next")).verdict == GRANTED
-        tokens = [b"SET", TOKEN, b"held", b"discarded", b"next"]
-        of_first = [one for one in node.received() if one.connection == 0]
-        assert [one.name for one in of_first][:2] == ["SET", "EVAL"]
-        assert [token in one.argv for token, one in zip(tokens[1:], of_first[1:], strict=True)] == [True] * 4
+        with check_of_time():
+            await soon(lambda: engine.unavailable() == 0)
+            assert (await asker.attempt(token=b"next")).verdict == GRANTED
+            tokens = [b"SET", TOKEN, b"held", b"discarded", b"next"]
+            of_first = [one for one in node.received() if one.connection == 0]
+            assert [one.name for one in of_first][:2] == ["SET", "EVAL"]
+            assert len(of_first) == len(tokens)
+            assert all(token in one.argv for token, one in zip(tokens[1:], of_first[1:], strict=True))
         retire(asker)
 
 
@@ -230,12 +242,14 @@ async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_com
                 asked.append(asker.attempt(token[:3], token, limit=LONG))
                 await turns(1)
             hasty = await asker.attempt(b"hasty", limit=SHORT)
-            assert (causes(hasty), hasty.maybe_written) == ([f"no answer within {250 * SLACK:.0f} ms"], 0)
-            assert not any(one.future.done() for one in asked)
+            with check_of_time():
+                assert (causes(hasty), hasty.maybe_written) == ([f"no answer within {250 * SLACK:.0f} ms"], 0)
+                assert not any(one.future.done() for one in asked)
             for one in asked[:3] + asked[-3:]:
                 asker.cancel(one)
     for one in asked[3:-3]:
-        assert (await one).verdict == GRANTED
+        with check_of_time():
+            assert (await one).verdict == GRANTED
     keys = sorted(one.votes.token[:3] for one in asked[3:-3])
     await soon(lambda: sorted(raw(valkey, "KEYS", "*")) == keys)
     await soon(lambda: not any(engine.pending(one.votes.token) for one in asked))

@@ -27,6 +27,7 @@ from tests.support.resp import NIL as NIL_REPLY
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, send, serve, wait
+from tests.support.time_checks import check_of_time
 
 
 class Interrupt(BaseException):
@@ -122,7 +123,8 @@ def test_an_interrupt_before_any_bytecode(
         key = b"key %d" % number
         took, dropped = engine.votes(), engine.votes()
         if verb == "release":
-            assert engine.attempt(took, key, None, Settings(10_000, 2, 0, 10**9))
+            with check_of_time():
+                assert engine.attempt(took, key, None, Settings(10_000, 2, 0, 10**9))
         if not connected:
             engine.close()
         try:
@@ -142,7 +144,8 @@ def test_an_interrupt_before_any_bytecode(
             engine.undo(key, took.token)
         eventually(partial(nothing_left, clients[:2], key), 0.15)
         after = attempt(engine, b"after", None)
-        assert said(after) == [YES, YES]
+        with check_of_time():
+            assert said(after) == [YES, YES]
         ask(engine, RELEASE, after.token, key=b"after")
         number += step
     assert number > 500
@@ -166,7 +169,8 @@ def test_a_key_tracker_survives_an_interrupt_before_any_bytecode(
         if not connected:
             engine.close()
         elif verb == "close":
-            assert can_be_armed(watch)
+            with check_of_time():
+                assert can_be_armed(watch)
         else:
             watch.track(KEY, 3, 10**9)
         if verb in ("wait", "close"):
@@ -184,7 +188,8 @@ def test_a_key_tracker_survives_an_interrupt_before_any_bytecode(
         except Interrupt:
             pass
         if verb != "close":  # an interrupted close() may or may not be complete
-            assert can_be_armed(watch)
+            with check_of_time():
+                assert can_be_armed(watch)
             watch.close()
         watch.close()
         eventually(lambda: not pool.conn_sets, 0.3)
@@ -199,13 +204,15 @@ def test_a_tracker_applies_the_shortest_timeout_of_its_unanswered_requests(valke
     engine = engine_of(valkey.url)
     watch = ThreadTracker(engine)
     watch.track(KEY, 1, 10**9)
-    assert watch.wait(now() + 10**9) == [(NODE_READY, 0, 0, 0)]
+    with check_of_time():
+        assert watch.wait(now() + 10**9) == [(NODE_READY, 0, 0, 0)]
     valkey.pause()
     watch.track(b"long", 1, 5 * 10**9)
     watch.track(b"short", 1, 5 * 10**7)
     started = time.monotonic()
     assert watch.wait(now() + 3 * 10**9) == [(TRACKING_LOST, 0, 0, 0)]
-    assert time.monotonic() - started < 0.05 + 0.15 * SLACK
+    with check_of_time():
+        assert time.monotonic() - started < 0.05 + 0.15 * SLACK
     assert engine._nodes[0].cause == "no answer within 50 ms"
     valkey.resume()
     watch.close()

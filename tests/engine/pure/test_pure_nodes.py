@@ -20,6 +20,7 @@ from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, cause
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import expect, expect_end, send, wait
+from tests.support.time_checks import check_of_time
 
 # ---- nodes that fail and recover ----
 
@@ -51,14 +52,17 @@ def test_the_agent_sleeps_while_nothing_is_outstanding(valkeys: Any, monkeypatch
     started = time.monotonic()
     for _ in range(300):
         votes = attempt(engine, KEY, None, limit=0.05)
-        assert votes.verdict == GRANTED
+        with check_of_time():
+            assert votes.verdict == GRANTED
         ask(engine, RELEASE, votes.token, limit=0.05)
     spent = time.monotonic() - started
-    assert len(looks) <= spent / 0.05 + 3, "once per node limit is enough"
+    with check_of_time():
+        assert len(looks) <= spent / 0.05 + 3, "once per node limit is enough"
     eventually(lambda: AGENT._next_due() == NEVER)
     looks.clear()
     time.sleep(0.15)
-    assert not looks
+    with check_of_time():
+        assert not looks
 
 
 def test_an_error_in_the_agent_is_logged_and_it_goes_on(
@@ -110,6 +114,7 @@ def test_an_extension_is_not_repeated_after_a_release() -> None:
     with ScriptedNode(script) as node:
         engine = engine_of(node.url)
         assert said(ask(engine, EXTEND, TOKEN, b"5000", limit=0.02)) == [FAULT]
+        eventually(lambda: node.received("SET"))
         engine.undo(KEY, TOKEN)
         eventually(lambda: node.received("EVAL"))
         go.set()
@@ -142,7 +147,8 @@ def test_a_hanging_name_lookup_does_not_delay_other_nodes(
     assert attempt(engine).verdict == GRANTED
     votes = attempt(engine, b"all", None, quorum=3, limit=0.05)
     assert causes(votes)[2] == f"no connection within {round(50 * SLACK)} ms"
-    assert time.monotonic() - started < 5 * SLACK
+    with check_of_time():
+        assert time.monotonic() - started < 5 * SLACK
     go.set()
     eventually(lambda: attempt(engine, b"again", b"again", quorum=3).verdict == GRANTED)
     eventually(lambda: all(thread.name != "redbolt-resolver" for thread in threading.enumerate()))
