@@ -159,33 +159,38 @@ async def test_only_a_restart_grace_keeps_an_emptied_server_from_granting_twice(
     assert second.held == (grace is None)
 
 
-def play_first_run_with(condition):
-    """Play the first seed of `Turns` that meets the condition. The run raises if it exceeds a limit."""
-    seed = next(seed for seed in itertools.count() if condition(Turns(seed, 0)))
-    return Turns(seed, 0).result(seed, mutant=None)
+def play_turns_with(condition, runs):
+    """Play the first seeds of `Turns` that meet the condition. A run raises if it exceeds a limit."""
+    seeds = (seed for seed in itertools.count() if condition(Turns(seed, 0)))
+    return [Turns(seed, 0).result(seed, mutant=None) for seed in itertools.islice(seeds, runs)]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("outsiders", [0, 1])
 def test_each_waiter_gets_a_turn_within_the_limit(outsiders):
-    outcome = play_first_run_with(
-        lambda run: run.fault == run.no_fault and len(run.servers) == 1 and run.outsiders == outsiders
-    )
-    assert outcome.seen["turns counted"] >= 60
+    def is_calm(run):
+        return run.fault == run.no_fault and len(run.servers) == 1 and run.outsiders == outsiders
+
+    for outcome in play_turns_with(is_calm, runs=2):
+        assert outcome.seen["turns counted"] >= 60
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lost", [1, 30])
-def test_lost_waiters_leave_the_lock_unused_within_the_limit(lost):
-    outcome = play_first_run_with(
-        lambda run: len(run.absent) == lost and len(run.servers) == 1 and not run.outsiders
-    )
-    assert outcome.grants >= 60
+@pytest.mark.parametrize(("lost", "runs"), [(1, 3), (30, 1)])
+def test_lost_waiters_leave_the_lock_unused_within_the_limit(lost, runs):
+    def loses_waiters(run):
+        return len(run.absent) == lost and len(run.servers) == 1 and not run.outsiders
+
+    for outcome in play_turns_with(loses_waiters, runs):
+        assert outcome.grants >= 60
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["lose_messages", "silence", "fail_nodes"])
-@pytest.mark.parametrize("count", [1, 3])
-def test_no_fault_leaves_a_free_lock_unused_for_over_two_seconds(fault, count):
-    outcome = play_first_run_with(lambda run: run.fault.__name__ == fault and len(run.servers) == count)
-    assert outcome.grants >= 30
+@pytest.mark.parametrize("queued", [True, False], ids=["in the queue", "outside the queue"])
+def test_no_fault_leaves_a_free_lock_unused_for_over_two_seconds(fault, queued):
+    def has_the_fault(run):
+        return run.fault.__name__ == fault and run.outsiders == (0 if queued else len(run.living))
+
+    for outcome in play_turns_with(has_the_fault, runs=2):
+        assert outcome.grants >= 30
