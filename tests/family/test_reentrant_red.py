@@ -8,11 +8,13 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
+from redbolt import LockLost
 from redbolt._redis.commands import REENTRANT_ACQUIRE
 from redbolt.local import LocalNodes
 from tests.support.all_nodes import ask_all
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 
 
 def make(nodes: LocalNodes, engine_kind: str, module: Any = redbolt, **options: Any) -> Any:
@@ -46,7 +48,7 @@ def test_it_survives_servers_that_forget_it_one_after_the_other(
 ) -> None:
     """A renewal writes it again where it is missing, and the release deletes that, too."""
     lock = make(valkeys, engine_kind, timeout=0.6 * SLACK, renew=True)
-    with lock:
+    with check_of_time(LockLost), lock:
         eventually(lambda: all(ask_all(valkeys, "EXISTS", "name")))
         for node in valkeys:
             raw(node, "DEL", "name")

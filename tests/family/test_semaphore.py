@@ -259,7 +259,13 @@ def test_a_lost_reply_costs_no_plain_permit(engine_kind: str, valkey: LocalNode,
         except NodesUnavailable:
             acquired = False
         proxy.heal()
-        eventually(lambda: raw(valkey, "GET", "name") == (b"2" if acquired else b"5"))
+
+        def settled_permits() -> bytes | None:
+            """The free permits, or None while a failed acquire is not undone yet."""
+            permits: bytes = raw(valkey, "GET", "name")
+            return permits if acquired or permits != b"2" else None
+
+        assert eventually(settled_permits) == (b"2" if acquired else b"5")
 
 
 def test_an_error_of_the_block_goes_before_that_of_a_plain_semaphore(

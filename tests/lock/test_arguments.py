@@ -19,6 +19,7 @@ from tests.support.renewing import all_answered
 from tests.support.resp import OK, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake
+from tests.support.time_checks import check_of_time
 from tests.support.waiting import LOCK_TYPES, Deployment
 
 NO_SECONDS: list[tuple[Any, type[Exception]]] = [
@@ -404,10 +405,12 @@ def test_a_key_of_another_type_counts_as_locked_and_is_not_changed(
             assert lock.acquire(sleep=0.005, blocking_timeout=0.01) is False
             assert lock.locked() is True
             lock.blocking = False
-            with pytest.raises(LockTimeout, match=f"holds a {what}"):
+            with pytest.raises(LockTimeout) as caught:
                 with lock:
                     pytest.fail("this block must not run")
             assert not lock.held
+            with check_of_time():
+                assert f"holds a {what}" in str(caught.value)
         assert [raw(node, "DUMP", "name") for node in nodes] == before
         assert [raw(node, "PTTL", "name") for node in nodes] == [-1] * 5
         eventually(lambda: [raw(node, "DBSIZE") for node in nodes] == [1] * 5)

@@ -17,6 +17,7 @@ from tests.support.requests import InBackground, attempt, by_name, causes, said
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import ignore_rest
+from tests.support.time_checks import check_of_time
 
 Move = Callable[[float], None]
 HOUR = 3600.0
@@ -100,7 +101,8 @@ def test_a_round_that_waits_is_ended_by_the_clock(engine_of, clock: Move) -> Non
         started = time.monotonic()
         clock(HOUR * SLACK + 1)
         votes = waiting.result()
-        assert time.monotonic() - started < 0.1 * SLACK + E
+        with check_of_time():
+            assert time.monotonic() - started < 0.1 * SLACK + E
         assert said(votes) == [FAULT]
         assert causes(votes)[0].startswith("no answer within")
         engine.close()

@@ -29,6 +29,7 @@ from tests.support.clients import PATIENT, SLACK, raw
 from tests.support.resp import NIL, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake, hang_up
+from tests.support.time_checks import check_of_time
 
 E = 0.15 * SLACK
 LEAVES = (LockLost, LockTimeout, NodesUnavailable, ReleaseUnconfirmed, SetupError)
@@ -200,7 +201,8 @@ def test_a_permission_error_is_raised_without_a_retry(engine_kind: str) -> None:
         started = time.monotonic()
         with pytest.raises(SetupError):
             Lock(node.url, "name", engine=engine_kind).acquire()
-        assert time.monotonic() - started < E
+        with check_of_time():
+            assert time.monotonic() - started < E
         assert len(node.received("SET")) == 1
 
 

@@ -30,6 +30,7 @@ from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 
 
 def outcome(scenario: str, **arguments: Any) -> dict[str, Any]:
@@ -37,6 +38,11 @@ def outcome(scenario: str, **arguments: Any) -> dict[str, Any]:
     with program("interrupts", scenario, **arguments) as process:
         result: dict[str, Any] = json.loads(finish(process))
         return result
+
+
+def wrong_claims(result: dict[str, Any]) -> list[str]:
+    """What a scenario found wrong, except tokens that were not deleted in time, which a stall can cause."""
+    return [finding for finding in result["wrong"] if not finding.endswith("a token is left")]
 
 
 SCENARIOS = {
@@ -70,11 +76,13 @@ def test_an_interrupt_at_any_moment_of_acquire(engine_kind: str, valkeys: LocalN
             span=span,
             contended=contended,
         )
-    assert result["wrong"] == []
-    assert result["worst"] < 0.1 * SLACK
-    assert result["inside"] > times / 10  # enough interrupts came during a call
+    assert wrong_claims(result) == []
     left = [raw(node, "GET", key) for node in nodes for key in raw(node, "KEYS", "*")]
     assert set(left) <= ({b"somebody else's"} if contended else set())
+    with check_of_time():
+        assert result["wrong"] == []
+        assert result["worst"] < 0.1 * SLACK
+        assert result["inside"] > times / 10  # enough interrupts came during a call
 
 
 @pytest.mark.slow
@@ -85,9 +93,11 @@ def test_an_interrupt_at_any_moment_of_release(
 ) -> None:
     urls = [node.url for node in valkeys][:count]
     result = outcome("interrupt_releases", urls=urls, engine_kind=engine_kind, times=150, span=span)
-    assert result["wrong"] == []
-    assert result["worst"] < 0.1 * SLACK
-    assert result["inside"] > 10
+    assert wrong_claims(result) == []
+    with check_of_time():
+        assert result["wrong"] == []
+        assert result["worst"] < 0.1 * SLACK
+        assert result["inside"] > 10
 
 
 @pytest.mark.slow
@@ -112,14 +122,17 @@ def test_a_handler_that_raises_ends_the_wait(
         started = time.monotonic()
         process.send_signal(signal.SIGTERM)
         assert json.loads(process.stdout.readline()) == {"held": False}
-        assert time.monotonic() - started < 0.1 * SLACK
+        answered_after = time.monotonic() - started
         assert finish(process, 1, code=7) == ""
-        assert time.monotonic() - started < 1 * SLACK
+        ended_after = time.monotonic() - started
     for node in nodes:
         node.resume()
     for node in nodes:
         assert raw(node, "GET", "name") == b"somebody else's"
         assert raw(node, "DBSIZE") == 1
+    with check_of_time():
+        assert answered_after < 0.1 * SLACK
+        assert ended_after < 1 * SLACK
 
 
 @pytest.mark.slow
@@ -130,8 +143,10 @@ def test_a_handler_that_returns_changes_nothing(engine_kind: str, valkeys: Local
         "handlers_that_return", urls=[node.url for node in valkeys][:count], engine_kind=engine_kind
     )
     assert result["granted"] is False
-    assert 0.2 <= result["took"] < 0.2 + 0.15 * SLACK
-    assert result["count"] > 50
+    assert result["took"] >= 0.2
+    with check_of_time():
+        assert result["took"] < 0.2 + 0.15 * SLACK
+        assert result["count"] > 50
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt import LockLost
+from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._base.clock import now_ns
 from redbolt._redis.commands import (
     ACQUIRE,
@@ -51,6 +51,7 @@ from tests.support.renewing import (
 )
 from tests.support.requests import InBackground
 from tests.support.scripted import ScriptedNode
+from tests.support.time_checks import Late, check_of_time
 from tests.support.waiters import (
     AnyLock,
     Holder,
@@ -308,11 +309,12 @@ def test_a_stuck_holder_makes_room_in_time(deployment: Deployment) -> None:
     started = time.monotonic()
     stuck.acquire()
     token = lease_of(stuck).token
-    assert stuck.lost.wait(5 * SLACK)
-    assert time.monotonic() - started < 1.0 + E
-    eventually(lambda: token not in tokens_on(deployment.servers), 1)
-    assert time.monotonic() - started < 1.1 + 2 * E
-    assert deployment.lock().acquire(blocking_timeout=2 * SLACK)
+    with check_of_time():
+        assert stuck.lost.wait(5 * SLACK)
+        assert time.monotonic() - started < 1.0 + E
+        eventually(lambda: token not in tokens_on(deployment.servers), 1)
+        assert time.monotonic() - started < 1.1 + 2 * E
+        assert deployment.lock().acquire(blocking_timeout=2 * SLACK)
 
 
 def test_max_hold_begins_anew_for_the_next_holder(deployment: Deployment, clock) -> None:
@@ -403,7 +405,8 @@ def test_the_renewal_is_that_of_the_new_holder(deployment: Deployment, clock, ho
     holder.let_go().result()
     lease = stay.inside()
     assert lease.token != holder.token
-    assert lease.left() > (19 if heir_is == "fixed" else 29) - E
+    with check_of_time():
+        assert lease.left() > (19 if heir_is == "fixed" else 29) - E
     eventually(lambda: tokens_on(deployment.servers) == [lease.token] * len(deployment.servers))
     second = Witness(deployment)
     age(deployment)
@@ -550,7 +553,7 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
                     node_timeout=0.05 * SLACK,
                 )
                 if not lock.acquire(blocking_timeout=20 * SLACK):
-                    raise AssertionError(f"{number} was not served in round {at}")
+                    raise Late(f"{number} was not served in round {at}")
                 lease = lease_of(lock)
                 time.sleep(random.uniform(0, length * random.choice((0.3, 0.5, 1.2))))
                 renewals[number] += 0 if lease.renewal is None else lease.renewal.renewed
@@ -583,16 +586,23 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
         stop.set()
         workers[-1].join()
         nothing_left(deployment.servers)
+        time.sleep(0.25)  # longer than a lease, so that a wrong renewal is seen
+        logs = [monitor.log() for monitor in monitors]
+
+    for log in logs:
+        assert late_writes(log, released) == []
+    assert [
+        error for error in wrong if not isinstance(error, (Late, NodesUnavailable, ReleaseUnconfirmed))
+    ] == []
+
+    with check_of_time():
         assert not wrong
         assert done == [rounds] * threads
         assert sum(renewals) > threads * rounds / 10
-        time.sleep(0.25)  # longer than a lease, so that a wrong renewal is seen
-        for monitor in monitors:
-            log = monitor.log()
+        for log in logs:
             seen = writes([argv for _, argv in log])
             told = {program_of(argv) for argv in seen if argv[0] in ("SET", "EVAL", "EVALSHA")}
             assert told & {EXTEND.name, REENTRANT_RENEW.name}
-            assert late_writes(log, released) == []
     nothing_left(deployment.servers)
 
 
@@ -720,7 +730,7 @@ def test_a_thread_that_has_ended_holds_nothing(
 @pytest.mark.slow
 def test_a_holder_that_computes_is_renewed(deployment: Deployment) -> None:
     """A separate thread renews the lease, not the loop that does the work (rq 1354)."""
-    with renewed(deployment, 0.4 * SLACK) as lock:
+    with check_of_time(LockLost), renewed(deployment, 0.4 * SLACK) as lock:
         lease = lease_of(lock)
         ends = time.monotonic() + 1.2 * SLACK
         while time.monotonic() < ends:

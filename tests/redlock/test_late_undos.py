@@ -23,6 +23,7 @@ from tests.support.requests import KEY, TOKEN, ask, attempt, by_name, said
 from tests.support.resp import OK, PONG, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, hang_up, send, tell, wait
+from tests.support.time_checks import check_of_time
 
 LIMIT = 0.5  # seconds (x SLACK) for a reply
 GIVEN_UP = 9  # seconds after which a silent connection is retired: more than four times the limit
@@ -247,9 +248,11 @@ def test_a_retired_connection_that_never_ends_is_reset(engine_of, clock) -> None
         engine = engine_of(node.url)
         assert attempt(engine, lease=60, limit=0.1).verdict == UNDECIDED
         clock(GIVEN_UP)
-        assert retired.wait(5 * SLACK)
+        with check_of_time():
+            assert retired.wait(5 * SLACK)
         clock(31)
         expired.set()
         settled(engine)
-        node.check()
+        with check_of_time():
+            node.check()
         engine.close()

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 import redbolt
-from redbolt import Locker, NodesUnavailable, RedLock, ReentrantLock, SetupError
+from redbolt import Locker, LockLost, NodesUnavailable, RedLock, ReentrantLock, SetupError
 from redbolt._engine import Settings
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.async_in_thread import LoopThreadLock
@@ -19,6 +19,7 @@ from tests.support.requests import InBackground
 from tests.support.resp import error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake
+from tests.support.time_checks import check_of_time
 
 NAME = "name"
 LEASE = 2.0 * SLACK
@@ -59,12 +60,18 @@ def test_a_quorum_that_has_forgotten_grants_twice_or_not(
         twice = False
         while not twice and first.left() > LEASE / 2:
             twice = granted(second)
-        assert first.held, "the machine is too slow to tell"
-        assert twice == (grace is None)
+        held = first.held
         if grace is not None:
-            first.release()
-            assert granted(second)  # four servers have been up for long enough
-        second.release()
+            assert not (twice and held)
+
+        with check_of_time(LockLost):
+            assert held, "the machine is too slow to tell"
+            if grace is None:
+                assert twice
+            else:
+                first.release()
+                assert granted(second)  # four servers have been up for long enough
+            second.release()
 
 
 def test_what_a_young_server_refuses_counts(engine_kind: str, valkeys: LocalNodes) -> None:

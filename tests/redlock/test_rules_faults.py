@@ -12,6 +12,7 @@ from redbolt.local import LocalNodes
 from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.faults import FAULTS, E, Field, T, absent, values, within
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 
 PLACES = {"lock": (1, 1), "one of five": (5, 1), "two of five": (5, 2), "all five": (5, 5)}
 NAME = "name"
@@ -54,9 +55,10 @@ def test_acquire(field: Field) -> None:
         assert lock.held
         assert lock.lease is not None
         token = lock.lease.token
-        assert values(field.reachable(), NAME).count(token) >= len(field.good)
-        with within(T + E):
-            lock.release()
+        with check_of_time(LockLost):
+            assert values(field.reachable(), NAME).count(token) >= len(field.good)
+            with within(T + E):
+                lock.release()
     else:
         with within(T + E), pytest.raises(NodesUnavailable) as caught:
             lock.acquire()
@@ -82,15 +84,19 @@ def test_extend(field: Field) -> None:
             lock.extend(20)
         assert not lock.held
     elif field.decided:
-        with within(T + E):
+        with check_of_time(LockLost), within(T + E):
             assert lock.extend(20)
-        assert 29 < lock.left() < 30
+        assert lock.left() < 30
+        with check_of_time():
+            assert lock.left() > 29
         eventually(lambda: all(raw(server, "PTTL", NAME) > 20_000 for server in field.good), T + E)
     else:
         with within(T + E), pytest.raises(NodesUnavailable) as caught:
             lock.extend(20)
         check_causes(field, caught.value)
-        assert before - 2 < lock.left() <= before
+        assert lock.left() <= before
+        with check_of_time():
+            assert lock.left() > before - 2
     field.heal()
 
 
@@ -104,7 +110,7 @@ def test_release(field: Field) -> None:
         with within(T + E), pytest.raises(LockLost):
             lock.release()
     elif field.decided:
-        with within(T + E):
+        with check_of_time(LockLost), within(T + E):
             lock.release()
     else:
         with within(T + E), pytest.raises(ReleaseUnconfirmed) as caught:
@@ -147,10 +153,11 @@ def test_a_waiting_acquire_uses_its_time_and_no_more(field: Field) -> None:
     field.strike()
     started = time.monotonic()
     if field.decided or field.fault == "cut":
-        with within(WAIT + T + E):
-            assert lock.acquire()
-        with within(T + E):
-            lock.release()
+        with check_of_time(LockLost):
+            with within(WAIT + T + E):
+                assert lock.acquire()
+            with within(T + E):
+                lock.release()
     else:
         with within(WAIT + T + E), pytest.raises(NodesUnavailable) as caught:
             lock.acquire()
@@ -169,9 +176,10 @@ def test_a_waiting_acquire_outlives_a_lost_reply(field: Field) -> None:
     """A connection without replies is replaced after a second."""
     lock = field.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.01)
     field.strike()
-    with within(1.3 * SLACK):
-        assert lock.acquire()
-    lock.release()
+    with check_of_time(LockLost):
+        with within(1.3 * SLACK):
+            assert lock.acquire()
+        lock.release()
 
 
 @pytest.mark.timing

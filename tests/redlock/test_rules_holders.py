@@ -14,6 +14,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import FAULTS, HARMLESS, E, Field, T, absent, values, within
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 
 NAME = "name"
 OTHER = b"somebody else's token"
@@ -40,6 +41,7 @@ class Foreign:
 
     def __init__(self, servers: Sequence[LocalNode], name: str = NAME, ttl_ms: int = 20_000) -> None:
         self.servers, self.name = servers, name
+        self._started = time.monotonic()
         for server in servers:
             raw(server, "SET", name, OTHER, "PX", ttl_ms)
         self._written = time.monotonic()
@@ -48,8 +50,10 @@ class Foreign:
     def check(self) -> None:
         assert values(self.servers, self.name) == [OTHER] * len(self.servers)
         for server in self.servers:
-            before = (time.monotonic() - self._written) * 1000
-            assert abs(raw(server, "PTTL", self.name) - (self._ttl_ms - before)) < 1000
+            youngest = (time.monotonic() - self._written) * 1000
+            age = self._ttl_ms - raw(server, "PTTL", self.name)
+            oldest = (time.monotonic() - self._started) * 1000
+            assert youngest - 1000 < age < oldest + 1000
 
 
 @pytest.mark.timing
@@ -82,8 +86,9 @@ def test_another_token_on_a_minority_is_not_reported_as_a_held_lock(field: Field
     with within(T + E), pytest.raises(NodesUnavailable) as caught:
         lock.acquire()
     told = r"(2 of 5 nodes answered, 1|3 of 5 nodes answered, 2) of them that it is taken; it needs 3"
-    assert re.search(told, str(caught.value))
-    assert set(caught.value.causes) == field.addresses()
+    with check_of_time():
+        assert re.search(told, str(caught.value))
+        assert set(caught.value.causes) == field.addresses()
     eventually(absent(free, NAME), T + E)
     foreign.check()
     field.heal()

@@ -13,6 +13,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.faults import FAULTS, BadLink, E, Field, T, absent, within
 from tests.support.proxy import FaultProxy
+from tests.support.time_checks import check_of_time
 
 Move = Callable[[float], None]
 NAME = "name"
@@ -42,18 +43,27 @@ def test_held_ends_with_validity_whatever_the_nodes_do(field: Field, clock: Move
     assert lock.acquire()
     assert lock.lease is not None
     field.strike()
-    with within(E):  # no request is sent
+    started = time.monotonic()
+    assert lock.left() <= 10 - DRIFT
+    with check_of_time():
         assert lock.held
-        assert 10 - DRIFT - 1 * SLACK < lock.left() <= 10 - DRIFT
-        clock(lock.left() - 0.5 * SLACK)
+        assert lock.left() > 10 - DRIFT - 1 * SLACK
+
+    clock(lock.left() - 0.5 * SLACK)
+    assert lock.left() <= 0.5 * SLACK
+    with check_of_time():
         assert lock.held
-        assert 0 < lock.left() <= 0.5 * SLACK
-        clock(0.5 * SLACK)
-        assert not lock.held
-        assert lock.left() == 0.0
-        assert not lock.lease.held
-        clock(3600)
-        assert not lock.held
+        assert lock.left() > 0
+
+    clock(0.5 * SLACK)
+    assert not lock.held
+    assert lock.left() == 0.0
+    assert not lock.lease.held
+    clock(3600)
+    assert not lock.held
+    with check_of_time():
+        assert time.monotonic() - started <= E  # no request is sent
+
     for call in (lambda: lock.extend(10), lambda: lock.extend(10, replace_ttl=True), lock.reacquire):
         with pytest.raises(LockLost):
             call()
@@ -271,9 +281,11 @@ def test_a_late_short_extension_is_reckoned_with(
             except NodesUnavailable:
                 return False
 
-        eventually(extended)
+        with check_of_time(LockLost):
+            eventually(extended)
         assert raw(valkey, "PTTL", NAME) > 50_000
         assert lock.left() <= 3 * SLACK
-        assert lock.reacquire()
+        with check_of_time(LockLost):
+            assert lock.reacquire()
         assert lock.left() <= 3 * SLACK
         raw(valkey, "DEL", NAME)

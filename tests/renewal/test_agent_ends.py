@@ -13,6 +13,7 @@ import redbolt
 from redbolt.local import LocalNode
 from tests.programs import finish, program
 from tests.support.clients import SLACK, agents, eventually, raw
+from tests.support.time_checks import check_of_time
 
 only_linux = pytest.mark.skipif(not os.path.isdir("/proc/self/task"), reason="only Linux tells")
 
@@ -57,7 +58,8 @@ def test_close_ends_renewals_and_then_the_thread(engine_kind: str, valkey: Local
     assert lock.acquire()
     eventually(lambda: agents(engine_kind))
     redbolt.close()
-    assert told.wait(2 * SLACK)
+    with check_of_time():
+        assert told.wait(2 * SLACK)
     assert not lock.held
     assert lock.lease is None or lock.lease.lost_reason
     eventually(lambda: not agents(engine_kind), 0.9, "it ends at once")

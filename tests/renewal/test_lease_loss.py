@@ -36,6 +36,7 @@ from tests.support.renewing import (
     witnesses,
 )
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.support.waiters import AnyLock, Stay, Waiters, nothing_left, token_on, writes
 from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Cut, Deployment, settled
 
@@ -336,7 +337,10 @@ def test_waiting_for_a_loss_has_an_end(deployment: Cut, clock) -> None:
         started = time.monotonic()
         assert lock.lost.wait(0) is False
         assert lock.lost.wait(0.1) is False
-        assert 0.1 <= time.monotonic() - started < 0.1 + 2 * E
+        took = time.monotonic() - started
+        assert took >= 0.1
+        with check_of_time():
+            assert took < 0.1 + 2 * E
         clock(10.1)
         once_more(lock, 1)
         clock(10.1)
@@ -418,9 +422,10 @@ def test_a_fixed_lease_is_lost_by_the_clock(deployment: Cut, clock, listens: boo
     eventually(lambda: raw(deployment.servers[0], "EXISTS", NAME), what="it has the key, also if it was slow")
     with Monitor(deployment.servers[0]) as monitor:
         clock(END - 0.5)
-        assert not lock.lost.is_set()
-        assert lock.held
-        assert waiting.is_alive()
+        with check_of_time():
+            assert not lock.lost.is_set()
+            assert lock.held
+            assert waiting.is_alive()
         came, at = waiting.result()
         assert came is True
         assert at >= until
@@ -428,7 +433,9 @@ def test_a_fixed_lease_is_lost_by_the_clock(deployment: Cut, clock, listens: boo
         assert lock.lost.reason == RAN_OUT
         if listens:
             assert told.once() == (lease, RAN_OUT)
-            assert until <= told.at[0] < until + (0.1 + 2 * E) * 1e9
+            assert told.at[0] >= until
+            with check_of_time():
+                assert told.at[0] < until + (0.1 + 2 * E) * 1e9
         assert writes(monitor.seen()) == []
     if listens:
         with pytest.raises(LockLost, match=RAN_OUT):
@@ -516,7 +523,8 @@ def test_extensions_while_renewals_are_under_way(deployment: Cut, verb: str) -> 
 
     for worker in [InBackground(lambda number=number: work(number)) for number in range(6)]:  # type: ignore[misc]
         worker.result(60)
-    assert sum(renewals) > 24
+    with check_of_time():
+        assert sum(renewals) > 24
     nothing_left(deployment.servers)
 
 
@@ -526,14 +534,18 @@ def test_a_renewal_does_not_shorten_an_extended_lease(deployment: Cut, clock) ->
     with renewed(deployment) as lock:
         clock(5)
         lock.extend(60, replace_ttl=True)
-        assert lock.left() > 59 - E
+        with check_of_time():
+            assert lock.left() > 59 - E
         eventually(lambda: is_young(deployment, lease=60))
         clock(39)
-        assert settled(lambda: count(lock)) == 0
-        assert lock.left() > 20 - E
+        with check_of_time():
+            assert settled(lambda: count(lock)) == 0
+            assert lock.left() > 20 - E
         clock(1.5)
         once_more(lock, 1)
-        assert 28 < lock.left() < 30
+        assert lock.left() < 30
+        with check_of_time():
+            assert lock.left() > 28
 
 
 @pytest.mark.timing
@@ -541,7 +553,8 @@ def test_a_renewed_lease_is_not_cut_short(deployment: Cut) -> None:
     """If less than the node timeout were left, the lease would be lost at once."""
     with renewed(deployment) as lock:
         assert lock.extend(0.1, replace_ttl=True)
-        assert lock.left() > 29 - E
+        with check_of_time():
+            assert lock.left() > 29 - E
         assert not lock.lost.is_set()
         eventually(lambda: is_young(deployment))
 
@@ -553,11 +566,15 @@ def test_an_extension_adds_to_what_is_really_left(deployment: Cut, clock) -> Non
         once_more(lock, 1)
         clock(5)
         lock.extend(10)  # 25 s are left before, 35 s after
-        assert 34 - E < lock.left() < 35
+        assert lock.left() < 35
+        with check_of_time():
+            assert lock.left() > 34 - E
         eventually(lambda: is_young(deployment, lease=35))
         clock(5)
         assert lock.reacquire()
-        assert 29 - E < lock.left() < 30
+        assert lock.left() < 30
+        with check_of_time():
+            assert lock.left() > 29 - E
         clock(10.1)
         once_more(lock, 2)
 

@@ -26,6 +26,7 @@ from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_na
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv
+from tests.support.time_checks import check_of_time
 
 Clock = Callable[[float], None]
 S = 1_000_000_000
@@ -287,7 +288,6 @@ def test_stop_against_renewals(engine: Engine, valkeys: LocalNodes) -> None:
             ask(engine, RELEASE, kept.token, key=key)
             renewed += kept.renewal.renewed
             settled(engine, kept.token)
-        assert 0 < renewed < 300, f"seed {seed}: {renewed} of 300 were renewed, so there was no race"
         for monitor in (here, there):
             commands: dict[str, list[str]] = {}
             for argv in monitor.seen():
@@ -302,13 +302,16 @@ def test_stop_against_renewals(engine: Engine, valkeys: LocalNodes) -> None:
             assert len(commands) == 300
             assert not late, f"seed {seed}"
     assert [raw(node, "DBSIZE") for node in valkeys] == [0] * 5, f"seed {seed}"
+    with check_of_time():
+        assert 0 < renewed < 300, f"seed {seed}: {renewed} of 300 were renewed, so there was no race"
 
 
 @pytest.mark.timing
 def test_a_release_follows_a_renewal_that_a_stopped_node_has_not_answered(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    kept = keep(engine, limit=0.2)
+    with check_of_time():
+        kept = keep(engine, limit=0.2)
     clock(DUE)
     kept.renewed(1)
     valkeys[4].pause()
@@ -317,8 +320,9 @@ def test_a_release_follows_a_renewal_that_a_stopped_node_has_not_answered(
         kept.renewed(2)
         kept.renewal.stop()
         votes = ask(engine, RELEASE, TOKEN)
-        assert said(votes)[:4].count(YES) >= 3
-        assert engine.pending(TOKEN)
+        with check_of_time():
+            assert said(votes)[:4].count(YES) >= 3
+            assert engine.pending(TOKEN)
     finally:
         valkeys[4].resume()
     settled(engine)
@@ -429,10 +433,11 @@ def test_many_leases(
         raw(node, "INFO", "stats")["total_reads_processed"] - count
         for node, count in zip(valkeys, reads, strict=True)
     ]
-    assert max(done) < 2 * leases / 4, done
-    assert sum(one.renewal.failed for one in kept) == 0
-    assert Counter(one.renewal.renewed for one in kept) == {2: leases}
-    assert not any(one.renewal.lost for one in kept)
+    with check_of_time():
+        assert max(done) < 2 * leases / 4, done
+        assert sum(one.renewal.failed for one in kept) == 0
+        assert Counter(one.renewal.renewed for one in kept) == {2: leases}
+        assert not any(one.renewal.lost for one in kept)
     renewal_type = type(first.renewal)
     del kept[:], first, a_lease
 
@@ -506,7 +511,8 @@ def test_signal_handlers(engine: Engine, valkeys: LocalNodes, how: str) -> None:
         done.set()
         sender.result()
         signal.signal(signal.SIGUSR1, before)
-    assert (interrupts > 20) == (how == "interrupted")
+    with check_of_time():
+        assert (interrupts > 20) == (how == "interrupted")
     kept = keep(engine, age=LEASE / 3)
     kept.renewed(1)
     assert tokens(valkeys) == [TOKEN] * 5

@@ -25,6 +25,7 @@ from tests.support.requests import KEY, LIMIT, TOKEN, InBackground, ask, by_name
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, hang_up
+from tests.support.time_checks import check_of_time
 
 Clock = Callable[[float], None]
 S = 1_000_000_000
@@ -376,7 +377,8 @@ def test_an_unanswered_renewal_limits_the_validity_of_later_renewals(engine_of, 
         return None if b"IFEQ" in argv and silent else OK
 
     with ScriptedNode(answer=by_name(SET=set_, EVALSHA=OK, EVAL=OK)) as node:
-        kept = keep(engine_of(node.url), limit=0.2, held=32)
+        with check_of_time():
+            kept = keep(engine_of(node.url), limit=0.2, held=32)
         clock(15)  # 17 s are left
         eventually(lambda: kept.renewal.failed >= 1)
         silent = False
@@ -397,7 +399,8 @@ def test_an_unresponsive_node_gets_no_further_renewals(engine_of, clock: Clock) 
     with ScriptedNode(answer=by_name(SET=set_, EXISTS=None, PING=None)) as silent, ExitStack() as stack:
         others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
         engine = engine_of(*[other.url for other in others], silent.url)
-        kept = keep(engine, limit=0.2)
+        with check_of_time():
+            kept = keep(engine, limit=0.2)
         clock(DUE)
         kept.granted(1)
         eventually(lambda: engine.unavailable() == 0b100)
@@ -405,8 +408,9 @@ def test_an_unresponsive_node_gets_no_further_renewals(engine_of, clock: Clock) 
             now = _clock.now_ns()
             kept.renewal.note(now - 10 * S, 30_000, now + 19 * S)  # so it is due
             kept.granted(times)
-        assert len([one for one in silent.received("SET") if b"IFEQ" in one.argv]) == 1
-        assert (kept.renewal.lost, kept.renewal.failed) == (0, 0)
+        with check_of_time():
+            assert len([one for one in silent.received("SET") if b"IFEQ" in one.argv]) == 1
+            assert (kept.renewal.lost, kept.renewal.failed) == (0, 0)
 
 
 def test_a_token_restored_late_gets_the_remaining_ttl(engine_of, clock: Clock) -> None:

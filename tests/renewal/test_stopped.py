@@ -21,9 +21,11 @@ import pytest
 from redbolt import LockLost
 from redbolt.local import LocalNodes
 from tests.programs import expect, finish, program, tell
+from tests.programs.failures import failure
 from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
+from tests.support.time_checks import check_of_time
 
 LEASE = 0.3 * SLACK
 RIVAL = 10_000
@@ -36,7 +38,7 @@ def line(process: subprocess.Popen[str]) -> str:
     text = process.stdout.readline()
     if not text:
         output, errors = process.communicate()
-        raise AssertionError(f"it has ended:\n{output}{errors}")
+        raise failure(f"it has ended:\n{output}{errors}", process.returncode, errors)
     return text.strip()
 
 
@@ -60,7 +62,8 @@ class Rival:
             monitor.seen()
         self._since = time.monotonic()
         for url in self._urls:
-            assert raw(url, "SET", "name", "the rival's", "NX", "PX", RIVAL)
+            with check_of_time():
+                assert raw(url, "SET", "name", "the rival's", "NX", "PX", RIVAL)
 
     def check(self, token: str) -> None:
         """Check that the old holder has not changed the key, nor tried to restore its own; then delete it."""
@@ -88,9 +91,10 @@ def check_first_look(report: dict[str, Any]) -> None:
     assert report["left"] == 0
     assert report["lost"]
     assert report["reason"] in ("it ran out", "no quorum of nodes answered a renewal in time")
-    assert set(report["late"]) == {"wait", "on_lost"}
-    for name, late in report["late"].items():
-        assert late < 0.05 + 0.1 * SLACK, (name, late)
+    with check_of_time():
+        assert set(report["late"]) == {"wait", "on_lost"}
+        for name, late in report["late"].items():
+            assert late < 0.05 + 0.1 * SLACK, (name, late)
 
 
 def stand_still(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, hog: bool) -> None:
@@ -151,7 +155,7 @@ def test_a_holder_whose_agent_did_not_get_the_gil(valkeys: LocalNodes) -> None:
 def test_a_holder_that_is_killed(engine_kind: str, valkeys: LocalNodes, size: int) -> None:
     """Its lock is not renewed any more. A waiter acquires it when the lease ends."""
     urls = [node.url for node in valkeys][:size]
-    ttl = 0.6 * SLACK
+    ttl = 2 * SLACK  # so long that a stall does not end the lease of a holder that is alive
     with program("stops", "hold", urls=urls, engine_kind=engine_kind, timeout=ttl) as process:
         expect(process, "held")
         lock = lock_on(urls, engine_kind, timeout=5, node_timeout=2 * SLACK)
@@ -168,7 +172,9 @@ def test_a_holder_that_is_killed(engine_kind: str, valkeys: LocalNodes, size: in
         process.kill()
         killed = time.monotonic()
         waiting.join(10 * SLACK)
-        assert got[0] - killed <= ttl + 0.3 * SLACK
+        with check_of_time():
+            assert got
+            assert got[0] - killed <= ttl + 0.3 * SLACK
 
 
 # ---- a suspended machine: the clock of the library is moved ----

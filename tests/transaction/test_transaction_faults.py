@@ -14,6 +14,7 @@ from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.support.transactions import NAME, Data, Queued, commit_by_hand, free, in_both
 
 SOON = 0.15 * SLACK
@@ -54,7 +55,8 @@ async def test_a_lost_reply_to_the_commit(data: Data, proxy: FaultProxy, then: A
             proxy.drop_reply(None, then)
         assert data.ask("MGET", "key", "other") == [b"%d" % number] * 2
         assert data.is_free()
-    assert proxy.replies_lost == 4
+    with check_of_time():
+        assert proxy.replies_lost == 4
 
 
 @pytest.mark.timing

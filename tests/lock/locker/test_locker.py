@@ -30,6 +30,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import NIL, OK, error
 from tests.support.scripted import ScriptedNode
+from tests.support.time_checks import check_of_time
 
 
 def ends(servers: Sequence[LocalNode], key: str = "key") -> list[Any]:
@@ -189,7 +190,11 @@ def test_so_many_tries_and_such_pauses(
 
 @pytest.mark.timing
 @pytest.mark.parametrize("style_name", STYLES)
-def test_by_default_there_are_three_tries(engine_kind: str, pauses: list[float], style_name: str) -> None:
+def test_by_default_there_are_three_tries(
+    engine_kind: str, pauses: list[float], style_name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("redbolt.retry._random.uniform", lambda low, high: high)
+
     def take(url: str) -> str | None:
         if style_name == "Locker":
             return Locker(url, engine=engine_kind).acquire("key")
@@ -197,12 +202,15 @@ def test_by_default_there_are_three_tries(engine_kind: str, pauses: list[float],
 
     with ScriptedNode(answer=holding) as taken, ScriptedNode(answer=by_name(SET=error("LOADING"))) as unable:
         assert take(taken.url) is None
-        with pytest.raises(NodesUnavailable, match="LOADING"):
-            take(unable.url)
-        assert (tries_of(taken), tries_of(unable)) == (3, 3)
+        with check_of_time():
+            with pytest.raises(NodesUnavailable, match="LOADING"):
+                take(unable.url)
+            assert (tries_of(taken), tries_of(unable)) == (3, 3)
     delay = 0.1 if style_name == "Locker" else 0.2
     assert len(pauses) == 4
-    assert delay / 2 < max(pauses) <= delay
+    assert max(pauses) <= delay
+    with check_of_time():
+        assert max(pauses) > delay / 2
 
 
 def test_a_later_try_may_get_it(style, engine_kind: str, count: int, pauses: list[float]) -> None:

@@ -29,6 +29,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground, by_name
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
+from tests.support.time_checks import check_of_time
 
 NO_TOKENS: list[tuple[Any, type[Exception]]] = [
     ("", ValueError),
@@ -232,7 +233,7 @@ def test_node_timeout_is_by_default_that_of_lock_and_redlock(
         )
         eventually(lambda: proxy.bytes_up > 0 or not waiting.is_alive())
         clock(5)
-        with pytest.raises(NodesUnavailable, match=f"within {told} ms"):
+        with check_of_time(), pytest.raises(NodesUnavailable, match=f"within {told} ms"):
             waiting.result()
         proxy.heal()
         redbolt.close()

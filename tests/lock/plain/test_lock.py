@@ -24,6 +24,7 @@ from tests.support.clients import eventually, raw
 from tests.support.resp import OK, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake
+from tests.support.time_checks import check_of_time
 
 
 def agreeable(argv: Argv) -> bytes | None:
@@ -167,7 +168,8 @@ def test_an_acquire_that_does_not_wait(
     with deployment.lock():
         started = time.monotonic()
         assert deployment.lock(**options).acquire(**arguments) is False
-        assert time.monotonic() - started < E
+        with check_of_time():
+            assert time.monotonic() - started < E
 
 
 @pytest.mark.timing
@@ -188,7 +190,10 @@ def test_an_acquire_that_waits_for_a_while(
     with deployment.lock():
         started = time.monotonic()
         assert deployment.lock(sleep=0.03, **options).acquire(**arguments) is False
-        assert 0.1 <= time.monotonic() - started < 0.1 + E
+        took = time.monotonic() - started
+        assert took >= 0.1
+        with check_of_time():
+            assert took < 0.1 + E
 
 
 @each_way

@@ -18,6 +18,7 @@ from tests.support.clients import BRIEF, SLACK, eventually
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
 from tests.support.scripted import ScriptedNode
+from tests.support.time_checks import check_of_time
 
 # ---- local state, and queries ----
 
@@ -133,7 +134,8 @@ def test_an_acquire_after_an_unconfirmed_release(deployment: Deployment) -> None
     with paused(*deployment.nodes):
         with pytest.raises(ReleaseUnconfirmed):
             lock.release()
-    assert lock.acquire(sleep=0.01, blocking_timeout=2 * SLACK) is True
+    with check_of_time():
+        assert lock.acquire(sleep=0.01, blocking_timeout=2 * SLACK) is True
     assert lock.owned()
     lock.release()
     deployment.key_is(None)

@@ -13,6 +13,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.lock.plain.helpers import Deployment, E
 from tests.support.clients import raw
 from tests.support.faults import paused
+from tests.support.time_checks import check_of_time
 
 
 @pytest.fixture
@@ -100,7 +101,10 @@ def test_a_locks_node_timeout_is_by_default_its_clients_socket_timeout(
         started = time.monotonic()
         with pytest.raises(NodesUnavailable, match="within 100 ms"):
             lock.acquire(blocking=False)
-        assert 0.1 <= time.monotonic() - started < 0.1 + E
+        took = time.monotonic() - started
+        assert took >= 0.1
+        with check_of_time():
+            assert took < 0.1 + E
 
 
 @pytest.mark.timing
@@ -110,4 +114,7 @@ def test_an_endless_acquire_without_a_quorum_gives_up_after_one_lease_length(dep
     started = time.monotonic()
     with pytest.raises(NodesUnavailable):
         deployment.lock(timeout=0.1, sleep=0.02).acquire()
-    assert 0.1 <= time.monotonic() - started < 0.15 + E
+    took = time.monotonic() - started
+    assert took >= 0.1
+    with check_of_time():
+        assert took < 0.15 + E

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -17,6 +18,7 @@ from tests.lock.plain.helpers import Deployment
 from tests.support.actors import each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
+from tests.support.time_checks import check_of_time
 from tests.support.waiters import writes
 
 T = TypeVar("T")
@@ -105,19 +107,24 @@ def test_without_thread_local_a_failed_acquire_keeps_the_lease_of_another_thread
     lock = deployment.lock(thread_local=False, retry=retry, local_queue=False, waiting="polling")
     lock.acquire()
     raw(valkey, "CONFIG", "RESETSTAT")
+    patience = 0.2 * SLACK
 
     def wait() -> None:
         if verb == "acquire":
-            assert lock.acquire(blocking_timeout=0.2) is False
+            assert lock.acquire(blocking_timeout=patience) is False
         else:
-            lock.blocking_timeout = 0.2
+            lock.blocking_timeout = patience
             with lock:
                 pytest.fail("this block must not run")
 
+    started = time.monotonic()
     waiting = background.submit(wait)
     eventually(lambda: deployment.refusals(), what="it was refused once")
     lock.release()
     lock.acquire(blocking=False)  # not the lease for which the other thread began to wait
+    with check_of_time():  # else the waiter's last try may have found the lock free
+        assert time.monotonic() - started < patience
+
     token = deployment.token(lock)
     if verb == "acquire":
         waiting.result(2 * SLACK)

@@ -11,6 +11,7 @@ from redbolt import LockLost, LockNotOwned, ReentrantLock
 from tests.lock.reentrant.helpers import VERBS, Ear, Spot, elsewhere, owner_of
 from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, HasAddress, eventually
+from tests.support.time_checks import check_of_time
 from tests.support.waiters import Holder, Stay, Waiters
 
 # ---- a lost lock ----
@@ -135,21 +136,26 @@ def test_the_on_lost_of_each_lock_object_is_called(spot: Spot, outer: str, renew
 
     first = spot.lock(timeout=0.5 * SLACK) if outer == "silent" else lock("1")
     second, third = lock("2"), lock("3")
-    first.acquire()
-    if outer == "handed over":
-        second.acquire()
-        assert first.lease is not None
-        lease = first.lease.hand_over()
-        first = lock("4")
-        first.adopt(lease)
-    with third:  # has been released when the lock is lost
-        pass
-    for inner in (second, second, first):
-        inner.acquire()
+    with check_of_time(LockLost):
+        first.acquire()
+        if outer == "handed over":
+            second.acquire()
+            assert first.lease is not None
+            lease = first.lease.hand_over()
+            first = lock("4")
+            first.adopt(lease)
+        with third:  # has been released when the lock is lost
+            pass
+        for inner in (second, second, first):
+            inner.acquire()
+    with check_of_time():
+        assert not told
+
     spot.ask("DEL", "name")
     expected = {"silent": ["2"], "has on_lost": ["1", "2"], "handed over": ["2", "4"]}[outer]
     eventually(lambda: sorted(told) == expected)
-    assert first.lost.wait(SLACK)
+    with check_of_time():
+        assert first.lost.wait(SLACK)
     assert sorted(told) == expected
 
 

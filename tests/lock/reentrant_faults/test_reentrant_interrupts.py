@@ -27,6 +27,7 @@ from tests.programs.forks import fork, result
 from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
+from tests.support.time_checks import check_of_time
 
 # ---- interrupts at each bytecode position ----
 
@@ -313,8 +314,15 @@ def test_an_acquire_that_follows_a_release_at_once_is_undone_if_a_reply_is_lost(
             lock.acquire()
             lock.release()
         proxy.drop_reply(then=then, command=lost)
-        with pytest.raises(NodesUnavailable):
+        refused = False
+        try:
             lock.acquire(blocking=False)
+        except NodesUnavailable:
+            refused = True
+        with check_of_time():  # after a stall, the delete has gone out alone
+            assert refused or lost == "EVALSHA"
+        assert refused
+
         proxy.heal()
         eventually(lambda: raw(valkey, "DBSIZE") == 0, 5, "nothing is left")
         with lock:

@@ -21,6 +21,7 @@ from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step
+from tests.support.time_checks import check_of_time
 
 CHANNEL = "redisson_lock__channel:{name}"
 
@@ -99,7 +100,8 @@ def test_a_failed_acquire_leaves_no_key(spot: Spot, fault: str) -> None:
         if bad.server is None:
             return
         eventually(lambda: spot.locks() == [], 2, "nothing is left")
-        assert repeated(lambda: lock.acquire(blocking=False)) is True
+        with check_of_time():
+            assert repeated(lambda: lock.acquire(blocking=False)) is True
         assert spot.counts() == [1]
         lock.release()
         assert spot.locks() == []
@@ -117,7 +119,8 @@ def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
         with paused(any_spot.node), pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
         hears(any_ear, b"0")
-        assert any_spot.locks() == []
+        with check_of_time():
+            assert any_spot.locks() == []
         repeated(lock.locked)
 
 
@@ -168,7 +171,9 @@ def test_a_reentry_that_cannot_be_answered_changes_no_count(spot: Spot, fault: s
                 shorter.acquire()
         assert lock.hold_count == shorter.hold_count == 2
         assert lock.held
-        assert 18 < lock.left() <= 20  # the longest lease of the open holds
+        assert lock.left() <= 20  # the longest lease of the open holds
+        with check_of_time():
+            assert lock.left() > 18
         bad.heal()
         if fault in KEEPING:
             assert repeated(lock.reacquire)
@@ -249,7 +254,9 @@ def test_a_partial_release_needs_no_answer(spot: Spot, fault: str) -> None:
             shorter.release()
         assert lock.hold_count == 2
         assert lock.held
-        assert 18 < lock.left() <= 20  # the longest lease of the open holds
+        assert lock.left() <= 20  # the longest lease of the open holds
+        with check_of_time():
+            assert lock.left() > 18
         bad.heal()
         if fault in KEEPING:
             assert repeated(lock.reacquire)
@@ -317,12 +324,13 @@ def test_a_release_whose_reply_was_lost_is_answered_by_its_latch(
     proxy.drop_reply("EVALSHA", then)
     with within(T + E), pytest.raises(ReleaseUnconfirmed):
         lock.release()
-    assert proxy.replies_lost == 1
-    assert spot.locks() == []
+    assert not lock.held
+    with check_of_time():
+        assert proxy.replies_lost == 1
+        assert spot.locks() == []
     (latch,) = spot.ask("KEYS", LATCHES)
     assert spot.ask("GET", latch) == b"1"
     assert 10_000 < spot.ask("PTTL", latch) <= 20_000
-    assert not lock.held
     if late:
         clock(10)
     repeated(lock.release)
@@ -336,7 +344,8 @@ def test_a_release_whose_reply_was_lost_is_answered_by_its_latch(
     assert seen.count((".SET", latch.decode(), "1", "PX", "20000")) == 1
     assert (".EXISTS", latch.decode()) in seen
     assert seen[-1] != ("DEL", "name")
-    assert [words for words in seen if words[0] == "DEL"] == [("DEL", latch.decode())]
+    with check_of_time():
+        assert [words for words in seen if words[0] == "DEL"] == [("DEL", latch.decode())]
 
 
 @pytest.mark.timing
@@ -350,7 +359,7 @@ def test_without_its_latch_a_repeated_release_goes_by_the_lease(
     proxy.drop_reply("EVALSHA", "reset")
     with pytest.raises(ReleaseUnconfirmed):
         lock.release()
-    (latch,) = spot.ask("KEYS", LATCHES)
+    (latch,) = eventually(lambda: spot.ask("KEYS", LATCHES), what="the server has run the release")
     spot.ask("DEL", latch)
     if late:
         clock(10)

@@ -15,6 +15,7 @@ from tests.support.faults import within
 from tests.support.monitor import Monitor
 from tests.support.resp import error
 from tests.support.scripted import ScriptedNode
+from tests.support.time_checks import check_of_time
 
 # ---- scripts that are not known, or not permitted ----
 
@@ -123,7 +124,7 @@ def test_a_held_lock_can_be_released_after_a_revoked_permission_is_restored(
     refuses_at_once(lock, ReentrantLock.acquire, "NOPERM")
     assert lock.hold_count == 1
     assert any_spot.holders() == {owner: b"1"}
-    with pytest.raises(ReleaseUnconfirmed, match="NOPERM"):
+    with check_of_time(), pytest.raises(ReleaseUnconfirmed, match="NOPERM"):
         lock.release()
     limited("+@scripting")
     lock.release()
