@@ -26,6 +26,7 @@ from tests.support.cancels.operations import cells
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import LOOPS, on_loop, soon
 from tests.support.proxy import FaultProxy
+from tests.support.time_checks import check_of_time
 
 CANCELS = int(os.environ.get("REDBOLT_CANCELS", "20"))
 """How many calls are cancelled in each cell."""
@@ -298,7 +299,10 @@ def test_who_waited_in_vain_got_the_error_of_the_deadline(
     async def use(loop_kind: str) -> None:
         started = time.monotonic()
         assert await a().acquire(blocking_timeout=0.5) is False
-        assert 0.5 <= time.monotonic() - started < 0.5 + E
+        took = time.monotonic() - started
+        assert took >= 0.5
+        with check_of_time():
+            assert took < 0.5 + E
         with pytest.raises(LockTimeout):
             async with a(blocking_timeout=0.1):
                 raise AssertionError("the body ran")

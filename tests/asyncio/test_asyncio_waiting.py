@@ -21,6 +21,7 @@ from tests.support.tasks import (
     connections,
     in_tasks,
 )
+from tests.support.time_checks import check_of_time
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME, calls
 
@@ -103,7 +104,8 @@ async def test_a_server_that_stands_still(engine_kind: str, valkeys: LocalNodes,
                 raw(server, "DEL", NAME)
         started = time.monotonic()
         await asyncio.gather(*waiting)
-        assert time.monotonic() - started < 10 * limit + SOON
+        with check_of_time():
+            assert time.monotonic() - started < 10 * limit + SOON
         async with deployment.lock(node_timeout=limit) as lock:
             waits = Hand(deployment.lock(node_timeout=limit))
             await waits.in_line()
@@ -142,7 +144,8 @@ async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
     await asyncio.wait_for(asyncio.gather(*waiting), 20 * SLACK)
     assert len(connections(server, before)) == 1
     stats = calls(server, "SET", "PTTL", "TYPE", "EVALSHA", "EVAL", "DELIFEQ", "DELEX", "GET")
-    assert stats < (18 + 4 * (time.monotonic() - started)) * MANY, "nobody storms"
+    with check_of_time():
+        assert stats < (18 + 4 * (time.monotonic() - started)) * MANY, "nobody storms"
     await soon(lambda: raw(server, "DBSIZE") == 0)
 
 

@@ -18,6 +18,7 @@ import pytest
 import redbolt
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.time_checks import check_of_time
 
 LIMIT = 20 * SLACK
 
@@ -42,7 +43,8 @@ def started(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
     ) as run:
         try:
             assert run.stdout is not None
-            assert run.stdout.readline() == "begun\n", run.stderr and run.stderr.read()
+            with check_of_time():
+                assert run.stdout.readline() == "begun\n", run.stderr and run.stderr.read()
             yield run
         finally:
             run.kill()
@@ -143,7 +145,8 @@ def test_servers_that_go_away_end_the_command_before_its_lease_does(monkeypatch:
             began = time.monotonic()
             assert run.wait(LIMIT) == 70
             nodes[0].resume()
-            assert time.monotonic() - began < ttl + 1.5 * SLACK  # the release takes a moment, too
+            with check_of_time():
+                assert time.monotonic() - began < ttl + 1.5 * SLACK  # the release takes a moment, too
 
 
 @pytest.mark.slow

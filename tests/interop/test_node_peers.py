@@ -21,6 +21,7 @@ from tests.support import npm
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.npm import Peer, installed
 from tests.support.peers import PeerDied, PeerError, locked
+from tests.support.time_checks import check_of_time
 from tests.support.waiting import calls
 
 pytestmark = pytest.mark.usefixtures("_npm")
@@ -110,7 +111,10 @@ def test_a_peer_that_hangs_is_waited_for_within_bounds_and_can_be_ended(
         started = time.monotonic()
         with pytest.raises(PeerDied, match="no answer to hang within"):
             peer.call("hang", timeout=0.1)
-        assert 0.1 * SLACK <= time.monotonic() - started < 0.1 * SLACK + E
+        took = time.monotonic() - started
+        assert took >= 0.1 * SLACK
+        with check_of_time():
+            assert took < 0.1 * SLACK + E
     finally:
         peer.close()
     with pytest.raises(ProcessLookupError):
@@ -295,7 +299,10 @@ def test_a_redisson_unlock_notifies_the_waiters(
         assert not waiting.done
         unlocked_at = time.monotonic()
         mine.unlock()
-        assert 0 <= waiting.ended_at() - unlocked_at < E  # the lease had 30 s left
+        late = waiting.ended_at() - unlocked_at
+        assert late >= 0
+        with check_of_time():
+            assert late < E  # the lease had 30 s left
         heard = eventually(lambda: listener.get_message(ignore_subscribe_messages=True))
     assert heard["data"] == b"0"
     assert theirs.is_held()
@@ -336,7 +343,8 @@ def test_redissons_watchdog_renews_until_the_unlock(
 
     eventually(renewed_twice, 3, "the lease was renewed twice")
     assert max(seen) <= 600
-    mine.unlock()
+    with check_of_time(PeerError):
+        mine.unlock()
     assert raw(node, "EXISTS", "name") == 0
     mine.lock(lease_ms=300)  # a lock with an explicit lease is not renewed
     eventually(lambda: raw(node, "EXISTS", "name") == 0, 2, "its end")

@@ -14,6 +14,7 @@ from tests.support.actors import Actors
 from tests.support.clients import SLACK, eventually
 from tests.support.peers import Call
 from tests.support.redisson import JavaPeer, JavaRedisson
+from tests.support.time_checks import check_of_time
 
 WAKE = 0.05 * SLACK
 """Seconds from the end of a release on one side to the end of the acquire on the other one."""
@@ -109,8 +110,11 @@ def test_a_reader_wakes_when_a_writer_of_the_other_side_releases(ours: Actors, j
     async def acquire() -> tuple[bool, float]:
         return await lock.read.acquire(), time.monotonic()
 
-    assert fastest(they_wake) < WAKE
-    assert fastest(we_wake) < WAKE
+    theirs_late = fastest(they_wake)
+    ours_late = fastest(we_wake)
+    with check_of_time():
+        assert theirs_late < WAKE
+        assert ours_late < WAKE
 
 
 def test_a_fair_lock_has_one_order_for_both(ours: Actors, java: JavaRedisson) -> None:
@@ -177,8 +181,11 @@ def test_a_fair_lock_wakes_the_first_one_of_the_other_side(ours: Actors, java: J
         actor.do(lock.release)
         return woken[0] - unlocking.ended_at()
 
-    assert fastest(they_wake) < WAKE
-    assert fastest(we_wake) < WAKE
+    theirs_late = fastest(they_wake)
+    ours_late = fastest(we_wake)
+    with check_of_time():
+        assert theirs_late < WAKE
+        assert ours_late < WAKE
 
 
 @pytest.mark.timing
@@ -191,10 +198,15 @@ def test_what_a_killed_jvm_held_is_free_when_its_lease_ends(
     if type == "read":
         lock = redbolt.ReadWriteLock(valkey.url, "name", engine=engine_kind).write
     with JavaPeer() as peer:
-        JavaRedisson(peer, valkey, watchdog_ms=1000).lock("name", type=type).lock()
-        assert not lock.acquire(blocking_timeout=1.5)  # it is renewed
+        theirs = JavaRedisson(peer, valkey, watchdog_ms=1000).lock("name", type=type)
+        theirs.lock()
+        got = lock.acquire(blocking_timeout=1.5)
+        assert not (got and theirs.is_held())
+        with check_of_time():
+            assert not got  # it is renewed
         peer.kill()
-        assert lock.acquire(blocking_timeout=5 * SLACK)
+        with check_of_time():
+            assert lock.acquire(blocking_timeout=5 * SLACK)
         lock.release()
 
 

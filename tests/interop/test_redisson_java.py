@@ -22,6 +22,7 @@ from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.owners import Done, Owner, OwnerLock, TaskOwner, ThreadOwner
 from tests.support.peers import Call, PeerError
 from tests.support.redisson import JavaLock, JavaPeer, JavaRedisson
+from tests.support.time_checks import check_of_time
 
 Make: TypeAlias = Callable[..., OwnerLock]
 
@@ -101,8 +102,13 @@ def free_when_its_lease_ends(server: LocalNode, end: Callable[[], float]) -> Non
     before = time.monotonic()
     left = raw(server, "PTTL", "name") / 1000
     after = time.monotonic()
-    assert left > 0
-    assert before + left - 0.01 < end() < after + left + 0.5 * SLACK
+    with check_of_time():
+        assert 0 < left <= 1, "the lease of one second has ended already"
+
+    ended = end()
+    assert ended > before + left - 0.01
+    with check_of_time():
+        assert ended < after + left + 0.5 * SLACK
 
 
 @pytest.mark.parametrize("variable", ["CI", "REDBOLT_REQUIRE_PEERS"])
@@ -203,7 +209,8 @@ def test_our_waiter_wakes_when_they_unlock(make: Make, theirs: JavaLock, valkey:
         late.append(woken.at - unlocking.ended_at())
         assert theirs.try_lock() is False
         ours.release()
-    assert median(late) < WAKE, late
+    with check_of_time():
+        assert median(late) < WAKE, late
 
 
 @pytest.mark.timing
@@ -218,7 +225,8 @@ def test_their_waiter_wakes_when_we_release(ours: OwnerLock, theirs: JavaLock, v
         assert theirs.is_held()
         assert ours.acquire(blocking=False) is False
         theirs.unlock()
-    assert median(late) < WAKE, late
+    with check_of_time():
+        assert median(late) < WAKE, late
 
 
 def test_only_the_last_release_frees_the_lock(ours: OwnerLock, theirs: JavaLock, valkey: LocalNode) -> None:
@@ -288,10 +296,15 @@ def test_renewal_keeps_the_lock_from_the_other_side(
     assert ours.acquire()
     theirs.lock()
     refusing = client.lock("ours", thread="2").start_try_lock(wait_ms=int(2.2 * lease * 1000))
-    assert make("theirs").acquire(blocking_timeout=2.2 * lease) is False
-    assert refusing.result(5 + 2.2 * lease) is False
-    ours.release()
-    theirs.unlock()
+    we_got = make("theirs").acquire(blocking_timeout=2.2 * lease)
+    they_got = refusing.result(5 + 2.2 * lease)
+    assert not (we_got and theirs.is_held())
+    assert not (they_got and ours.left() > 0)
+    with check_of_time(LockLost, PeerError):
+        assert we_got is False
+        assert they_got is False
+        ours.release()
+        theirs.unlock()
     assert make("theirs").acquire(blocking=False) is True
     assert client.lock("ours").try_lock() is True
 

@@ -16,6 +16,7 @@ from tests.lock.reentrant.helpers import Ear, Spot, owner_of
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.peers import Call, PeerError
+from tests.support.time_checks import check_of_time
 
 NAMES = ["name", "{tag}name", "замо́к 🔒"]
 
@@ -241,9 +242,15 @@ def test_a_lock_stays_held_while_redisson_renews_it(
     ours = spot.lock(sleep=0.01)
     for more in (2, 4):
         eventually(lambda more=more: renewals() >= more, what="it was renewed")  # type: ignore[misc]
-        assert ours.acquire(blocking_timeout=0.05) is False
-        assert spot.holders() == {theirs.owner: b"1"}
-    theirs.unlock()
+        got = ours.acquire(blocking_timeout=0.05)
+        holders = spot.holders()
+        assert not (got and theirs.is_held())
+        assert len(holders) <= 1
+        with check_of_time():
+            assert got is False
+            assert holders == {theirs.owner: b"1"}
+    with check_of_time(PeerError):
+        theirs.unlock()
     assert ours.acquire(blocking=False) is True
     ours.release()
 

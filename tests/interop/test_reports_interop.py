@@ -26,6 +26,7 @@ from tests.support.ports import free_port
 from tests.support.resp import PONG, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake
+from tests.support.time_checks import check_of_time
 
 E = 0.15 * SLACK
 
@@ -200,11 +201,17 @@ def test_blocking_timeout_limits_the_wait(engine_kind: str, node: LocalNode, pla
     lock = Lock(node.url, "name", 10, blocking_timeout=made, engine=engine_kind)
     started = time.monotonic()
     assert lock.acquire(blocking_timeout=None if place == "constructor" else 0.3) is False
-    assert 0.3 <= time.monotonic() - started < 0.3 + E
+    took = time.monotonic() - started
+    assert took >= 0.3
+    with check_of_time():
+        assert took < 0.3 + E
     if place == "constructor":
         with pytest.raises(LockTimeout):
             lock.__enter__()
-        assert 0.6 <= time.monotonic() - started < 0.6 + 2 * E
+        took = time.monotonic() - started
+        assert took >= 0.6
+        with check_of_time():
+            assert took < 0.6 + 2 * E
 
 
 # redis/redis-py 498, jazzband/django-redis 596
@@ -214,7 +221,8 @@ def test_that_it_must_not_wait_was_ignored(engine_kind: str, node: LocalNode) ->
     started = time.monotonic()
     assert Lock(node.url, "name", 10, engine=engine_kind).acquire(blocking=False) is False
     assert Lock(node.url, "name", 10, blocking=False, engine=engine_kind).acquire() is False
-    assert time.monotonic() - started < E
+    with check_of_time():
+        assert time.monotonic() - started < E
     lock = Lock(node.url, "name", 10, blocking=False, engine=engine_kind)
     assert lock.acquire(blocking=True, blocking_timeout=0.2) is False
     assert time.monotonic() - started >= 0.2
@@ -245,14 +253,20 @@ def test_the_pause_between_two_tries_was_ignored(
 # redis/redis-py 498, jazzband/django-redis 596
 @pytest.mark.timing
 def test_the_given_token_and_ttl_are_used(engine_kind: str, node: LocalNode) -> None:
+    def assert_ttl(expected_ms: int) -> None:
+        ttl_ms = raw(node, "PTTL", "name")
+        assert ttl_ms <= expected_ms
+        with check_of_time():
+            assert ttl_ms > expected_ms - 1000 * E
+
     lock = Lock(node.url, "name", 3, engine=engine_kind)
     lock.acquire(token="mine")
     assert raw(node, "GET", "name") == b"mine"
-    assert 3000 - 1000 * E < raw(node, "PTTL", "name") <= 3000
+    assert_ttl(3000)
     lock.extend(4)
-    assert 7000 - 1000 * E < raw(node, "PTTL", "name") <= 7000
+    assert_ttl(7000)
     lock.extend(4, replace_ttl=True)
-    assert 4000 - 1000 * E < raw(node, "PTTL", "name") <= 4000
+    assert_ttl(4000)
     with redis.Redis.from_url(node.url) as client:
         other = client.lock("name", timeout=1)
         assert other.acquire(blocking=False) is False

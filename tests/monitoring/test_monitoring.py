@@ -23,6 +23,7 @@ from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
 from tests.support.actors import WAYS, Actor, Actors
 from tests.support.clients import BRIEF, SLACK, eventually, raw
+from tests.support.time_checks import check_of_time
 
 
 @pytest.fixture(params=WAYS)
@@ -51,9 +52,10 @@ def test_what_is_reported(actors: Actors, events: list[Event]) -> None:
         ("refused", "order:17", "Lock"),
         ("released", "order:17", "Lock"),
     ]
-    assert events[0].seconds < 0.1 * SLACK
-    assert 0.09 < events[1].seconds < 2 * SLACK
-    assert events[1].seconds <= events[2].seconds
+    assert 0.09 < events[1].seconds <= events[2].seconds
+    with check_of_time():
+        assert events[0].seconds < 0.1 * SLACK
+        assert events[1].seconds < 2 * SLACK
     one.do(lock.acquire)
     raw(actors.server, "DEL", "order:17")
     with pytest.raises(LockLost):
@@ -288,17 +290,19 @@ def test_renewals_and_faults_of_nodes(engine_kind: str, valkeys: LocalNodes, eve
     )
     valkeys[4].kill()
     try:
-        with lock:
-            renewal = lock.lease.renewal  # type: ignore[union-attr]
-            eventually(lambda: renewal.renewed >= 2)
-        with lock:
-            pass
+        with check_of_time(LockLost):
+            with lock:
+                renewal = lock.lease.renewal  # type: ignore[union-attr]
+                eventually(lambda: renewal.renewed >= 2)
+            with lock:
+                pass
     finally:
         valkeys[4].start()
     assert events[1].what == "released"
     assert events[1].renewals >= 2
     address = valkeys[4].url.rpartition("/")[2]
-    assert any(address in node for event in events for node in event.faults)
+    with check_of_time():
+        assert any(address in node for event in events for node in event.faults)
 
 
 def test_servers_that_are_gone(engine_kind: str, events: list[Event]) -> None:

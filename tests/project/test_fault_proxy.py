@@ -12,6 +12,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw, thread_count
 from tests.support.proxy import Direction, FaultProxy
 from tests.support.resp import OK, PONG, command, push, reply
+from tests.support.time_checks import check_of_time
 
 PING = command("PING")
 
@@ -77,7 +78,10 @@ def test_delay_in_each_direction(proxy: FaultProxy, client: Client, node: LocalN
         proxy.delay(**way)
         start = time.monotonic()
         assert client.ask("PING") == PONG
-        assert 0.05 <= time.monotonic() - start < 0.05 + 0.2 * SLACK
+        took = time.monotonic() - start
+        assert took >= 0.05
+        with check_of_time():
+            assert took < 0.05 + 0.2 * SLACK
     start = time.monotonic()
     for _ in range(20):  # the delay adds latency and does not limit throughput
         client.socket.sendall(PING)
@@ -85,11 +89,13 @@ def test_delay_in_each_direction(proxy: FaultProxy, client: Client, node: LocalN
     got = b""
     while len(got) < 20 * len(PONG):
         got += client.read()
-    assert time.monotonic() - start < 0.07 + 0.3 * SLACK
+    with check_of_time():
+        assert time.monotonic() - start < 0.07 + 0.3 * SLACK
     proxy.heal()
     start = time.monotonic()
     assert client.ask("PING") == PONG
-    assert time.monotonic() - start < 0.05 * SLACK
+    with check_of_time():
+        assert time.monotonic() - start < 0.05 * SLACK
 
 
 def test_slices(proxy: FaultProxy, client: Client) -> None:

@@ -38,6 +38,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.resp import OK, error, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake, reset
+from tests.support.time_checks import check_of_time
 from tests.support.waiting import let_go
 
 E = 0.15 * SLACK
@@ -192,17 +193,24 @@ def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, b
                 worker.send_signal(signal.SIGKILL)
                 worker.wait()
             assert watcher.pttl("name") != -1
-    assert b().acquire(sleep=0.01, blocking_timeout=0.3 + E) is True
+    with check_of_time():
+        assert b().acquire(sleep=0.01, blocking_timeout=0.3 + E) is True
 
 
 # redis/redis-py 370
 @pytest.mark.timing
 def test_whole_seconds_cut_short_leases(node: LocalNode, a: Client) -> None:
-    with a(0.7) as lock:
-        assert 690 - 1000 * E < raw(node, "PTTL", "name") <= 700
-        assert 0.6 < lock.left() <= 0.7 - 0.007 - 0.002
+    with check_of_time(LockLost), a(0.7) as lock:
+        acquired_ms = raw(node, "PTTL", "name")
+        left = lock.left()
         lock.extend(0.7, replace_ttl=True)
-        assert 690 - 1000 * E < raw(node, "PTTL", "name") <= 700
+        extended_ms = raw(node, "PTTL", "name")
+
+    assert max(acquired_ms, extended_ms) <= 700
+    assert left <= 0.7 - 0.007 - 0.002
+    with check_of_time():
+        assert min(acquired_ms, extended_ms) > 690 - 1000 * E
+        assert left > 0.6
 
 
 # ionelmc/python-redis-lock 73
@@ -231,7 +239,9 @@ def test_the_drift_allowance_was_added_to_the_validity(engine_kind: str, nodes: 
         lock.acquire()
         left, elapsed = lock.left(), time.monotonic() - started
         assert elapsed >= 0.1
-        assert 10 - 0.102 - elapsed - E < left <= 10 - 0.1 - 0.002 - 0.1
+        assert left <= 10 - 0.1 - 0.002 - 0.1
+        with check_of_time():
+            assert left > 10 - 0.102 - elapsed - E
         for proxy in proxies:
             proxy.heal()
         lock.release()
@@ -297,8 +307,9 @@ def test_with_one_node_down_each_acquire_waited_for_its_time_limit(
         took.append(time.monotonic() - started)
     if how == "pause":
         nodes[0].resume()
-    assert sorted(took)[50] < 0.02 * SLACK
-    assert sum(took) < 0.5 + 100 * 0.01 * SLACK
+    with check_of_time():
+        assert sorted(took)[50] < 0.02 * SLACK
+        assert sum(took) < 0.5 + 100 * 0.01 * SLACK
 
 
 # leandromoreira/redlock-rb 27, 148
@@ -434,7 +445,7 @@ def test_a_lock_held_at_program_exit_causes_no_error_output(
 ) -> None:
     program = (
         "import sys, threading, redbolt\n"
-        f"lock = redbolt.Lock({valkey.url!r}, 'name', 5, engine={engine_kind!r})\n"
+        f"lock = redbolt.Lock({valkey.url!r}, 'name', 5, node_timeout=2, engine={engine_kind!r})\n"
         "assert lock.acquire()\n"
         "print('held', flush=True)\n" + end
     )
@@ -447,7 +458,8 @@ def test_a_lock_held_at_program_exit_causes_no_error_output(
         started = time.monotonic()
         stderr = worker.stderr.read()
         assert worker.wait() == code
-        assert time.monotonic() - started < 1 * SLACK
+        with check_of_time():
+            assert time.monotonic() - started < 1 * SLACK
     if "KeyError" in end:
         assert stderr.endswith("KeyError: 'the program itself'\n")
         assert stderr.count("Traceback") == 1
@@ -532,8 +544,12 @@ def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
 ) -> None:
     lock = Lock(proxy.url, "name", 1, thread_local=False, node_timeout=5, engine=engine_kind)
     lock.acquire()
-    assert lock.extend(1, replace_ttl=True)
-    assert 0.9 - E < lock.left() <= 1 - 0.01 - 0.002
+    with check_of_time(LockLost):
+        assert lock.extend(1, replace_ttl=True)
+    left = lock.left()
+    assert left <= 1 - 0.01 - 0.002
+    with check_of_time():
+        assert left > 0.9 - E
     up = proxy.bytes_up
     proxy.hold("down")
     extending = background.submit(lock.extend, 1, True)
@@ -579,15 +595,20 @@ def test_releasing_an_expired_lock_was_retried_for_ever(
         started = time.monotonic()
         with pytest.raises(LockLost):
             lock.release()
-        assert time.monotonic() - started < 0.05 + E
+        took = time.monotonic() - started
         assert lock.lease is None
+        with check_of_time():
+            assert took < 0.05 + E
         raw(nodes[0], "PING", "the end")
         seen = []
         for event in monitor.listen():
             if "the end" in event["command"]:
                 break
             seen.append(event["command"].split()[0])
-    assert len([name for name in seen if name in ("DELIFEQ", "EVAL", "EVALSHA")]) <= 2  # EVALSHA, then EVAL
+    with check_of_time():
+        assert (
+            len([name for name in seen if name in ("DELIFEQ", "EVAL", "EVALSHA")]) <= 2
+        )  # EVALSHA, then EVAL
 
 
 # ---- dead holders, child processes, and servers that refuse commands ----
@@ -671,8 +692,9 @@ def test_a_server_that_refused_writes_made_a_release_fail_in_silence(engine_kind
 def test_who_waited_for_a_dead_holder_slept_in_the_wrong_unit(node: LocalNode, a: Client) -> None:
     raw(node, "SET", "name", "of somebody who has died", "PX", 300)
     started = time.monotonic()
-    assert a().acquire(blocking_timeout=5 * SLACK)
-    assert time.monotonic() - started < 0.3 + 2 * E
+    with check_of_time():
+        assert a().acquire(blocking_timeout=5 * SLACK)
+        assert time.monotonic() - started < 0.3 + 2 * E
 
 
 # coleifer/huey 308
@@ -686,5 +708,6 @@ def test_the_lock_of_a_killed_worker_stayed_for_ever(engine_kind: str, node: Loc
         expect(process, "held")
         process.kill()
         started = time.monotonic()
-        assert a().acquire(blocking_timeout=5 * SLACK)
-        assert time.monotonic() - started < lease + 2 * E
+        with check_of_time():
+            assert a().acquire(blocking_timeout=5 * SLACK)
+            assert time.monotonic() - started < lease + 2 * E

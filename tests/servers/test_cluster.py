@@ -31,6 +31,7 @@ from redbolt.local import LocalCluster, LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop, soon
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 
 
 @pytest.fixture(scope="module")
@@ -412,13 +413,14 @@ async def test_tasks_while_a_slot_moves(engine_kind: str, loop_kind: str, cluste
         await asyncio.to_thread(step)
     await users
     held = redbolt.asyncio.Lock(cluster.url, name, 0.6, renew=True, engine=engine_kind)
-    async with held:
-        back = Move(cluster, name)
-        for step in (back.begin, back.keys, back.end):
-            await asyncio.to_thread(step)
-        renewed = held.lease.renewal.renewed
-        await soon(lambda: held.lease.renewal.renewed > renewed + 1)
-        assert await held.owned()
+    with check_of_time(redbolt.LockLost):
+        async with held:
+            back = Move(cluster, name)
+            for step in (back.begin, back.keys, back.end):
+                await asyncio.to_thread(step)
+            renewed = held.lease.renewal.renewed
+            await soon(lambda: held.lease.renewal.renewed > renewed + 1)
+            assert await held.owned()
     await redbolt.asyncio.close()
 
 

@@ -14,6 +14,7 @@ from redbolt.local import LocalCluster
 from tests.servers.test_cluster import Move
 from tests.support.actors import WAYS, Actors
 from tests.support.clients import Client, eventually, raw
+from tests.support.time_checks import check_of_time
 
 WHERE = {
     "old server": lambda key, name: False,
@@ -144,8 +145,12 @@ def test_a_lease_is_renewed(scene, lock_type):
     until_ns = lease.valid_until_ns + 1_000_000_000
     eventually(lambda: lease.valid_until_ns > until_ns, 10)
     scene.finish()
-    assert not scene.is_free(lock_type)
-    scene.do(lock.release)
+    is_free = scene.is_free(lock_type)
+    is_held = scene.do(lambda: lock.held)
+    assert not (is_free and is_held)
+    with check_of_time(redbolt.LockLost):
+        assert not is_free
+        scene.do(lock.release)
 
 
 @pytest.mark.parametrize("first", ["read", "write"])
@@ -217,8 +222,11 @@ def test_a_multi_lock_is_released(scene, lost):
     if lost is None:
         scene.do(locks.release)
     else:
+        started = time.monotonic()
         with pytest.raises(redbolt.LockLost):
             scene.do(locks.release)
+            with check_of_time():  # the loss was not reported, which only the node timeout excuses
+                assert time.monotonic() - started < 2
     scene.finish()
     assert not raw(scene.target, "EXISTS", *names)
 

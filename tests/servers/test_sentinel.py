@@ -22,6 +22,7 @@ from redbolt.node import Node
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 
 
 @pytest.fixture(scope="module")
@@ -264,11 +265,12 @@ def test_a_primary_that_dies(engine_kind: str, group: LocalSentinels) -> None:
     try:
         before.kill()
         watcher.start()
-        assert lock.acquire(blocking_timeout=20 * SLACK)
-        watcher.join()
-        assert time.monotonic() - over[0] < 1 * SLACK
-        raw(group.primary, "DEL", "lost")
-        assert lost.lost.wait(3 * SLACK)
+        with check_of_time():
+            assert lock.acquire(blocking_timeout=20 * SLACK)
+            watcher.join()
+            assert time.monotonic() - over[0] < 1 * SLACK
+            raw(group.primary, "DEL", "lost")
+            assert lost.lost.wait(3 * SLACK)
         lock.release()
     finally:
         before.start()

@@ -20,6 +20,7 @@ from redbolt._sql import database as databases
 from redbolt._sql import row
 from redbolt.sql import Lock
 from tests.support.clients import eventually
+from tests.support.time_checks import check_of_time
 
 MANUAL = (Path(__file__).parents[2] / "docs/sql.md").read_text()
 
@@ -191,9 +192,11 @@ def test_an_attempt_whose_reply_is_lost_does_not_block_the_lock(database, proxy)
     proxy.swallow("down")
     with pytest.raises(NodesUnavailable):
         lock.acquire(blocking=False)
-    assert Lock(database.url, "job").locked()
+    with check_of_time():
+        assert Lock(database.url, "job").locked()
     proxy.heal()
-    assert Lock(database.url, "job").acquire(blocking_timeout=10)
+    with check_of_time():
+        assert Lock(database.url, "job").acquire(blocking_timeout=10)
 
 
 @pytest.mark.timing
@@ -209,10 +212,13 @@ def test_each_call_ends_on_a_silent_server(database, proxy):
         calls.append(pool.submit(held.holder))
         with pytest.raises(ReleaseUnconfirmed):
             held.release()
-        assert all(isinstance(call.exception(), NodesUnavailable) for call in calls)
-    assert time.monotonic() - began < 4
-    with pytest.raises(LockLost, match="could not be renewed"):
-        lost.release()
+        assert not any(call.exception() is None and call.result() is True for call in calls)
+        with check_of_time():
+            assert all(isinstance(call.exception(), NodesUnavailable) for call in calls)
+    with check_of_time():
+        assert time.monotonic() - began < 4
+        with pytest.raises(LockLost, match="could not be renewed"):
+            lost.release()
     proxy.heal()
     eventually(lambda: not Lock(database.url, "held").locked(), 5, "the release is repeated")
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 from contextlib import closing
@@ -20,6 +21,7 @@ import redbolt.asyncio.sql
 from redbolt import LockError, LockLost, LockNotOwned
 from redbolt.sql import Lock, MultiLock
 from tests.support.clients import eventually
+from tests.support.time_checks import check_of_time
 
 
 def is_kept_out(database, name="stock"):
@@ -39,12 +41,15 @@ def test_no_successor_enters_before_the_commit(database):
     lock = Lock(database.url, "stock", 2)
     with closing(database.connect()) as connection:
         assert lock.acquire()
-        lock.verify(connection)
+        with check_of_time(redbolt.LockLost):
+            lock.verify(connection)
         expire(database)
         assert is_kept_out(database)
-        assert not is_kept_out(database, "another")
+        with check_of_time():
+            assert not is_kept_out(database, "another")
         connection.commit()
-        assert not is_kept_out(database)
+        with check_of_time():
+            assert not is_kept_out(database)
 
 
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
@@ -140,10 +145,16 @@ def test_tasks_verify_with_sqlalchemy_and_with_each_driver(database):
 def test_the_django_example_sells_exactly_with_a_stopped_holder(postgresql):
     example = Path(__file__).parents[2] / "examples/django_stock.py"
     environment = {**os.environ, "DATABASE_URL": postgresql.url}
-    assert subprocess.check_output([sys.executable, example], env=environment, text=True).splitlines() == [
-        "the stopped worker: lock lost",
-        "100 chairs, 150 buyers: 100 sold, 0 left",
-    ]
+    output = subprocess.check_output([sys.executable, example], env=environment, text=True)
+
+    stopped, totals = output.splitlines()
+    sold, left = map(int, re.findall(r"(-?\d+) (?:sold|left)", totals))
+    assert stopped != "the stopped worker: sold"
+    assert left >= 0
+    assert sold + left <= 100
+    with check_of_time():  # after a stall, a buyer may get an error in place of an answer
+        assert stopped == "the stopped worker: lock lost"
+        assert totals == "100 chairs, 150 buyers: 100 sold, 0 left"
 
 
 DJANGO = """

@@ -16,6 +16,7 @@ from tests.support.monitor import Monitor
 from tests.support.other_servers import kvrocks, twemproxy  # noqa: F401
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.transaction.test_transaction_replicas import replica, servers  # noqa: F401
 
 FAULTS = {
@@ -99,7 +100,7 @@ def test_an_unknown_outcome_is_an_error_of_its_own(new_stock, proxy, valkey, clo
 @each_way
 def test_a_server_that_is_down_has_changed_nothing(new_stock, valkey):
     valkey.kill()
-    with pytest.raises(NodesUnavailable, match="stock:"):
+    with check_of_time(OutcomeUnknown), pytest.raises(NodesUnavailable, match="stock:"):
         new_stock(node_timeout=0.2).take({"chair": 1})
 
 

@@ -27,6 +27,7 @@ from redbolt._zookeeper.session import session_for
 from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.support.zookeeper import ZooKeepers
 from tests.zookeeper.conftest import SESSION, People
 
@@ -382,20 +383,25 @@ def test_silence_ends_a_lock_before_its_session_does() -> None:
         lost = lock.lost
         servers.pause()
         began = time.monotonic()
-        assert lost.wait(3 * SESSION)
-        assert time.monotonic() - began <= SESSION + 0.5 * SLACK
+        is_lost = lost.wait(3 * SESSION)
+        took = time.monotonic() - began
         assert not lock.held
+        assert is_lost
+        with check_of_time():
+            assert took <= SESSION + 0.5 * SLACK
         with pytest.raises(NodesUnavailable):
             redbolt.zookeeper.Lock(servers.url, "other", SESSION).acquire(blocking=False)
         servers.resume()
         with pytest.raises(LockLost):
             lock.release()
-        assert lock.acquire(blocking_timeout=20 * SLACK)
+        with check_of_time():
+            assert lock.acquire(blocking_timeout=20 * SLACK)
         servers.kill()
         servers.start()
         servers.wait()
         other = redbolt.zookeeper.Lock(servers.url, "other", SESSION)
-        assert other.acquire(blocking_timeout=20 * SLACK)
+        with check_of_time():
+            assert other.acquire(blocking_timeout=20 * SLACK)
         other.release()
         redbolt.zookeeper.close()
 

@@ -8,10 +8,11 @@ import pytest
 from kazoo.client import KazooClient
 
 import redbolt
-from redbolt import NodesUnavailable, SetupError, zookeeper
+from redbolt import LockLost, NodesUnavailable, SetupError, zookeeper
 from redbolt._zookeeper.connection import _Handler
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
+from tests.support.time_checks import check_of_time
 from tests.support.tls import Certificate, TlsFront
 
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
@@ -51,7 +52,7 @@ def test_sasl(server):
 def test_a_busy_holder_with_a_long_timeout_leaves_a_silent_server(server):
     with FaultProxy((server.host, server.port)) as one, FaultProxy((server.host, server.port)) as two:
         servers = zookeeper.connect(f"zk://127.0.0.1:{one.port},127.0.0.1:{two.port}", timeout=600)
-        with servers.lock("long") as lock, ThreadPoolExecutor(20) as pool:
+        with check_of_time(LockLost), servers.lock("long") as lock, ThreadPoolExecutor(20) as pool:
             (one if lock._session._server[-1] == one.port else two).hold()
             for _ in range(20):  # for longer than the session that was granted
                 pool.submit(lock.locked)  # kazoo sends no ping while there are requests
@@ -96,5 +97,6 @@ def test_locks_work_within_two_seconds_after_a_long_outage(server, monkeypatch):
         proxy.reset_connections()
         eventually(lambda: len(failures) >= 15)  # the pauses have grown to their limit, and one begins
         proxy.accept()
-        assert lock.acquire(blocking_timeout=2)
+        with check_of_time():
+            assert lock.acquire(blocking_timeout=2)
         zookeeper.close()

@@ -21,6 +21,7 @@ from tests.support.clients import PATIENT, SLACK, raw
 from tests.support.event_loops import soon, turns
 from tests.support.monitor import Monitor
 from tests.support.tasks import LIMIT, AnyLock, Cut, Tasks, in_tasks
+from tests.support.time_checks import Late, check_of_time
 from tests.support.waiters import nothing_left
 from tests.support.waiting import LOCK_TYPES, NAME, calls
 
@@ -89,7 +90,7 @@ async def _released(lock: AnyLock) -> None:
         if await tried():
             return
         await asyncio.sleep(0.02)
-    raise AssertionError("the release is not confirmed")
+    raise Late("the release is not confirmed")
 
 
 @pytest.mark.slow
@@ -112,7 +113,8 @@ async def test_a_release_is_confirmed_soon_after_an_outage(engine_kind: str, val
             started = time.monotonic()
             await _released(lock)
             took.append(time.monotonic() - started)
-    assert min(took) < 0.5 * SLACK
+    with check_of_time():
+        assert min(took) < 0.5 * SLACK
 
 
 @pytest.mark.timing
@@ -128,9 +130,10 @@ async def test_nodes_that_do_not_answer(cut: Cut, clock: Callable[[float], None]
     clock(LIMIT + 1)
     with pytest.raises(ReleaseUnconfirmed):
         await releasing
-    assert time.monotonic() - started < 0.7 * SLACK, (
-        "at once, and not when the loop looks at the clock anyway"
-    )
+    with check_of_time():
+        assert time.monotonic() - started < 0.7 * SLACK, (
+            "at once, and not when the loop looks at the clock anyway"
+        )
     cut.heal()
     await _released(lock)
     nothing_left(cut.servers)

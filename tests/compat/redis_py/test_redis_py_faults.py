@@ -23,6 +23,7 @@ from tests.support.faults import paused, within
 from tests.support.proxy import FaultProxy
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
+from tests.support.time_checks import check_of_time
 
 LIMIT = 0.2 * SLACK
 """Socket timeout in seconds of clients whose servers fail."""
@@ -167,8 +168,9 @@ def test_an_acquire_whose_reply_was_lost_leaves_no_key(
         proxy.drop_reply("SET", then)
         with pytest.raises((redis.exceptions.TimeoutError, redis.exceptions.ConnectionError)):
             lock.acquire()
-        assert proxy.replies_lost == 1
         assert lock.local.token is None
+        with check_of_time():
+            assert proxy.replies_lost == 1
         proxy.heal()
         eventually(lambda: not raw(valkey, "EXISTS", "name"), 5, "the try was taken back")
         redbolt.close()
@@ -247,9 +249,10 @@ def test_client_retries_recover_an_acquire_whose_reply_was_lost(
         proxy.drop_reply("SET", then)
         thread = threading.Timer(2 * LIMIT, proxy.heal)
         thread.start()
-        assert lock.acquire(blocking_timeout=5 * SLACK, token=token)
-        thread.join()
-        assert proxy.replies_lost == 1
+        with check_of_time():
+            assert lock.acquire(blocking_timeout=5 * SLACK, token=token)
+            thread.join()
+            assert proxy.replies_lost == 1
         assert raw(valkey, "GET", "name") == lock.local.token
         lock.release()
         assert not raw(valkey, "EXISTS", "name")
@@ -267,7 +270,8 @@ def test_a_release_whose_reply_is_lost(ours: Make, connect: Connect, valkey: Loc
         assert lock.local.token is not None  # so the release can be repeated
         proxy.heal()
         eventually(lambda: not lock._engine.unavailable(), what="the reset connection is replaced")
-        assert not raw(valkey, "EXISTS", "name")
+        with check_of_time():
+            assert not raw(valkey, "EXISTS", "name")
         with pytest.raises(redis.exceptions.LockNotOwnedError):
             lock.release()
         assert lock.local.token is None

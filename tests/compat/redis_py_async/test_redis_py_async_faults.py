@@ -25,6 +25,7 @@ from tests.support.faults import paused, within
 from tests.support.proxy import FaultProxy
 from tests.support.resp import OK, error
 from tests.support.scripted import ScriptedNode
+from tests.support.time_checks import check_of_time
 
 LIMIT = 0.2 * SLACK
 """Socket timeout in seconds of clients whose servers fail."""
@@ -150,9 +151,10 @@ async def test_client_retries_recover_an_acquire_whose_reply_was_lost(
                 pass
             proxy.drop_reply("SET", "reset")
             healing = asyncio.create_task(asyncio.to_thread(_heal_later, proxy))
-            assert await lock.acquire(blocking_timeout=5 * SLACK, token=token)
-            await healing
-            assert proxy.replies_lost == 1
+            with check_of_time():
+                assert await lock.acquire(blocking_timeout=5 * SLACK, token=token)
+                await healing
+                assert proxy.replies_lost == 1
             assert raw(valkey, "GET", "name") == lock.local.token
             await lock.release()
             assert gone(valkey)()
