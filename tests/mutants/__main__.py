@@ -13,7 +13,7 @@ from tests.mutants.catalogue import MUTANTS, Mutant
 from tests.mutants.outcome import Outcome, run_pytest
 from tests.mutants.workspace import SWITCH, build, copy_repository, mutated
 
-AT_ONCE = 3  # failing tests mostly wait
+AT_ONCE = 4  # failing tests mostly wait
 
 
 def run_mutant(built: Path, mutant: Mutant) -> Outcome:
@@ -23,8 +23,6 @@ def run_mutant(built: Path, mutant: Mutant) -> Outcome:
     switch = {SWITCH: str(MUTANTS.index(mutant))}
     with mutated(built, mutant) as copy:
         first = run_pytest(copy, "--quick", *mutant.tests, **switch)
-        if first.status == 5:  # none is quick: fairness needs real time
-            first = run_pytest(copy, *mutant.tests, "-k", "Lock and not Write and not Reentrant", **switch)
         return first if first.objection() else run_pytest(copy, *reversed(first.failures), **switch)
 
 

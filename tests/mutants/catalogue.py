@@ -18,10 +18,7 @@ ORDER = "tests/engine/test_order_and_undo.py"
 QUEUE = "tests/waiting/process_queue/test_queue.py"
 QUEUE_STEPS = "tests/waiting/process_queue/test_queue_steps.py"
 RULES = "tests/mutants/test_rules.py"
-SUSPECTS = "tests/engine/test_unresponsive_nodes.py"
 UPDATES = "tests/transaction/test_update.py"
-VALIDITY = "tests/redlock/test_rules_validity.py"
-TURNS = "tests/server_queue/test_fairness.py"
 
 COMMANDS = "src/redbolt/_redis/commands.py"
 ARGUMENTS = "src/redbolt/_base/arguments.py"
@@ -77,7 +74,7 @@ class Mutant(NamedTuple):
     name: str
     native: tuple[Change, ...]
     pure: tuple[Change, ...]
-    tests: tuple[str, ...]  # test functions; a case that `make test` runs must fail
+    tests: tuple[str, ...]  # test functions; a case that `make test` runs must fail; none is marked `timing`
 
 
 def _both(name: str, *changes: Change, tests: tuple[str, ...]) -> Mutant:
@@ -219,7 +216,7 @@ MUTANTS = (
                 "validity_end_ns(votes.ended_ns, lease_ms, settings.drift_ns) if",
             ),
         ),
-        tests=(f"{VALIDITY}::test_the_duration_of_the_attempt_is_subtracted_from_the_validity",),
+        tests=(f"{RULES}::test_validity_counts_from_before_the_attempt",),
     ),
     Mutant(
         "no undo: a try that was not granted is left behind",
@@ -275,12 +272,12 @@ MUTANTS = (
                 ),
             ),
         ),
-        tests=(f"{ORDER}::test_the_undo_follows_an_unanswered_try_on_its_connection",),
+        tests=(f"{RULES}::test_an_undo_is_sent_on_the_connection_of_its_attempt",),
     ),
     _both(
         "a lease that was handed on does not end",
         Change(HAND_OFF_SOURCE, "    lease.end(handed_off=True)\n    return Lease(", "    return Lease("),
-        tests=(f"{HAND_ON}::test_it_is_one_write",),
+        tests=(f"{RULES}::test_a_lease_ends_when_it_is_handed_off",),
     ),
     _both(
         "validity of a lease that was handed on counted from the end of the exchange",
@@ -291,7 +288,7 @@ MUTANTS = (
             "    heir.renew(now_ns(), heir.length_ms, now_ns() + votes.valid_until_ns - votes.started_ns)\n"
             "    return heir\n",
         ),
-        tests=(f"{HAND_ON}::test_the_new_lease_counts_from_before_the_write",),
+        tests=(f"{RULES}::test_validity_counts_from_before_the_hand_off",),
     ),
     _both(
         "an exchange without a quorum counts as done",
@@ -368,12 +365,12 @@ MUTANTS = (
         Change(
             QUEUE_SCRIPT, "local TURNS, SHARE, LONGEST_FREE = 16,", "local TURNS, SHARE, LONGEST_FREE = 1600,"
         ),
-        tests=(f"{TURNS}::test_a_waiter_outside_the_queue_gets_a_turn",),
+        tests=(f"{RULES}::test_the_queue_leaves_the_lock_free_after_sixteen_turns",),
     ),
     _both(
         "a holder that loops never yields",
         Change(LEASE_RECORDS, "lock._queue.yield_turn(held_ns // turns)", "pass"),
-        tests=(f"{TURNS}::test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops",),
+        tests=(f"{RULES}::test_a_holder_that_loops_leaves_the_lock_free_after_a_run",),
     ),
     Mutant(
         "who has lost the token votes for its renewal",
@@ -452,7 +449,7 @@ MUTANTS = (
         "the end of a process waits for nothing that is owed",
         native=(Change(AGENT, "or not has_more_to_send():\n", "or MUTATED or not has_more_to_send():\n"),),
         pure=(Change(PURE_POOL, "atexit.register(_at_exit)\n", ""),),
-        tests=(f"{RULES}::test_an_exiting_process_finishes_a_handshake_to_send_its_undo",),
+        tests=(f"{RULES}::test_an_exiting_process_waits_for_a_server_to_which_it_owes_an_undo",),
     ),
     Mutant(
         "a server that has just restarted grants what it has forgotten",
@@ -505,6 +502,6 @@ MUTANTS = (
                 "                    if False:\n",
             ),
         ),
-        tests=(f"{SUSPECTS}::test_its_deletes_go_on_the_next_connection_at_once_and_after_its_end",),
+        tests=(f"{RULES}::test_an_undo_is_repeated_before_the_server_ends_the_old_connection",),
     ),
 )

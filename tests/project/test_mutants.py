@@ -27,6 +27,13 @@ def test_the_tests_that_mutants_name_exist() -> None:
         assert f"def {function}(" in (ROOT / file).read_text(), test
 
 
+@pytest.mark.slow
+def test_no_mutant_relies_on_a_test_of_real_time() -> None:
+    tests = sorted({test for mutant in MUTANTS for test in mutant.tests})
+    collected = run_pytest(ROOT, "--collect-only", "-m", "timing", *tests)
+    assert collected.status == pytest.ExitCode.NO_TESTS_COLLECTED, collected.output
+
+
 SAMPLE = """
 import pytest, threading
 

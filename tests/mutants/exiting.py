@@ -1,0 +1,24 @@
+"""A program that owes a server an undo when it exits, and prints how many nanoseconds its exit hooks took."""
+
+from __future__ import annotations
+
+import atexit
+import sys
+import time
+
+
+def main(url: str, engine_kind: str) -> None:
+    began: list[int] = []
+    atexit.register(lambda: print(time.monotonic_ns() - began[0]))  # before the import, so it runs last
+    import redbolt
+
+    lock = redbolt.Lock(url, "name", 60, engine=engine_kind)
+
+    @atexit.register
+    def owe() -> None:
+        lock._engine.undo(b"name", b"token")
+        began.append(time.monotonic_ns())
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
