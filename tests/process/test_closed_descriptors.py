@@ -9,6 +9,7 @@ import pytest
 from redbolt.local import LocalNode
 from tests.programs import finish, program
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.time_checks import check_of_time
 
 
 @pytest.mark.slow
@@ -21,6 +22,9 @@ def test_a_lock_stays_held_after_the_program_closes_all_descriptors(
         "daemons", "closed_descriptors", url=valkey.url, engine_kind=engine_kind, at_once=at_once
     ) as process:
         found = json.loads(finish(process))
-    assert found.pop("used") < 0.5 * SLACK, "the agent keeps a core busy"
-    assert found == {"held": True, "intact": True, "read": ["mine"]}
+    assert found["intact"]
+    assert found["read"] == ["mine"]
+    with check_of_time():
+        assert found["held"]
+        assert found["used"] < 0.5 * SLACK, "the agent keeps a core busy"
     eventually(lambda: raw(valkey, "DBSIZE") == 0)

@@ -14,6 +14,7 @@ from redbolt.local import LocalNodes
 from tests.programs import expect, program, tell
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
+from tests.support.time_checks import check_of_time
 
 
 def gone(urls: list[str]) -> None:
@@ -31,8 +32,9 @@ def end(
         started = time.monotonic()
         tell(process)
         output, errors = process.communicate(timeout=10 * SLACK)
-        assert time.monotonic() - started < 3 * SLACK
         assert output == ""
+        with check_of_time():
+            assert time.monotonic() - started < 3 * SLACK
         return process.returncode, errors
 
 
@@ -154,6 +156,8 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
         output, errors = process.communicate(timeout=10 * SLACK)
         took = time.monotonic() - started
         assert output == ""
+        with check_of_time():
+            assert "on_lost was called" not in errors  # a stall can outlast the rest of a lease
         assert process.returncode == CODES[how]
         errors = re.sub(r"(?m)^still waiting for lock .*\n", "", errors)  # after two seconds of the outage
         if how == "by an exception":
@@ -162,10 +166,13 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
             assert errors.startswith("Traceback (most recent call last):\n")
         else:
             assert errors == ""
-        assert took < (0.2 + 0.5) * SLACK
+        with check_of_time():
+            assert took < (0.2 + 0.5) * SLACK
         if fault in ("none", "half-open"):
             left = [raw(node, "PTTL", name.replace(" ", "-")) for node in valkeys for name in HOLDINGS]
-            assert all(0 < life <= 1500 * SLACK for life in left), left  # no longer renewed
+            assert all(life != -1 and life <= 1500 * SLACK for life in left), left  # no longer renewed
+            with check_of_time():
+                assert min(left) > 0, left
 
 
 @pytest.mark.timing
@@ -192,5 +199,6 @@ def test_an_exit_in_development_mode_reports_no_errors_or_unclosed_resources(
         started = time.monotonic()
         output, errors = process.communicate(timeout=10 * SLACK)
         assert (output, errors, process.returncode) == ("", "", 0)
-        assert time.monotonic() - started < (0.2 + 0.8) * SLACK  # development mode takes longer
+        with check_of_time():
+            assert time.monotonic() - started < (0.2 + 0.8) * SLACK  # development mode takes longer
     eventually(lambda: [raw(url, "DBSIZE") for url in urls] == [0] * 5, 2, "it ends with its lease")

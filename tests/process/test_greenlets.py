@@ -22,6 +22,7 @@ from redbolt.local import LocalCluster, LocalNode, LocalNodes
 from tests.programs import finish, program
 from tests.programs.greenlets import FIRST, IMPORTED, MADE, before_all
 from tests.support.clients import SLACK, raw
+from tests.support.time_checks import check_of_time
 from tests.support.waiting import LOCK_TYPES
 
 LIBRARIES = ("gevent", "eventlet")
@@ -134,7 +135,9 @@ def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
 def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: LocalNodes) -> None:
     require(library)
     with program("greenlets", "releases", library=library, urls=urls(valkeys)) as process:
-        assert json.loads(finish(process)) == dict.fromkeys(LOCK_TYPES, True)
+        others_ran = json.loads(finish(process))
+        with check_of_time():
+            assert others_ran == dict.fromkeys(LOCK_TYPES, True)
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from tests.programs.failures import failure
 from tests.support.clients import SLACK
 
 __all__ = ["expect", "finish", "main", "program", "tell"]
@@ -65,7 +66,7 @@ def expect(process: subprocess.Popen[str], line: str) -> None:
     assert process.stdout is not None
     if process.stdout.readline() != f"{line}\n":
         output, errors = process.communicate()
-        raise AssertionError(f"not {line!r}, but:\n{output}{errors}")
+        raise failure(f"not {line!r}, but:\n{output}{errors}", process.returncode, errors)
 
 
 def tell(process: subprocess.Popen[str]) -> None:
@@ -77,12 +78,12 @@ def tell(process: subprocess.Popen[str]) -> None:
 
 def finish(process: subprocess.Popen[str], limit: float = 30, code: int = 0) -> str:
     """Wait until the program ends, at most ``limit`` seconds (x SLACK). Check its exit code, and that
-    it wrote nothing to standard error.
+    it wrote nothing to standard error. The failure is `Late` if the program has only missed time limits.
 
     Returns:
         What it wrote to standard output.
     """
     output, errors = process.communicate(timeout=limit * SLACK)
     if (process.returncode, errors) != (code, ""):
-        raise AssertionError(f"it ended with {process.returncode}:\n{output}{errors}")
+        raise failure(f"it ended with {process.returncode}:\n{output}{errors}", process.returncode, errors)
     return output

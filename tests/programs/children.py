@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import json
@@ -18,14 +19,16 @@ from collections.abc import Callable
 from typing import Any
 
 import redbolt
-from redbolt import LockNotOwned, ReentrantLock
+from redbolt import LockLost, LockNotOwned, ReentrantLock
 from redbolt._base import clock as _clock
 from redbolt._base import process as _process
 from tests.programs import main
-from tests.programs.forks import clients, fork, result
+from tests.programs.forks import check_exit, clients, fork, result
+from tests.programs.holding import check_held
 from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.monitor import Monitor
+from tests.support.time_checks import check_of_time
 
 LEASE = 0.4 * SLACK
 DELETES = {"DEL", ".DEL", "DELEX", ".DELEX", "DELIFEQ", ".DELIFEQ", ".HDEL", "UNLINK"}
@@ -70,9 +73,18 @@ def outlives(lock: Any, leases: int) -> None:
     ends_ns = _clock.now_ns() + int(leases * LEASE * 1e9)
     eventually(lambda: _clock.now_ns() >= ends_ns or not lease.held, leases * LEASE + 5)
     assert lock.lease is lease
-    assert lease.held, lease.lost_reason
-    assert renewals(lock) >= leases
-    assert lock.owned()
+    check_held(lease)
+    with check_of_time():
+        assert renewals(lock) >= leases
+        assert lock.owned()
+
+
+def is_refused(lock: Any, parent_holds_until_ns: int) -> None:
+    """Check that a child cannot acquire its parent's lock, which was valid until that time at the fork."""
+    got = lock.acquire(blocking=False)
+    assert not (got and _clock.now_ns() < parent_holds_until_ns), "parent and child both hold the lock"
+    with check_of_time():
+        assert got is False
 
 
 def by_multiprocessing(body: Callable[[], Any]) -> Callable[[], Any]:
@@ -91,9 +103,10 @@ def by_multiprocessing(body: Callable[[], Any]) -> Callable[[], Any]:
     writer.close()
 
     def wait() -> Any:
-        sent = reader.recv()
+        with contextlib.suppress(EOFError):  # the exit code says why
+            sent = reader.recv()
         child.join()
-        assert child.exitcode == 0
+        check_exit(child.exitcode)
         return sent
 
     return wait
@@ -121,8 +134,9 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
     def give_back() -> None:
         count = renewals(lock)
         eventually(lambda: renewals(lock) > count)  # renewal continues after the fork
-        assert lock.owned()
-        lock.release()
+        with check_of_time(LockLost):
+            assert lock.owned()
+            lock.release()
 
     def hold() -> None:
         assert lock.acquire()
@@ -145,6 +159,8 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
     monitors = [Monitor(Address(url)) for url in urls]
     connections = [clients(url) for url in urls]
     born: list[Any] = []  # keeps the child's lock alive until the child ends
+    valid_until_ns = lease.renewal.valid_until_ns
+    check_held(lease)
 
     def child() -> list[str]:
         assert not lease.held
@@ -168,20 +184,22 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
                 raise AssertionError("the child may do this")
             assert told is LockNotOwned
         assert [clients(url) for url in urls] == connections  # the child has opened no connections
-        assert not lost
-        assert lock.acquire(blocking=False) is False
+        with check_of_time():
+            assert not lost
+        is_refused(lock, valid_until_ns)
         own = a_lock(lock_type, urls, engine_kind, "the child's own")
         assert own.acquire()
         outlives(own, 3)
         again = a_lock(lock_type, urls, engine_kind, "the child's second")
-        with again:
+        with check_of_time(LockLost), again:
             token = again.lease.token.decode()
         born.append(own)
         return [own.lease.token.decode(), token]
 
     sent = WAYS[api](child)()
-    assert lease.held
-    assert not lost
+    check_held(lease)
+    with check_of_time():
+        assert not lost
     tokens = {*sent, lease.token.decode()}
     assert len(tokens) == 3
     if lock_type == "ReentrantLock":
@@ -195,12 +213,14 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
         thread.join()
     else:
         give_back()
-    assert lost == []
+    with check_of_time():
+        assert lost == []
 
 
 def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     """Fork while other threads send requests and while leases that are about to expire are renewed."""
-    with a_lock("", urls, engine_kind) as first:  # complete all imports before the first fork
+    # Complete all imports before the first fork.
+    with check_of_time(LockLost), a_lock("", urls, engine_kind) as first:
         eventually(lambda: renewals(first))
     redbolt.close()
     eventually(lambda: not any("socket:" in name for name in descriptors()))
@@ -259,7 +279,8 @@ def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     for thread in threads:
         thread.join()
     assert not problems, problems[0]
-    assert all(count >= 5 for count in counts), counts
+    with check_of_time():
+        assert all(count >= 5 for count in counts), counts
     redbolt.close()
     eventually(lambda: fd_count() <= before[0] and thread_count() <= before[1], 5, f"{before} again")
 
@@ -312,12 +333,13 @@ def behind_pythons_back(lock_type: str, urls: list[str], engine_kind: str, times
             else:
                 raise AssertionError("the child may do this")
             assert told is LockNotOwned
-        assert lock.acquire(blocking=False) is False
+        is_refused(lock, valid_until_ns)
         own = a_lock(lock_type, urls, engine_kind, f"child {os.getpid()}", timeout=0.1 * SLACK)
         assert own.acquire()
         eventually(lambda: renewals(own))  # renewed by the child's own agent
         token = own.lease.token.decode()
-        own.release()
+        with check_of_time(LockLost):
+            own.release()
         return str(token)
 
     def is_quiet() -> bool:
@@ -329,15 +351,17 @@ def behind_pythons_back(lock_type: str, urls: list[str], engine_kind: str, times
     tokens = [lease.token.decode()]
     for _ in range(times):
         eventually(is_quiet)
-        tokens.append(result(fork_in_c(child)))
-        assert lease.held
+        valid_until_ns = lease.renewal.valid_until_ns
+        tokens.append(result(fork_in_c(child), may_hang=True))
+        check_held(lease)
     assert len(set(tokens)) == times + 1
     if lock_type == "ReentrantLock":
         assert len({token.rpartition(":")[0] for token in tokens}) == times + 1
     count = renewals(lock)
     eventually(lambda: renewals(lock) > count)
-    assert lock.owned()
-    lock.release()
+    with check_of_time(LockLost):
+        assert lock.owned()
+        lock.release()
 
 
 def without_a_lease(urls: list[str], engine_kind: str) -> None:

@@ -11,11 +11,13 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt import Lock, NodesUnavailable
+from redbolt import Lock, LockLost, NodesUnavailable
 from tests.programs import main
 from tests.programs.forks import fork, result
+from tests.programs.holding import check_held
 from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
+from tests.support.time_checks import check_of_time
 
 
 def crowd(urls: list[str], engine_kind: str, processes: int) -> list[Any]:
@@ -67,13 +69,14 @@ def without_descriptors(urls: list[str], engine_kind: str) -> None:
         with pytest.raises(NodesUnavailable, match="Too many open files"):
             fresh.acquire(blocking=False)
     eventually(lambda: lease.renewal is not None and lease.renewal.renewed > before + 1)
-    assert renewed.held
+    check_held(lease)
     for filler in fillers:
         os.close(filler)
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert fresh.acquire(blocking_timeout=10 * SLACK)
     fresh.release()
-    renewed.release()
+    with check_of_time(LockLost):
+        renewed.release()
     redbolt.close()
     eventually(lambda: fd_count() <= baseline[0] and thread_count() <= baseline[1])
 

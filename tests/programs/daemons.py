@@ -15,6 +15,7 @@ from redbolt.node import as_node
 from tests.programs import main
 from tests.support.both_apis import making
 from tests.support.clients import eventually, raw, thread_count
+from tests.support.time_checks import check_of_time
 
 MOST = 1024
 
@@ -44,7 +45,9 @@ def closed_descriptors(url: str, engine_kind: str, at_once: int) -> dict[str, An
         with redbolt.Lock(url, f"another {number}", 10, engine=engine_kind):
             pass
     held = lock.held
-    lock.release()
+    if held:
+        with check_of_time(redbolt.LockLost):
+            lock.release()
     for _, writer in pairs:
         os.set_blocking(writer, False)
     for reader, writer in pairs:

@@ -14,11 +14,14 @@ import warnings
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from redbolt import LockNotOwned
+from redbolt import LockLost, LockNotOwned
 from redbolt._base.clock import now_ns
 from tests.programs import main
+from tests.programs.failures import ChildFailed
+from tests.programs.holding import check_held
 from tests.programs.places import lock_on
 from tests.support.clients import SLACK, raw
+from tests.support.time_checks import Late, check_of_time
 
 
 def fork(
@@ -44,14 +47,28 @@ def fork(
     end(0)
 
 
-def result(child: tuple[int, int]) -> Any:
-    """The result that the child sent. Fails unless the child exited with code 0."""
+def check_exit(code: int | None) -> None:
+    """Fail unless a child has exited with code 0. The code of one that a signal has killed is negative."""
+    if code == 1:
+        raise ChildFailed
+    assert code == 0, code
+
+
+def result(child: tuple[int, int], may_hang: bool = False) -> Any:
+    """The result that the child sent. Fails unless the child exited with code 0.
+
+    Args:
+        may_hang: whether a stall of the parent before the fork can make the child hang.
+    """
     pid, read = child
     data = b""
     while chunk := os.read(read, 65536):
         data += chunk
     os.close(read)
-    assert os.waitpid(pid, 0)[1] == 0
+    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    if may_hang and code == -signal.SIGALRM:
+        raise Late("the child hangs")
+    check_exit(code)
     return json.loads(data)
 
 
@@ -109,14 +126,17 @@ def renewed_in_a_child(urls: list[str], engine_kind: str, timeout: float) -> Non
         lock = lock_on(urls, engine_kind, "child", timeout, renew=True)
         lock.acquire()
         time.sleep(3 * timeout)
-        held = lock.held and lock.owned()
-        lock.release()
-        return held
+        check_held(lock.lease)
+        with check_of_time(LockLost):
+            assert lock.owned()
+            lock.release()
+        return True
 
     assert result(fork(child)) is True
-    assert mine.held
-    assert mine.owned()
-    mine.release()
+    check_held(mine.lease)
+    with check_of_time(LockLost):
+        assert mine.owned()
+        mine.release()
 
 
 def clients(url: str) -> set[str]:
@@ -216,9 +236,11 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
     signal.setitimer(signal.ITIMER_REAL, 0.05)
     try:
         lock.acquire()
-    except BaseException:
-        if os.getpid() == parent or waiting:
+    except BaseException as error:
+        if os.getpid() == parent:
             raise
+        if waiting:
+            raise Late("the signal came during a request") from error
         os._exit(0)  # the request belongs to the parent
     assert lock.held
     assert lock.owned()
@@ -229,7 +251,7 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
         # Unlike os._exit, this lets the agent give up the child's place in the queue on the server.
         sys.exit(0 if own else 1)  # the child may have acquired it later, with its own request
     (pid,) = children
-    assert os.waitpid(pid, 0)[1] == 0
+    check_exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 
 
 if __name__ == "__main__":

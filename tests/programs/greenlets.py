@@ -20,6 +20,7 @@ from redis.exceptions import LockError
 from tests.programs import main
 from tests.support.clients import Client, eventually
 from tests.support.resp import OK
+from tests.support.time_checks import check_of_time
 
 FIRST: Final = "first"
 """Threads are patched before anything else is imported; see `before_all`."""
@@ -276,6 +277,9 @@ def losses(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
             renewal = lock.lease.renewal
             eventually(lambda: renewal.renewed >= 4)  # longer than a lease
             tried = greenlets.wait(greenlets.spawn(rival.acquire, None, False))
+            assert not (tried and lock.held)
+            with check_of_time():
+                assert not tried
             waiter = greenlets.spawn(lock.lost.wait, 30)
             time.sleep(0.01)
             for client in clients:

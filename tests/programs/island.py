@@ -21,6 +21,7 @@ from redbolt import Lock, NodesUnavailable, RedLock
 from redbolt.local import LocalNodes
 from tests.programs import main
 from tests.support.clients import SLACK, eventually
+from tests.support.time_checks import check_of_time
 
 NO_ISLAND = 77
 """The exit code if the system does not let a program create a network namespace."""
@@ -103,7 +104,8 @@ def names(engine_kind: str) -> None:
                 started = time.monotonic()
                 with lock:
                     pass
-                assert time.monotonic() - started < 2 * E
+                with check_of_time():
+                    assert time.monotonic() - started < 2 * E
         alone = Lock(urls[4].replace("127.0.0.1", "gone.test"), "name", engine=engine_kind, blocking=False)
         for _ in range(2):
             with pytest.raises(NodesUnavailable, match=r"resolve|not known"):
@@ -113,7 +115,8 @@ def names(engine_kind: str) -> None:
         try:
             slow.acquire(blocking_timeout=0.3)
         except NodesUnavailable:
-            assert time.monotonic() - started < 0.5 + E
+            with check_of_time():
+                assert time.monotonic() - started < 0.5 + E
         server.let_go.set()
         assert slow.acquire(blocking_timeout=10 * SLACK)
         slow.release()

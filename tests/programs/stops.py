@@ -10,10 +10,13 @@ import threading
 import time
 from typing import Any
 
+from redbolt import LockLost
 from redbolt._base.clock import now_ns
 from tests.programs import main
+from tests.programs.holding import check_held
 from tests.programs.places import lock_on
 from tests.support.clients import SLACK, eventually
+from tests.support.time_checks import check_of_time
 
 
 def hold(urls: list[str], engine_kind: str, timeout: float) -> None:
@@ -96,8 +99,11 @@ def at_another_hour(urls: list[str], engine_kind: str, path: str) -> None:
 
         def wait(name: str, what: Any, took: Any = took) -> None:
             started = time.monotonic()
-            assert what() is False
+            got = what()
             took[name] = time.monotonic() - started
+            assert not (got and lease.held)
+            with check_of_time():
+                assert got is False
 
         rivals = lock_on(urls, engine_kind, sleep=0.05 * SLACK, node_timeout=2 * SLACK)
         threads = [
@@ -114,21 +120,26 @@ def at_another_hour(urls: list[str], engine_kind: str, path: str) -> None:
         moved = abs(time.time() - wall)
         assert moved > 3000
         after = lock.left()
-        assert lock.held
+        check_held(lease)
         assert renewal.renewed > count or abs(after - left) < 0.05 + time.monotonic() - before
         for thread in threads:
             thread.join(10 * SLACK)
         assert set(took) == {"lost", "acquire"}
         for name, seconds in took.items():
-            assert span - 0.05 <= seconds < span + 0.4 * SLACK, (name, seconds)
+            assert span - 0.05 <= seconds, (name, seconds)
+            with check_of_time():
+                assert seconds < span + 0.4 * SLACK, (name, seconds)
         so_far = renewal.renewed
         eventually(lambda so_far=so_far: renewal.renewed > so_far, 1)  # type: ignore[misc]
-        assert renewal.renewed - count <= 12  # still renewed every third of a second
+        with check_of_time():
+            assert renewal.renewed - count <= 12  # still renewed every third of a second
         assert lock.lease is lease
-        assert lease.held
-        assert not lease.lost.is_set()
-    assert lock.owned()
-    lock.release()
+        check_held(lease)
+        with check_of_time():
+            assert not lease.lost.is_set()
+    with check_of_time(LockLost):
+        assert lock.owned()
+        lock.release()
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.rivals import LIMIT, TYPES, Rivals
+from tests.support.time_checks import check_of_time
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
 TURN = 0.03 * SLACK
@@ -67,7 +68,9 @@ def far(rivals):
 def test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops(rivals, lock_type):
     rivals.lock_type = lock_type
     with far(rivals) as url, looping(rivals, 1) as turns:
-        assert turns_waited(rivals.new(url), turns) <= 21
+        waited = turns_waited(rivals.new(url), turns)
+        with check_of_time():
+            assert waited <= 21
 
 
 @pytest.mark.parametrize("members", [1, 3])
@@ -75,14 +78,17 @@ def test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops(rivals, lock_type):
 def test_a_waiter_outside_the_queue_gets_a_turn(rivals, lock_type, members):
     rivals.lock_type = lock_type
     with far(rivals) as url, looping(rivals, members) as turns:
-        assert turns_waited(rivals.new(url, waiting="tracking"), turns) <= 21 + members
+        waited = turns_waited(rivals.new(url, waiting="tracking"), turns)
+        with check_of_time():
+            assert waited <= 21 + members
 
 
 def test_two_that_loop_outside_the_queue_take_turns(rivals):
     with looping(rivals, 2, waiting="tracking") as turns:
         start = len(turns)
         eventually(lambda: len(turns) > start + 12)
-        assert len(set(turns[start : start + 12])) == 2
+        with check_of_time():
+            assert len(set(turns[start : start + 12])) == 2
 
 
 @pytest.mark.parametrize("silent", range(3))
@@ -94,7 +100,8 @@ def test_a_silent_node_leaves_no_lock_unused(rivals, silent):
         holder.release()
         released = time.monotonic()
         waiter.holds()
-        assert time.monotonic() - released < 2 * SLACK
+        with check_of_time():
+            assert time.monotonic() - released < 2 * SLACK
         waiter.release()
     finally:
         rivals.nodes[silent].resume()
@@ -115,7 +122,8 @@ def test_a_waiter_leaves_a_primary_that_is_frozen(engine_kind, waiting):
         raw(replica, "DEL", "name")
         released = time.monotonic()
         assert waiter.result()
-        assert time.monotonic() - released < 2 * SLACK
+        with check_of_time():
+            assert time.monotonic() - released < 2 * SLACK
         old.resume()
         redbolt.close()
 
@@ -162,4 +170,5 @@ def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey
     for name in *makers, "Leader":
         # For a fair lock, a process sends three requests every 1.5 s: both ends of the span may have some.
         edge = 3 if name == "Fair" else 0
-        assert 0 < sum(name in words for words in seen) <= 2 * (2 * took + edge), name
+        with check_of_time():
+            assert 0 < sum(name in words for words in seen) <= 2 * (2 * took + edge), name

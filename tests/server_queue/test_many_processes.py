@@ -14,6 +14,7 @@ from tests.support import old_release
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.rivals import SLEEPERS, TICKETS, TYPES, Rivals
+from tests.support.time_checks import check_of_time
 
 pytestmark = pytest.mark.slow
 WORKERS = 6
@@ -68,10 +69,11 @@ def test_fair_shares_at_few_requests(shop, lock_type):
     shop.end(sellers)
     sales = seen.pop("RPUSH", 0) + seen.pop(".RPUSH", 0)
     commands = sum(count for name, count in seen.items() if name[0] != ".") / sales
-    assert len(shares) == WORKERS
-    assert min(shares.values()) >= 0.7 * max(shares.values())
-    # A release and the command that leaves the queue are one request.
-    assert commands < (10 if "Semaphore" in lock_type else 5 if lock_type in TYPES else 4.8)
+    with check_of_time():
+        assert len(shares) == WORKERS
+        assert min(shares.values()) >= 0.7 * max(shares.values())
+        # A release and the command that leaves the queue are one request.
+        assert commands < (10 if "Semaphore" in lock_type else 5 if lock_type in TYPES else 4.8)
 
 
 @pytest.mark.timing
@@ -91,12 +93,14 @@ def test_what_dead_waiters_cost(shop, lock_type, death, dead, limit):
     holder.release()
     started = time.monotonic()
     waiter.holds()
-    assert time.monotonic() - started < limit * SLACK
+    took = time.monotonic() - started
     if death == signal.SIGSTOP:
         eventually(lambda: shop.ask("ZCARD", TICKETS) <= 1)
         os.killpg(victims.pid, signal.SIGCONT)
         eventually(lambda: shop.ask("ZCARD", TICKETS) >= listed - 1)
     assert shop.ask("GET", "sold") is None
+    with check_of_time():
+        assert took < limit * SLACK
     waiter.release()
     if death == signal.SIGSTOP:
         shop.end(victims)

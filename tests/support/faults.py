@@ -27,6 +27,7 @@ from .proxy import FaultProxy
 from .resp import NIL, OK, command, push, reply_length
 from .scripted import ScriptedNode
 from .steps import Argv
+from .time_checks import check_of_time
 
 T = 0.05 * SLACK
 """The time limit per node, in seconds, that `Field.lock` sets."""
@@ -378,10 +379,21 @@ def absent(servers: Sequence[LocalNode], name: str) -> Callable[[], bool]:
 
 @contextmanager
 def within(seconds: float) -> Iterator[None]:
-    """Fail if the block takes longer than ``seconds``, even if it raises."""
+    """Raise `Late` if the block takes longer than ``seconds``, even if it raises an error. A check that has
+    failed in the block is passed on as it is.
+    """
     started = time.monotonic()
+
+    def check() -> None:
+        took = time.monotonic() - started
+        with check_of_time():
+            assert took <= seconds, f"it took {took:.3f} s, at most {seconds:.3f} s are allowed"
+
     try:
         yield
-    finally:
-        took = time.monotonic() - started
-        assert took <= seconds, f"it took {took:.3f} s, at most {seconds:.3f} s are allowed"
+    except AssertionError:
+        raise
+    except Exception:
+        check()
+        raise
+    check()

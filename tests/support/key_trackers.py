@@ -17,6 +17,7 @@ from .requests import KEY, TOKEN, by_name
 from .resp import OK
 from .scripted import ScriptedNode
 from .steps import handshake
+from .time_checks import check_of_time
 
 S = 1_000_000_000
 E = 0.15 * SLACK
@@ -28,11 +29,12 @@ Watching = Callable[..., tuple[Engine, ThreadTracker]]
 
 
 def heard(watch: ThreadTracker, count: int = 1, limit: float = 3.0) -> list[Event]:
-    """Return the next events, at least ``count``. Raise AssertionError if they do not come in time."""
+    """Return the next events, at least ``count``. Raise `Late` if they do not come in time."""
     until = now_ns() + round(limit * SLACK * S)
     events: list[Event] = []
     while len(events) < count:
-        assert now_ns() < until, f"only {events} came"
+        with check_of_time():
+            assert now_ns() < until, f"only {events} came"
         events += watch.wait(until)
     return events
 

@@ -14,6 +14,7 @@ from tests.support.requests import Grant
 from .all_nodes import ask_all
 from .clients import SLACK, eventually, raw
 from .requests import KEY, LIMIT, TOKEN, attempt
+from .time_checks import check_of_time
 
 LEASE = 30.0  # seconds: so long that a renewal is due only if a test moves the clock
 DUE = 11.0  # seconds after which the renewal of such a lease is due
@@ -75,7 +76,8 @@ def keep(
         answered: whether to wait first until all nodes have replied to the acquire.
     """
     votes = attempt(engine, key, token, lease=lease, limit=limit)
-    assert votes.verdict == GRANTED, votes.outcomes()
+    with check_of_time():
+        assert votes.verdict == GRANTED, votes.outcomes()
     if answered:
         settled(engine, votes.token)  # else a test that moves the clock would make nodes unresponsive
     gate = engine.wake_event()

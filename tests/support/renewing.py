@@ -11,6 +11,7 @@ from redbolt.lease import Lease
 from .all_nodes import ask_all
 from .clients import SLACK, eventually
 from .leases import settled
+from .time_checks import check_of_time
 from .waiters import AnyLock
 from .waiting import NAME, Deployment
 
@@ -80,7 +81,8 @@ def is_young(deployment: Deployment, name: str = NAME, lease: float = 30) -> boo
     """
     found = sorted(lives(deployment, name))
     assert found[-1] <= lease * 1000
-    assert found[len(found) // 2] > (lease - 1 * SLACK) * 1000, found
+    with check_of_time():
+        assert found[len(found) // 2] > (lease - 1 * SLACK) * 1000, found
     return True
 
 

@@ -16,6 +16,7 @@ from .requests import InBackground
 from .resp import NIL, OK, command, error, push, reply_length
 from .scripted import Peer, ScriptedNode
 from .steps import Argv, Step, handshake, hang_up, unknown_command
+from .time_checks import Late, check_of_time
 
 __all__ = [
     "LIMITS",
@@ -98,8 +99,15 @@ def take_and_release(lock: Lock | ReentrantLock, **arguments: Any) -> Outcome:
     granted = lock.acquire(**arguments)
     at = time.monotonic()
     if granted:
-        assert lock.held
-        let_go(lock)
+        left = lock.left()
+        with check_of_time():
+            assert lock.held
+        try:
+            let_go(lock)
+        except redbolt.LockLost as error:
+            if time.monotonic() - at < left:
+                raise
+            raise Late("the lease ran out before its release") from error
     assert lock.lease is None
     return Outcome(granted, at - started, at)
 

@@ -14,6 +14,7 @@ import redbolt.asyncio
 from redbolt._waiting.waiter import Waiter
 from tests.support.clients import raw
 from tests.support.event_loops import soon
+from tests.support.time_checks import check_of_time
 
 TYPES = [
     "Lock", "RedLock", "ReentrantLock", "FencedLock", "FairLock", "read", "write", "Semaphore",
@@ -148,7 +149,8 @@ def test_a_burst_in_an_outage_is_not_searched_for_each_fault(engine_kind, valkey
         await everybody
 
     run(main)
-    assert len(looks) < 30 * 300
+    with check_of_time():
+        assert len(looks) < 30 * 300
 
 
 @pytest.mark.parametrize("local_queue", [True, False])

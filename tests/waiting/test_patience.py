@@ -14,6 +14,7 @@ from tests.support.actors import each_way_and_loop
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import InBackground
 from tests.support.tasks import AnyThreadLock, Cut
+from tests.support.time_checks import check_of_time
 from tests.support.waiting import LOCK_TYPES, take_and_release, ttl_queries
 
 LEASE = 0.6 * SLACK
@@ -72,7 +73,9 @@ def test_a_short_outage_after_a_long_wait(cut: Cut) -> None:
     time.sleep(LEASE / 2)
     cut.heal()
     cut.free()
-    assert all(one.ended()[0] for one in waiting)
+    granted = [one.ended()[0] for one in waiting]
+    with check_of_time():
+        assert all(granted)
 
 
 @pytest.mark.timing
@@ -96,7 +99,9 @@ def test_one_outage_after_the_other(cut: Cut) -> None:
         eventually(lambda before=before: looks() > before, what="it listens again")  # type: ignore[misc]
         eventually(lambda: lock._queue.outage is None, what="the reply has arrived")
     cut.free()
-    assert waiting.ended()[0]
+    granted, _ = waiting.ended()
+    with check_of_time():
+        assert granted
 
 
 # ---- the servers do not come back ----
@@ -113,7 +118,9 @@ def test_all_waiters_give_up_together_after_an_outage_of_one_lease_length(cut: C
     for one in waiting:
         granted, at = one.ended()
         assert not granted
-        assert LEASE <= at - gone < LEASE + LATE
+        assert at - gone >= LEASE
+        with check_of_time():
+            assert at - gone < LEASE + LATE
 
 
 @pytest.mark.slow
@@ -128,7 +135,9 @@ def test_who_came_later_gives_up_later(cut: Cut) -> None:
     for one, lease in zip(waiting, (LEASE, LEASE, 2 * LEASE), strict=True):
         granted, at = one.ended()
         assert not granted
-        assert lease <= at - one.began < lease + LATE + LEASE / 2
+        assert at - one.began >= lease
+        with check_of_time():
+            assert at - one.began < lease + LATE + LEASE / 2
 
 
 @pytest.mark.timing
@@ -140,6 +149,8 @@ def test_a_waiter_gives_up_before_a_first_waiter_with_a_longer_timeout(cut: Cut)
     cut.cut()
     granted, at = second.ended()
     assert not granted
-    assert LEASE <= at - second.began < LEASE + LATE
-    assert first.goes_on
+    assert at - second.began >= LEASE
+    with check_of_time():
+        assert at - second.began < LEASE + LATE
+        assert first.goes_on
     assert not first.ended()[0]

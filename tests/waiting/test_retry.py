@@ -28,6 +28,7 @@ from tests.support.clients import SLACK, eventually
 from tests.support.resp import NIL, OK, reply
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, handshake
+from tests.support.time_checks import check_of_time
 
 E = 0.15 * SLACK
 
@@ -230,7 +231,10 @@ def test_the_retry_count_limits_attempts_on_unreachable_nodes(engine_kind: str, 
     started = time.monotonic()
     with pytest.raises(NodesUnavailable):
         RedLock([node.url for node in valkeys], "name", retry=Retry(3, 0.02), engine=engine_kind).acquire()
-    assert 0.04 <= time.monotonic() - started < 0.04 + E
+    took = time.monotonic() - started
+    assert took >= 0.04
+    with check_of_time():
+        assert took < 0.04 + E
 
 
 @pytest.mark.timing
@@ -239,7 +243,8 @@ def test_a_number_of_tries_ends_before_the_time_does(engine_kind: str) -> None:
         started = time.monotonic()
         lock = Lock(node.url, "name", retry=Retry(2, 0.01), engine=engine_kind)
         assert lock.acquire(blocking_timeout=5) is False
-        assert time.monotonic() - started < 0.01 + E
+        with check_of_time():
+            assert time.monotonic() - started < 0.01 + E
         assert len(tries(node)) == 2
 
 
@@ -249,7 +254,10 @@ def test_the_time_ends_before_the_number_of_tries_does(engine_kind: str) -> None
         started = time.monotonic()
         lock = Lock(node.url, "name", retry=Retry(1000, 0.02), engine=engine_kind)
         assert lock.acquire(blocking_timeout=0.1) is False
-        assert 0.1 <= time.monotonic() - started < 0.1 + E
+        took = time.monotonic() - started
+        assert took >= 0.1
+        with check_of_time():
+            assert took < 0.1 + E
         assert len(tries(node)) < 10
 
 
@@ -260,7 +268,9 @@ def test_retry_overrides_sleep_and_an_argument_of_acquire_overrides_both(
     with ScriptedNode(answer=taken) as node:
         lock = Lock(node.url, "name", sleep=30, retry=Retry(3, 0.02), engine=engine_kind)
         assert lock.acquire() is False
-        assert 0.019 <= min(gaps(node)) <= max(gaps(node)) < 0.02 + E
+        assert min(gaps(node)) >= 0.019
+        with check_of_time():
+            assert max(gaps(node)) < 0.02 + E
         assert draws.bounds == []  # a policy's pauses are jittered only with a backoff
         assert lock.acquire(sleep=0.06) is False
         assert len(tries(node)) == 6  # the number of tries stays
@@ -277,7 +287,9 @@ def test_pauses_between_attempts_follow_the_retry_policy(engine_kind: str, draws
         lock = Lock(node.url, "name", retry=Retry(5, 0.01, 2, 0.05), engine=engine_kind)
         assert lock.acquire() is False
         for gap, wanted in zip(gaps(node), (0.01, 0.02, 0.04, 0.05), strict=True):
-            assert wanted - 0.001 <= gap < wanted + E
+            assert gap >= wanted - 0.001
+            with check_of_time():
+                assert gap < wanted + E
     assert draws.bounds[:4] == pytest.approx([0.01, 0.02, 0.04, 0.05])
 
 
@@ -313,11 +325,13 @@ def test_a_wait_uses_its_whole_time_and_no_more(
         started = time.monotonic()
         assert lock.acquire(blocking_timeout=0.1) is False
         ended = time.monotonic()
-        assert 0.1 <= ended - started < 0.1 + E
-        # The last attempt starts before the deadline, and arrives a moment later.
-        assert tries(node)[-1] <= started + 0.1 + E
-        if waiting == "tracking":  # nothing has changed: the first attempt and the last one are enough
-            assert len(tries(node)) <= 2
+        assert ended - started >= 0.1
+        with check_of_time():
+            assert ended - started < 0.1 + E
+            # The last attempt starts before the deadline, and arrives a moment later.
+            assert tries(node)[-1] <= started + 0.1 + E
+            if waiting == "tracking":  # nothing has changed: the first attempt and the last one are enough
+                assert len(tries(node)) <= 2
 
 
 def test_the_last_try_comes_just_before_the_end(virtual: Virtual) -> None:

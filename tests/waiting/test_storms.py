@@ -20,6 +20,7 @@ from tests.programs import expect, finish, program, tell
 from tests.support.async_in_thread import LoopThread, LoopThreadLock
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
+from tests.support.time_checks import check_of_time
 from tests.support.waiting import calls
 
 THREADS = 8
@@ -94,16 +95,19 @@ def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
         before = len(proxy.accepted)
         time.sleep(1.2)
         accepted = proxy.accepted[before:]
-        took = time.monotonic() - accepted[0]
-        assert 3 <= len(accepted) <= took / APART + 2, [round(at - accepted[0], 3) for at in accepted]
-        pauses = [later - at for at, later in itertools.pairwise(accepted[1:])]
-        assert max(pauses) - min(pauses) > 0.001, "they are random"
-        assert hammer.faults or count > 1
+        with check_of_time():
+            assert accepted
+            took = time.monotonic() - accepted[0]
+            assert 3 <= len(accepted) <= took / APART + 2, [round(at - accepted[0], 3) for at in accepted]
+            pauses = [later - at for at, later in itertools.pairwise(accepted[1:])]
+            assert max(pauses) - min(pauses) > 0.001, "they are random"
+            assert hammer.faults or count > 1
         valkeys[0].start(empty=True)
         started = time.monotonic()
         eventually(lambda: proxy.open_connections > 0, 1, "it is found soon")
         hammer.served()
-        assert time.monotonic() - started < 1.5 * SLACK
+        with check_of_time():
+            assert time.monotonic() - started < 1.5 * SLACK
 
 
 @pytest.mark.slow

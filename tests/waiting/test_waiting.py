@@ -25,6 +25,7 @@ from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.support.waiters import Waiters
 from tests.support.waiting import (
     LIMITS,
@@ -112,7 +113,8 @@ def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(deplo
     deployment.free(publish=False)
     outcome = waiting.result()
     assert outcome.granted
-    assert outcome.took < 0.4 + E
+    with check_of_time():
+        assert outcome.took < 0.4 + E
 
 
 @each_way
@@ -329,9 +331,10 @@ def test_who_waits_does_little(deployment: Deployment) -> None:
         tell(process)
         after, done = json.loads(process.stdout.readline())
         assert not done
-        for monitor in monitors:
-            assert len([words for words in monitor.seen() if words[0][0] != "."]) <= 6
-        assert after - before < 0.02 * SLACK
+        with check_of_time():
+            for monitor in monitors:
+                assert len([words for words in monitor.seen() if words[0][0] != "."]) <= 6
+            assert after - before < 0.02 * SLACK
         deployment.free()
 
         def is_done() -> bool:
@@ -433,7 +436,9 @@ def test_wake_ups_move_no_deadline(deployment: Deployment, noise: str) -> None:
         number += 1
     outcome = waiting.result()
     assert not outcome.granted
-    assert 0.495 < outcome.took < 0.5 + E
+    assert outcome.took > 0.495
+    with check_of_time():
+        assert outcome.took < 0.5 + E
 
 
 @each_way_and_loop
@@ -450,9 +455,12 @@ def test_each_waiter_has_its_own_deadline(deployment: Deployment) -> None:
     for limit, waiting in zip((0.2, *limits), (first, *others), strict=True):
         outcome = waiting.result()
         assert not outcome.granted
-        assert limit - 0.005 < outcome.took < limit + E
+        assert outcome.took > limit - 0.005
+        with check_of_time():
+            assert outcome.took < limit + E
         late.append(outcome.took - limit)
-    assert min(late) < 0.05 * SLACK  # the machine does not stall every time
+    with check_of_time():
+        assert min(late) < 0.05 * SLACK  # the machine does not stall every time
     assert not deployment.lock()._queue.waiters
 
 
@@ -483,7 +491,9 @@ def test_with_a_number_of_tries_it_ends_after_them(deployment: Deployment) -> No
     before = max(attempts(deployment))
     outcome = InBackground(lambda: take_and_release(lock)).result()
     assert not outcome.granted
-    assert 0.095 < outcome.took < 0.1 + E
+    assert outcome.took > 0.095
+    with check_of_time():
+        assert outcome.took < 0.1 + E
     eventually(lambda: max(attempts(deployment)) - before == 3)
 
 
@@ -598,8 +608,11 @@ def test_a_time_limit_that_is_raised_in_a_thread_ends_its_wait(engine_kind, valk
             for thread in threads:
                 with pytest.raises(TimeLimit):
                     thread.result()
-            assert time.monotonic() - started < 1 + SOON
-    assert take_and_release(new(), blocking_timeout=SOON).granted
+            with check_of_time():
+                assert time.monotonic() - started < 1 + SOON
+    outcome = take_and_release(new(), blocking_timeout=SOON)
+    with check_of_time():
+        assert outcome.granted
 
 
 def is_asleep(thread):

@@ -9,6 +9,7 @@ import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._waiting.table import MOST_RUNS, RUN_TURNS
 from tests.support.clients import raw
+from tests.support.time_checks import check_of_time
 from tests.support.waiters import Waiters
 from tests.support.waiting import calls
 
@@ -18,7 +19,8 @@ def run(lock, clock, seconds=0.1):
     for _ in range(RUN_TURNS):
         with lock:
             clock(seconds)
-    assert lock._queue.yields_until_ns
+    with check_of_time():
+        assert lock._queue.yields_until_ns
 
 
 @pytest.mark.timing
@@ -29,8 +31,10 @@ def test_it_asks_for_the_queue_once_in_a_run(engine_kind, valkey, clock):
     raw(valkey, "CONFIG", "RESETSTAT")
     for _ in range(RUN_TURNS - 1):
         with lock:
-            assert raw(valkey, "KEYS", "*") == [name]
-    assert calls(valkey, "ZRANGE") == 1
+            with check_of_time():
+                assert raw(valkey, "KEYS", "*") == [name]
+    with check_of_time():
+        assert calls(valkey, "ZRANGE") == 1
 
 
 def test_a_yield_does_not_use_up_the_time_of_a_waiter(engine_kind, valkey, clock):

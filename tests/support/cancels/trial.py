@@ -13,6 +13,8 @@ from redbolt.asyncio import Lock, RedLock, ReentrantLock
 from tests.support.cancels.moments import Aim, current_aim, do_nothing
 from tests.support.cancels.ways import BOUND, BY_WAY, Call, Outcome
 
+from ..time_checks import Late, check_of_time
+
 if TYPE_CHECKING:
     from tests.support.cancels.cell import Cell
 
@@ -98,7 +100,8 @@ class Trial:
         queue = self.lock()._queue
         deadline = time.monotonic() + BOUND
         while len(queue.waiters) < count:
-            assert time.monotonic() < deadline, f"{len(queue.waiters)} of {count} stand in line"
+            with check_of_time():
+                assert time.monotonic() < deadline, f"{len(queue.waiters)} of {count} stand in line"
             await asyncio.sleep(0)
 
     async def served(self) -> None:
@@ -106,7 +109,7 @@ class Trial:
         try:
             await asyncio.wait_for(asyncio.gather(*self.others), BOUND)
         except TimeoutError:
-            raise AssertionError("somebody who waits was not served") from None
+            raise Late("somebody who waits was not served") from None
 
     # ---- the servers ----
 

@@ -15,6 +15,7 @@ import redbolt
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.support.waiting import (
     NAME,
     Deployment,
@@ -110,7 +111,9 @@ def test_a_message_that_gets_lost(front: Front, ttl_ms) -> None:
     waiting = deployment.waiter()
     front.mute()
     freed = deployment.free()
-    assert waiting.result().at - freed < 1 + SOON
+    outcome = waiting.result()
+    with check_of_time():
+        assert outcome.at - freed < 1 + SOON
 
 
 # ---- the end of a lease ----
@@ -132,13 +135,16 @@ def test_the_end_of_a_lease_needs_no_message(lock_type: str, engine_kind: str, l
     with Deployment(lock_type, engine_kind, list(lazy)) as deployment:
         late = []
         for _ in range(3):
+            earliest = time.monotonic() + 0.3
             deployment.take(ttl_ms=300)
             ends = time.monotonic() + 0.3
             outcome = deployment.waiter(deployment.lock()).result()
             assert outcome.granted
+            assert outcome.at > earliest - 0.02
             late.append(outcome.at - ends)
-        assert -0.02 < min(late) < 0.06 * SLACK
-        assert max(late) < 0.3 * SLACK
+        with check_of_time():
+            assert min(late) < 0.06 * SLACK
+            assert max(late) < 0.3 * SLACK
 
 
 # ---- changes by an administrator ----
@@ -177,7 +183,8 @@ def test_a_waiter_follows_changes_of_the_ttl(deployment: Deployment) -> None:
     ends = time.monotonic() + 0.3
     outcome = waiting.result()
     assert outcome.granted
-    assert outcome.at - ends < 0.1 + E
+    with check_of_time():
+        assert outcome.at - ends < 0.1 + E
 
 
 @only("lock_type", ["Lock", "RedLock"], indirect=True)
@@ -213,7 +220,8 @@ def test_a_lock_that_is_named_like_its_data(deployment, caplog, clock, value, sa
         pass
     deployment.free()
     assert waiting.result().granted
-    assert [said in message for message in caplog.messages] == [True] * bool(said)
+    with check_of_time():
+        assert [said in message for message in caplog.messages] == [True] * bool(said)
 
 
 @only("lock_type", ["ReentrantLock"], indirect=True)

@@ -13,6 +13,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, HasAddress, eventually, raw
 from tests.support.faults import T
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.support.waiting import (
     LIMITS,
     NAME,
@@ -83,11 +84,13 @@ def test_connections_that_are_killed_all_the_time(deployment: Deployment) -> Non
         assert not outcome.granted
     except redbolt.NodesUnavailable:  # the last attempt failed
         pass
-    assert time.monotonic() - started < 0.7 + T + 2 * E
+    with check_of_time():
+        assert time.monotonic() - started < 0.7 + T + 2 * E
     after = [int(raw(server, "INFO", "stats")["total_connections_received"]) for server in deployment.servers]
     for old, new in zip(before, after, strict=True):
         killed = count / len(deployment.servers)
-        assert new - old < 2.5 * killed + 400 * SLACK
+        with check_of_time():
+            assert new - old < 2.5 * killed + 400 * SLACK
 
 
 def test_a_server_that_is_restarted(deployment: Deployment, nodes: LocalNodes) -> None:
@@ -120,7 +123,8 @@ def test_an_unreachable_server_does_not_extend_the_blocking_timeout(
             assert not outcome.granted
         except redbolt.NodesUnavailable:
             took = 0.4
-        assert took < 0.4 + T + E
+        with check_of_time():
+            assert took < 0.4 + T + E
         if how == "pause":
             nodes[0].resume()
 
@@ -157,7 +161,9 @@ def test_a_release_is_noticed_if_the_first_node_is_down_from_the_start(five: Dep
         assert waiting.is_alive()
         stranger.ask(["DEL", NAME])
         freed = time.monotonic()
-        assert waiting.result().at - freed < 5 * T + E
+        outcome = waiting.result()
+        with check_of_time():
+            assert outcome.at - freed < 5 * T + E
     if how == "pause":
         first_of(five).resume()
 
@@ -174,7 +180,9 @@ def test_a_release_is_noticed_after_two_nodes_fail(five: Deployment, how: str) -
     with Stranger(rest) as stranger:
         stranger.ask(["DEL", NAME])
         freed = time.monotonic()
-        assert waiting.result().at - freed < 5 * T + E
+        outcome = waiting.result()
+        with check_of_time():
+            assert outcome.at - freed < 5 * T + E
     for node in (first, second) * (how == "pause"):
         node.resume()
 
@@ -239,7 +247,9 @@ def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
             if door is not first:
                 door.heal()
         freed = time.monotonic()
-        assert waiting.result().at - freed < 8 * T + E
+        outcome = waiting.result()
+        with check_of_time():
+            assert outcome.at - freed < 8 * T + E
         first.heal()
 
 

@@ -19,6 +19,7 @@ from tests.support.faults import E
 from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, count_writes, nothing_left, token_on, writes
 from tests.support.waiting import LOCK_TYPES, NAME, Deployment
 from tests.waiting.hand_off.helpers import LONG, renewed, tokens
@@ -81,9 +82,14 @@ def test_it_is_one_write(
                 [("SET", NAME, new, "IFEQ", old, "PX", "20000")] for _ in deployment.servers
             ]
     for server in deployment.servers:
-        assert 19_000 - 1000 * E < raw(server, "PTTL", NAME) <= 20_000
+        life = raw(server, "PTTL", NAME)
+        assert 0 < life <= 20_000
+        with check_of_time():
+            assert life > 19_000 - 1000 * E
     assert lease.held
-    assert 19 - E < lease.left() < 20
+    assert lease.left() < 20
+    with check_of_time():
+        assert lease.left() > 19 - E
     stay.leave()
     assert holder.lease.ended
     assert not holder.lease.held
@@ -111,7 +117,10 @@ def test_a_reentrant_lock_is_handed_on_as_one_field_with_a_count_of_one(
         lease = stay.inside()
         assert raw(node, "HGETALL", NAME) == {lease.token: b"1"}
         assert old.token != lease.token
-        assert 19_000 - 1000 * E < raw(node, "PTTL", NAME) <= 20_000
+        life = raw(node, "PTTL", NAME)
+        assert 0 < life <= 20_000
+        with check_of_time():
+            assert life > 19_000 - 1000 * E
         assert old.ended
         stay.leave()
         assert line.end() == [True]
@@ -183,7 +192,6 @@ def test_an_object_of_all_threads_is_released_once(engine_kind: str, valkeys: Lo
                 line.end()
 
 
-@pytest.mark.timing
 @pytest.mark.every_case
 def test_the_new_lease_counts_from_before_the_write(engine_kind: str, valkey: LocalNode, clock) -> None:
     """The reply takes three seconds by the library's clock."""
@@ -199,12 +207,13 @@ def test_the_new_lease_counts_from_before_the_write(engine_kind: str, valkey: Lo
         before = now_ns()
         holder.let_go()
         eventually(lambda: token_on(valkey) != holder.token)
+        written = now_ns()
         clock(3)
         proxy.heal()
         lease = stay.inside()
         holder.releasing.result()
         assert lease.token == token_on(valkey)
-        assert before <= lease.started_ns < before + (1 + E) * 1e9
+        assert before <= lease.started_ns <= written
         assert lease.left() < 7
         stay.leave()
         line.end()
@@ -362,9 +371,14 @@ def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(deployment: D
         for seen in monitors.seen():  # after the clock change, the first waiter may have tried, too
             assert [what for what in count_writes(seen) if what != "acquire"] == ["hand off"]
     assert lease.token != holder.token
-    assert 9 - E < lease.left() < 10
+    assert lease.left() < 10
+    with check_of_time():
+        assert lease.left() > 9 - E
     for server in deployment.servers:
-        assert 9_000 - 1000 * E < raw(server, "PTTL", NAME) <= 10_000
+        life = raw(server, "PTTL", NAME)
+        assert 0 < life <= 10_000
+        with check_of_time():
+            assert life > 9_000 - 1000 * E
     stay.leave()
     line.end()
     nothing_left(deployment.servers)

@@ -21,6 +21,7 @@ from tests.support.requests import InBackground, ask
 from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake
+from tests.support.time_checks import check_of_time
 from tests.support.waiters import AnyLock, Holder, Stay, Waiters, nothing_left, token_on
 from tests.support.waiting import NAME, Deployment
 from tests.waiting.hand_off.helpers import LONG, tokens
@@ -175,7 +176,10 @@ def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
                 lambda: list(map(token_on, valkeys)) == [lease.token] * 5, 1, "each node has the new token"
             )
             for server in forgetful:
-                assert 9_000 - 1000 * E < raw(server, "PTTL", NAME) <= 10_000
+                life = raw(server, "PTTL", NAME)
+                assert 0 < life <= 10_000
+                with check_of_time():
+                    assert life > 9_000 - 1000 * E
         finally:
             stay.leave()
             line.end()

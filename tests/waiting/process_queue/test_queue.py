@@ -21,6 +21,7 @@ from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually
 from tests.support.monitor import Monitor
 from tests.support.requests import InBackground
+from tests.support.time_checks import check_of_time
 from tests.support.waiters import Holder, Stay, Waiters, count_writes, nothing_left, token_on
 from tests.support.waiting import NAME, Deployment, calls, settled
 
@@ -161,9 +162,11 @@ def test_an_unaware_first_one_is_woken_when_nothing_moves(
     line.join(4)
     stay.leave()
     eventually(lambda: line.served == [0, 1])
-    assert line.queue.known_first is not line.queue.waiters[0]
+    with check_of_time():
+        assert line.queue.known_first is not line.queue.waiters[0]
     results = line.end()
-    assert results == [True, True, True, not sentinel_leaves, True]
+    with check_of_time():
+        assert results == [True, True, True, not sentinel_leaves, True]
     assert line.served == [number for number in range(5) if results[number]]
 
 
@@ -175,7 +178,8 @@ def test_the_lease_of_a_holder_ends_while_others_wait(deployment: Deployment, li
         line.join(number, deployment.lock(timeout=0.1 * SLACK), keep=True)
     line.join(3)
     assert line.end() == [True] * 4
-    assert line.served == [0, 1, 2, 3]
+    with check_of_time():
+        assert line.served == [0, 1, 2, 3]
 
 
 @each_way
