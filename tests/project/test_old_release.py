@@ -19,6 +19,9 @@ from tests.surface import pickles
 
 pytestmark = pytest.mark.optional  # git
 
+with_stock = pytest.mark.parametrize("release", old_release.since("691c65a"), indirect=True)
+"""Decorator: run a test only with the releases that have `Stock` and `RateLimiter`."""
+
 SETTINGS = "name", "timeout", "sleep", "blocking", "blocking_timeout", "nodes", "permits"
 
 CONTENDER = """
@@ -44,6 +47,7 @@ def release(request):
 
 @pytest.fixture(scope="module")
 def pickled(release, _five_valkeys):
+    raw(_five_valkeys[0], "FLUSHALL")
     return pickled_by_release(release, _five_valkeys[0].url, pickles.ON_ONE_NODE)
 
 
@@ -158,6 +162,58 @@ def test_pickled_latches_and_plain_semaphores_share_their_counts(run, pairs):
             await check_excludes(old, new)
 
     run(check())
+
+
+@with_stock
+def test_pickled_stocks_share_their_counts_and_orders(run, pairs):
+    async def check():
+        for old, new in pairs([*pickles.STOCKS, *pickles.USUAL_STOCKS]):
+            assert (type(old), repr(old)) == (type(new), repr(new))
+            await result(new.add({"chair": 5}))
+
+            assert await result(old.reserve({"chair": 2}, id="order")) == {"chair": 3}
+            assert await result(new.cancel("order"))
+            assert await result(old.available("chair")) == 5
+
+    run(check())
+
+
+@with_stock
+def test_pickled_stocks_keep_their_settings(run, pairs, valkey):
+    async def check():
+        for old, _ in pairs(pickles.STOCKS):
+            await result(old.add({"chair": 5}, id="delivery"))
+            assert raw(valkey, "XLEN", "changes") == 1
+            assert 3000 < raw(valkey, "TTL", "redbolt_stock:{shop:}:order:delivery") <= 3600
+
+            raw(valkey, "SET", "lock:chair", "token")
+            with pytest.raises(redbolt.LockTimeout):
+                await result(old.take({"chair": 1}))
+            assert raw(valkey, "GET", "shop:chair") == b"5"
+
+    run(check())
+
+
+@with_stock
+def test_pickled_rate_limiters_keep_their_limits_and_share_their_window(run, pairs):
+    async def check():
+        for old, new in pairs(pickles.RATE_LIMITERS):
+            assert (type(old), repr(old)) == (type(new), repr(new))
+            assert await result(new.acquire())
+            assert await result(old.acquire(2))
+
+            assert 3000 < (await result(old.acquire())).retry_after <= 3600
+            assert not await result(new.acquire())
+
+    run(check())
+
+
+@with_stock
+def test_a_pickled_error_of_a_stock_is_still_one_of_valkey_py(pickled):
+    error = pickle.loads(pickled[pickles.VALKEY_STOCK_ERROR])
+    assert isinstance(error, redbolt.OutOfStock)
+    assert isinstance(error, ValkeyLockError)
+    assert error.short == {"chair": 2}
 
 
 def test_pickled_locks_for_tls_clusters_sentinels_and_zookeeper_keep_their_settings(run, pairs):

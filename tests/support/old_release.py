@@ -6,10 +6,15 @@ import sys
 import tempfile
 from pathlib import Path
 
-__all__ = ["RELEASES", "environment", "run", "source"]
+__all__ = ["RELEASES", "environment", "run", "since", "source"]
 
-RELEASES = ("77e3ceb", "d879968")
+RELEASES = ("77e3ceb", "d879968", "691c65a")
 ROOT = Path(__file__).parents[2]
+
+
+def since(release):
+    """This release and all later ones."""
+    return RELEASES[RELEASES.index(release) :]
 
 
 def source(release=RELEASES[0]):

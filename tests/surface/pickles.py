@@ -56,6 +56,18 @@ PLAIN_SEMAPHORES = in_both_apis("PlainSemaphore(url, 'name')")
 READ_LOCKS = in_both_apis("ReadWriteLock(url, 'name').read")
 LOCKERS = in_both_apis("Locker(url, prefix='shop:')", "Locker([url])")
 SERVERS = in_both_apis("connect(url, prefix='shop:')")
+STOCKS = in_both_apis(
+    "Stock(url, 'shop:', keep='1h', log='changes', lock='lock:{article}', blocking_timeout=0, node_timeout=5)"
+)
+USUAL_STOCKS = [
+    *in_both_apis("Stock(url, node_timeout=5)", "connect(url, prefix='shop:').stock(node_timeout=5)"),
+    "redbolt.Stock(redis.from_url(url), node_timeout=5)",
+    "redbolt.asyncio.Stock(valkey.asyncio.from_url(url), node_timeout=5)",
+]
+RATE_LIMITERS = in_both_apis(
+    "RateLimiter(url, 'name', '3/h', blocking=False, node_timeout=5)",
+    "RateLimiter(url, b'name', '9/min', (3, 3600), prefix='shop:', blocking_timeout=1, node_timeout=5)",
+)
 BEHIND_SENTINEL = [*BY_URL, *by_clients("Sentinel([(host, port)]).master_for('main')")]
 IN_CLUSTER = [*BY_URL, *by_clients("cluster.{}Cluster(host, port)")]
 ON_ZOOKEEPER = in_both_apis(
@@ -69,6 +81,14 @@ ON_ZOOKEEPER += [
 ]
 ZOOKEEPER_SERVERS = in_both_apis("zookeeper.connect(f'zookeeper://{host}:{port}', prefix='shop:')")
 ZOOKEEPER_READ_WRITE_LOCKS = in_both_apis("zookeeper.ReadWriteLock(f'zookeeper://{host}:{port}', 'name')")
+ON_DATABASE = in_both_apis(
+    "sql.Lock(url, 'name')",
+    "sql.Lock(url, b'name', 70, prefix='shop:', blocking_timeout=3, max_hold=600)",
+    "sql.ReentrantLock(url, 'name')",
+    "connect(url, prefix='shop:').lock('name')",
+)
+ON_DATABASE += [f"{api}MultiLock({api}Lock(url, 'a'), {api}Lock(url, 'b'))" for api in in_both_apis("sql.")]
+DATABASE_SERVERS = in_both_apis("sql.connect(url, prefix='shop:')")
 UNCONNECTED = [
     *(f"redbolt.Lock(f'{scheme}://{{host}}:{{port}}', 'name')" for scheme in ("rediss", "cluster")),
     "redbolt.Lock(f'sentinel://{host}:{port}/main', 'name')",
@@ -87,6 +107,10 @@ VALUES = [
     "redbolt.Holder(b'token', 'host', 17, 'caller', 'shop.py:3', 1.0, 2.0)",
     "list(redbolt.lease.State)",
     "event()",
+    "redbolt.Admission(1.5)",
+    "redbolt.RateLimiter(url, 'rate', '1/h', node_timeout=5).acquire()",
+    "redbolt.Stock(url, node_timeout=5).add({'table': 2, 7: 1})",
+    "redbolt.admin.Held('name', 'node', 'lock', 'token', 'host', 17, left=1.5)",
     "counted(redbolt.monitoring.Counts())",
     "counted(redbolt.monitoring.Counts()).waited",
     "counted(redbolt.monitoring.Stats())",
@@ -104,18 +128,31 @@ ERRORS = [
         )
     ),
     "changed(redbolt.TransactionConflict('message', 'name'), key='stock')",
+    "redbolt.OrderMismatch('message', 'name')",
+    "redbolt.OutcomeUnknown('message', 'name', {'node': 'cause'})",
+    "changed(redbolt.OutOfStock('message', 'name'), short={'chair': 2})",
+    "changed(redbolt.OverLimit('message', 'name'), short={7: 1})",
+    "changed(redbolt.OrderEnded('message', 'name'), state='expired')",
+    "changed(redbolt.RateLimited('message', 'name'), retry_after=1.5)",
 ]  # fmt: skip
 VALKEY_ERROR = "raised_by(redbolt.Lock(valkey.from_url(url), 'name').release)"
+VALKEY_STOCK_ERROR = "raised_by(redbolt.Stock(valkey.from_url(url), node_timeout=5).take, {'chair': 2})"
 ON_ONE_NODE = [
     *LOCKS, *READ_WRITE_LOCKS, *READ_LOCKS, *LATCHES, *PLAIN_SEMAPHORES, *LOCKERS, *SERVERS, *UNCONNECTED,
     *ZOOKEEPER_SERVERS, *ZOOKEEPER_READ_WRITE_LOCKS, *VALUES, HOLDER, LOST, *UNSTARTED, *ERRORS, VALKEY_ERROR,
+    *STOCKS, *USUAL_STOCKS, *RATE_LIMITERS, VALKEY_STOCK_ERROR,
 ]  # fmt: skip
 
+NEW_IN_691C65A = (
+    "Admission(", "Held(", "OrderEnded(", "OrderMismatch(", "OutcomeUnknown(", "OverLimit(", "RateLimited(",
+    "RateLimiter(", "Stock(", "stock(",
+)  # fmt: skip
 CANNOT_PICKLE = {
     "77e3ceb": (
         "Field(", "FingerprintMismatch(", "Holder(", "Locker(", "Member(", "ResultUnavailable(",
-        "lease.State", "TransactionConflict(", "zookeeper.ReentrantLock(",
+        "lease.State", "TransactionConflict(", "zookeeper.ReentrantLock(", *NEW_IN_691C65A,
     ),
+    "d879968": NEW_IN_691C65A,
 }  # fmt: skip
 """Parts of the expressions whose objects a release does not have, or cannot pickle."""
 
@@ -149,9 +186,9 @@ def holder_of(lock):
         return lock.holder()
 
 
-def raised_by(call):
+def raised_by(call, *arguments):
     try:
-        call()
+        call(*arguments)
     except redbolt.LockError as error:
         return error
     raise AssertionError(f"{call} raised no error")
@@ -159,10 +196,11 @@ def raised_by(call):
 
 def create(expression, url):
     """Evaluate an expression. Its ``host`` and ``port`` are those of the first server in the URL."""
-    if "zookeeper" in expression:
-        import_module("redbolt.zookeeper")
-        import_module("redbolt.asyncio.zookeeper")
-    host, port = urlsplit(url).netloc.split(",")[0].split(":")
+    for module in ("sql", "zookeeper"):
+        if f".{module}." in expression:
+            import_module(f"redbolt.{module}")
+            import_module(f"redbolt.asyncio.{module}")
+    host, port = urlsplit(url).netloc.rpartition("@")[2].split(",")[0].split(":")
     names = {"url": url, "host": host, "port": int(port), "redis": redis, "valkey": valkey}
     if "glide" in expression:
         glide = import_module("glide")

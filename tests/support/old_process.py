@@ -1,0 +1,122 @@
+"""A process of an earlier release, whose objects a test uses as if they were its own.
+
+with OldProcess("691c65a") as old:
+    stock = old.create("redbolt.Stock", url)
+    stock.add({"chair": 2})
+
+Arguments, results and errors travel as pickles. The process makes one call at a time, all in one thread.
+"""
+
+import pkgutil
+import subprocess
+import sys
+from functools import partial
+from multiprocessing.connection import Connection, Pipe
+from pathlib import Path
+
+from tests.support import old_release
+
+__all__ = ["OldProcess"]
+
+PATIENCE = 60  # seconds
+
+
+class OldProcess:
+    """A context manager."""
+
+    def __init__(self, release):
+        self._release = release
+
+    def __enter__(self):
+        environment = old_release.environment(self._release)
+        self._connection, theirs = Pipe()
+        with theirs:
+            command = [
+                sys.executable,
+                "-m",
+                __name__,
+                str(theirs.fileno()),
+                old_release.source(self._release),
+            ]
+            self._process = subprocess.Popen(
+                command, cwd=old_release.ROOT, env=environment, pass_fds=[theirs.fileno()]
+            )
+        return self
+
+    def __exit__(self, *error):
+        self.kill()
+        self._connection.close()
+
+    def kill(self):
+        """End the process as a crash does: it releases nothing."""
+        self._process.kill()
+        self._process.wait()
+
+    def create(self, path, /, *arguments, **options):
+        """An object in that process, of the class with this dotted path."""
+        return _Remote(self._ask, self._ask("create", path, *arguments, **options))
+
+    def _ask(self, operation, /, *arguments, **options):
+        self._connection.send((operation, arguments, options))
+        if not self._connection.poll(PATIENCE):
+            raise TimeoutError(f"the process of {self._release} does not answer: {operation}{arguments}")
+
+        value, error = self._connection.recv()
+        if error is not None:
+            raise error
+        return value
+
+
+class _Remote:
+    """Stands in for an object of the other process."""
+
+    def __init__(self, ask, number):
+        self._ask = ask
+        self._number = number
+
+    def __getattr__(self, name):
+        if self._ask("is_method", self._number, name):
+            return partial(self._ask, "call", self._number, name)
+        return self._ask("read", self._number, name)
+
+
+class _Objects:
+    """The objects of the other process, by number. Each method is an operation that the test can ask for."""
+
+    def __init__(self):
+        self._objects = []
+
+    def create(self, path, /, *arguments, **options):
+        self._objects.append(pkgutil.resolve_name(path)(*arguments, **options))
+        return len(self._objects) - 1
+
+    def read(self, number, name):
+        return getattr(self._objects[number], name)
+
+    def is_method(self, number, name):
+        return callable(self.read(number, name))
+
+    def call(self, number, name, /, *arguments, **options):
+        return self.read(number, name)(*arguments, **options)
+
+
+def _serve(connection):
+    objects = _Objects()
+    while True:
+        try:
+            operation, arguments, options = connection.recv()
+        except EOFError:
+            return
+
+        try:
+            reply = getattr(objects, operation)(*arguments, **options), None
+        except Exception as error:
+            reply = None, error
+        connection.send(reply)
+
+
+if __name__ == "__main__":
+    import redbolt
+
+    assert Path(redbolt.__file__).is_relative_to(sys.argv[2]), "another redbolt was imported"
+    _serve(Connection(int(sys.argv[1])))
