@@ -67,9 +67,11 @@ def profile(name: str, batches: list[Batch]) -> Iterator[str]:
 
     yield f"{name}: {total // calls:,} instructions in the mean call. {builds()}"
     yield ""
-    yield f"{'own':>9}{'':7}{'with callees':>14}  function (a name that ends in '2 is called within itself)"
+    yield f"{'own':>9}{'':7}{'with callees':>14}  function"
     for function, cost in own.most_common(FUNCTIONS):
         yield f"{cost // calls:9,}{cost / total:7.1%}{(cost + called[function]) // calls:14,}  {function}"
 
     rest = sum(cost for _, cost in own.most_common()[FUNCTIONS:])
     yield f"{rest // calls:9,}{rest / total:7.1%}{'':14}  all others"
+    yield ""
+    yield "A name that ends in '2 is a recursive call. With callees, a recursive function may count twice."
