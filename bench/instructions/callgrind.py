@@ -60,9 +60,13 @@ class Batch:
         return int(summary[1]) / self.calls
 
 
-def per_call(batches: list[Batch]) -> int:
-    """Return the instructions of a call in the median batch: a timer that goes off in one does not count."""
-    return round(statistics.median(batch.per_call() for batch in batches))
+def per_call(batches: list[Batch], *, contended: bool) -> int:
+    """Return the instructions of a call in the cheapest batch, since a timer that goes off can only add some.
+
+    Contention varies in both directions, so there the median batch counts.
+    """
+    choose = statistics.median if contended else min
+    return round(choose(batch.per_call() for batch in batches))
 
 
 def by_function(batches: list[Batch]) -> tuple[Counter[str], Counter[str]]:

@@ -120,7 +120,7 @@ def batches_of(rows: list[Row]) -> Iterator[dict[str, list[Batch]]]:
 
 def instructions_of(rows: list[Row]) -> dict[str, int]:
     with batches_of(rows) as batches:
-        return {name: callgrind.per_call(each) for name, each in batches.items()}
+        return {row.name: callgrind.per_call(batches[row.name], contended=row.contended) for row in rows}
 
 
 def count_again(counts: dict[str, Count], accepted: Mapping[str, float]) -> None:

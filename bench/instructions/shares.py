@@ -13,7 +13,7 @@ ACCEPTED = Path(__file__).with_name("accepted.json")
 MARGIN = 0.10
 CONTENDED_MARGIN = 0.25
 """How far a share may be above the accepted one."""
-NOISE = 0.02
+NOISE = 0.03
 CONTENDED_NOISE = 0.10
 """A smaller gain is not recorded, or the luckiest of all runs would become the standard."""
 

@@ -162,11 +162,13 @@ def test_json_has_the_rows_and_their_peers(meter, capsys):
     }
 
 
-def test_one_disturbed_batch_does_not_change_a_count(tmp_path):
+def test_the_cheapest_batch_counts_and_under_contention_the_median(tmp_path):
     dump = tmp_path / "dump"
     dump.write_text(DUMP)
+    batches = [Batch(5, dump), Batch(10, dump), Batch(1, dump)]
 
-    assert callgrind.per_call([Batch(10, dump), Batch(1, dump), Batch(10, dump)]) == 100
+    assert callgrind.per_call(batches, contended=False) == 100
+    assert callgrind.per_call(batches, contended=True) == 200
 
 
 def test_a_profile_tells_a_function_from_what_it_calls(tmp_path):
