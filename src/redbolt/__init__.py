@@ -50,12 +50,13 @@ if TYPE_CHECKING:
     from redbolt.read_write import ReadWriteLock
     from redbolt.semaphore import Semaphore
     from redbolt.servers import connect
-    from redbolt.stock import Stock
+    from redbolt.stock import Count, Order, Stock
 
 __version__ = "0.1.0"
 
 __all__ = [
     "Admission",
+    "Count",
     "CountDownLatch",
     "EngineChoice",
     "FairLock",
@@ -76,6 +77,7 @@ __all__ = [
     "MultiLock",
     "Node",
     "NodesUnavailable",
+    "Order",
     "OrderEnded",
     "OrderMismatch",
     "OutOfStock",
@@ -113,10 +115,12 @@ __all__ = [
 
 _LATER = {
     "Admission": "redbolt.rate_limiter",
+    "Count": "redbolt.stock",
     "CountDownLatch": "redbolt.latch",
     "Field": "redbolt._transaction.keys",
     "Member": "redbolt._transaction.keys",
     "MultiLock": "redbolt.multi",
+    "Order": "redbolt.stock",
     "PlainSemaphore": "redbolt.plain_semaphore",
     "RateLimiter": "redbolt.rate_limiter",
     "ReadWriteLock": "redbolt.read_write",
@@ -141,9 +145,10 @@ def __dir__() -> list[str]:
 if not TYPE_CHECKING:  # a type checker that sees this function accepts any misspelled name
 
     def __getattr__(name: str) -> Any:
-        """Import the less common names on first use."""
+        """Import a less common name on its first use. Later uses find it in the module."""
         if name in ("admin", "asyncio"):
             return import_module(f"redbolt.{name}")
         if name in _LATER:
-            return getattr(import_module(_LATER[name]), name)
+            found = globals()[name] = getattr(import_module(_LATER[name]), name)
+            return found
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

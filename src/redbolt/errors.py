@@ -174,11 +174,15 @@ class OverLimit(OutOfStock):
 
 
 class OrderMismatch(LockError):
-    """A `Stock` knows the id with another cart, customer or kind of call. Nothing was changed."""
+    """A `Stock` knows the id with another cart, customer or kind of call, or the order does not allow the
+    call: a refund of more than was sold, for example. Nothing was changed.
+    """
 
 
 class OrderEnded(LockError):
-    """An order of a `Stock` has no goods. ``state`` says why: "expired", "cancelled" or "unknown"."""
+    """A `Stock` has no goods for an order. ``state`` says why: "expired", "cancelled", or "unknown" for an id
+    that was never used or has been forgotten. The goods of a forgotten order may have been sold.
+    """
 
     state: str = "unknown"
 

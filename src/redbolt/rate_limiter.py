@@ -14,6 +14,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine.drivers import Sender, Sleep, Step, run, run_async
 from redbolt._lock.script_base import ScriptBase
+from redbolt._lock.script_calls import ScriptCall, ask
 from redbolt._profile.keywords import RateLimiterKeywords
 from redbolt._redis.commands import RATE_BOOK
 from redbolt._redis.packing import pack_arguments
@@ -69,12 +70,14 @@ def _checked(limits: tuple[Limit, ...]) -> tuple[int, tuple[bytes, ...]]:
 class _Limiter(ScriptBase):
     """The constructor of a rate limiter, its calls as steps, and the decorator."""
 
+    _option_names = frozenset(RateLimiterKeywords.__annotations__)
+
     @constructor_of("RateLimiter")
     @lists_options(Lock)
     def __init__(
         self, client: NodeLike, name: str | bytes, *limits: Limit, **options: Unpack[RateLimiterKeywords]
     ) -> None:
-        super().__init__(client, name, RateLimiterKeywords, options)
+        super().__init__(client, name, options)
         self._most, self._limits = _checked(limits)
 
     def _steps(
@@ -88,7 +91,8 @@ class _Limiter(ScriptBase):
         patience = options.timeout if options.blocking else 0
         patience_us = b"1e99" if patience is None else b"%d" % (patience * 1e6)
         packed = pack_arguments((b"%d" % weight, patience_us, *self._limits))
-        answer = yield from self._ask(engine, RATE_BOOK, lock._key, (b"", b"1", packed))
+        call = ScriptCall(RATE_BOOK, lock._key, (b"", b"1", packed))
+        answer = yield from ask(engine, lock._profile.spec, lock._key, call)
         word, _, wait_us = answer.partition(" ")
         if word != "DONE":
             return Admission(int(wait_us) / 1e6)

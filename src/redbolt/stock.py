@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar, TypeVarTuple
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run
-from redbolt._lock.stock import NO_GOODS, Article, Locked, Name, StockBase
-from redbolt._redis.commands import STOCK_ADD, STOCK_AVAILABLE, STOCK_CANCEL, STOCK_CONFIRM, STOCK_TAKE
+from redbolt._engine.drivers import Sender, Step, run
+from redbolt._stock import changes, reads, sales
+from redbolt._stock.answers import Locked
+from redbolt._stock.base import StockBase
+from redbolt._stock.names import Article, Name
+from redbolt._stock.profile import StockProfile
+from redbolt._stock.results import Count, Order
 from redbolt.errors import LockLost, ReleaseUnconfirmed
 from redbolt.lock import Lock
 from redbolt.multi import MultiLock
 
-__all__ = ["Stock"]
+__all__ = ["Count", "Order", "Stock"]
+
+_Result = TypeVar("_Result")
+_Arguments = TypeVarTuple("_Arguments")
 
 
 class Stock(StockBase):
@@ -54,7 +61,7 @@ class Stock(StockBase):
             cart: a quantity for each of at most 1,000 articles.
             id: names the delivery, so that it is added once however often it is reported.
         """
-        return self._run(STOCK_ADD, cart, id)
+        return self._run(changes.add, cart, id)
 
     def take(
         self,
@@ -79,7 +86,7 @@ class Stock(StockBase):
             OrderMismatch: the id belongs to another cart, customer or kind of call.
             OrderEnded: the order with this id was cancelled or has expired.
         """
-        return self._run(STOCK_TAKE, cart, id, customer, limit)
+        return self._run(sales.sell, cart, id, customer, limit)
 
     def reserve(
         self,
@@ -96,7 +103,7 @@ class Stock(StockBase):
             cart, id, customer, limit: as for `take`.
             ttl: how long the reservation lasts, by the server's clock. Default ``"15m"``.
         """
-        return self._run(STOCK_TAKE, cart, id, customer, limit, ttl)
+        return self._run(sales.reserve, cart, id, customer, limit, ttl)
 
     def confirm(self, id: Name) -> None:
         """Sell the goods of the reservation ``id``. Does nothing if they are sold already.
@@ -104,7 +111,7 @@ class Stock(StockBase):
         Raises:
             OrderEnded: the reservation has expired, was cancelled, or is not known.
         """
-        self._run(STOCK_CONFIRM, NO_GOODS, id)
+        self._run(changes.confirm, id)
 
     def extend(self, id: Name, ttl: Seconds) -> None:
         """Have the reservation ``id`` end ``ttl`` from now. Does nothing if its goods are sold already.
@@ -112,25 +119,101 @@ class Stock(StockBase):
         Raises:
             OrderEnded: the reservation has expired, was cancelled, or is not known.
         """
-        self._run(STOCK_CONFIRM, NO_GOODS, id, None, None, ttl)
+        self._run(changes.extend, id, ttl)
+
+    def change(self, id: Name, cart: Mapping[Article, int]) -> dict[Article, int]:
+        """Give the reservation ``id`` another cart: whole, or it keeps the old one. Returns what is left of
+        the new cart's articles. Its end and its customer's limit stay. The same call again changes nothing.
+
+        Raises:
+            OutOfStock: there is too little. ``short`` says what lacks.
+            OverLimit: the customer would get more than the ``limit`` of the reservation.
+            OrderMismatch: the order is sold already.
+            OrderEnded: the reservation has expired, was cancelled, or is not known.
+        """
+        return self._run(changes.change, id, cart)
+
+    def release(self, id: Name) -> bool:
+        """End the reservation ``id``, as after a payment that has failed. A sale stays as it is. Returns
+        whether this call has ended the reservation.
+
+        An unknown id is remembered as cancelled, so a `reserve` that is still on its way takes nothing.
+        """
+        return self._run(changes.release, id)
 
     def cancel(self, id: Name) -> bool:
         """Put the goods of an order back, whether they are reserved or sold. Returns whether this call did.
 
-        An unknown id is remembered as cancelled, so a call that is still on its way takes nothing.
+        An unknown id is remembered as cancelled, so a call that is still on its way takes nothing. If the
+        order is older than ``keep``, its goods do not come back: `order` gives None for it, and `add` helps.
         """
-        return bool(self._run(STOCK_CANCEL, NO_GOODS, id))
+        return self._run(changes.cancel, id)
+
+    def refund(
+        self, order: Name, cart: Mapping[Article, int], *, id: Name | None = None
+    ) -> dict[Article, int]:
+        """Put a part of a sale back, and give the customer's limit back for it. Returns the new counts.
+
+        Args:
+            order: the id of the sale.
+            cart: a quantity for each article that comes back.
+            id: names the refund, so that it is made once however often it is reported.
+
+        Raises:
+            OrderMismatch: the order has less, or is only reserved; or ``id`` belongs to another call.
+            OrderEnded: the order has expired, was cancelled, or is not known.
+        """
+        return self._run(changes.refund, order, cart, id)
+
+    def set(self, counts: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
+        """Say how much is on the shelf, reserved goods included. Returns how much is for sale.
+
+        Open reservations stay. If they hold more than is there, nothing is for sale until enough is back.
+
+        Args:
+            counts: a number from 0 for each of at most 1,000 articles.
+            id: names the recount, so that a late repeat does not undo the sales since.
+        """
+        return self._run(changes.set_counts, counts, id)
+
+    def reset_limits(self) -> None:
+        """Begin a new sale: earlier purchases no longer count towards a customer's ``limit``, and their
+        refunds no longer raise it. Open reservations go on counting.
+        """
+        self._run(changes.reset_limits)
 
     def available(self, article: Name) -> int:
         """Ask the server how much of an article is for sale."""
-        return self._run(STOCK_AVAILABLE, {article: 1}, None)[article]
+        return self._run(reads.available, article)
 
-    def _run(self, *call: Any) -> dict[Any, int]:
+    def counts(self, articles: Iterable[Article]) -> dict[Article, Count]:
+        """Ask the server how much of each article is for sale, and how much is reserved. Each 1,000 articles
+        take one request.
+        """
+        return self._run(reads.counts, articles)
+
+    def order(self, id: Name) -> Order | None:
+        """Ask the server for an order. None if the id is not known, or is not that of an order."""
+        return self._run(reads.order, id)
+
+    def reservations(self, article: Name) -> list[Order]:
+        """Ask the server for the open reservations of an article, the first to end first.
+
+        They are read in pages, so one that is made or changed meanwhile may be missing.
+        """
+        return self._run(reads.reservations, article)
+
+    def _run(
+        self,
+        steps: Callable[[Sender, StockProfile, *_Arguments], Generator[Step, Any, _Result]],
+        *arguments: *_Arguments,
+    ) -> _Result:
         engine = self._lock._engine
         try:
-            return run(self._steps(engine, *call), engine)
+            return run(steps(engine, self._stock_profile, *arguments), engine)
         except Locked as locked:
             locks = MultiLock(*self._locks(locked.args), blocking_timeout=self._lock.blocking_timeout)
+
         with suppress(LockLost, ReleaseUnconfirmed), locks:  # the call has been made by then
-            left = self._run(*call)
-        return left
+            result = self._run(steps, *arguments)
+        return result

@@ -29,6 +29,7 @@ LAYERS = [
     "_operations",
     "_transaction",
     "_lock",
+    "_stock",
     "_jobs",
     "_idempotent",
 ]

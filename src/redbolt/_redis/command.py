@@ -19,6 +19,7 @@ __all__ = [
     "in_cluster",
     "script",
     "script_of_any",
+    "source_of",
     "unrepeatable",
 ]
 
@@ -117,18 +118,23 @@ def script_of_any(name: str, *keys: Part) -> Variants:
     return _variants(name, 2, KEY, *keys, -3)
 
 
+def source_of(name: str) -> bytes:
+    """The text of a script, for ``EVAL`` as a further command."""
+    return _code(f"{name}.lua")
+
+
 def _variants(name: str, *words: Part) -> Variants:
     text = _code(f"{name}.lua")
     return _of_text(DERIVES_KEYS + text if b"is_apart(" in text else text, *words)
 
 
 def _code(file: str) -> bytes:
-    """A Lua file without its comments. A line ``-- include now.lua`` stands for the code of that file."""
+    """A Lua file without comments and blank lines. ``-- include now.lua`` stands for that file's code."""
     lines = []
     for line in _read(str(_LUA / file)).splitlines():  # importlib.resources would take 10 ms to import
         if line.startswith(_INCLUDE):
             lines.append(_code(line.removeprefix(_INCLUDE).decode()))
-        elif not line.startswith(b"--"):
+        elif line and not line.lstrip().startswith(b"--"):
             lines.append(line)
     return b"\n".join(lines)
 

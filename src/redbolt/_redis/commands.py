@@ -79,8 +79,15 @@ __all__ = [
     "STOCK_ADD",
     "STOCK_AVAILABLE",
     "STOCK_CANCEL",
+    "STOCK_CARRIER",
+    "STOCK_CHANGE",
     "STOCK_CONFIRM",
+    "STOCK_CONFIRM_AS_USUAL",
+    "STOCK_REFUND",
+    "STOCK_RESET_LIMITS",
+    "STOCK_SETTLE",
     "STOCK_TAKE",
+    "STOCK_TAKE_AS_USUAL",
     "TTL",
     "TYPE",
     "UNDO_HAND_OFF",
@@ -319,12 +326,26 @@ ONCE_RECORD = _command("once record", Decoder.GONE, script("once_release", 1, 2,
 
 # ---- stock and rate limits ----
 
-# Arguments: 1 the key of the order, 2 number of keys, 3 the other keys and the arguments of the script.
-STOCK_ADD, STOCK_TAKE, STOCK_CONFIRM, STOCK_CANCEL, STOCK_AVAILABLE = (
-    _command(f"stock {action}", Decoder.TEXT, script_of_any(f"stock_{action}", 1))
-    for action in ("add", "take", "confirm", "cancel", "available")
-)
-# The same, but argument 1 is not used.
+
+def _stock(name: str) -> Command:
+    """Arguments: 1 the record of the id, 2 number of keys, 3 the other keys and the script's arguments."""
+    return _command(f"stock {name}", Decoder.TEXT, script_of_any(f"stock/{name}", 1))
+
+
+STOCK_ADD = _stock("add")
+STOCK_TAKE = _stock("take")
+STOCK_CONFIRM = _stock("confirm")
+STOCK_CANCEL = _stock("cancel")
+STOCK_CHANGE = _stock("change")
+STOCK_REFUND = _stock("refund")
+STOCK_RESET_LIMITS = _stock("reset_limits")
+STOCK_SETTLE = _stock("settle")
+STOCK_AVAILABLE = _stock("read_counts")
+# These write no receipt, so no engine may send a second copy as another variant.
+STOCK_CONFIRM_AS_USUAL = _command("stock confirm as usual", Decoder.TEXT, STOCK_CONFIRM.variants[:1])
+STOCK_TAKE_AS_USUAL = _command("stock take as usual", Decoder.TEXT, STOCK_TAKE.variants[:1])
+STOCK_CARRIER = _command("stock carrier", Decoder.TEXT, script("stock/carrier"))
+# Arguments as for a stock, but 1 is not used.
 RATE_BOOK = _command("rate book", Decoder.TEXT, script_of_any("rate"))
 
 IN_CLUSTER: Final = in_cluster(_COMMANDS)

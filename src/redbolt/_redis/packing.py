@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-__all__ = ["MAX_PACKED", "pack_arguments", "pack_command"]
+__all__ = ["MAX_PACKED", "pack_arguments", "pack_command", "pack_with_arguments"]
 
 MAX_PACKED = 250_000
 """Most bytes of the arguments that `pack_arguments` joins; it fits into a connection's backlog."""
@@ -18,6 +18,12 @@ def pack_command(*commands: Sequence[bytes]) -> bytes:
         lines.append(b"*%d\r\n" % len(words))
         lines += map(_bulk, zip(map(len, words), words, strict=True))
     return b"".join(lines)
+
+
+def pack_with_arguments(words: Sequence[bytes], rest: bytes) -> bytes:
+    """Return one command as it is sent: some words, and the ``rest`` that `pack_arguments` has joined."""
+    count = len(words) + int.from_bytes(rest[:4], "little")
+    return b"*%d\r\n%b%b" % (count, pack_arguments(words)[4:], rest[4:])
 
 
 def pack_arguments(words: Sequence[bytes], more: int = 0) -> bytes:

@@ -150,7 +150,8 @@ def __dir__() -> list[str]:
 if not TYPE_CHECKING:  # a type checker that sees this function accepts any misspelled name
 
     def __getattr__(name: str) -> Any:
-        """Import the less common names on first use."""
+        """Import a less common name on its first use. Later uses find it in the module."""
         if name in _LATER:
-            return getattr(import_module(_LATER[name]), name)
+            found = globals()[name] = getattr(import_module(_LATER[name]), name)
+            return found
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

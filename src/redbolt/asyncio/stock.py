@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar, TypeVarTuple
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run_async
+from redbolt._engine.drivers import Sender, Step, run_async
 from redbolt._engine.event_loop import loop_engine
-from redbolt._lock.stock import NO_GOODS, Article, Locked, Name, StockBase
-from redbolt._redis.commands import STOCK_ADD, STOCK_AVAILABLE, STOCK_CANCEL, STOCK_CONFIRM, STOCK_TAKE
+from redbolt._stock import changes, reads, sales
+from redbolt._stock.answers import Locked
+from redbolt._stock.base import StockBase
+from redbolt._stock.names import Article, Name
+from redbolt._stock.profile import StockProfile
+from redbolt._stock.results import Count, Order
 from redbolt.asyncio.lock import Lock
 from redbolt.asyncio.multi import MultiLock
 from redbolt.errors import LockLost, ReleaseUnconfirmed
 
 __all__ = ["Stock"]
+
+_Result = TypeVar("_Result")
+_Arguments = TypeVarTuple("_Arguments")
 
 
 class Stock(StockBase):
@@ -28,7 +35,7 @@ class Stock(StockBase):
 
     async def add(self, cart: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
         """As `redbolt.Stock.add`."""
-        return await self._run(STOCK_ADD, cart, id)
+        return await self._run(changes.add, cart, id)
 
     async def take(
         self,
@@ -39,7 +46,7 @@ class Stock(StockBase):
         limit: int | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.take`."""
-        return await self._run(STOCK_TAKE, cart, id, customer, limit)
+        return await self._run(sales.sell, cart, id, customer, limit)
 
     async def reserve(
         self,
@@ -51,31 +58,70 @@ class Stock(StockBase):
         limit: int | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.reserve`."""
-        return await self._run(STOCK_TAKE, cart, id, customer, limit, ttl)
+        return await self._run(sales.reserve, cart, id, customer, limit, ttl)
 
     async def confirm(self, id: Name) -> None:
         """As `redbolt.Stock.confirm`."""
-        await self._run(STOCK_CONFIRM, NO_GOODS, id)
+        await self._run(changes.confirm, id)
 
     async def extend(self, id: Name, ttl: Seconds) -> None:
         """As `redbolt.Stock.extend`."""
-        await self._run(STOCK_CONFIRM, NO_GOODS, id, None, None, ttl)
+        await self._run(changes.extend, id, ttl)
+
+    async def change(self, id: Name, cart: Mapping[Article, int]) -> dict[Article, int]:
+        """As `redbolt.Stock.change`."""
+        return await self._run(changes.change, id, cart)
+
+    async def release(self, id: Name) -> bool:
+        """As `redbolt.Stock.release`."""
+        return await self._run(changes.release, id)
 
     async def cancel(self, id: Name) -> bool:
         """As `redbolt.Stock.cancel`."""
-        return bool(await self._run(STOCK_CANCEL, NO_GOODS, id))
+        return await self._run(changes.cancel, id)
+
+    async def refund(
+        self, order: Name, cart: Mapping[Article, int], *, id: Name | None = None
+    ) -> dict[Article, int]:
+        """As `redbolt.Stock.refund`."""
+        return await self._run(changes.refund, order, cart, id)
+
+    async def set(self, counts: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
+        """As `redbolt.Stock.set`."""
+        return await self._run(changes.set_counts, counts, id)
+
+    async def reset_limits(self) -> None:
+        """As `redbolt.Stock.reset_limits`."""
+        await self._run(changes.reset_limits)
 
     async def available(self, article: Name) -> int:
         """As `redbolt.Stock.available`."""
-        return (await self._run(STOCK_AVAILABLE, {article: 1}, None))[article]
+        return await self._run(reads.available, article)
 
-    async def _run(self, *call: Any) -> dict[Any, int]:
+    async def counts(self, articles: Iterable[Article]) -> dict[Article, Count]:
+        """As `redbolt.Stock.counts`."""
+        return await self._run(reads.counts, articles)
+
+    async def order(self, id: Name) -> Order | None:
+        """As `redbolt.Stock.order`."""
+        return await self._run(reads.order, id)
+
+    async def reservations(self, article: Name) -> list[Order]:
+        """As `redbolt.Stock.reservations`."""
+        return await self._run(reads.reservations, article)
+
+    async def _run(
+        self,
+        steps: Callable[[Sender, StockProfile, *_Arguments], Generator[Step, Any, _Result]],
+        *arguments: *_Arguments,
+    ) -> _Result:
         engine = loop_engine(self._lock._engine)
         try:
-            return await run_async(self._steps(engine, *call), engine)
+            return await run_async(steps(engine, self._stock_profile, *arguments), engine)
         except Locked as locked:
             locks = MultiLock(*self._locks(locked.args), blocking_timeout=self._lock.blocking_timeout)
+
         with suppress(LockLost, ReleaseUnconfirmed):  # the call has been made by then
             async with locks:
-                left = await self._run(*call)
-        return left
+                result = await self._run(steps, *arguments)
+        return result

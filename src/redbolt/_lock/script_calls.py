@@ -1,0 +1,219 @@
+"""Sends a script of a `Stock` or a `RateLimiter` until the server answers, and judges the faults."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Generator, Mapping
+from typing import Any, Final, NamedTuple
+
+from redbolt._base.clock import now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
+from redbolt._engine.outcomes import causes, unavailable_error
+from redbolt._redis.commands import Command
+from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
+from redbolt._redis.server_errors import (
+    MOVE_NS,
+    REDIRECTION,
+    Meaning,
+    is_refusal,
+    is_setup_fault,
+    meaning_of,
+    rejects,
+)
+from redbolt._redis.timeouts import longest_ns
+from redbolt.errors import quoted
+
+__all__ = ["RECEIPT_MS", "ScriptCall", "ask", "unknown_outcome"]
+
+RECEIPT_MS: Final = 600_000
+"""How long the server keeps the receipt of a change."""
+
+_RESOLVE_NS: Final = 10_000_000_000  # how long to ask for the outcome
+_PAUSE_NS: Final = 2_000_000
+_LONGEST_PAUSE_NS: Final = 100_000_000
+
+# Before Redis 7.0, the script engine puts its own text before the code. Only a first write gets these errors.
+_FIRST_WRITE_REJECTED: Final = r"^ERR Error running script .* -(READONLY|NOREPLICAS|MISCONF) "
+
+
+class ScriptCall(NamedTuple):
+    """A script that may be sent again.
+
+    Attributes:
+        command, key, arguments: what is sent.
+        changes: whether its outcome matters also if the answer is lost.
+        reader: packs the command that reads an answer that is too long for a vote. The script says LONG then.
+        heading: how the reply to that begins, if it belongs to this call.
+        is_long: whether the reader goes along from the start.
+    """
+
+    command: Command
+    key: bytes
+    arguments: tuple[bytes, ...]
+    changes: bool = False
+    reader: Callable[[], bytes] | None = None
+    heading: bytes = b""
+    is_long: bool = False
+
+
+def ask(
+    engine: Sender, spec: LockSpec, name: bytes, call: ScriptCall, first: Votes | None = None
+) -> Generator[Step, Any, str]:
+    """Return the answer of a script.
+
+    Args:
+        engine, spec: who sends it, and with which options.
+        name: what errors call the stock or the limiter.
+        call: the script.
+        first: the votes of a copy that was sent already, without the reader.
+
+    Raises:
+        NodesUnavailable, SetupError: the script was not executed, or that does not matter.
+        OutcomeUnknown: it may have been executed, or too few replicas have confirmed that it was.
+    """
+    command, key, arguments, changes, reader, heading, is_long = call
+    waits = changes and bool(spec.confirmation)
+    copies = None
+    votes = first
+    is_long = is_long and first is None
+    while True:
+        if votes is None:
+            further = (reader(), 1) if reader is not None and is_long else ()
+            votes = spec.confirmed(engine, *further) if waits else engine.votes(*further)
+            yield Round(votes, command, key, arguments, 1, spec.node_timeout_ns)
+
+        answer = _answer_in(votes, heading, is_long)
+        if answer is not None:
+            if copies is not None and copies.shortfall and answer.startswith("DONE"):
+                raise unknown_outcome(spec, name, f"was made, but a failover can lose it: {copies.shortfall}")
+            return answer
+
+        copies = copies or _Copies(engine, spec, name, changes, votes.started_ns)
+        if votes.verdict == GRANTED:
+            copies.add_unread(votes, is_long)
+            is_long = True
+        else:
+            copies.add_failed(votes, waits)
+            waits = waits and not copies.shortfall  # that hides the answer, which comes without the replicas
+        yield Sleep(copies.next_try_ns(votes))
+        votes = None
+
+
+def unknown_outcome(
+    spec: LockSpec, name: bytes, what: str, faults: Mapping[str, str] | None = None
+) -> Exception:
+    message = f"a change of {quoted(name)} {what}. A call with an id can be repeated safely"
+    return spec.errors.OutcomeUnknown(message, name, faults)
+
+
+def _answer_in(votes: Votes, heading: bytes, has_reader: bool) -> str | None:
+    """The answer of this call. Behind a proxy, the reader can run before the script and find an older one."""
+    if votes.verdict != GRANTED:
+        return None
+    text = votes.outcomes()[0][1]
+    if text != "LONG":
+        return text
+
+    reply = votes.replies()[0][0] if has_reader else None
+    if isinstance(reply, bytes) and reply.startswith(heading):
+        return reply[len(heading) :].decode()
+    return None
+
+
+class _Copies:
+    """What the copies of a call that brought no answer tell about it.
+
+    As for a commit, an error proves that nothing was written only if the server itself has turned down each
+    copy, and there are at least two: the script of the second would have found the receipt of the first.
+
+    Attributes:
+        shortfall: why the replicas have not confirmed the call, or empty.
+    """
+
+    def __init__(self, engine: Sender, spec: LockSpec, name: bytes, changes: bool, started_ns: int) -> None:
+        self.shortfall = ""
+        self._engine = engine
+        self._spec = spec
+        self._name = name
+        self._changes = changes
+        self._started_ns = started_ns
+
+        self._may_have_run = False
+        self._count = 0
+        self._refusals = 0
+        self._reader_error = ""
+        self._patience_ns = longest_ns(spec.node_timeout_ns)
+        self._pause_ns = _PAUSE_NS
+
+    def add_unread(self, votes: Votes, had_reader: bool) -> None:
+        """The script has run, and its long answer was not read."""
+        self._count += 1
+        self._may_have_run = True
+        reply = votes.replies()[0][0] if had_reader else None
+        self._reader_error = reply if isinstance(reply, str) else ""
+        if re.match(REDIRECTION, self._reader_error):
+            self._patience_ns = max(self._patience_ns, MOVE_NS)
+        elif _is_final(self._reader_error):
+            self._refusals += 1
+
+    def add_failed(self, votes: Votes, has_waited: bool) -> None:
+        """A copy has ended with a fault. ``has_waited``: it was to be confirmed by replicas."""
+        self._count += 1
+        self._reader_error = ""
+        text = votes.outcomes()[0][1]
+        if has_waited and (text.startswith(NOT_REPLICATED) or is_refusal(text.encode())):
+            self.shortfall = text
+            self._may_have_run |= text.startswith(NOT_REPLICATED)
+        elif _is_final(text) if votes.maybe_written else is_setup_fault(text):
+            self._refusals += 1
+        elif votes.maybe_written and not _is_turned_down(text, has_waited):
+            self._may_have_run = True
+        if re.match(REDIRECTION, text):
+            self._patience_ns = max(self._patience_ns, MOVE_NS)
+
+    def next_try_ns(self, votes: Votes) -> int:
+        """When to send the next copy. Raises the error of the call if there is to be none."""
+        is_in_doubt = self._changes and self._may_have_run
+        if self._refusals > 1 and not is_in_doubt:
+            message = f"cannot use {quoted(self._name)}: the server refuses it. Nothing was changed"
+            raise self._spec.errors.SetupError(message, self._name, self._faults(votes))
+
+        now = now_ns()
+        spent_ns = now - self._started_ns
+        if is_in_doubt and spent_ns >= max(self._patience_ns, _RESOLVE_NS):
+            raise unknown_outcome(self._spec, self._name, "may have been made", self._faults(votes))
+        needs_second_copy = self._changes and self._count < 2 and votes.maybe_written
+        if not is_in_doubt and spent_ns >= self._patience_ns and not needs_second_copy:
+            raise self._unavailable(votes)
+
+        next_ns = now + self._pause_ns
+        self._pause_ns = min(2 * self._pause_ns, _LONGEST_PAUSE_NS)
+        return next_ns
+
+    def _faults(self, votes: Votes) -> dict[str, str]:
+        node = self._engine.nodes[0]
+        if self._reader_error:
+            return {node.address: node.scrubbed(self._reader_error)}
+        return causes(self._engine, votes)
+
+    def _unavailable(self, votes: Votes) -> Exception:
+        if votes.verdict != GRANTED:
+            return unavailable_error(self._engine, votes, self._spec._replace(key=self._name), "cannot use")
+        message = f"cannot use {quoted(self._name)}: its answer could not be read"
+        return self._spec.errors.NodesUnavailable(message, self._name, self._faults(votes))
+
+
+def _is_final(error: str) -> bool:
+    """Whether the server has refused a script before its first write, and would do so again."""
+    meaning = meaning_of(error.encode())
+    is_of_script = meaning == Meaning.UNKNOWN and "script:" in error
+    return is_refusal(error.encode()) or meaning == Meaning.OTHER_TYPE or is_of_script
+
+
+def _is_turned_down(error: str, has_waited: bool) -> bool:
+    """Whether the server itself says that it has not run a script, in its present state."""
+    if has_waited and error.startswith("BUSY"):
+        return False  # it may be the reply to the WAIT
+    is_unknown_script = error.startswith("NOSCRIPT")
+    return is_unknown_script or rejects(error.encode()) or re.match(_FIRST_WRITE_REJECTED, error) is not None

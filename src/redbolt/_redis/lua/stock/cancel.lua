@@ -1,0 +1,64 @@
+-- Put the goods of an order back. An unknown id is recorded as cancelled, since its call may still be on its way.
+-- See include/call.lua for the keys and arguments. The quantities are not used.
+-- options  spares_sales: only a reservation is ended
+-- reply    "DONE 1" if this call has put goods back, else "DONE 0"; "CART cart" if it needs the keys of these articles;
+--          "OTHER state"; or as in include/receipts.lua
+-- include stock/include/call.lua
+-- include stock/include/receipts.lua
+-- include stock/include/members.lua
+-- include stock/include/states.lua
+-- include stock/include/shrink.lua
+-- include stock/include/holds.lua
+-- include stock/include/quantities.lua
+-- include stock/include/counts.lua
+-- include stock/include/changes.lua
+-- include stock/include/records.lua
+-- include stock/include/orders.lua
+-- include stock/include/save.lua
+-- include stock/include/purchases.lua
+
+local call = read_call()
+local reply = check_call(call)
+if reply then
+  return reply
+end
+
+local order = load_order(call, call.record)
+if not order then
+  reply = answer('DONE 0')
+  save_order(call, call.record, {state = 'cancelled', left = '', cart = '', customer = ''})
+  return reply
+elseif order.state == 'added' then
+  return answer(without_goods(order))
+end
+
+local is_reserved = order.state == 'reserved'
+if without_goods(order) or (call.options.spares_sales and not is_reserved) then
+  return answer('DONE 0')
+end
+
+local goods = cjson.decode(order.cart)
+if not covers(call, goods) then
+  return answer('CART ' .. order.cart)
+end
+
+for _, line in ipairs(call.lines) do
+  line.change = goods[line.article] or 0
+end
+local refusal = load_counts(call) or select(2, plan_changes(call, 0, false))
+if refusal then
+  return answer(refusal)
+end
+
+reply = answer('DONE 1')
+order.state = 'cancelled'
+save_order(call, call.record, order)
+if is_reserved then
+  remove_holds(call, order)
+  shrink_states(call, goods)
+else
+  count_return(call, order, goods)
+end
+write_changes(call)
+log(call, call.options.spares_sales and 'release' or 'cancel', call.id, order.cart, order.customer)
+return reply

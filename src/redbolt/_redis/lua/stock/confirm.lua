@@ -1,0 +1,87 @@
+-- Confirm a reservation, or with a time to live extend it. No count changes, so the call has no articles.
+-- See include/call.lua for the keys and arguments.
+-- reply  DONE, also if it is sold already; "ENDED state" or "OTHER state"; or as in include/receipts.lua
+-- include stock/include/members.lua
+
+-- The usual call: the first copy of a confirmation, for a reservation that is open, has no customer, and is not the last
+-- of an article. The record is its receipt. Returns nil, with nothing written, as soon as anything is unusual. The row
+-- "reserve and confirm" of the meter needs it.
+local function confirm_as_usual()
+  local call = redis.call
+  local receipt_key, record_key, states, holds = unpack(KEYS, 1, 4)
+  local number, id, keep = unpack(ARGV, 1, 3)
+
+  local ends, rest, cart = string.match(call('get', record_key) or '', '^reserved (%d+)([^\n]*\n([^\n]*)\n)$')
+  local receipt = call('get', receipt_key)
+  if not ends or (receipt and receipt >= number) then
+    return nil
+  end
+
+  local _ = redis.replicate_commands and redis.replicate_commands()
+  local clock = call('time')
+  ends = tonumber(ends)
+  if ends <= clock[1] * 1000 + math.floor(clock[2] / 1000) then
+    return nil
+  end
+
+  local goods = cjson.decode(cart)
+  for article in pairs(goods) do
+    local since, powers = string.match(call('hget', states, article) or '', '(%d+) (%d+)')
+    if not since or ends <= tonumber(since) then
+      return nil
+    end
+    local head = group(article, powers - 1)
+    if not call('zrangebylex', holds, '[' .. head, '(' .. head .. ':', 'LIMIT', '1', '1')[1] then
+      return nil
+    end
+  end
+
+  for article, quantity in pairs(goods) do
+    call('zrem', holds, unpack((members_of(article, quantity, ends, '', id))))
+  end
+  call('set', record_key, 'confirmed 0' .. rest, 'PX', keep)
+  return 'DONE'
+end
+
+local usual_reply = ARGV[6] == '' and confirm_as_usual()
+if usual_reply then
+  return usual_reply
+end
+
+-- include stock/include/call.lua
+-- include stock/include/receipts.lua
+-- include stock/include/states.lua
+-- include stock/include/shrink.lua
+-- include stock/include/holds.lua
+-- include stock/include/records.lua
+-- include stock/include/orders.lua
+-- include stock/include/save.lua
+
+local call = read_call()
+local reply = check_call(call)
+if reply then
+  return reply
+end
+
+local order = load_order(call, call.record)
+if not order or order.state ~= 'reserved' then
+  return answer(without_goods(order) or 'DONE')
+end
+
+reply = answer('DONE')
+remove_holds(call, order)
+if call.ttl then
+  order.ends = order.now + call.ttl
+  add_holds(call, order)
+else
+  order.state = 'confirmed'
+  order.ends = nil
+  shrink_states(call, order.goods)
+  if order.customer ~= '' then
+-- include stock/include/purchases.lua
+    count_purchase(call, order)
+  end
+end
+save_order(call, call.record, order)
+log(call, call.ttl and 'extend' or 'confirm', call.id, order.cart, order.customer, order.ends)
+return reply

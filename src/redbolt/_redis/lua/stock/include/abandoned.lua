@@ -1,0 +1,32 @@
+-- Finds the articles that have expired holds, since nobody may ask for them again. The search goes round and round through
+-- the holds, a page at a time, and its cursor is in the common state. Needs states.lua.
+
+-- The articles on the next page that have expired holds, and a function that turns the page.
+local function find_abandoned(call)
+  local PAGE, MOST_BYTES = 100, 20000
+  local since, cursor = common_state(call)
+  local members = redis.call('zrangebylex', call.holds, '(' .. (cursor == '' and '0' or cursor), '(:', 'LIMIT', '0', PAGE)
+
+  local articles, bytes, next_cursor = {}, 0, ''
+  for i, member in ipairs(members) do
+    local length, start = string.match(member, '^(%d+):()')
+    local power_at = start + length
+    local article = string.sub(member, start, power_at - 1)
+    local ends = tonumber(string.sub(member, power_at + 1, power_at + 14))
+    if ends <= now_ms(call) and article ~= articles[#articles] then
+      articles[#articles + 1] = article
+      bytes = bytes + #article
+    end
+    if i == PAGE or bytes > MOST_BYTES then
+      -- The rest of this group ends later.
+      next_cursor = string.sub(member, 1, power_at) .. ':'
+      break
+    end
+  end
+
+  return articles, function()
+    if next_cursor ~= cursor then
+      redis.call('hset', call.states, '', string.format('%d ', since) .. next_cursor)
+    end
+  end
+end

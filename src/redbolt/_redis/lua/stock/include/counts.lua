@@ -1,0 +1,94 @@
+-- Changes counts. Each line of the call gets its `count`, and the script gives it a `change`.
+-- Needs receipts.lua, shrink.lua and quantities.lua.
+
+-- Put the expired goods of a line back into its count, and delete up to `most` of their members for each power.
+local function put_back(call, line, most)
+  local article = line.article
+  local state = redis.call('hget', call.states, article)
+  if not state then
+    return
+  end
+  line.has_holds = true
+
+  local since, powers = state_of(call, article, state)
+  local beyond = string.format('%014d', math.max(now_ms(call), since) + 1)
+  local ended = {}
+  for power = 0, powers - 1 do
+    local head = group(article, power)
+    local members = redis.call('zrangebylex', call.holds, '[' .. head, '(' .. head .. beyond, 'LIMIT', '0', most)
+    for _, member in ipairs(members) do
+      local length, rest = string.match(member, '^(%d+):(.*)', #head + #beyond + 1)
+      ended[member] = '~' .. length .. ':' .. string.sub(rest, 1, length) .. member
+    end
+  end
+
+  local sum = next(ended) and expired(call, article, since, powers) or 0
+  if sum > 0 then
+    since = call.now
+    redis.call('hset', call.states, article, string.format('%d %d', since, powers))
+    write('incrby', line.key, string.format('%d', sum))
+    log(call, 'expire', '', string.format('{%s:%d}', cjson.encode(article), sum), '', since)
+    line.count = line.count + sum
+  end
+
+  for member, of_customer in pairs(ended) do
+    redis.call('zrem', call.holds, member, of_customer)
+  end
+  if next(ended) or call.options.inspects then
+    shrink_state(call, article, since, powers)
+  end
+end
+
+local function is_locked(call)
+  local first = 7 + #call.lines
+  for i = first, first + (call.options.lock_count or 0) - 1 do
+    local token = redis.pcall('get', KEYS[i])
+    -- A call of a Stock takes the lock only to get its turn, and reads nothing under it.
+    if token and not (type(token) == 'string' and string.find(token, ':redbolt.Stock:', 1, true)) then
+      return true
+    end
+  end
+  return false
+end
+
+-- Read the counts, with their expired goods put back. Returns an answer if they must not be changed.
+local function load_counts(call)
+  if is_locked(call) then
+    return 'LOCKED'
+  end
+
+  for i, line in ipairs(call.lines) do
+    line.count = read_count(line.key)
+    if not line.count then
+      return 'BAD ' .. i
+    end
+    put_back(call, line, '8')
+  end
+end
+
+-- The counts that the changes would leave of the first `size` lines; and an answer, if they must not be made.
+-- With `needs_goods`, a count that is lowered must not fall below 0.
+local function plan_changes(call, size, needs_goods)
+  local counts, lacks = {}, {}
+  local is_short = false
+  for i, line in ipairs(call.lines) do
+    local count = line.count + line.change
+    if line.change > 0 and count > 4.5e15 then
+      return nil, 'FULL ' .. i
+    end
+
+    lacks[i] = '0'
+    if needs_goods and line.change < 0 and count < 0 then
+      lacks[i] = string.format('%d', count)
+      is_short = true
+    end
+    counts[i] = string.format('%d', line.has_holds and for_sale(call, line.article, count) or count)
+  end
+  return table.concat(counts, ' ', 1, size), is_short and 'SHORT ' .. table.concat(lacks, ' ') or nil
+end
+
+local function write_changes(call)
+  for _, line in ipairs(call.lines) do
+    write(line.change < 0 and 'decrby' or 'incrby', line.key, string.format('%d', math.abs(line.change)))
+  end
+end

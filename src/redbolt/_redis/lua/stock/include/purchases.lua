@@ -1,0 +1,31 @@
+-- What customers have bought is a hash with a field for each customer and article. After `reset_limits`, its field "sale"
+-- names the current sale, and each order notes the sale in which it was bought.
+
+local function add_purchases(call, customer, goods, sign)
+  local buyer = string.format('%d:', #customer) .. customer
+  for article, quantity in pairs(goods) do
+    local field = buyer .. article
+    local sum = (write('hget', call.bought, field) or 0) + sign * quantity
+    if sum > 0 then
+      write('hset', call.bought, field, string.format('%d', sum))
+    else
+      write('hdel', call.bought, field)
+    end
+  end
+end
+
+-- Count the goods of an order towards the limits of its customer. The caller saves the order.
+local function count_purchase(call, order)
+  if order.customer ~= '' then
+    add_purchases(call, order.customer, order.goods, 1)
+    local sale = write('hget', call.bought, 'sale')
+    order.left = sale and order.left .. ' sale=' .. sale or order.left
+  end
+end
+
+-- Give a customer the limits back for some goods of an order, unless that belongs to an earlier sale.
+local function count_return(call, order, goods)
+  if order.customer ~= '' and (string.match(order.left, ' sale=(%S+)') or false) == write('hget', call.bought, 'sale') then
+    add_purchases(call, order.customer, goods, -1)
+  end
+end

@@ -1,0 +1,33 @@
+-- For calls that are repeated under their id.
+
+-- The counts of an order, and its notes.
+local function counts_and_notes(order)
+  return string.match(order.left, '^([%d %-]*%d)(.*)')
+end
+
+-- Before the cart of an order changes, note how to recognize and answer the call that has made it.
+local function note_first_call(order)
+  if not string.find(order.left, ' first=', 1, true) then
+    local counts = string.gsub(counts_and_notes(order), ' ', ',')
+    order.left = order.left .. ' first=' .. redis.sha1hex(order.cart) .. ':' .. counts
+  end
+end
+
+-- The answer to a call whose id is known. `name` is add, take, reserve, set or refund.
+local function answer_to_repeat(call, order, name, customer)
+  if order.cart == '' then
+    return 'ENDED barred'
+  elseif order.state == 'cancelled' or order.state == 'expired' then
+    return 'ENDED ' .. order.state
+  end
+
+  local counts, notes = counts_and_notes(order)
+  local noted = string.match(notes, ' call=(%S+)')
+  local made_by = noted or ({added = 'add', taken = 'take'})[order.state] or 'reserve'
+  local digest, first_counts = string.match(notes, ' first=(%x+):(%S+)')
+  local is_same_cart = digest == nil and order.cart == call.cart or digest == redis.sha1hex(call.cart)
+  if made_by ~= name or order.customer ~= customer or not is_same_cart then
+    return 'OTHER ' .. (noted or order.state)
+  end
+  return 'DONE ' .. (digest and string.gsub(first_counts, ',', ' ') or counts)
+end

@@ -1,0 +1,10 @@
+-- Writes a record; see records.lua. Needs receipts.lua.
+
+local function save_order(call, key, order)
+  local head, keep = order.state .. ' 0 ', call.keep
+  if order.state == 'reserved' then
+    head = string.format('reserved %d ', order.ends)
+    keep = string.format('%d', keep + order.ends - now_ms(call))
+  end
+  write('set', key, head .. order.left .. '\n' .. order.cart .. '\n' .. order.customer, 'PX', keep)
+end

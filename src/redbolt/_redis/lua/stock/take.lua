@@ -1,0 +1,177 @@
+-- Take a whole cart, or with a time to live reserve it. See include/call.lua for the keys and arguments.
+-- options  customer; limit; inspects: look for abandoned articles, and add the word "abandoned" to the answer if any
+-- reply    "DONE counts"; "SHORT counts" or "LIMIT rooms", in which some number is negative; "ENDED state" or
+--          "OTHER state" for a known id; or as in include/receipts.lua
+-- include stock/include/members.lua
+
+-- The usual call: the first copy of a sale that has no options. Its record is its receipt, and a refusal writes nothing.
+-- Returns nil, with nothing written, as soon as anything is unusual. The rows "take" and "sold out" of the meter need it:
+-- creating the functions below costs as much as the sale.
+local function take_as_usual()
+  local call, format = redis.call, string.format
+  local receipt_key, record_key, states, holds = unpack(KEYS, 1, 4)
+  local number, id, keep, cart, ttl = unpack(ARGV, 1, 5)
+  local size = (#ARGV - 6) / 2
+
+  local left, is_short, now
+  for i = 1, size do
+    local key, article, quantity = KEYS[4 + i], ARGV[5 + 2 * i], tonumber(ARGV[6 + 2 * i])
+    local count = redis.pcall('get', key) or '0'
+    if count ~= '0' and not (type(count) == 'string' and #count < 16 and string.find(count, '^[1-9]%d*$')) then
+      return nil
+    end
+
+    local state = call('hget', states, article)
+    if state then
+      if not now then
+        local _ = redis.replicate_commands and redis.replicate_commands()
+        local clock = call('time')
+        now = clock[1] * 1000 + math.floor(clock[2] / 1000)
+      end
+      local since, powers = string.match(state, '(%d+) (%d+)')
+      powers = tonumber(powers)
+      if ttl ~= '' and (quantity >= 2 ^ powers or tonumber(since) > now) then
+        return nil
+      end
+      local beyond = format('%014d', now + 1)
+      for power = 0, powers - 1 do
+        local head = group(article, power)
+        if call('zrangebylex', holds, '[' .. head, '(' .. head .. beyond, 'LIMIT', '0', '1')[1] then
+          return nil
+        end
+      end
+    elseif ttl ~= '' and count ~= '0' then
+      return nil
+    end
+
+    local rest = count - quantity
+    is_short = is_short or rest < 0
+    left = left and format('%s %d', left, rest) or format('%d', rest)
+  end
+
+  if is_short then
+    return not call('get', record_key) and 'SHORT ' .. left or nil
+  end
+
+  -- A copy that was sent again has written a receipt, and may have been refused.
+  local receipt = call('get', receipt_key)
+  if receipt and receipt >= number then
+    return nil
+  end
+
+  -- This comes first: it is what fails on a server that is out of memory.
+  local ends = ttl ~= '' and now + ttl
+  local done = 'DONE ' .. left
+  if id == '' then
+    call('set', receipt_key, number .. ' ' .. done, 'PX', '600000')
+  else
+    local head = ends and format('reserved %d ', ends) or 'taken 0 '
+    local life = ends and format('%d', keep + ttl) or keep
+    if not call('set', record_key, head .. left .. '\n' .. cart .. '\n', 'PX', life, 'NX') then
+      return nil
+    end
+  end
+
+  local reply
+  for i = 1, size do
+    local key, article, quantity = KEYS[4 + i], ARGV[5 + 2 * i], ARGV[6 + 2 * i]
+    reply = redis.pcall('decrby', key, quantity)
+    if ends then
+      for _, member in ipairs((members_of(article, tonumber(quantity), ends, '', id))) do
+        reply = type(reply) == 'table' and reply or redis.pcall('zadd', holds, '0', member)
+      end
+    end
+    if type(reply) == 'table' then
+      -- A right was taken away since the last check. No repeat may find this sale complete.
+      call('set', receipt_key, number .. ' PARTLY ' .. reply.err, 'PX', '600000')
+      call('set', record_key, 'added 0 0 call=failed\n{}\n', 'PX', '1')
+      return 'LONG'
+    end
+  end
+  return done
+end
+
+local usual_reply = ARGV[6] == '' and take_as_usual()
+if usual_reply then
+  return usual_reply
+end
+
+-- include stock/include/call.lua
+-- include stock/include/receipts.lua
+-- include stock/include/states.lua
+-- include stock/include/shrink.lua
+-- include stock/include/quantities.lua
+-- include stock/include/counts.lua
+
+local call = read_call()
+local reply = check_call(call)
+if reply then
+  return reply
+end
+
+if call.id ~= '' and redis.call('get', call.record) then
+-- include stock/include/records.lua
+-- include stock/include/orders.lua
+-- include stock/include/repeats.lua
+  return answer(answer_to_repeat(call, load_order(call, call.record), call.ttl and 'reserve' or 'take', call.customer))
+end
+
+local goods = {}
+for _, line in ipairs(call.lines) do
+  line.change = -line.quantity
+  goods[line.article] = line.quantity
+end
+
+local left
+local refusal = load_counts(call)
+if not refusal and call.customer ~= '' then
+-- include stock/include/limits.lua
+  refusal = check_limit(call, call.customer, call.options.limit)
+end
+if not refusal then
+  left, refusal = plan_changes(call, #call.lines, true)
+end
+
+local ends = call.ttl and time_for(call, goods) + call.ttl
+if ends then
+  -- This fails now, and not between the writes, if the key has another type.
+  redis.call('zlexcount', call.holds, '[0', '[0')
+end
+
+local hint = ''
+if call.options.inspects then
+-- include stock/include/abandoned.lua
+  local articles, turn_page = find_abandoned(call)
+  if #articles > 0 then
+    hint = ' abandoned'
+  else
+    turn_page()
+  end
+end
+
+if refusal then
+  return answer(refusal .. hint)
+end
+
+reply = answer('DONE ' .. left .. hint)
+write_changes(call)
+
+local state = ends and 'reserved' or 'taken'
+local order = {id = call.id, state = state, ends = ends, left = left, cart = call.cart, customer = call.customer, goods = goods}
+if ends then
+-- include stock/include/holds.lua
+  add_holds(call, order)
+  if call.options.limit then
+    order.left = left .. string.format(' limit=%d', call.options.limit)
+  end
+elseif call.customer ~= '' then
+-- include stock/include/purchases.lua
+  count_purchase(call, order)
+end
+
+if call.id ~= '' then
+-- include stock/include/save.lua
+  save_order(call, call.record, order)
+end
+log(call, ends and 'reserve' or 'take', call.id, call.cart, call.customer, ends)
+return reply

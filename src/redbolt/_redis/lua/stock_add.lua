@@ -1,2 +1,0 @@
-local sign = 1
--- include stock_change.lua

@@ -1,0 +1,110 @@
+"""Turns the answers of a stock's scripts into results and errors."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any, Final
+
+from redbolt._lock.script_calls import unknown_outcome
+from redbolt._stock.names import checked_name
+from redbolt._stock.profile import StockProfile
+from redbolt._stock.requests import Request
+from redbolt.errors import quoted
+
+__all__ = ["Locked", "counts_in", "error_for"]
+
+_MOST_LISTED: Final = 5
+
+_ENDINGS: Final = {
+    "expired": ("expired", "has expired, and its goods are for sale again: reserve them under a new id"),
+    "cancelled": (
+        "cancelled",
+        "was cancelled, and its goods are for sale again: reserve them under a new id",
+    ),
+    "barred": (
+        "cancelled",
+        "was cancelled while it was not known: check in your own records that it was not sold before",
+    ),
+    "unknown": (
+        "unknown",
+        "is not known: it was never made, or is older than keep=. Its goods may have been sold, so check your"
+        " own records",
+    ),
+}
+"""The `OrderEnded.state` and the message for each word that follows ENDED."""
+
+
+class Locked(Exception):
+    """Nothing was changed, since a call has to wait for the locks with the names in ``args``."""
+
+
+def counts_in(details: str, request: Request) -> dict[Any, int]:
+    """The numbers of an answer, by article. Other words may follow them."""
+    return dict(zip(request.articles, map(int, details.split()), strict=False))
+
+
+def error_for(
+    answer: str, profile: StockProfile, request: Request, order: bytes = b"", customer: bytes = b""
+) -> Exception:
+    """The error for an answer other than DONE. The headers of the scripts explain its words."""
+    errors, name = profile.spec.errors, profile.name
+    word, _, details = answer.partition(" ")
+
+    if word == "LOCKED":
+        return Locked(*request.locks)
+    if word in ("SHORT", "LIMIT", "UNSOLD"):
+        return _too_little(word, counts_in(details, request), profile, order, customer)
+    if word == "ENDED":
+        state, what = _ENDINGS[details]
+        ended = errors.OrderEnded(f"order {quoted(order)} {what}", name)
+        ended.state = state
+        return ended
+
+    mismatch = {
+        "OTHER": f"id {quoted(order)} is that of another call, cart or customer ({details}): use a new id",
+        "SOLD": f"order {quoted(order)} is sold, so its cart cannot be changed: refund a part, or take more",
+        "RESERVED": f"order {quoted(order)} is only reserved: use change or release in place of refund",
+    }
+    if word in mismatch:
+        return errors.OrderMismatch(mismatch[word], name)
+
+    if word == "FULL":
+        return ValueError(f"the count of {request.articles[int(details) - 1]!r} would exceed 4.5 * 10**15")
+    if word == "BAD":
+        return _bad_key(int(details), profile, request)
+    if word == "BEHIND":
+        message = f"the server's clock was set back: extend order {quoted(order)}, and then change it"
+        return errors.SetupError(message, name)
+    return unknown_outcome(profile.spec, name, f"may be made in part: {details or word}")
+
+
+def _too_little(
+    word: str, rests: dict[Any, int], profile: StockProfile, order: bytes, customer: bytes
+) -> Exception:
+    """The error for what a call would leave of the counts, of a customer's limit, or of a sale."""
+    errors, name = profile.spec.errors, profile.name
+    short = {article: -rest for article, rest in rests.items() if rest < 0}
+    listed = [f"{lack} of {article!r}" for article, lack in itertools.islice(short.items(), _MOST_LISTED)]
+    goods = ", ".join(listed) + (", ..." if len(short) > _MOST_LISTED else "")
+
+    if word == "UNSOLD":
+        message = f"the refund exceeds what is left of order {quoted(order)} by {goods}. Nothing was changed"
+        return errors.OrderMismatch(message, name)
+
+    if word == "SHORT":
+        error = errors.OutOfStock(f"out of stock: the cart lacks {goods}", name)
+    else:
+        who = f"customer {quoted(customer)}" if customer else f"the customer of order {quoted(order)}"
+        error = errors.OverLimit(f"{who} would exceed the limit by {goods}", name)
+    error.short = short
+    return error
+
+
+def _bad_key(line_number: int, profile: StockProfile, request: Request) -> Exception:
+    if line_number:
+        key = profile.settings.prefix + checked_name(request.articles[line_number - 1], "an article")
+        kind = "a count"
+    else:
+        key = profile.settings.log or b""
+        kind = "a stream"
+    return profile.spec.errors.SetupError(f"key {quoted(key)} does not hold {kind}. Nothing was changed", key)

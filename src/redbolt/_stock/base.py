@@ -1,0 +1,72 @@
+"""The base of the stocks for threads and for tasks: their constructor, their pickles, their locks."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Any, Unpack
+
+from redbolt._base.arguments import Seconds, _encoded
+from redbolt._base.connected import prefix_for
+from redbolt._base.signatures import constructor_of, lists_options
+from redbolt._holders.labels import place_label
+from redbolt._lock.base import LockBase
+from redbolt._lock.script_base import ScriptBase
+from redbolt._profile.keywords import StockLockKeywords
+from redbolt._stock.profile import StockProfile, StockSettings, stock_profile
+from redbolt.node import NodeLike
+
+__all__ = ["StockBase"]
+
+
+class StockBase(ScriptBase):
+    """What does not depend on how a stock waits."""
+
+    _option_names = frozenset(StockLockKeywords.__annotations__)
+
+    @constructor_of("Stock")
+    @lists_options(LockBase)
+    def __init__(
+        self,
+        client: NodeLike,
+        prefix: str | bytes = "stock:",
+        *,
+        keep: Seconds = "24h",
+        log: str | bytes | None = None,
+        lock: str | bytes | None = None,
+        **options: Unpack[StockLockKeywords],
+    ) -> None:
+        # The prefix goes into the lock's name, so that the stocks of many events share one profile of locks.
+        ScriptBase.__init__(self, client, _encoded(prefix, "prefix") + b"*", options)
+        self._stock_profile = stock_profile(self._lock, prefix_for(client, ""), keep, log, lock)
+
+    @cached_property
+    def _stock_profile(self) -> StockProfile:
+        """Of a stock that comes from a pickle; the constructor sets it for the others."""
+        prefix, lock, keep_ms, holds, _, _, log = vars(self)["_settings"]
+        return StockProfile(
+            self._lock, StockSettings(prefix, int(keep_ms), None if log == holds else log, lock)
+        )
+
+    def __getstate__(self) -> object:
+        """The attributes that 0.1.0 has, so that either version can load the other's pickles."""
+        profile = self._stock_profile
+        prefix, keep_ms, log, lock = profile.settings
+        keys = profile.holds, profile.states, profile.bought, log or profile.holds
+
+        attributes = dict(vars(self), _receipts=profile.receipts, _orders=profile.records)
+        attributes["_settings"] = prefix, lock, b"%d" % keep_ms, *keys
+        del attributes["_stock_profile"]
+
+        state = super().__getstate__()
+        return (
+            (attributes, state[1]) if isinstance(state, tuple) else attributes
+        )  # with the slots of a subclass
+
+    def _locks(self, names: tuple[bytes, ...]) -> list[Any]:
+        """The locks of some articles. The scripts know their tokens by the label, and pass them."""
+        own = self._lock
+        options = {name: own._profile.given[name] for name in ("node_timeout", "engine")}
+        locks = [self._lock_type(own._profile.nodes[0], name, **options) for name in names]
+        for lock in locks:
+            lock._token_label = place_label("redbolt.Stock")
+        return locks

@@ -1,0 +1,142 @@
+"""The changes of a stock other than sales, as steps."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Generator, Mapping
+from typing import Any
+
+from redbolt._base.arguments import Seconds, milliseconds
+from redbolt._base.clock import now_ns
+from redbolt._engine.drivers import Sender, Step
+from redbolt._redis.commands import (
+    STOCK_ADD,
+    STOCK_CANCEL,
+    STOCK_CHANGE,
+    STOCK_CONFIRM,
+    STOCK_CONFIRM_AS_USUAL,
+    STOCK_REFUND,
+    STOCK_RESET_LIMITS,
+    Command,
+)
+from redbolt._stock.answers import counts_in, error_for
+from redbolt._stock.names import Name, checked_name
+from redbolt._stock.profile import StockProfile
+from redbolt._stock.requests import (
+    NO_CART,
+    Cart,
+    Options,
+    Request,
+    checked_cart,
+    pack_request,
+    request_without_cart,
+    with_articles,
+)
+from redbolt._stock.senders import send_change
+from redbolt.errors import quoted
+
+__all__ = ["add", "cancel", "change", "confirm", "extend", "refund", "release", "reset_limits", "set_counts"]
+
+
+def add(
+    engine: Sender, profile: StockProfile, cart: Mapping[Any, int], id: Name | None
+) -> Generator[Step, Any, dict[Any, int]]:
+    request = pack_request(profile, checked_cart(cart), {})
+    details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
+    return counts_in(details, request)
+
+
+def set_counts(
+    engine: Sender, profile: StockProfile, counts: Mapping[Any, int], id: Name | None
+) -> Generator[Step, Any, dict[Any, int]]:
+    request = pack_request(profile, checked_cart(counts, least=0), {"sets": True})
+    details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
+    return counts_in(details, request)
+
+
+def confirm(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, Any, None]:
+    order = checked_name(id, "id")
+    request = request_without_cart(profile, is_usual=False)
+    usual = None
+    if profile.allows_usual and now_ns() < profile.inspect_ns:
+        usual = STOCK_CONFIRM_AS_USUAL, request_without_cart(profile, is_usual=True)
+
+    answer = yield from send_change(engine, profile, STOCK_CONFIRM, request, order, usual=usual)
+    _details_of(answer, profile, request, order)
+
+
+def extend(engine: Sender, profile: StockProfile, id: Name, ttl: Seconds) -> Generator[Step, Any, None]:
+    request = pack_request(profile, NO_CART, {}, ttl_ms=milliseconds(ttl, "ttl"))
+    yield from _make(engine, profile, STOCK_CONFIRM, request, checked_name(id, "id"))
+
+
+def cancel(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, Any, bool]:
+    details, _ = yield from _change_order(engine, profile, STOCK_CANCEL, id, NO_CART, {})
+    return details == "1"
+
+
+def release(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, Any, bool]:
+    details, _ = yield from _change_order(engine, profile, STOCK_CANCEL, id, NO_CART, {"spares_sales": True})
+    return details == "1"
+
+
+def change(
+    engine: Sender, profile: StockProfile, id: Name, cart: Mapping[Any, int]
+) -> Generator[Step, Any, dict[Any, int]]:
+    details, request = yield from _change_order(engine, profile, STOCK_CHANGE, id, checked_cart(cart), {})
+    return counts_in(details, request)
+
+
+def refund(
+    engine: Sender, profile: StockProfile, order: Name, cart: Mapping[Any, int], id: Name | None
+) -> Generator[Step, Any, dict[Any, int]]:
+    sale = checked_name(order, "order")
+    refund_id = _optional_id(id)
+    options = {"order": sale.decode()}
+    request = pack_request(profile, checked_cart(cart), options, last_keys=[profile.records + sale])
+
+    answer = yield from send_change(engine, profile, STOCK_REFUND, request, refund_id)
+    if answer == "USED":
+        message = (
+            f"id {quoted(refund_id)} is that of another call, order or cart: use a new id for the refund"
+        )
+        raise profile.spec.errors.OrderMismatch(message, profile.name)
+    return counts_in(_details_of(answer, profile, request, sale), request)
+
+
+def reset_limits(engine: Sender, profile: StockProfile) -> Generator[Step, Any, None]:
+    yield from _make(engine, profile, STOCK_RESET_LIMITS, pack_request(profile, NO_CART, {}), b"")
+
+
+def _optional_id(id: Name | None) -> bytes:
+    return b"" if id is None else checked_name(id, "id")
+
+
+def _details_of(answer: str, profile: StockProfile, request: Request, id: bytes) -> str:
+    """What follows DONE. Any other answer raises its error."""
+    word, _, details = answer.partition(" ")
+    if word != "DONE":
+        raise error_for(answer, profile, request, id)
+    return details
+
+
+def _make(
+    engine: Sender, profile: StockProfile, command: Command, request: Request, id: bytes
+) -> Generator[Step, Any, str]:
+    answer = yield from send_change(engine, profile, command, request, id)
+    return _details_of(answer, profile, request, id)
+
+
+def _change_order(
+    engine: Sender, profile: StockProfile, command: Command, id: Name, cart: Cart, options: Options
+) -> Generator[Step, Any, tuple[str, Request]]:
+    """Make a call that needs the keys of what an order holds. The script names the articles that it lacks."""
+    order = checked_name(id, "id")
+    request = pack_request(profile, cart, options)
+    answer = yield from send_change(engine, profile, command, request, order, is_long=True)
+    while answer.startswith("CART "):
+        request = pack_request(
+            profile, with_articles(cart, json.loads(answer.removeprefix("CART "))), options
+        )
+        answer = yield from send_change(engine, profile, command, request, order)
+    return _details_of(answer, profile, request, order), request

@@ -1,0 +1,182 @@
+"""The calls of a stock that only read, as steps. Each request has a page, so none blocks the server long."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import cache
+from typing import Any, Final
+
+from redbolt._engine.drivers import Sender, Step
+from redbolt._lock.script_calls import ScriptCall, ask
+from redbolt._redis.command import source_of
+from redbolt._redis.commands import STOCK_AVAILABLE, STOCK_CARRIER
+from redbolt._redis.packing import pack_with_arguments
+from redbolt._stock.answers import error_for
+from redbolt._stock.names import Name, checked_name
+from redbolt._stock.profile import StockProfile
+from redbolt._stock.requests import MOST_ARTICLES, NUMBER_AND_ID, Cart, Line, Options, Request, pack_request
+from redbolt._stock.results import Count, Order, OrderState
+from redbolt._stock.senders import numbers
+
+__all__ = ["available", "counts", "order", "reservations"]
+
+_MOST_RECORDS: Final = 100
+_PAGE_BYTES: Final = 220_000
+_LINE_BYTES: Final = 30  # of a line in a request, besides its key and its name
+_END_DIGITS: Final = 14
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_STATES: Final[dict[str, OrderState]] = {
+    "reserved": "reserved",
+    "taken": "sold",
+    "confirmed": "sold",
+    "expired": "expired",
+    "cancelled": "cancelled",
+}
+
+_source_of: Final = cache(source_of)
+
+
+def available(engine: Sender, profile: StockProfile, article: Name) -> Generator[Step, Any, int]:
+    request = _request(profile, [_line(article, "an article")], {})
+    arguments = profile.records, request.key_count, _packed(request)
+    call = ScriptCall(STOCK_AVAILABLE, profile.receipts, arguments)
+    answer = yield from ask(engine, profile.spec, profile.name, call)
+    return int(_details_of(answer, profile, request))
+
+
+def counts(
+    engine: Sender, profile: StockProfile, articles: Iterable[Any]
+) -> Generator[Step, Any, dict[Any, Count]]:
+    if isinstance(articles, str | bytes) or not isinstance(articles, Iterable):
+        raise TypeError(f"articles must be a list such as ['chair'], not {type(articles).__name__}")
+    lines = [_line(article, "an article") for article in articles]
+
+    found = {}
+    for page in _pages(lines, profile.settings.prefix, MOST_ARTICLES):
+        details = yield from _read(
+            engine, profile, "counts", _request(profile, page, {"with_reserved": True})
+        )
+        values = [int(word) for word in details.split()]
+        for line, for_sale, reserved in zip(page, values[::2], values[1::2], strict=True):
+            found[line.article] = Count(for_sale, reserved)
+    return found
+
+
+def order(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, Any, Order | None]:
+    found = yield from _orders(engine, profile, [_line(id, "id")])
+    return found[0] if found else None
+
+
+def reservations(engine: Sender, profile: StockProfile, article: Name) -> Generator[Step, Any, list[Order]]:
+    line = _line(article, "an article")
+    ends = yield from _holders(engine, profile, line)
+    ids = [Line(id, id, 0) for id in sorted(ends, key=ends.__getitem__)]
+    found = yield from _orders(engine, profile, ids)
+
+    name = line.name.decode()
+    return [one for one in found if one.state == "reserved" and name in one.cart]
+
+
+def _holders(engine: Sender, profile: StockProfile, line: Line) -> Generator[Step, Any, dict[bytes, int]]:
+    """The ids of the open holds of an article, and when each ends."""
+    ends = {}
+    power = 0
+    after = ""
+    while True:
+        request = _request(profile, [line], {"power": power, "after": after})
+        page = json.loads((yield from _read(engine, profile, "holds", request)))
+        for tail in page["tails"]:
+            length, _, customer_and_id = tail[_END_DIGITS:].encode().partition(b":")
+            ends[customer_and_id[int(length) :]] = int(tail[:_END_DIGITS])
+
+        if page["has_more"]:
+            after = page["tails"][-1]
+        elif power + 1 < page["powers"]:
+            power += 1
+            after = ""
+        else:
+            return ends
+
+
+def _orders(engine: Sender, profile: StockProfile, ids: Sequence[Line]) -> Generator[Step, Any, list[Order]]:
+    """The orders of those ids that are known."""
+    found = []
+    for page in _pages(ids, profile.records, _MOST_RECORDS):
+        while page:
+            request = _request(profile, page, {}, profile.records)
+            records = json.loads((yield from _read(engine, profile, "records", request)))
+            for line, record in zip(page, records, strict=False):
+                if record and (one := _parse_record(line.name.decode(), record)):
+                    found.append(one)
+            page = page[len(records) :]
+    return found
+
+
+def _parse_record(id: str, record: str) -> Order | None:
+    """None for the record of a delivery, a recount or a refund, and of an id that was only cancelled."""
+    head, cart, customer = record.split("\n", 2)
+    word, ends_ms, _ = head.split(" ", 2)
+    state = _STATES.get(word)
+    if state is None or not cart:
+        return None
+
+    goods = json.loads(cart) if state in ("reserved", "sold") else {}
+    until = _EPOCH + timedelta(milliseconds=int(ends_ms)) if state in ("reserved", "expired") else None
+    return Order(id, state, goods, customer or None, until)
+
+
+# ---- requests ----
+
+
+def _line(name: object, what: str) -> Line:
+    return Line(name, checked_name(name, what), 0)
+
+
+def _pages(lines: Iterable[Line], key_prefix: bytes, most: int) -> Iterator[list[Line]]:
+    page: list[Line] = []
+    size = 0
+    for line in lines:
+        line_size = len(key_prefix) + 2 * len(line.name) + _LINE_BYTES
+        if page and (len(page) == most or size + line_size > _PAGE_BYTES):
+            yield page
+            page = []
+            size = 0
+        page.append(line)
+        size += line_size
+    if page:
+        yield page
+
+
+def _request(
+    profile: StockProfile, lines: Sequence[Line], options: Options, key_prefix: bytes | None = None
+) -> Request:
+    prefix = profile.settings.prefix if key_prefix is None else key_prefix
+    return pack_request(profile, Cart(tuple(lines), b""), options, line_prefix=prefix)
+
+
+def _packed(request: Request) -> bytes:
+    return NUMBER_AND_ID % (request.head, next(numbers), 0, b"", request.tail)
+
+
+def _details_of(answer: str, profile: StockProfile, request: Request) -> str:
+    word, _, details = answer.partition(" ")
+    if word != "DONE":
+        raise error_for(answer, profile, request)
+    return details
+
+
+def _read(engine: Sender, profile: StockProfile, what: str, request: Request) -> Generator[Step, Any, str]:
+    """Run ``read_{what}.lua``, whose answer is too long for a vote, as a further command."""
+    first_words = (
+        b"EVAL",
+        _source_of(f"stock/read_{what}"),
+        request.key_count,
+        profile.receipts,
+        profile.records,
+    )
+    script = pack_with_arguments(first_words, _packed(request))
+    call = ScriptCall(STOCK_CARRIER, profile.holds, (), reader=lambda: script, is_long=True)
+    answer = yield from ask(engine, profile.spec, profile.name, call)
+    return _details_of(answer, profile, request)

@@ -1,0 +1,172 @@
+"""Carts, and the keys and arguments that the scripts of a stock get; see ``stock/include/call.lua``."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
+from json.encoder import encode_basestring
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from redbolt._base.arguments import milliseconds
+from redbolt._redis.packing import MAX_PACKED, pack_arguments
+from redbolt._stock.names import LONGEST_NAME, checked_name, checked_quantity
+from redbolt._stock.profile import ARTICLE, StockProfile
+from redbolt.errors import quoted
+
+__all__ = [
+    "MOST_ARTICLES",
+    "MOST_IN_VOTE",
+    "NO_CART",
+    "NUMBER_AND_ID",
+    "Cart",
+    "Line",
+    "Options",
+    "Request",
+    "checked_cart",
+    "pack_request",
+    "request_without_cart",
+    "usual_request",
+    "with_articles",
+]
+
+MOST_ARTICLES: Final = 1000
+MOST_IN_VOTE: Final = 10
+"""So many counts fit into the text of a vote."""
+NUMBER_AND_ID: Final = b"%b$15\r\n%d\r\n$%d\r\n%b\r\n%b"
+"""Joins the head of a `Request`, the number of a call, the length of its id, the id, and the tail."""
+
+Options: TypeAlias = Mapping[str, str | int]
+
+
+class Line(NamedTuple):
+    """An article as it was given, its name in UTF-8, and its quantity."""
+
+    article: Any
+    name: bytes
+    quantity: int
+
+
+class Cart(NamedTuple):
+    """A checked cart. Equal carts have their lines in the same order, and the same JSON."""
+
+    lines: tuple[Line, ...]
+    json: bytes
+
+
+NO_CART: Final = Cart((), b"")
+
+
+class Request(NamedTuple):
+    """What a script gets, except the receipt, the record, the number of the call and the id."""
+
+    articles: tuple[Any, ...]  # as they were given, in the order of the script
+    locks: tuple[bytes, ...]
+    key_count: bytes
+    head: bytes
+    tail: bytes
+
+
+def checked_cart(cart: Mapping[Any, int], least: int = 1) -> Cart:
+    """Check a cart whose quantities must be ``least`` or more."""
+    if not isinstance(cart, Mapping):
+        raise TypeError(f"cart must be a dict such as {{'chair': 2}}, not {type(cart).__name__}")
+    if not 0 < len(cart) <= MOST_ARTICLES:
+        raise ValueError(f"a cart must have from 1 to {MOST_ARTICLES} articles, not {len(cart)}")
+
+    by_name: dict[bytes, Line] = {}
+    for article, quantity in cart.items():
+        line = _checked_line(article, quantity, least)
+        if line.name in by_name:
+            raise ValueError(f"article {quoted(line.name)} is in the cart twice")
+        by_name[line.name] = line
+
+    lines = tuple([by_name[name] for name in sorted(by_name)])
+    entries = [f"{encode_basestring(line.name.decode())}:{line.quantity}" for line in lines]
+    return Cart(lines, b"{%b}" % ",".join(entries).encode())
+
+
+def _checked_line(article: object, quantity: object, least: int) -> Line:
+    try:
+        name = checked_name(article, "an article")
+    except (TypeError, ValueError) as error:
+        raise type(error)(f"{error}: {article!r:.60}") from None
+    return Line(article, name, checked_quantity(quantity, f"the quantity of {article!r:.200}", least))
+
+
+def with_articles(cart: Cart, articles: Iterable[str]) -> Cart:
+    """A cart with a line of quantity 0 for each further article, whose key a script needs."""
+    names = {line.name for line in cart.lines}
+    further = [Line(article, article.encode(), 0) for article in articles if article.encode() not in names]
+    return Cart((*cart.lines, *further), cart.json)
+
+
+def pack_request(
+    profile: StockProfile,
+    cart: Cart,
+    options: Options | None,
+    *,
+    ttl_ms: int | None = None,
+    line_prefix: bytes | None = None,
+    last_keys: Sequence[bytes] = (),
+) -> Request:
+    """Pack a request.
+
+    Args:
+        profile, cart: the stock, and the lines.
+        options: those of the script; None for a usual call.
+        ttl_ms: how long a reservation lasts.
+        line_prefix: for a script that only reads, how the key of each line begins.
+        last_keys: keys that follow all others.
+    """
+    prefix, keep_ms, log, lock = profile.settings
+    if line_prefix is not None:
+        prefix, log, lock = line_prefix, None, None
+    locks = tuple(dict.fromkeys([lock.replace(ARTICLE, line.name) for line in cart.lines])) if lock else ()
+
+    keys = [profile.states, profile.holds, *[prefix + line.name for line in cart.lines]]
+    options_json = b""
+    if options is None and not cart.lines:
+        keys.append(profile.bought)  # the order may turn out to have a customer
+    elif options is not None:
+        keys += profile.bought, log or profile.holds, *locks
+        options_json = _as_json(options, has_log=bool(log), lock_count=len(locks))
+    keys += *profile.absent, *last_keys
+
+    values = [b"%d" % keep_ms, cart.json, b"" if ttl_ms is None else b"%d" % ttl_ms, options_json]
+    for line in cart.lines:
+        values += line.name, b"%d" % line.quantity
+
+    head = pack_arguments(keys, more=2 + len(values))
+    tail = pack_arguments(values)[4:]
+    if len(head) + len(tail) > MAX_PACKED - LONGEST_NAME - 100:
+        raise ValueError("the names in this cart are too long: with their keys they must fit into 240 KB")
+    articles = tuple([line.article for line in cart.lines])
+    return Request(articles, locks, b"%d" % (2 + len(keys)), head, tail)
+
+
+def _as_json(options: Options, has_log: bool, lock_count: int) -> bytes:
+    """The options of a script. Those that are not set are left out, since 0 is true in Lua."""
+    given = dict(options)
+    if has_log:
+        given["has_log"] = True
+    if lock_count:
+        given["lock_count"] = lock_count
+    return _encode(given).encode() if given else b"{}"
+
+
+_encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+
+
+@lru_cache(maxsize=1024)
+def request_without_cart(profile: StockProfile, is_usual: bool) -> Request:
+    return pack_request(profile, NO_CART, None if is_usual else {})
+
+
+@lru_cache(maxsize=1024, typed=True)
+def usual_request(profile: StockProfile, *goods: Any) -> Request:
+    """The request of a usual sale. ``goods`` are the articles, their quantities, and the ``ttl`` or None."""
+    size = len(goods) // 2
+    cart = checked_cart(dict(zip(goods[:size], goods[size:-1], strict=True)))
+    ttl = goods[-1]
+    return pack_request(profile, cart, None, ttl_ms=None if ttl is None else milliseconds(ttl, "ttl"))

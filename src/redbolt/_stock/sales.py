@@ -1,0 +1,169 @@
+"""`take` and `reserve`, as steps."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Generator, Mapping
+from typing import Any, Final
+
+from redbolt._base.arguments import Seconds, milliseconds
+from redbolt._base.clock import now_ns
+from redbolt._engine.drivers import Round, Sender, Step
+from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_AS_USUAL
+from redbolt._redis.quorum import GRANTED
+from redbolt._stock.answers import counts_in, error_for
+from redbolt._stock.names import Name, checked_name, checked_quantity
+from redbolt._stock.profile import StockProfile
+from redbolt._stock.requests import (
+    MOST_IN_VOTE,
+    NO_CART,
+    NUMBER_AND_ID,
+    checked_cart,
+    pack_request,
+    usual_request,
+    with_articles,
+)
+from redbolt._stock.senders import FirstCopy, idle_senders, new_sender, numbers, send_change
+from redbolt.errors import LockError
+
+__all__ = ["reserve", "sell"]
+
+_INSPECT_NS: Final = 1_000_000_000
+_ABANDONED: Final = " abandoned"
+_new_round: Final = tuple.__new__  # Round(...) would be a further Python call
+
+
+def sell(
+    engine: Sender,
+    profile: StockProfile,
+    cart: Mapping[Any, int],
+    id: Name | None,
+    customer: Name | None,
+    limit: int | None,
+    ttl: Seconds | None = None,
+) -> Generator[Step, Any, dict[Any, int]]:
+    """Take a cart, or with ``ttl`` reserve it. Returns what is left of its articles.
+
+    The first copy of a usual sale is sent here, for the rows "take" of the meter. Whatever is unusual goes on
+    in `_sell`, with the same sender and number.
+    """
+    order = b"" if id is None else checked_name(id, "id")
+    is_usual = (
+        customer is None
+        and limit is None
+        and profile.allows_usual
+        and type(cart) is dict
+        and len(cart) <= MOST_IN_VOTE
+        and now_ns() < profile.inspect_ns
+    )
+    try:
+        request = usual_request(profile, *cart, *cart.values(), ttl) if is_usual else None
+    except TypeError:
+        request = None  # `_sell` names the argument, also one that has no hash
+    if request is None:
+        return (yield from _sell(engine, profile, cart, order, customer, limit, ttl))
+
+    idle = idle_senders()
+    try:
+        sender = idle.pop()
+    except IndexError:
+        sender = new_sender()
+    try:
+        articles, _, key_count, head, tail = request
+        number = next(numbers)
+        arguments = (
+            profile.records + order,
+            key_count,
+            NUMBER_AND_ID % (head, number, len(order), order, tail),
+        )
+        spec = profile.spec
+        votes = spec.confirmed(engine) if spec.confirmation else engine.votes()
+        receipt = profile.receipts + sender
+        yield _new_round(Round, (votes, STOCK_TAKE_AS_USUAL, receipt, arguments, 1, spec.node_timeout_ns, -1))
+
+        answer = votes.outcomes()[0][1]
+        if votes.verdict != GRANTED or answer == "LONG":
+            first = FirstCopy(sender, number, votes)
+            return (yield from _sell(engine, profile, cart, order, None, None, ttl, first))
+    finally:
+        idle.append(sender)
+
+    word, _, details = answer.partition(" ")
+    if word != "DONE":
+        raise error_for(answer, profile, request, order)
+    if len(articles) == 1:
+        return {articles[0]: int(details)}
+    return counts_in(details, request)
+
+
+def reserve(
+    engine: Sender,
+    profile: StockProfile,
+    cart: Mapping[Any, int],
+    id: Name,
+    customer: Name | None,
+    limit: int | None,
+    ttl: Seconds,
+) -> Generator[Step, Any, dict[Any, int]]:
+    """As `sell`, for which a missing id or time would mean another call."""
+    if id is None:
+        checked_name(id, "id")
+    if ttl is None:
+        milliseconds(ttl, "ttl")
+    return sell(engine, profile, cart, id, customer, limit, ttl)
+
+
+def _sell(
+    engine: Sender,
+    profile: StockProfile,
+    cart: Mapping[Any, int],
+    order: bytes,
+    customer: Name | None,
+    limit: int | None,
+    ttl: Seconds | None,
+    first: FirstCopy | None = None,
+) -> Generator[Step, Any, dict[Any, int]]:
+    checked = checked_cart(cart)
+    ttl_ms = None if ttl is None else milliseconds(ttl, "ttl")
+    buyer = b"" if customer is None else checked_name(customer, "customer")
+    options: dict[str, str | int] = {"customer": buyer.decode()} if buyer else {}
+    if limit is not None:
+        if not buyer:
+            raise ValueError("limit needs customer=, who is limited")
+        options["limit"] = checked_quantity(limit, "limit")
+    inspects = now_ns() >= profile.inspect_ns
+    if inspects:
+        options["inspects"] = True
+    request = pack_request(profile, checked, options, ttl_ms=ttl_ms)
+
+    if profile.abandoned is not None and first is None:
+        yield from _settle(engine, profile)
+    is_settling = profile.abandoned is not None
+
+    answer = yield from send_change(engine, profile, STOCK_TAKE, request, order, first=first)
+    if answer.endswith(_ABANDONED):
+        answer = answer.removesuffix(_ABANDONED)
+        profile.abandoned = profile.abandoned or []
+        profile.inspect_ns = 0
+    elif inspects and not is_settling:
+        profile.inspect_ns = now_ns() + _INSPECT_NS
+
+    word, _, details = answer.partition(" ")
+    if word != "DONE":
+        raise error_for(answer, profile, request, order, buyer)
+    return counts_in(details, request)
+
+
+def _settle(engine: Sender, profile: StockProfile) -> Generator[Step, Any, None]:
+    """Put back the expired goods of some articles that nobody asks for, so that their holds are deleted."""
+    articles = profile.abandoned or []
+    profile.abandoned = None
+    try:
+        request = pack_request(profile, with_articles(NO_CART, articles), {})
+        answer = yield from send_change(engine, profile, STOCK_SETTLE, request, is_long=True, matters=False)
+    except (LockError, ValueError):
+        return  # the search comes round to these articles again
+
+    word, _, found = answer.partition(" ")
+    if word == "DONE":
+        profile.abandoned = list(json.loads(found)) or None
