@@ -1,47 +1,32 @@
 """Fixtures for `Stock` and `RateLimiter`."""
 
-import re
-
 import pytest
-import redis
 
-from redbolt._lock.script_base import ScriptBase
+from redbolt.local import LocalNode
+from tests.support.server_clock import ServerClock
 
 
 @pytest.fixture
-def new_stock(actors, valkey):
-    """Makes a stock for threads or tasks: ``new_stock(url, **options)``."""
+def new_stock(actors, valkey, request):
+    """Makes a stock for threads or tasks: ``new_stock(url, **options)``.
 
-    def make(url=valkey.url, **options):
+    Its server is `valkey` by default, or `node` in a test that has the `server_clock`.
+    """
+    has_clock = "server_clock" in request.fixturenames
+    default = request.getfixturevalue("server_clock") if has_clock else valkey
+
+    def make(url=default.url, **options):
         return actors.classes.Stock(url, **{"engine": actors.engine_kind, "node_timeout": 5} | options)
 
     return make
 
 
-class ServerClock:
-    """Has the scripts read ``ms`` in place of the server's clock. Only keys still expire by the real one."""
-
-    def __init__(self, client):
-        self.ms = 1_800_000_000_000
-        self.client = client
-
-    def ask(self, engine, command, key, arguments, *_):
-        text, count, packed = command.variants[-1][1], arguments[1], arguments[2]
-        time = b"{%d, %d}" % (self.ms // 1000, self.ms % 1000 * 1000)
-        assert text.count(b"call('time')") == 1
-        words, at = list(filter(None, arguments[:1])), 4
-        while head := re.compile(rb"\$(\d+)\r\n").match(packed, at):
-            at = head.end() + int(head[1]) + 2
-            words.append(packed[head.end() : at - 2])
-        answer = self.client.eval(text.replace(b"call('time')", time), count, key, *words)
-        return (self.client.get(key).partition(b" ")[2] if answer == b"LONG" else answer).decode()
-        yield
-
-
 @pytest.fixture
 def server_clock(node, monkeypatch):
-    """A `ServerClock` on each kind of server. The scripts are sent by redis-py."""
-    with redis.Redis.from_url(node.url) as client:
-        clock = ServerClock(client)
-        monkeypatch.setattr(ScriptBase, "_ask", clock.ask)
+    """A `ServerClock` in front of each kind of server. During the test, ``node.url`` leads through it."""
+    direct_url = LocalNode.url.fget
+    with ServerClock(node) as clock:
+        monkeypatch.setattr(
+            LocalNode, "url", property(lambda one: clock.url if one is node else direct_url(one))
+        )
         yield clock

@@ -121,11 +121,16 @@ class Middlebox:
                 self._end(end, other)
             return
         try:
-            other.sendall(data)
+            is_from_client = end.getsockname()[1] == self.port
+            other.sendall(self._for_server(end, data) if is_from_client else data)
         except OSError:
             data = b""
         if not data:
             self._end(end, other)
+
+    def _for_server(self, client: socket.socket, data: bytes) -> bytes:
+        """What the server gets for some bytes of a client. A subclass may edit them."""
+        return data
 
     def _end(self, *ends: socket.socket) -> None:
         for end in ends:
