@@ -1,6 +1,6 @@
-"""What the locks of this process do: events for observers, and statistics.
+"""What the locks, stocks and rate limiters of this process do: events for observers, and statistics.
 
-Nothing is measured or counted until `observe` or `stats` is called.
+Nothing is measured or counted until `observe`, `observe_calls` or `stats` is called.
 """
 
 from __future__ import annotations
@@ -10,19 +10,36 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, get_args
 
 from redbolt._base import events, process
-from redbolt._base.events import Event, Observer
+from redbolt._base.events import Call, CallObserver, Event, Observer, Outcome
 from redbolt._base.events import What as What
 
-__all__ = ["BOUNDS", "Counts", "Event", "Histogram", "Stats", "group_of", "label_for", "observe", "stats"]
+__all__ = [
+    "BOUNDS",
+    "OUTCOMES",
+    "Call",
+    "CallCounts",
+    "Counts",
+    "Event",
+    "Histogram",
+    "Outcome",
+    "Stats",
+    "group_of",
+    "label_for",
+    "observe",
+    "observe_calls",
+    "stats",
+]
 
 BOUNDS: Final = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60,
     300,
 )  # fmt: skip
 """Upper bounds of the histogram buckets in seconds. Longer durations go into an overflow bucket."""
+OUTCOMES: Final[tuple[Outcome, ...]] = get_args(Outcome)
+"""The values of `Call.outcome`."""
 _MOST_GROUPS: Final = 200
 
 
@@ -61,6 +78,8 @@ def observe(observer: Observer) -> Callable[[], None]:
     It runs synchronously in the thread that uses the lock. Its exceptions are logged; those of a signal
     handler propagate to the caller. It may use locks, whose events are not reported.
 
+    Of a `Stock` or a `RateLimiter` it gets only "failed"; `observe_calls` reports all their calls.
+
     Returns:
         A function that stops the reporting.
     """
@@ -77,6 +96,31 @@ def observe(observer: Observer) -> Callable[[], None]:
 def _change(change: Callable[[tuple[Observer, ...]], tuple[Observer, ...]]) -> None:
     with _changing:
         events.observers = change(events.observers)
+        events.has_observers = bool(events.observers or events.call_observers)
+
+
+def observe_calls(observer: CallObserver) -> Callable[[], None]:
+    """Call an observer with each `Call` of all stocks and rate limiters in this process, when it has ended.
+
+    It runs as an observer of `observe` does. The calls that it makes itself are not reported.
+
+    Returns:
+        A function that stops the reporting.
+    """
+    if not callable(observer):
+        raise TypeError(f"the observer must be callable, not {type(observer).__name__}")
+    _change_for_calls(lambda now: (*now, observer))
+
+    def stop() -> None:
+        _change_for_calls(lambda now: tuple(one for one in now if one is not observer))
+
+    return stop
+
+
+def _change_for_calls(change: Callable[[tuple[CallObserver, ...]], tuple[CallObserver, ...]]) -> None:
+    with _changing:
+        events.call_observers = change(events.call_observers)
+        events.has_observers = bool(events.observers or events.call_observers)
 
 
 # ---- statistics ----
@@ -145,17 +189,38 @@ class Counts:
 
 
 @dataclass
+class CallCounts:
+    """The calls of one method of all stocks, or of all rate limiters.
+
+    Attributes:
+        outcomes: how often each `Call.outcome` has occurred.
+        seconds: how long the calls took, whatever their outcome.
+    """
+
+    outcomes: Counter[Outcome] = field(default_factory=Counter)
+    seconds: Histogram = field(default_factory=Histogram)
+
+    def add(self, call: Call) -> None:
+        """Count a call."""
+        self.outcomes[call.outcome] += 1
+        self.seconds.add(call.seconds)
+
+
+@dataclass
 class Stats(Counts):
-    """What all locks of the process have done.
+    """What all locks, stocks and rate limiters of the process have done.
 
     Attributes:
         groups: the same for locks with similar names; see `group_of`. After the first 200 groups, all others
             count as "...".
         faults: how often each server could not answer.
+        calls: the calls of stocks and rate limiters, by class and method, such as "Stock.take". Those that
+            the server has failed also count in ``failed`` and ``faults``.
     """
 
     groups: dict[str, Counts] = field(default_factory=dict)
     faults: Counter[str] = field(default_factory=Counter)
+    calls: dict[str, CallCounts] = field(default_factory=dict)
 
     def add(self, event: Event) -> None:
         """Count an event."""
@@ -166,6 +231,11 @@ class Stats(Counts):
         (self.groups.get(group) or self.groups.setdefault(group, Counts())).add(event)
         if event.faults:
             self.faults.update(event.faults.keys())
+
+    def add_call(self, call: Call) -> None:
+        """Count a call of a stock or a rate limiter."""
+        key = f"{call.type}.{call.method}"
+        (self.calls.get(key) or self.calls.setdefault(key, CallCounts())).add(call)
 
 
 class _Collector:
@@ -181,6 +251,10 @@ class _Collector:
         with self._lock:
             self._stats.add(event)
 
+    def add_call(self, call: Call) -> None:
+        with self._lock:
+            self._stats.add_call(call)
+
     def read(self) -> Stats:
         from copy import deepcopy
 
@@ -192,11 +266,14 @@ _collectors: list[_Collector] = []
 
 
 def stats() -> Stats:
-    """Return what the locks of this process have done since the first call, which begins to count."""
+    """Return what the locks, stocks and rate limiters of this process have done since the first call, which
+    begins to count.
+    """
     with _changing:
         if not _collectors:
             _collectors.append(_Collector())
             observe(_collectors[0])
+            observe_calls(_collectors[0].add_call)
     return _collectors[0].read()
 
 

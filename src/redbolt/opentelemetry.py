@@ -1,4 +1,4 @@
-"""Metrics of all locks of the process for OpenTelemetry. Needs the extra ``opentelemetry``.
+"""Metrics of all locks, stocks and rate limiters for OpenTelemetry. Needs the extra ``opentelemetry``.
 
 import redbolt.opentelemetry
 
@@ -13,7 +13,7 @@ from typing import Any
 
 import redbolt
 from redbolt._base.extras import missing_extra
-from redbolt.monitoring import BOUNDS, Event, group_of, label_for, observe
+from redbolt.monitoring import BOUNDS, OUTCOMES, Call, Event, group_of, label_for, observe, observe_calls
 
 try:
     from opentelemetry.metrics import MeterProvider, get_meter_provider
@@ -26,7 +26,7 @@ __all__ = ["export"]
 def export(
     provider: MeterProvider | None = None, group: Callable[[str], str] = group_of
 ) -> Callable[[], None]:
-    """Start exporting metrics for all locks of this process.
+    """Start exporting metrics for all locks, stocks and rate limiters of this process.
 
     Before OpenTelemetry 1.30 a library cannot suggest histogram buckets: set them with a view there.
 
@@ -56,7 +56,12 @@ def export(
         "redbolt.wait", "s", "How long callers have waited for a lock that they got", **buckets
     )
     held = meter.create_histogram("redbolt.hold", "s", "How long locks were held", **buckets)
+    calls = meter.create_counter("redbolt.calls", "1", "Calls of stocks and rate limiters")
+    durations = meter.create_histogram(
+        "redbolt.call", "s", "How long calls of stocks and rate limiters took", **buckets
+    )
     seen: set[tuple[str, str]] = set()
+    seen_methods: set[tuple[str, str]] = set()
     label = label_for(group)
 
     def note(event: Event) -> None:
@@ -78,4 +83,21 @@ def export(
         for node in event.faults:
             faults.add(1, {"node": node})
 
-    return observe(note)
+    def note_call(call: Call) -> None:
+        values = {"type": call.type, "method": call.method}
+        if (call.type, call.method) not in seen_methods:
+            seen_methods.add((call.type, call.method))
+            for outcome in OUTCOMES:
+                calls.add(0, values | {"outcome": outcome})
+
+        calls.add(1, values | {"outcome": call.outcome})
+        durations.record(call.seconds, values)
+
+    stop = observe(note)
+    stop_calls = observe_calls(note_call)
+
+    def end() -> None:
+        stop()
+        stop_calls()
+
+    return end

@@ -1,4 +1,4 @@
-"""Metrics of all locks of the process for Prometheus. Needs the extra ``prometheus``.
+"""Metrics of all locks, stocks and rate limiters for Prometheus. Needs the extra ``prometheus``.
 
 import redbolt.prometheus
 
@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import cache
 
 from redbolt._base.extras import missing_extra
-from redbolt.monitoring import BOUNDS, Event, group_of, label_for, observe
+from redbolt.monitoring import BOUNDS, OUTCOMES, Call, Event, group_of, label_for, observe, observe_calls
 
 try:
     from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram
@@ -25,7 +25,7 @@ __all__ = ["export"]
 def export(
     registry: CollectorRegistry = REGISTRY, group: Callable[[str], str] = group_of
 ) -> Callable[[], None]:
-    """Start exporting metrics for all locks of this process.
+    """Start exporting metrics for all locks, stocks and rate limiters of this process.
 
     Args:
         registry: where the metrics are registered. Default: the global registry.
@@ -41,7 +41,7 @@ def export(
     def counter(name: str, text: str, labels: tuple[str, ...] = labels) -> Counter:
         return Counter(f"redbolt_{name}", text, labels, registry=registry)
 
-    def times(name: str, text: str) -> Histogram:
+    def times(name: str, text: str, labels: tuple[str, ...] = labels) -> Histogram:
         return Histogram(f"redbolt_{name}_seconds", text, labels, buckets=BOUNDS, registry=registry)
 
     counters = {
@@ -53,6 +53,8 @@ def export(
     faults = counter("node_faults", "How often a server could not answer", ("node",))
     waited = times("wait", "How long callers have waited for a lock that they got")
     held = times("hold", "How long locks were held")
+    calls = counter("calls", "Calls of stocks and rate limiters", ("type", "method", "outcome"))
+    durations = times("call", "How long calls of stocks and rate limiters took", ("type", "method"))
     label = label_for(group)
 
     @cache
@@ -77,11 +79,24 @@ def export(
         for node in nodes:
             faults.labels(node).inc()
 
+    @cache
+    def call_series(kind: str, method: str) -> tuple[dict[str, Counter], Histogram]:
+        # Each outcome begins at 0, as in `series`.
+        outcomes: dict[str, Counter] = {outcome: calls.labels(kind, method, outcome) for outcome in OUTCOMES}
+        return outcomes, durations.labels(kind, method)
+
+    def note_call(call: Call) -> None:
+        outcomes, seconds = call_series(call.type, call.method)
+        outcomes[call.outcome].inc()
+        seconds.observe(call.seconds)
+
     stop = observe(note)
+    stop_calls = observe_calls(note_call)
 
     def end() -> None:
         stop()
-        for metric in (*counters.values(), renewed, faults, waited, held):
+        stop_calls()
+        for metric in (*counters.values(), renewed, faults, waited, held, calls, durations):
             with suppress(KeyError):  # it was removed before
                 registry.unregister(metric)
 

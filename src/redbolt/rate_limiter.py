@@ -9,10 +9,12 @@ from dataclasses import dataclass
 from functools import lru_cache, wraps
 from typing import Any, Final, Self, TypeAlias, TypeVar, Unpack, cast
 
+from redbolt._base import events
 from redbolt._base.arguments import Seconds, milliseconds, seconds_text, whole
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine.drivers import Sender, Sleep, Step, run, run_async
+from redbolt._lock.call_reports import CallReport
 from redbolt._lock.script_base import ScriptBase
 from redbolt._lock.script_calls import ScriptCall, ask
 from redbolt._profile.keywords import RateLimiterKeywords
@@ -81,9 +83,22 @@ class _Limiter(ScriptBase):
         self._most, self._limits = _checked(limits)
 
     def _steps(
-        self, engine: Sender, weight: int, blocking: bool | None, blocking_timeout: Seconds | None
+        self,
+        engine: Sender,
+        weight: int,
+        blocking: bool | None,
+        blocking_timeout: Seconds | None,
+        is_reported: bool = False,
     ) -> Generator[Step, Any, Admission]:
         """Book a time, and sleep until then. After a lost reply it books again, which wastes a booking."""
+        if events.has_observers and not is_reported:
+            with CallReport(self, "acquire") as report:
+                admission = yield from self._steps(
+                    engine, weight, blocking, blocking_timeout, is_reported=True
+                )
+                report.outcome = "done" if admission else "rate_limited"
+            return admission
+
         lock, weight = self._lock, whole(weight, "weight")
         if not 0 < weight <= self._most:
             raise ValueError(f"weight must be from 1 to {self._most}, the lowest limit of {self!r}")

@@ -1,31 +1,64 @@
-"""Events for the observers of `redbolt.observe`.
+"""Events for the observers of `redbolt.observe` and `redbolt.monitoring.observe_calls`.
 
 Callers test ``if events.observers:`` first, so that a program without observers pays for no call. An observer
-can be interrupted, so an acquisition is reported inside the ``try`` that undoes it.
+can be interrupted, so an acquisition is reported inside the ``try`` that undoes it. A stock or a rate
+limiter has events for both kinds of observers, and tests ``events.has_observers``.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
-from typing import Any, Literal, NamedTuple, Protocol, TypeAlias
+from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from redbolt._base.clock import now_ns
 from redbolt._base.interrupts import is_interrupt
 
-__all__ = ["Event", "Observer", "Source", "What", "observers", "report"]
+__all__ = [
+    "Call",
+    "CallObserver",
+    "Event",
+    "Observer",
+    "Outcome",
+    "Source",
+    "What",
+    "call_observers",
+    "has_observers",
+    "notify",
+    "observers",
+    "report",
+]
 
 What: TypeAlias = Literal["acquired", "refused", "released", "lost", "failed"]
 Observer: TypeAlias = "Callable[[Event], object]"
+Outcome: TypeAlias = Literal[
+    "done",
+    "out_of_stock",
+    "over_limit",
+    "mismatch",
+    "ended",
+    "lock_timeout",
+    "rate_limited",
+    "unknown",
+    "failed",
+    "invalid",
+    "interrupted",
+]
+CallObserver: TypeAlias = "Callable[[Call], object]"
+_Event = TypeVar("_Event")
 
 observers: tuple[Observer, ...] = ()
+call_observers: tuple[CallObserver, ...] = ()
+has_observers = False  # of either kind
 _notifying: ContextVar[bool] = ContextVar("redbolt_notifying", default=False)
 _log = logging.getLogger("redbolt")
 
 
 class Event(NamedTuple):
     """Something that a lock of this process has done.
+
+    A `Stock` or a `RateLimiter` has only the event "failed", with the name of its class as ``name``.
 
     Attributes:
         what: "acquired"; "refused": somebody else had the lock, for as long as the caller has waited;
@@ -47,7 +80,33 @@ class Event(NamedTuple):
     lock: Any = None
 
 
-Event.__module__ = "redbolt.monitoring"  # its public name, also in pickles
+class Call(NamedTuple):
+    """A call of a `Stock` or a `RateLimiter` of this process that has ended.
+
+    Attributes:
+        method: such as "take". ``with`` and the decorator of a rate limiter count as "acquire".
+        outcome: "done": it has returned; "rate_limited": a rate limiter has refused it; "out_of_stock",
+            "over_limit", "mismatch", "ended", "lock_timeout", "unknown": it has raised `OutOfStock`,
+            `OverLimit`, `OrderMismatch`, `OrderEnded`, `LockTimeout` or `OutcomeUnknown`; "failed":
+            `NodesUnavailable` or `SetupError`; "invalid": ValueError or TypeError; "interrupted": any other
+            exception, such as a cancellation.
+        name: the prefix of the stock followed by ``*``, or the key of the rate limiter.
+        type: the name of its class.
+        seconds: how long the call took, with any wait for locks or for its turn.
+        faults: the server and why it could not answer; for "failed" and "unknown".
+        source: the stock or the rate limiter.
+    """
+
+    method: str
+    outcome: Outcome
+    name: str
+    type: str
+    seconds: float
+    faults: Mapping[str, str] = {}
+    source: Any = None
+
+
+Event.__module__ = Call.__module__ = "redbolt.monitoring"  # their public names, also in pickles
 
 
 class Source(Protocol):
@@ -68,17 +127,23 @@ def report(
     ended_ns: int = 0,
 ) -> None:
     """Tell the observers of a wait or a hold, which by default ends now. ``causes`` are those of an error."""
-    if _notifying.get():  # an observer uses a lock itself
-        return
     seconds, faults = ((ended_ns or now_ns()) - began_ns) / 1e9, lock._node_faults()
     if causes:
         faults.update(causes)
     name = lock._key.decode("utf-8", "backslashreplace")
     # Event(...) would be a further Python call.
     event = tuple.__new__(Event, (what, name, type(lock).__name__, seconds, renewals, faults, lock))
+    notify(observers, event)
+
+
+def notify(receivers: Iterable[Callable[[_Event], object]], event: _Event) -> None:
+    """Call each observer, and log its exceptions."""
+    if _notifying.get():  # an observer uses a lock itself
+        return
+
     try:
         _notifying.set(True)
-        for observer in observers:
+        for observer in receivers:
             try:
                 observer(event)
             except Exception as error:

@@ -1,0 +1,69 @@
+"""Turns the outcome of a call of a `Stock` or a `RateLimiter` into an event. Used only with observers."""
+
+from __future__ import annotations
+
+from types import TracebackType
+from typing import Final, Self
+
+from redbolt import errors
+from redbolt._base import events
+from redbolt._base.clock import now_ns
+from redbolt._base.events import Call, Event, Outcome
+from redbolt._base.interrupts import is_interrupt
+from redbolt._lock.script_base import ScriptBase
+
+__all__ = ["CallReport"]
+
+_OUTCOMES: Final[dict[type[Exception], Outcome]] = {
+    errors.OverLimit: "over_limit",  # before its base class
+    errors.OutOfStock: "out_of_stock",
+    errors.OrderMismatch: "mismatch",
+    errors.OrderEnded: "ended",
+    errors.LockTimeout: "lock_timeout",
+    errors.OutcomeUnknown: "unknown",
+    errors.LockError: "failed",
+    ValueError: "invalid",
+    TypeError: "invalid",
+}
+
+
+class CallReport:
+    """Reports the ``with`` block as one call.
+
+    Attributes:
+        outcome: what is reported unless the block raises an exception.
+    """
+
+    def __init__(self, source: ScriptBase, call: str) -> None:
+        self.outcome: Outcome = "done"
+        self._source = source
+        self._call = call
+        self._began_ns = now_ns()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
+        if isinstance(error, GeneratorExit):
+            return  # the garbage collector is closing a task, anywhere in another thread's work
+
+        seconds = (now_ns() - self._began_ns) / 1e9
+        outcome = self.outcome if error is None else _outcome_of(error)
+        lock = self._source._lock
+        type_name = type(self._source).__name__
+
+        faults: dict[str, str] = {}
+        if outcome in ("failed", "unknown"):
+            faults = lock._node_faults() | getattr(error, "causes", {})
+            # The name of this event becomes a label, and the key of a limiter is often that of a user.
+            events.notify(events.observers, Event("failed", type_name, type_name, seconds, 0, faults, lock))
+
+        name = lock._key.decode("utf-8", "backslashreplace")
+        call = Call(self._call, outcome, name, type_name, seconds, faults, self._source)
+        events.notify(events.call_observers, call)
+
+
+def _outcome_of(error: BaseException) -> Outcome:
+    if not isinstance(error, Exception) or is_interrupt(error):
+        return "interrupted"
+    return next((outcome for kind, outcome in _OUTCOMES.items() if isinstance(error, kind)), "interrupted")
