@@ -66,7 +66,7 @@ def test_dashboard_asks_for_metrics_that_exist() -> None:
     }
     stop()  # observers of a whole process would change what later tests see
     asked = set(re.findall(r"\bredbolt_\w+", (ROOT / "examples" / "grafana.json").read_text()))
-    assert len(asked) == 7
+    assert len(asked) == 9
     assert asked <= exported
 
 

@@ -413,6 +413,7 @@ def counting(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(monitoring, "_collectors", [])
     yield
     monitoring._change(lambda observers: ())
+    monitoring._change_for_calls(lambda observers: ())
 
 
 def test_an_observer_that_uses_a_lock(engine_kind: str, valkey: LocalNode, events: list[Event]) -> None:

@@ -45,7 +45,7 @@ class CallReport:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
         if isinstance(error, GeneratorExit):
-            return  # the garbage collector is closing a task, anywhere in another thread's work
+            return  # the garbage collector is closing a task, in the middle of other work
 
         seconds = (now_ns() - self._began_ns) / 1e9
         outcome = self.outcome if error is None else _outcome_of(error)
