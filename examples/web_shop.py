@@ -1,4 +1,7 @@
-"""A flash sale under gunicorn: buyers reserve a chair and pay, and a worker copies the log to SQLite."""
+"""A flash sale under gunicorn: buyers reserve chairs and pay, and a worker copies the log to SQLite.
+
+Webhooks come twice, late and in the wrong order. Carts change, a chair is returned, the warehouse recounts.
+"""
 
 import json
 import socket
@@ -7,11 +10,12 @@ import subprocess
 import sys
 import tempfile
 import time
-import uuid
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
+from itertools import cycle
 from pathlib import Path
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
@@ -20,17 +24,13 @@ import redis
 import redbolt
 from redbolt.local import LocalNodes
 
-CHAIRS, LIMIT = 50, 2  # in all, and for each customer
+CHAIRS = 50
+BROKEN = 3  # of these, as a recount finds
+LIMIT = 2  # for each customer
 TTL = 2  # seconds that a cart is reserved; a real shop gives minutes
 LOG = "stock-log"
 
 # ---- the shop ----
-
-
-def charge(order: str, card: str) -> bool:
-    """Stands for a payment provider. It gets the order as its idempotency key, so it charges once."""
-    time.sleep(0.01)
-    return card == "good"
 
 
 def reserve(stock: redbolt.Stock, order: str, customer: str) -> str:
@@ -38,31 +38,81 @@ def reserve(stock: redbolt.Stock, order: str, customer: str) -> str:
     return "reserved"
 
 
-def pay(stock: redbolt.Stock, order: str, card: str) -> str:
+def change(stock: redbolt.Stock, order: str, chairs: int) -> str:
+    stock.change(order, {"chair": chairs})  # if this is refused, the buyer keeps the old cart
+    return "changed"
+
+
+def checkout(stock: redbolt.Stock, order: str) -> str:
+    """Send the buyer to the payment provider. From here on, a real shop refuses to change the cart."""
     stock.extend(order, "10m")  # raises if the cart has expired, before any money moves
-    if not charge(order, card):
-        stock.cancel(order)
-        return "declined"
-    stock.confirm(order)  # raises if the payment took over ten minutes: a real shop then refunds it
+    return "checked out"
+
+
+def recount(stock: redbolt.Stock, report: str, chairs: int) -> str:
+    """The warehouse reports its unsold chairs, reserved ones included."""
+    stock.set({"chair": chairs}, id=report)  # with an id, a late repeat does not undo the sales since
+    return "recounted"
+
+
+# The next three are webhooks. Each may come twice, late, or before an earlier one.
+
+
+def payment_succeeded(stock: redbolt.Stock, order: str) -> str:
+    try:
+        stock.confirm(order)
+    except redbolt.OrderEnded as error:
+        if error.state == "unknown":  # a forgotten order may have been delivered
+            raise
+        pay_back(order)  # its chairs may belong to somebody else by now
+        return "paid back"
     return "paid"
 
 
+def payment_failed(stock: redbolt.Stock, order: str) -> str:
+    # Not cancel(): if a second card has paid meanwhile, that would put the paid chairs up for sale.
+    return "released" if stock.release(order) else "ignored"
+
+
+def parcel_returned(stock: redbolt.Stock, order: str, parcel: str, chairs: int) -> str:
+    # Before the payment's webhook this raises OrderMismatch, so the sender tries again later.
+    stock.refund(order, {"chair": chairs}, id=parcel)
+    return "returned"
+
+
+def pay_back(order: str) -> None:
+    """Stands for the payment provider. It pays back what is left of a payment, so a repeat pays nothing."""
+
+
+VIEWS: dict[str, Callable[..., str]] = {
+    "/reserve": reserve,
+    "/change": change,
+    "/checkout": checkout,
+    "/recount": recount,
+    "/paid": payment_succeeded,
+    "/failed": payment_failed,
+    "/returned": parcel_returned,
+}
+
+
 def shop(url: str) -> WSGIApplication:
-    """The application of each gunicorn worker."""
+    """The application of each gunicorn worker. A real one also checks who sends each request."""
     stock = redbolt.Stock(url, log=LOG)
 
     def application(request: WSGIEnvironment, respond: StartResponse) -> list[bytes]:
-        view = {"/reserve": reserve, "/pay": pay}[request["PATH_INFO"]]
+        view = VIEWS[request["PATH_INFO"]]
         try:
             status, answer = "200 OK", view(stock, **json.load(request["wsgi.input"]))
         except redbolt.OverLimit:
             status, answer = "403 Forbidden", "over the limit"
         except redbolt.OutOfStock:
             status, answer = "409 Conflict", "sold out"
+        except redbolt.OrderMismatch:
+            status, answer = "409 Conflict", "does not match the order"
         except redbolt.OrderEnded as error:
             status, answer = "410 Gone", error.state
         except (redbolt.OutcomeUnknown, redbolt.NodesUnavailable):
-            status, answer = "503 Service Unavailable", "try again"  # safe, since the order has an id
+            status, answer = "503 Service Unavailable", "try again"  # safe, since each call has an id
         respond(status, [("Content-Type", "text/plain")])
         return [answer.encode()]
 
@@ -72,10 +122,27 @@ def shop(url: str) -> WSGIApplication:
 # ---- the worker that fills the database ----
 
 SCHEMA = """
-CREATE TABLE changes (event TEXT, order_id TEXT, customer TEXT, article TEXT, quantity INTEGER);
+CREATE TABLE changes (
+    event TEXT, order_id TEXT, customer TEXT, article TEXT,
+    quantity INTEGER,  -- in the event's cart
+    change INTEGER     -- of what is for sale
+);
 CREATE TABLE position (last_id TEXT);
 INSERT INTO position VALUES ('0');
 """
+SIGNS = {"add": 1, "release": 1, "cancel": 1, "expire": 1, "refund": 1, "take": -1, "reserve": -1}
+
+
+def rows(entry: dict[str, str]) -> Iterator[tuple[str, str, str, str, int, int]]:
+    """The rows for an entry of the log: one for each article."""
+    cart = json.loads(entry["cart"])
+    if "change" in entry:  # a changed cart, or a recount
+        changes = json.loads(entry["change"])
+    else:
+        changes = {article: SIGNS.get(entry["event"], 0) * quantity for article, quantity in cart.items()}
+
+    for article, difference in changes.items():
+        yield entry["event"], entry["id"], entry["customer"], article, cart.get(article, 0), difference
 
 
 def copy_log(client: redis.Redis, database: sqlite3.Connection) -> bool:
@@ -84,72 +151,113 @@ def copy_log(client: redis.Redis, database: sqlite3.Connection) -> bool:
     streams = client.xread({LOG: last_id}, count=100, block=100)
     if not streams:
         return False
+
     with database:  # one transaction: the rows and the position are stored together, or not at all
         for last_id, entry in streams[0][1]:
-            for line in json.loads(entry["cart"]).items():
-                row = entry["event"], entry["id"], entry["customer"], *line
-                database.execute("INSERT INTO changes VALUES (?, ?, ?, ?, ?)", row)
+            database.executemany("INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?)", rows(entry))
             database.execute("UPDATE position SET last_id = ?", [last_id])
     client.xtrim(LOG, minid=last_id, approximate=False)  # only what the database has
     return True
 
 
-# ---- the buyers ----
+# ---- the buyers, the payment provider and the warehouse ----
+
+WEBHOOKS = [
+    ["/paid"],
+    ["/paid", "/paid"],
+    ["/paid", "/failed"],  # the failure of a first card is reported late
+    ["/failed", "/paid"],  # a second card pays after the chairs were released
+    ["/failed", "/failed"],
+]
 
 
-def buyers(port: int, stock: redbolt.Stock) -> dict[str, str]:
-    """Buy until all chairs are sold. Returns the last answer for each order."""
-    told: dict[str, str] = {}
+class Buyers:
+    """Sends the requests of a sale, and notes what came of them. An order has its customer's name."""
 
-    def post(path: str, order: str, **form: str) -> str:
-        told[order] = "try again"
-        while told[order] == "try again":
-            with closing(HTTPConnection("127.0.0.1", port)) as connection:
-                connection.request("POST", path, json.dumps({"order": order, **form}))
-                told[order] = connection.getresponse().read().decode()
-        return told[order]
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self.told: defaultdict[str, list[str]] = defaultdict(list)  # the answers for each order
+        self.owned: Counter[str] = Counter()  # the chairs that each order has paid for and kept
 
-    def buy(customer: str, card: str = "good") -> str:
-        order = str(uuid.uuid4())
-        answer = post("/reserve", order, customer=customer)
-        return post("/pay", order, card=card) if answer == "reserved" else answer
+    def post(self, path: str, **form: object) -> str:
+        answer = "try again"
+        while answer == "try again":
+            with closing(HTTPConnection("127.0.0.1", self.port)) as connection:
+                connection.request("POST", path, json.dumps(form))
+                answer = connection.getresponse().read().decode()
+        return answer
 
-    while buy("reseller") != "over the limit":
-        pass
-    abandoned = [f"abandoned-{number}" for number in range(10)]
-    for order in abandoned:
-        post("/reserve", order, customer=f"owner of {order}")
-    with ThreadPoolExecutor(20) as crowd:
-        list(crowd.map(buy, [f"early-{number}" for number in range(100)], ["bad", *["good"] * 4] * 20))
-    time.sleep(TTL)  # the abandoned carts expire, with no job that sweeps them
-    while stock.available("chair"):
-        buy(f"late-{len(told)}")
-    for order in abandoned:
-        post("/pay", order, card="good")  # too late
-    return told
+    def send(self, path: str, order: str, **form: object) -> str:
+        answer = self.post(path, order=order, **form)
+        self.told[order].append(answer)
+        return answer
+
+    def buy(self, order: str, webhooks: Sequence[str] = ("/paid",), chairs: int = 1) -> None:
+        if self.send("/reserve", order, customer=order) != "reserved":
+            return
+        if chairs > 1 and self.send("/change", order, chairs=chairs) != "changed":
+            chairs = 1
+        if self.send("/checkout", order) != "checked out":
+            return
+
+        for path in webhooks:
+            if self.send(path, order) == "paid":
+                self.owned[order] = chairs
+
+    def rush(self, name: str, size: int) -> None:
+        orders = [f"{name}-{number}" for number in range(size)]
+        with ThreadPoolExecutor(20) as crowd:
+            list(crowd.map(self.buy, orders, cycle(WEBHOOKS), cycle([1, 1, 2])))
+
+    def run(self, stock: redbolt.Stock) -> None:
+        """Buy until all chairs are sold."""
+        self.buy("reseller", chairs=LIMIT + 1)
+        self.buy("couple", chairs=2)
+        abandoned = [f"abandoned-{number}" for number in range(10)]
+        for order in abandoned:
+            self.send("/reserve", order, customer=order)
+        self.rush("early", 20)
+
+        on_the_shelf = CHAIRS - BROKEN - self.owned.total()
+        self.post("/recount", report="recount-1", chairs=on_the_shelf)
+        self.rush("noon", 80)
+
+        for _ in range(2):
+            self.send("/returned", "couple", parcel="parcel-1", chairs=1)
+        self.owned["couple"] -= 1
+        self.post("/recount", report="recount-1", chairs=on_the_shelf)  # a late repeat
+
+        time.sleep(TTL)  # the abandoned carts expire, with no job that sweeps them
+        while stock.available("chair"):
+            self.buy(f"late-{len(self.told)}")
+        for order in abandoned:
+            self.send("/paid", order)  # too late
 
 
-def sale(url: str, database: sqlite3.Connection) -> dict[str, str]:
-    """Run the shop, the buyers and the worker. Returns what the buyers were told."""
+def sale(url: str, database: sqlite3.Connection) -> Buyers:
+    """Run the shop, the buyers and the worker."""
     stock = redbolt.Stock(url, log=LOG)
     stock.add({"chair": CHAIRS}, id="delivery-1")
     database.executescript(SCHEMA)
+
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
+        buyers = Buyers(listener.getsockname()[1])
         command = [
             sys.executable, "-m", "gunicorn", f"web_shop:shop({url!r})", "--workers", "4",
             "--bind", f"fd://{listener.fileno()}", "--chdir", str(Path(__file__).parent),
             "--log-level", "warning", "--no-control-socket",
         ]  # fmt: skip
         server = subprocess.Popen(command, pass_fds=[listener.fileno()])
+
     try:
         with redis.Redis.from_url(url, decode_responses=True) as client, ThreadPoolExecutor(1) as pool:
-            buying = pool.submit(buyers, port, stock)
+            buying = pool.submit(buyers.run, stock)
             while not buying.done():
                 copy_log(client, database)
             while copy_log(client, database):
                 pass
-        return buying.result()
+        buying.result()
+        return buyers
     finally:
         server.terminate()
         server.wait()
@@ -161,10 +269,17 @@ def main() -> None:
         tempfile.TemporaryDirectory() as folder,
         closing(sqlite3.connect(Path(folder, "shop.db"))) as database,
     ):
-        told = Counter(sale(nodes[0].url, database).values())
-        chairs = dict(database.execute("SELECT event, SUM(quantity) FROM changes GROUP BY event"))
-        print("buyers were told:", ", ".join(f"{count} {answer}" for answer, count in sorted(told.items())))
-        print(f"SQLite: {chairs['add']} chairs added, {chairs['confirm']} sold, {chairs['expire']} expired")
+        buyers = sale(nodes[0].url, database)
+        told = Counter(answer for answers in buyers.told.values() for answer in answers)
+        print("answers:", ", ".join(f"{count} {answer}" for answer, count in sorted(told.items())))
+        print(f"buyers own {buyers.owned.total()} chairs")
+
+        quantity = dict(database.execute("SELECT event, SUM(quantity) FROM changes GROUP BY event"))
+        changed = dict(database.execute("SELECT event, SUM(change) FROM changes GROUP BY event"))
+        print(
+            f"SQLite: {quantity['add']} chairs added, {-changed['set']} broken, {quantity['confirm']} sold, "
+            f"{quantity['refund']} returned, {sum(changed.values())} left"
+        )
         print(f"chairs left: {redbolt.Stock(nodes[0].url).available('chair')}")
         redbolt.close()
 

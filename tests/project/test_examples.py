@@ -21,7 +21,10 @@ SHOWS = {
         *(f"{form} .* 50 carts sold, 10 tables and 2 chairs left: exact"
           for form in ("threads, transaction", "threads, update", "asyncio, update")),
     ],
-    "web_shop.py": ["1 over the limit, 50 paid", "SQLite: 50 chairs added, 50 sold", "chairs left: 0"],
+    "web_shop.py": [
+        "1 over the limit", "buyers own 47 chairs", "chairs left: 0",
+        "SQLite: 50 chairs added, 3 broken, 48 sold, 1 returned, 0 left",
+    ],
     "nightly_job.py": [
         "failed, the disk is full", "sent the report", "runs: 2, of which one failed",
     ],

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import io
+import json
+import random
 import runpy
 import sqlite3
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,6 +19,7 @@ import redis
 
 import redbolt
 from redbolt.local import LocalNodes
+from tests.support.clients import SLACK
 
 pytestmark = pytest.mark.slow
 
@@ -43,29 +48,135 @@ def database(tmp_path):
         yield database
 
 
+@pytest.fixture
+def stock(shop, url):
+    stock = redbolt.Stock(url, log=shop.LOG, node_timeout=60)
+    stock.add({"chair": shop.CHAIRS})
+    return stock
+
+
+@pytest.fixture
+def paid_back():
+    return set()
+
+
+@pytest.fixture
+def post(shop, url, paid_back):
+    """Calls the shop's application without HTTP. Carts last ten minutes; what is paid back is noted."""
+    shop.shop.__globals__.update(TTL=600, pay_back=paid_back.add)
+    application = shop.shop(url)
+
+    def post(path, **form):
+        answer = b"try again"
+        while answer == b"try again":
+            request = {"PATH_INFO": path, "wsgi.input": io.StringIO(json.dumps(form))}
+            [answer] = application(request, lambda status, headers: None)
+        return answer.decode()
+
+    return post
+
+
+def owned_by_sqlite(database):
+    """The chairs that each order has bought and not returned."""
+    query = "SELECT order_id, SUM(quantity) FROM changes WHERE event = ? GROUP BY order_id"
+    sold, returned = (Counter(dict(database.execute(query, [event]))) for event in ("confirm", "refund"))
+    return sold - returned
+
+
+def for_sale_by_sqlite(database):
+    return database.execute("SELECT SUM(change) FROM changes").fetchone()[0]
+
+
 def test_the_database_the_counts_and_the_buyers_agree(shop, url, client, database):
-    told = shop.sale(url, database)
-    rows = database.execute("SELECT event, order_id, customer, quantity FROM changes").fetchall()
+    buyers = shop.sale(url, database)
 
-    def logged(wanted):
-        return sorted(order for event, order, _, _ in rows if event == wanted)
+    def logged(event):
+        return sorted(
+            id for (id,) in database.execute("SELECT order_id FROM changes WHERE event = ?", [event])
+        )
 
-    def answered(*wanted):
-        return sorted(order for order, answer in told.items() if answer in wanted)
+    def answered(answer):
+        return sorted(order for order, answers in buyers.told.items() if answer in answers)
 
-    assert {"paid", "declined", "expired", "over the limit", "sold out"} <= set(told.values())
+    assert all(map(answered, ["released", "ignored", "over the limit", "sold out"]))
+    assert logged("reserve") == answered("reserved")
+    assert logged("change") == answered("changed")
     assert logged("confirm") == answered("paid")
-    assert logged("cancel") == answered("declined", "cancelled")
-    assert logged("reserve") == answered("paid", "declined", "cancelled", "expired")
-    assert {told[f"abandoned-{number}"] for number in range(10)} == {"expired"}
-    assert sum(quantity for event, _, _, quantity in rows if event == "expire") == len(answered("expired"))
-    assert len(answered("paid")) == shop.CHAIRS  # so the abandoned chairs were sold again
-    assert client.get("stock:chair") == "0"
-    bought = Counter(customer for event, _, customer, _ in rows if event == "confirm")
-    assert bought["reseller"] == max(bought.values()) == shop.LIMIT
+    assert logged("release") == answered("released")
+    assert logged("refund") == answered("returned") == ["couple"]
+    assert logged("set") == ["recount-1"]
+    assert {buyers.told[f"abandoned-{number}"][-1] for number in range(10)} == {"paid back"}
+
+    assert owned_by_sqlite(database) == buyers.owned
+    assert buyers.owned.total() == shop.CHAIRS - shop.BROKEN  # so the abandoned chairs were sold again
+    assert for_sale_by_sqlite(database) == int(client.get("stock:chair")) == 0
     assert [(id,) for id, _ in client.xrange(shop.LOG)] == database.execute(
         "SELECT * FROM position"
     ).fetchall()
+
+
+@pytest.mark.parametrize(
+    ("webhooks", "answers", "kept"),
+    [
+        ("paid paid", ["paid", "paid"], 2),
+        ("paid failed paid", ["paid", "ignored", "paid"], 2),
+        ("failed failed", ["released", "ignored"], 0),
+        ("failed paid paid", ["released", "paid back", "paid back"], 0),
+        ("paid returned returned paid failed", ["paid", "returned", "returned", "paid", "ignored"], 1),
+        ("returned paid returned", ["does not match the order", "paid", "returned"], 1),
+    ],
+)
+def test_webhooks_in_a_given_order(shop, stock, post, paid_back, webhooks, answers, kept):
+    post("/reserve", order="order", customer="ann")
+    post("/change", order="order", chairs=2)
+    forms = {"paid": {}, "failed": {}, "returned": {"parcel": "parcel", "chairs": 1}}
+
+    assert [post(f"/{name}", order="order", **forms[name]) for name in webhooks.split()] == answers
+    assert stock.counts(["chair"]) == {"chair": (shop.CHAIRS - kept, 0)}
+    assert bool(paid_back) == ("paid back" in answers)
+
+
+def test_the_payment_of_a_forgotten_order_is_not_paid_back(post, paid_back):
+    assert post("/paid", order="forgotten") == "unknown"
+    assert not paid_back
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_webhooks_race_with_each_other_with_buyers_and_with_a_recount(
+    shop, stock, post, paid_back, client, database, seed
+):
+    orders = [f"order-{number}" for number in range(20)]
+    requests = [("/recount", {"report": "recount", "chairs": 30})] * 3
+    for number, order in enumerate(orders):
+        assert post("/reserve", order=order, customer=order) == "reserved"
+        assert post("/change", order=order, chairs=2) == "changed"
+        requests += [("/paid", {"order": order}), ("/failed", {"order": order})] * 2
+        if number % 2:
+            requests += [("/returned", {"order": order, "parcel": f"parcel-{number}", "chairs": 1})] * 2
+    requests += [("/reserve", {"order": f"new-{number}", "customer": number}) for number in range(60)]
+    random.Random(seed).shuffle(requests)
+
+    with ThreadPoolExecutor(16) as pool:
+        sent = [(form.get("order"), pool.submit(post, path, **form)) for path, form in requests]
+        told = {(order, answer.result(60 * SLACK)) for order, answer in sent}
+    database.executescript(shop.SCHEMA)
+    while shop.copy_log(client, database):
+        pass
+
+    owned = Counter({order: 2 - ((order, "returned") in told) for order in orders if (order, "paid") in told})
+    assert owned
+    assert paid_back
+    assert paid_back == {*orders} - {*owned}  # each payer has either chairs or money
+    assert +Counter({order: stock.order(order).cart.get("chair", 0) for order in orders}) == owned
+    assert owned_by_sqlite(database) == owned
+
+    [(recounted,)] = database.execute("SELECT rowid FROM changes WHERE event = 'set'")
+    query = "SELECT event, SUM(quantity) FROM changes WHERE rowid > ? GROUP BY event"
+    since = Counter(dict(database.execute(query, [recounted])))
+    reserved = sum(answer == "reserved" for _, answer in told)
+    for_sale = 30 - since["confirm"] + since["refund"] - reserved
+    assert stock.counts(["chair"])["chair"].reserved == reserved
+    assert for_sale_by_sqlite(database) == int(client.get("stock:chair")) == for_sale
 
 
 @pytest.mark.parametrize("crash", ["before the commit", "before the trim"])
