@@ -40,6 +40,7 @@ COLUMNS = (
     ("x 8 workers", "of_few", "{:.2f}"),
     ("x python-redis-lock", "speed_peer", RANGE),
     ("x Lua script", "speed_script", RANGE),
+    ("x script with an id", "speed_script_with_id", RANGE),
     ("x transaction", "speed_transaction", RANGE),
     ("x alone", "alone", RANGE),
     ("starved", "starved", "{:,}"),

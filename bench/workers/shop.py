@@ -18,12 +18,22 @@ import redis
 import redbolt
 from bench.usage.sales import SCRIPT, deduct
 
-__all__ = ["LUA", "OURS", "PEER", "REDIS_PY", "RESERVE", "TAKE", "Sale", "Shop"]
+__all__ = ["LUA", "LUA_WITH_ID", "OURS", "PEER", "REDIS_PY", "RESERVE", "TAKE", "Sale", "Shop"]
 
 TAKE, RESERVE = "Stock.take", "Stock.reserve and confirm"
 OURS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERVE
 REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock"
+LUA_WITH_ID = "Lua script with an id"
 LEASE = 30  # seconds, for the peers: redbolt's default
+SCRIPT_WITH_ID = """
+local before = redis.call('get', KEYS[2])
+if before then return tonumber(before) end
+if tonumber(redis.call('get', KEYS[1])) < tonumber(ARGV[1]) then return redis.error_reply('sold out') end
+local left = redis.call('decrby', KEYS[1], ARGV[1])
+redis.call('set', KEYS[2], left, 'px', '86400000')
+return left
+"""
+"""The fair peer of `redbolt.Stock.take`: it also deducts an order once, and remembers it for a day."""
 
 
 class Sale(NamedTuple):
@@ -55,9 +65,14 @@ class Shop:
         """The part of the stock's key before the article."""
         return self.stock[: self.stock.rindex(":") + 1]
 
+    @property
+    def orders(self) -> str:
+        """The beginning of the keys that `redbolt.Stock` and the script with an id keep beside the count."""
+        return f"redbolt_stock:{{{self.prefix}}}:"
+
     def forget_orders(self, client: redis.Redis) -> None:
-        """Delete what `redbolt.Stock` keeps beside the count. The ids of a day would burden later rows."""
-        if keys := [*client.scan_iter(f"redbolt_stock:{{{self.prefix}}}:*", 10_000)]:
+        """Delete the keys beside the count. The ids of a day would burden later rows."""
+        if keys := [*client.scan_iter(f"{self.orders}*", 10_000)]:
             client.delete(*keys)
 
     @cached_property
@@ -69,6 +84,8 @@ class Shop:
         lock = partial(redbolt.Lock, client, name, **self.options)
         goods, article = redbolt.Stock(client, self.prefix, **self.options), stock.removeprefix(self.prefix)
         ids = map(f"{os.getpid()}-{{}}".format, count())
+        script_with_id = client.register_script(SCRIPT_WITH_ID)
+        script_orders = f"{self.orders}script:"
 
         def reserve() -> int:
             left = goods.reserve({article: 1}, id=(order := next(ids)))[article]
@@ -98,6 +115,7 @@ class Shop:
             TAKE: lambda: goods.take({article: 1}, id=next(ids))[article],
             RESERVE: reserve,
             LUA: partial(client.register_script(SCRIPT), [stock]),
+            LUA_WITH_ID: lambda: script_with_id([stock, script_orders + next(ids)], [1]),
             **{row: partial(under, new_lock) for row, new_lock in locks.items()},
         }
 

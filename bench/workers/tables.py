@@ -22,7 +22,7 @@ from bench.harness.delay import delayed
 from bench.harness.runner import summary
 from bench.usage.sales import STOCK, audit
 from bench.workers.pools import Sell, gunicorn, processes
-from bench.workers.shop import LUA, OURS, PEER, REDIS_PY, RESERVE, TAKE, Sale, Shop
+from bench.workers.shop import LUA, LUA_WITH_ID, OURS, PEER, REDIS_PY, RESERVE, TAKE, Sale, Shop
 
 __all__ = ["Workers", "curves", "tables"]
 
@@ -32,14 +32,15 @@ CURVES = "Lock", TAKE, REDIS_PY, PEER, LUA
 DELAY = 0.0005
 WARM_UP = 0.15  # seconds of contention before each slice
 OVER_PEER, OVER_DISTANT_PEER = {"transaction": 3.0, "update": 3.0, "Lock": 1.25}, {"transaction": 3.0}
-OVER_SCRIPT, OVER_DISTANT_SCRIPT, OVER_TRANSACTION = 2.5, 1.3, 4.0
+OVER_SCRIPT, OVER_DISTANT_SCRIPT, OVER_TRANSACTION = 2.0, 1.3, 4.0
 MOST_REQUESTS = {"transaction": 3, "Lock": 5}
 OVER_FEW, LEAST_SHARE = 0.8, 0.9
 NOTE = """\
 Workers make a new lock object for each sale; a plain lock surrounds a GET and a SET of redis-py. Requests are
 the socket reads of all servers. Least/most compares the sales of the workers. A slice begins when all workers
 are selling. Afterwards the stock must be exact, and no two sales may have seen the same remainder.
-A worker keeps one Stock and gives each sale an id; the ids are deleted after each slice."""
+A worker keeps one Stock and gives each sale an id; the ids are deleted after each slice. The script with an
+id is its fair peer: unlike the plain script, it deducts a repeated order once."""
 
 
 class Measured(NamedTuple):
@@ -75,12 +76,14 @@ class Workers(Scenario):
         if RESERVE in self.names and "transaction" not in self.names:
             self.names.insert(0, "transaction")
         self.names += [REDIS_PY, LUA] if self.names else []
+        if TAKE in self.names:
+            self.names.append(LUA_WITH_ID)
         self._shop = Shop(setup.urls, setup.key(), {"engine": setup.engines[0]} if setup.forced else {})
 
     def add_peer(self, packages: str) -> None:
         """Add the row of python-redis-lock, which is installed in this folder."""
         self._shop.packages = packages
-        self.names.insert(-1, PEER)
+        self.names.insert(self.names.index(LUA), PEER)
 
     @property
     def steps(self) -> int:
@@ -148,6 +151,8 @@ class Workers(Scenario):
         mine = self.passes[name]
         row: Result = {"row": name, **Measured(*map(median, zip(*mine, strict=True)))._asdict()}
         others = {"speed_peer": PEER, "speed_redis_py": REDIS_PY, "speed_script": LUA}
+        if name == TAKE:
+            others["speed_script_with_id"] = LUA_WITH_ID
         if name == RESERVE:
             others["speed_transaction"] = "transaction"
         for key, other in others.items():

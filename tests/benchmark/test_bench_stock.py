@@ -5,7 +5,7 @@ import shutil
 import pytest
 import redis
 
-from bench.workers.shop import RESERVE, TAKE
+from bench.workers.shop import LUA_WITH_ID, RESERVE, SCRIPT_WITH_ID, TAKE
 from redbolt.local import LocalNodes
 from tests.benchmark.helpers import bench, figures, number, printed
 
@@ -154,6 +154,26 @@ def test_workers_take_and_reserve_without_leaving_ids():
         assert client.keys("redbolt_stock:*") == []
     for name, other in ((TAKE, "Lua script"), (RESERVE, "transaction")):
         assert [target["target"].partition(" x ")[2] for target in rows[name]["targets"]] == [other]
+    assert rows[TAKE]["targets"][0]["target"] == ">= 2.00 x Lua script"
+    assert rows[TAKE]["speed_script_with_id"]["median"] == pytest.approx(
+        rows[TAKE]["sales"] / rows[LUA_WITH_ID]["sales"]
+    )
+
+
+def test_the_script_with_an_id_deducts_an_order_once_and_never_oversells():
+    with LocalNodes(1) as [node], redis.Redis.from_url(node.url) as client:
+        client.set("chair", 2)
+        sell = client.register_script(SCRIPT_WITH_ID)
+
+        assert [sell(["chair", order], [1]) for order in ("first", "first", "second", "first")] == [
+            1,
+            1,
+            0,
+            1,
+        ]
+        with pytest.raises(redis.ResponseError, match="sold out"):
+            sell(["chair", "third"], [1])
+        assert client.get("chair") == b"0"
 
 
 def test_workers_report_a_lock_that_oversells(broken_lock):
