@@ -7,7 +7,7 @@ import logging
 import math
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -19,9 +19,11 @@ from redbolt import admin
 from redbolt._admin.backends import admin_for
 from redbolt._admin.held import Held
 from redbolt._backends import backend_of
+from redbolt._cli.output import say, show
 from redbolt._cli.parameters import Duration, Name, json_option, node_option
 from redbolt._cli.run import TAKEN, UNAVAILABLE
 from redbolt._cli.run import run as run_command
+from redbolt._cli.stock import stock_commands
 from redbolt.errors import NodesUnavailable, RedboltError, quoted
 
 __all__ = ["cli"]
@@ -34,24 +36,13 @@ _OPTIONS = {"timeout": "--ttl", "max_hold": "--max-hold", "cron": "--cron", "tz"
 logging.getLogger("kazoo").addHandler(logging.NullHandler())  # the command reports faults itself
 
 
-def _show(as_json: bool, rows: Iterable[dict[str, Any]], line: Callable[[dict[str, Any]], str]) -> None:
-    """Write each row at once, as a line of JSON or of text."""
-    for row in rows:
-        if as_json:
-            click.echo(json.dumps(row))
-        else:
-            _say(line(row))
-
-
-def _say(text: str, err: bool = False) -> None:
-    """Write a line without control characters, which names, addresses and errors may have."""
-    click.echo("".join(char if char.isprintable() else repr(char)[1:-1] for char in text), err=err)
-
-
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(redbolt.__version__, prog_name="redbolt")
 def cli() -> None:
     """Distributed locks on Redis, Valkey, ZooKeeper, PostgreSQL and MySQL."""
+
+
+cli.add_command(stock_commands)
 
 
 class _Run(click.Command):
@@ -175,7 +166,7 @@ def who(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
 
 
 def _show_held(found: list[Held], as_json: bool) -> None:
-    _show(as_json, [one.as_dict() for one in found], lambda row: f"{row['node']}: {Held(**row)}")
+    show(as_json, [one.as_dict() for one in found], lambda row: f"{row['node']}: {Held(**row)}")
 
 
 def _code(found: list[Held]) -> int:
@@ -201,10 +192,10 @@ def ls(pattern: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
     for url in nodes:
         for held in admin.ls(url, pattern):
             if held.error and not held.name:
-                _say(f"redbolt: {held.node}: {held.error}", err=True)
+                say(f"redbolt: {held.node}: {held.error}", err=True)
                 failed += 1
             else:
-                _show(as_json, [held.as_dict()], line)
+                show(as_json, [held.as_dict()], line)
     sys.exit(UNAVAILABLE if failed == len(nodes) else 0)
 
 
@@ -229,7 +220,7 @@ def watch(name: str | bytes, nodes: tuple[str, ...], as_json: bool, interval: fl
                     if as_json:
                         click.echo(json.dumps({"at": at, **held.as_dict()}))
                     else:
-                        _say(f"{at} {held.node}: {held}")
+                        say(f"{at} {held.node}: {held}")
             time.sleep(interval)
 
 
@@ -258,10 +249,10 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
         if not locks:
             _show_held(found, as_json)
             raise click.UsageError(advice)
-        _say(advice, err=True)
+        say(advice, err=True)
     if not yes:
         for one in found:
-            _say(f"{one.node}: {one}", err=True)
+            say(f"{one.node}: {one}", err=True)
         click.confirm("Release it? Its holder may keep working", abort=True, err=True)
     done = []
     for url, held in locks:
@@ -269,7 +260,7 @@ def unlock(name: str | bytes, nodes: tuple[str, ...], as_json: bool, yes: bool, 
             done.append({"node": held.node, "released": admin_for(url).evict(url, name, held)})
         except (RedboltError, redis.RedisError, ValueError) as error:
             done.append({"node": held.node, "released": False, "error": admin_for(url).reason(url, error)})
-    _show(as_json, done, _released)
+    show(as_json, done, _released)
     sys.exit(0 if any(one["released"] for one in done) else FREE)
 
 
@@ -297,7 +288,7 @@ def reset(name: str | bytes, nodes: tuple[str, ...], as_json: bool) -> None:
             row["reset"] = admin.reset(url, name)
         except NodesUnavailable as error:
             [row["error"]] = error.causes.values()
-    _show(as_json, rows, line)
+    show(as_json, rows, line)
     if sum("error" not in row for row in rows) <= len(rows) // 2:
         sys.exit(UNAVAILABLE)
     sys.exit(0 if any(row["reset"] for row in rows) else FREE)
@@ -314,15 +305,15 @@ def doctor(nodes: tuple[str, ...], as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(found))
     else:
-        _say(f"redbolt {found['redbolt']}, engine {found['engine']}")
+        say(f"redbolt {found['redbolt']}, engine {found['engine']}")
         for node in found["nodes"]:
             trip = f", round trip {node['round_trip_us']} us" if "round_trip_us" in node else ""
-            _say(f"{node['node']}: {node.get('version', 'unknown version')}{trip}")
+            say(f"{node['node']}: {node.get('version', 'unknown version')}{trip}")
             for text in node["problems"]:
-                _say(f"  problem: {text}")
+                say(f"  problem: {text}")
             for text in node["hints"]:
-                _say(f"  hint: {text}")
-        _say("locks work here" if found["ok"] else "locks do not work everywhere")
+                say(f"  hint: {text}")
+        say("locks work here" if found["ok"] else "locks do not work everywhere")
     sys.exit(0 if found["ok"] else FREE)
 
 
@@ -342,6 +333,6 @@ def demo(as_json: bool) -> None:
         return f"{row['scene']:42} {row['sold']:3} of {row['chairs']} chairs sold, {verdict}, {row['ms']} ms"
 
     try:
-        _show(as_json, scenes(), line)
+        show(as_json, scenes(), line)
     except FileNotFoundError as error:
         raise click.ClickException(str(error)) from None

@@ -13,7 +13,7 @@ from redbolt._admin.backends import admin_for
 from redbolt._base.arguments import seconds
 from redbolt.errors import RedboltError
 
-__all__ = ["Duration", "Name", "Url", "json_option", "node_option"]
+__all__ = ["Duration", "F", "Name", "Url", "json_option", "node_option"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 _DEFAULT = "redis://localhost:6379"

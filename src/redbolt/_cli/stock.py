@@ -1,0 +1,220 @@
+"""The subcommands of `redbolt stock`."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+import redbolt
+from redbolt._admin.backends import admin_for
+from redbolt._backends import backend_of
+from redbolt._cli.output import say, show
+from redbolt._cli.parameters import Duration, F, Name, json_option, node_option
+from redbolt._cli.run import TAKEN, UNAVAILABLE
+from redbolt.errors import LockTimeout, OrderEnded, OrderMismatch, RedboltError, quoted
+
+if TYPE_CHECKING:
+    from redbolt.stock import Count, Order, Stock
+
+__all__ = ["stock_commands"]
+
+_WRONG_ID: Final = 1
+"""The exit code for an order that is not known, and for an id that another call has used."""
+
+
+@click.group("stock")
+def stock_commands() -> None:
+    """Inspect a Stock, or set a count.
+
+    \b
+    redbolt stock show chair lamp
+    redbolt stock reservations chair
+    redbolt stock order order-17
+    redbolt stock set chair 40 --id recount-3
+    """
+
+
+def _common_options(function: F) -> F:
+    prefix_option = click.option(
+        "--prefix", default="stock:", show_default=True, help="The beginning of each count's key."
+    )
+    return node_option(prefix_option(json_option(function)))
+
+
+@stock_commands.command("show")
+@click.argument("articles", metavar="ARTICLE...", type=Name(), nargs=-1, required=True)
+@_common_options
+def show_counts(
+    articles: tuple[str | bytes, ...], nodes: tuple[str, ...], prefix: str, as_json: bool
+) -> None:
+    """Show how much of each ARTICLE is available and reserved.
+
+    The exit code is 69 if the server does not answer.
+    """
+    with _stock_on(nodes, prefix, as_json) as stock:
+        counts = stock.counts(articles)
+
+    rows = ({"article": _text(article), **count._asdict()} for article, count in counts.items())
+    show(as_json, rows, _count_line)
+
+
+@stock_commands.command("reservations")
+@click.argument("article", type=Name())
+@_common_options
+def show_reservations(article: str | bytes, nodes: tuple[str, ...], prefix: str, as_json: bool) -> None:
+    """List the open reservations of ARTICLE, the first to end first.
+
+    The exit code is 69 if the server does not answer.
+    """
+    with _stock_on(nodes, prefix, as_json) as stock:
+        orders = stock.reservations(article)
+
+    show(as_json, map(_order_row, orders), _order_line)
+
+
+@stock_commands.command("order")
+@click.argument("id", type=Name())
+@_common_options
+def show_order(id: str | bytes, nodes: tuple[str, ...], prefix: str, as_json: bool) -> None:
+    """Show the state, the cart and the customer of the order ID.
+
+    The exit code is 1 if the order is not known, and 69 if the server does not answer.
+    """
+    with _stock_on(nodes, prefix, as_json) as stock:
+        order = stock.order(id)
+
+    if order is None:
+        row: dict[str, Any] = {
+            "id": _text(id),
+            "state": "unknown",
+            "cart": {},
+            "customer": None,
+            "until": None,
+        }
+        show(as_json, [row], lambda _: f"{quoted(id)}  unknown: it was never made, or is forgotten")
+        sys.exit(_WRONG_ID)
+    show(as_json, [_order_row(order)], _order_line)
+
+
+@stock_commands.command("set")
+@click.argument("article", type=Name())
+@click.argument("count", type=click.IntRange(0, 10**15))
+@_common_options
+@click.option("--id", type=Name(), metavar="ID", help="Names the recount, so that a repeat changes nothing.")
+@click.option(
+    "--keep", type=Duration(), default="24h", show_default=True, help="How long --id is remembered."
+)
+@click.option("--log", metavar="KEY", help="The stream that gets each change of the stock.")
+@click.option("--lock", metavar="NAME", help="The lock of each count, such as 'lock:{article}'.")
+@click.option("--wait", type=Duration(zero=True), help="Wait for that lock for this long. Default: no limit.")
+@click.option("--replicas", type=click.IntRange(0), default=0, help="How many replicas must confirm it.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+def set_count(
+    article: str | bytes,
+    count: int,
+    nodes: tuple[str, ...],
+    prefix: str,
+    as_json: bool,
+    id: str | bytes | None,
+    keep: float,
+    log: str | None,
+    lock: str | None,
+    wait: float | None,
+    replicas: int,
+    yes: bool,
+) -> None:
+    """Say that COUNT of ARTICLE are on the shelf, reserved goods included.
+
+    Open reservations stay. Give --prefix, --log, --lock, --keep and --replicas the values that your
+    application gives its Stock.
+
+    The exit code is 1 if you decline or another call has used --id, 75 if the lock is still held after
+    --wait, and 69 if the server does not answer.
+    """
+    if wait is not None and lock is None:
+        raise click.UsageError("--wait needs --lock")
+
+    options = {"keep": keep, "log": log, "lock": lock, "blocking_timeout": wait, "replicas": replicas}
+    with _stock_on(nodes, prefix, as_json, **options) as stock:
+        if not yes:
+            _require_terminal()
+            place = f"{_address(nodes)}: {quoted(prefix + _text(article))}"
+            _ask_to_set(place, stock.counts([article])[article], count)
+        available = stock.set({article: count}, id=id)[article]
+
+    row = {"article": _text(article), "count": count, "available": available}
+    show(as_json, [row], lambda _: f"{quoted(article)}  set to {count}, {available} available")
+
+
+def _require_terminal() -> None:
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise click.UsageError("there is no terminal to ask on: add --yes to set the count anyway")
+
+
+def _ask_to_set(place: str, before: Count, count: int) -> None:
+    """Say what a new count would change, and end the command unless the user agrees."""
+    say(f"{place} has {before.available} available, {before.reserved} reserved", err=True)
+    if count >= before.reserved:
+        outcome = f"{count - before.reserved} will be available"
+    else:
+        outcome = f"the reservations will lack {before.reserved - count}"
+    click.confirm(f"Set it to {count}, so that {outcome}?", abort=True, err=True)
+
+
+@contextmanager
+def _stock_on(nodes: tuple[str, ...], prefix: str, as_json: bool, **options: Any) -> Iterator[Stock]:
+    """The stock on the one server of ``nodes``. An error in the block ends the command with its message."""
+    if len(nodes) > 1 or not backend_of(nodes[0]).is_redis:
+        raise click.UsageError("a stock needs one --node: one Redis or Valkey server, or one cluster")
+
+    try:
+        yield redbolt.Stock(nodes[0], prefix, **options)
+    except RedboltError as error:  # first, since a LockError is also a ValueError
+        if as_json:
+            click.echo(json.dumps({"node": _address(nodes), "error": str(error)}))
+        else:
+            say(f"redbolt: {error}", err=True)
+        sys.exit(_exit_code(error))
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _exit_code(error: RedboltError) -> int:
+    if isinstance(error, OrderMismatch | OrderEnded):
+        return _WRONG_ID
+    return TAKEN if isinstance(error, LockTimeout) else UNAVAILABLE
+
+
+def _address(nodes: tuple[str, ...]) -> str:
+    return admin_for(nodes[0]).address(nodes[0])
+
+
+def _text(name: str | bytes) -> str:
+    return name.decode(errors="backslashreplace") if isinstance(name, bytes) else name
+
+
+def _count_line(row: dict[str, Any]) -> str:
+    return f"{quoted(row['article'])}  {row['available']} available, {row['reserved']} reserved"
+
+
+def _order_row(order: Order) -> dict[str, Any]:
+    until = order.until and order.until.strftime("%Y-%m-%dT%H:%M:%SZ")
+    return {**order._asdict(), "until": until}
+
+
+def _order_line(row: dict[str, Any]) -> str:
+    line = f"{quoted(row['id'])}  {row['state']}"
+    if row["until"]:
+        line += f" {'until' if row['state'] == 'reserved' else 'at'} {row['until']}"
+    if row["customer"]:
+        line += f", customer {quoted(row['customer'])}"
+    if row["cart"]:
+        line += ": " + ", ".join(
+            f"{quantity} of {quoted(article)}" for article, quantity in row["cart"].items()
+        )
+    return line
