@@ -224,6 +224,7 @@ def test_a_wrong_password_is_reported_and_not_shown(call, valkey, words):
     assert "hunter2" not in done.output
 
 
+@pytest.mark.slow
 def test_a_server_that_is_down(call, valkey):
     valkey.kill()
     done = call("set", "chair", "1", "--yes")
