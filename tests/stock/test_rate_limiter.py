@@ -11,6 +11,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt import RateLimited, RateLimiter, rate_limiter
 from redbolt._base.clock import now_ns
+from redbolt._engine.drivers import Sleep
 from tests.support.actors import each_way
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
@@ -30,14 +31,19 @@ def new_limiter(actors, valkey):
 @pytest.fixture
 def book(server_clock, monkeypatch):
     """``book(limiter, weight)`` acquires without sleeping. Returns the booked time in ms; None if refused."""
+    waits_ms = []
+
+    def note_wait(until_ns):
+        waits_ms.append(until_ns // 1_000_000)
+        return Sleep(0)
+
     monkeypatch.setattr(rate_limiter, "now_ns", lambda: 0)
+    monkeypatch.setattr(rate_limiter, "Sleep", note_wait)
 
     def call(limiter, weight=1, patience=None):
-        steps = limiter._steps(None, weight, None, patience)
-        try:
-            return server_clock.ms + next(steps).until_ns // 1_000_000
-        except StopIteration as end:
-            return server_clock.ms if end.value else None
+        waits_ms.clear()
+        is_admitted = limiter.acquire(weight, blocking_timeout=patience)
+        return server_clock.ms + sum(waits_ms) if is_admitted else None
 
     return call
 
@@ -74,7 +80,7 @@ def test_a_waiter_sleeps_until_its_turn_with_one_request(new_limiter, valkey):
 def test_each_booking_is_the_earliest_in_order_that_fits_all_windows(book, server_clock, node, seed):
     chance, booked = random.Random(seed), []
     limits = [(chance.randint(4, 8), 60_000), (chance.randint(10, 30), 300_000)]
-    limiter = RateLimiter(node.url, "sms", *[(count, ms / 1000) for count, ms in limits])
+    limiter = RateLimiter(node.url, "sms", *[(count, ms / 1000) for count, ms in limits], node_timeout=5)
 
     def fits(at, weight):
         return all(
@@ -96,7 +102,8 @@ def test_each_booking_is_the_earliest_in_order_that_fits_all_windows(book, serve
 
 
 def test_a_caller_with_a_shorter_period_makes_nobody_forget(book, server_clock, node):
-    hourly, quick = RateLimiter(node.url, "sms", "10/h"), RateLimiter(node.url, "sms", "10/s")
+    hourly = RateLimiter(node.url, "sms", "10/h", node_timeout=5)
+    quick = RateLimiter(node.url, "sms", "10/s", node_timeout=5)
     started = book(hourly)
     for _ in range(9):
         server_clock.ms += 5000
@@ -109,14 +116,14 @@ def test_a_caller_with_a_shorter_period_makes_nobody_forget(book, server_clock, 
 
 
 def test_a_clock_that_is_set_back_blocks_nobody(book, server_clock, node):
-    limiter = RateLimiter(node.url, "sms", "2/min")
+    limiter = RateLimiter(node.url, "sms", "2/min", node_timeout=5)
     book(limiter)
     server_clock.ms -= 3_600_000
     assert [book(limiter) - server_clock.ms for _ in range(2)] == [0, 60_000]
 
 
 def test_large_weights_stay_exact(book, server_clock, node):
-    limiter = RateLimiter(node.url, "bytes", (10**15, 60))
+    limiter = RateLimiter(node.url, "bytes", (10**15, 60), node_timeout=5)
     for minute in range(25):
         assert book(limiter, 10**15 - 1) == server_clock.ms + minute * 60_000
 

@@ -7,7 +7,7 @@ import pytest
 import redis
 
 import redbolt
-from redbolt._lock.stock import StockBase
+from redbolt._stock import changes, sales
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
@@ -63,6 +63,78 @@ def test_a_call_waits_while_the_lock_is_held(new_stock, client, kind):
     assert not client.exists("lock:chair", "lock:lamp")
 
 
+@pytest.fixture
+def shop(new_stock):
+    """A stock with a reservation and a sale, which has 6 chairs and 7 lamps left."""
+    stock = new_stock(lock="lock:{article}", log="log")
+    stock.add({"chair": 10, "lamp": 10})
+    stock.reserve({"chair": 2, "lamp": 1}, id="reserved")
+    stock.take({"chair": 2, "lamp": 2}, id="sold")
+    return stock
+
+
+CHANGES_OF_CHAIRS = {
+    "release": (lambda stock: stock.release("reserved"), True, 7),
+    "change to more": (lambda stock: stock.change("reserved", {"chair": 3}), {"chair": 4}, 4),
+    "change to none": (lambda stock: stock.change("reserved", {"lamp": 2}), {"lamp": 6}, 7),
+    "refund": (lambda stock: stock.refund("sold", {"chair": 1}, id="return"), {"chair": 6}, 6),
+    "set": (lambda stock: stock.set({"chair": 20}, id="recount"), {"chair": 18}, 18),
+}
+"""A call, its result, and how many chairs it leaves if the holder of the lock has sold one before."""
+
+
+@each_way
+@pytest.mark.parametrize("name", CHANGES_OF_CHAIRS)
+def test_each_change_of_a_count_waits_for_its_lock(shop, new_stock, client, name):
+    call, result, chairs = CHANGES_OF_CHAIRS[name]
+    hasty = new_stock(lock="lock:{article}", log="log", blocking_timeout=0.01)
+
+    with redbolt.Lock(client, "lock:chair", node_timeout=5):
+        with pytest.raises(redbolt.LockTimeout, match="lock:chair"):
+            InBackground(lambda: call(hasty)).result()
+
+        sets = client.info("commandstats")["cmdstat_set"]["calls"]
+        waiting = InBackground(lambda: call(shop))
+        eventually(lambda: client.info("commandstats")["cmdstat_set"]["calls"] > sets)
+        assert client.mget("stock:chair", "stock:lamp") == [b"6", b"7"]
+        assert client.xlen("log") == 3
+        client.set("stock:chair", 5)
+
+    assert waiting.result(30) == result
+    assert shop.available("chair") == chairs
+    assert client.xlen("log") == 4
+
+
+@each_way
+def test_calls_that_leave_a_count_alone_do_not_wait_for_its_lock(shop, new_stock, client):
+    hasty = new_stock(lock="lock:{article}", blocking_timeout=0)
+    client.set("lock:chair", "token")
+
+    assert hasty.counts(["chair"]) == {"chair": (6, 2)}
+    assert hasty.reservations("chair") == [shop.order("reserved")]
+    assert hasty.refund("sold", {"lamp": 1}) == {"lamp": 8}
+    assert not hasty.release("sold")
+    hasty.reset_limits()
+
+
+def test_the_sweep_leaves_a_locked_count_alone(new_stock, server_clock, node, monkeypatch):
+    monkeypatch.setattr(sales, "_INSPECT_NS", 0)
+    stock = new_stock(lock="lock:{article}", blocking_timeout=0)
+    stock.add({"chair": 5, "lamp": 10})
+    stock.reserve({"chair": 2}, id="left", ttl=1)
+    server_clock.ms += 1000
+
+    def chairs_after_sales():
+        for _ in range(4):
+            stock.take({"lamp": 1})
+        return int(raw(node, "GET", "stock:chair"))
+
+    raw(node, "SET", "lock:chair", "token")
+    assert chairs_after_sales() == 3
+    raw(node, "DEL", "lock:chair")
+    assert chairs_after_sales() == 5
+
+
 @pytest.mark.parametrize("kind", LOCKS)
 def test_old_code_stays_exact(new_stock, client, kind):
     stock = new_stock(lock="lock:{article}")
@@ -102,7 +174,8 @@ def test_a_holder_does_not_wait_for_itself(new_stock, client, engine_kind, kind)
 @each_way
 @pytest.mark.parametrize("cart", [{"chair": 1}, {"chair": 1, "lamp": 1}], ids=len)
 def test_a_lock_that_is_lost_does_not_hide_the_result(new_stock, valkey, monkeypatch, cart):
-    stock, steps = new_stock(lock="lock:{article}"), StockBase._steps
+    stock = new_stock(lock="lock:{article}")
+    steps = changes.add
 
     def then_deleted(*call):
         try:
@@ -110,6 +183,6 @@ def test_a_lock_that_is_lost_does_not_hide_the_result(new_stock, valkey, monkeyp
         finally:
             raw(valkey, "DEL", "lock:chair")
 
-    monkeypatch.setattr(StockBase, "_steps", then_deleted)
+    monkeypatch.setattr(changes, "add", then_deleted)
     raw(valkey, "SET", "lock:chair", "token")
     assert stock.add(cart) == cart

@@ -3,147 +3,247 @@
 import json
 import random
 from collections import Counter
-from dataclasses import dataclass
 
 import pytest
 
 import redbolt
-from redbolt import OrderEnded, OrderMismatch, OutOfStock, OverLimit
+from redbolt import OrderEnded, OrderMismatch
+from redbolt._stock import sales
+from tests.support.actors import each_way
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
+from tests.support.stock_model import EPOCH, MILLISECOND, Model, RandomCalls, shown
 
-ARTICLES = ["a", "a:", "1:a", "é\0"]
-CUSTOMERS = [None, "x", "1:x"]
-
-
-@dataclass
-class Order:
-    kind: str
-    cart: dict
-    customer: str | None
-    answer: dict
-    state: str = "sold"
-    ends: int = 0
+HOLDS = "redbolt_stock:{stock:}:holds"
+STATES = "redbolt_stock:{stock:}:articles"
+STEPS_MS = [0, 0, 0, 0, 0, 1, 999, 1000, 2000]
+SIGNS = {"add": 1, "cancel": 1, "release": 1, "refund": 1, "expire": 1, "take": -1, "reserve": -1}
 
 
-class Model:
-    """Keeps all orders, and computes the rest from them."""
+@pytest.fixture
+def chance(request):
+    """Seeded by the name of the test, so each of its cases makes other calls, and the same in each run."""
+    return random.Random(request.node.name)
 
-    def __init__(self, clock):
-        self.clock, self.added, self.orders = clock, Counter(), {}
 
-    def state(self, order):
-        return "expired" if order.state == "reserved" and order.ends <= self.clock.ms else order.state
-
-    def out(self, article, **only):
-        return sum(
-            order.cart.get(article, 0)
-            for order in self.orders.values()
-            if self.state(order) in ("sold", "reserved")
-            and only.get("customer", order.customer) == order.customer
-        )
-
-    def available(self, article):
-        return self.added[article] - self.out(article)
-
-    def add(self, cart):
-        self.added.update(cart)
-        return {article: self.available(article) for article in cart}
-
-    def take(self, cart, id, customer, limit, ttl=None):
-        kind = "take" if ttl is None else "reserve"
-        if id in self.orders:
-            order = self.live(id)
-            if (order.kind, order.cart, order.customer) != (kind, cart, customer):
-                raise OrderMismatch
-            return order.answer
-        left = {article: self.available(article) - cart[article] for article in cart}
-        room = {one: limit - self.out(one, customer=customer) - cart[one] for one in cart} if limit else {}
-        for kind_of_error, numbers in (OverLimit, room), (OutOfStock, left):
-            error = kind_of_error()
-            error.short = {article: -number for article, number in numbers.items() if number < 0}
-            if error.short:
-                raise error
-        order = self.orders[id or object()] = Order(kind, cart, customer, left)
-        if ttl is not None:
-            order.state, order.ends = "reserved", self.clock.ms + 1000 * ttl
-        return left
-
-    reserve = take
-
-    def live(self, id):
-        error = OrderEnded()
-        error.state = self.state(self.orders[id]) if id in self.orders else "unknown"
-        if error.state not in ("sold", "reserved"):
-            raise error
-        return self.orders[id]
-
-    def confirm(self, id):
-        self.live(id).state = "sold"
-
-    def extend(self, id, ttl):
-        self.live(id).ends = self.clock.ms + 1000 * ttl
-
-    def cancel(self, id):
-        order = self.orders.setdefault(id, Order("", {}, None, {}, "cancelled"))
-        had_goods = self.state(order) in ("sold", "reserved")
-        if had_goods:
-            order.state = "cancelled"
-        return had_goods
+@pytest.fixture(params=["usual", "sweeping", "logged"])
+def options(request, monkeypatch):
+    """Those of a stock whose sales take the short way where they can, or all look for abandoned articles."""
+    monkeypatch.setattr(sales, "_INSPECT_NS", 10**12 if request.param == "usual" else 0)
+    return {"log": "log"} if request.param == "logged" else {}
 
 
 def outcome(target, name, arguments):
     try:
-        return getattr(target, name)(**arguments)
+        result = getattr(target, name)(**arguments)
     except redbolt.LockError as error:
         return type(error), getattr(error, "short", None), getattr(error, "state", None)
 
-
-def calls(chance, count):
-    earlier = []
-    for number in range(count):
-        cart = {
-            one: chance.choice([1, 1, 2, 3, 7, 21]) for one in chance.sample(ARTICLES, chance.randint(1, 3))
-        }
-        customer = chance.choice(CUSTOMERS)
-        order = {"cart": cart, "id": f"{number}", "customer": customer}
-        order["limit"] = customer and chance.choice([None, 5, number // 2 + 1])
-        id, ttl = f"{number - chance.randint(-1, 12)}", chance.randint(1, 30)
-        call = chance.choice([
-            ("add", {"cart": cart}), ("take", order | {"id": chance.choice([None, id, order["id"]])}),
-            *[("reserve", order | {"ttl": ttl})] * 3, ("confirm", {"id": id}), ("cancel", {"id": id}),
-            ("extend", {"id": id, "ttl": ttl}), ("available", {"article": chance.choice(ARTICLES)}),
-            *earlier[-2:],
-        ])  # fmt: skip
-        earlier.insert(chance.randint(max(0, number - 20), number), call)
-        yield call
+    if name == "reservations":  # those that end together may come in any order
+        return [order.until for order in result], {order.id: order for order in result}
+    return result
 
 
-def replayed(node):
-    counts = Counter()
-    signs = {b"add": 1, b"cancel": 1, b"expire": 1, b"take": -1, b"reserve": -1}
-    for _, entry in raw(node, "XRANGE", "log", "-", "+"):
-        for article, quantity in json.loads(entry[b"cart"]).items():
-            counts[article] += signs.get(entry[b"event"], 0) * quantity
-    return counts
+def log_of(node):
+    entries = raw(node, "XRANGE", "log", "-", "+")
+    return [{field.decode(): value.decode() for field, value in entry.items()} for _, entry in entries]
 
 
-@pytest.mark.parametrize("seed", range(8))
-def test_it_agrees_with_a_model(server_clock, node, seed):
-    stock, model, chance = redbolt.Stock(node.url, log="log"), Model(server_clock), random.Random(seed)
-    for name, arguments in calls(chance, 500):
-        server_clock.ms += chance.choice([0, 0, 1, 999, 1000, 2000])
-        assert outcome(stock, name, arguments) == outcome(model, name, arguments), (name, arguments)
-    assert {model.state(order) for order in model.orders.values()} >= {"sold", "expired", "cancelled"}
-    server_clock.ms += 60_000
+def assert_log_gives_counts(node, articles):
+    replayed = Counter()
+    for entry in log_of(node):
+        replayed.update(json.loads(entry.get("change", "{}")))
+        for article, quantity in json.loads(entry["cart"]).items():
+            replayed[article] += SIGNS.get(entry["event"], 0) * quantity
+
+    stored = raw(node, "MGET", *[f"stock:{article}" for article in articles])
+    assert [replayed[article] for article in articles] == [int(count or 0) for count in stored]
+
+
+def assert_no_holds_stay(stock, node, articles):
+    """All reservations must have ended. Each change deletes a few of their holds."""
     for _ in range(10):
-        assert stock.add(dict.fromkeys(ARTICLES, 1)) == model.add(dict.fromkeys(ARTICLES, 1))
-    assert replayed(node) == {article: int(raw(node, "GET", f"stock:{article}")) for article in ARTICLES}
-    assert not raw(node, "EXISTS", "redbolt_stock:{stock:}:holds")
+        stock.add(dict.fromkeys(articles, 1))
+    assert not raw(node, "EXISTS", HOLDS)
+    assert set(raw(node, "HKEYS", STATES)) <= {b""}
 
 
-def test_a_confirm_wins_until_the_last_millisecond(server_clock, node):
-    stock = redbolt.Stock(node.url)
+class Comparison:
+    """Makes the same random calls on a stock and on the model."""
+
+    def __init__(self, stock, clock, chance):
+        self.model = Model(clock)
+        self.calls = RandomCalls(chance, self.model.order)
+        self._stock = stock
+        self._clock = clock
+        self._chance = chance
+        self._latest_ms = clock.ms
+
+    def run(self, count):
+        for _ in range(count):
+            self.move_clock(self._chance.choice(STEPS_MS))
+            self.call(*self.calls.next())
+
+    def move_clock(self, ms):
+        self._clock.ms += ms
+        self._latest_ms = max(self._latest_ms, self._clock.ms)
+        self.model.expire()
+
+    def set_clock_back(self, ms):
+        """The stock sees each article first: it cannot know of an expiry that no call has met."""
+        self.call("add", {"cart": dict.fromkeys(self.calls.articles, 1)})
+        self.move_clock(-ms)
+
+    def call(self, name, arguments):
+        entry = self.model.entries.get(arguments.get("id"))
+        events = len(self.model.events)
+        actual = outcome(self._stock, name, arguments)
+        if name == "change" and actual == (redbolt.SetupError, None, None):
+            assert self._clock.ms < entry.ends <= self._latest_ms
+            return
+
+        assert actual == outcome(self.model, name, arguments), (name, arguments)
+        has_new_end = name in ("reserve", "extend") and len(self.model.events) > events
+        if has_new_end and self._clock.ms < self._latest_ms:
+            self._adopt_end(arguments["id"], arguments["ttl"])
+
+    def assert_same_state(self):
+        self.call("counts", {"articles": self.calls.articles})
+        for article in self.calls.articles:
+            self.call("reservations", {"article": article})
+        for id in self.model.entries:
+            if isinstance(id, str):
+                self.call("order", {"id": id})
+
+    def _adopt_end(self, id, ttl):
+        """While the clock is behind, a reservation may count from any time that the stock has seen."""
+        ends = (self._stock.order(id).until - EPOCH) // MILLISECOND
+        assert self._clock.ms <= ends - 1000 * ttl <= self._latest_ms
+        self.model.entries[id].ends = ends
+
+
+@pytest.mark.parametrize("setback_ms", [0, pytest.param(20_000, marks=pytest.mark.slow)])
+def test_it_agrees_with_a_model(server_clock, node, chance, options, setback_ms):
+    stock = redbolt.Stock(node.url, node_timeout=5, **options)
+    comparison = Comparison(stock, server_clock, chance)
+    articles = comparison.calls.articles
+
+    for _ in range(6):
+        comparison.run(75)
+        if setback_ms:
+            comparison.set_clock_back(chance.randint(1, setback_ms))
+    comparison.assert_same_state()
+    states = {entry.state for entry in comparison.model.entries.values()}
+    assert states >= {"sold", "expired", "cancelled"}
+
+    if options:
+        assert_log_gives_counts(node, articles)
+        events = [(one["event"], one["id"], json.loads(one["cart"]), one["customer"]) for one in log_of(node)]
+        assert [event for event in events if event[0] != "expire"] == comparison.model.events
+
+    comparison.move_clock(600_000)
+    comparison.call("counts", {"articles": articles})
+    assert_no_holds_stay(stock, node, articles)
+
+
+@each_way
+def test_each_engine_agrees_for_threads_and_tasks(new_stock, server_clock, chance):
+    comparison = Comparison(new_stock(), server_clock, chance)
+    comparison.run(150)
+    comparison.assert_same_state()
+
+
+def shelf_after(shelf, name, arguments, before, after):
+    """What is on the shelf after a call without a known id. ``before`` and ``after`` are its order."""
+    shelf = shelf.copy()
+    if name == "set":
+        return Counter({**shelf, **arguments["counts"]})
+
+    if name == "add":
+        shelf.update(arguments["cart"])
+    elif name == "take" and arguments["id"] is None:
+        shelf.subtract(arguments["cart"])
+    else:
+        shelf.update(before.cart if before and before.state == "sold" else {})
+        shelf.subtract(after.cart if after and after.state == "sold" else {})
+    return shelf
+
+
+@pytest.mark.slow
+def test_a_clock_that_jumps_loses_and_doubles_nothing(server_clock, node, chance, options):
+    """Which reservations have expired then depends on what the stock has seen. The sums must hold anyway."""
+    stock = redbolt.Stock(node.url, node_timeout=5, **options)
+    calls = RandomCalls(chance, stock.order)
+    shelf = Counter()
+
+    for _ in range(200):
+        server_clock.ms += chance.choice([*STEPS_MS, 4000, -1, -1000, -6000])
+        name, arguments = calls.next()
+        if name in ("add", "set"):
+            arguments = arguments | {"id": None}
+        id = arguments.get("order") or arguments.get("id")
+
+        before = id and stock.order(id)
+        is_refused = isinstance(outcome(stock, name, arguments), tuple)
+        if not is_refused:
+            shelf = shelf_after(shelf, name, arguments, before, id and stock.order(id))
+
+        for article, (available, reserved) in stock.counts(calls.articles).items():
+            assert available == shown(shelf[article] - reserved, reserved), (name, arguments)
+
+    server_clock.ms += 600_000
+    assert stock.counts(calls.articles) == {article: (shelf[article], 0) for article in calls.articles}
+    assert_no_holds_stay(stock, node, calls.articles)
+    if options:
+        assert_log_gives_counts(node, calls.articles)
+
+
+def test_sales_of_other_articles_sweep_the_abandoned_ones(server_clock, node, chance, monkeypatch):
+    monkeypatch.setattr(sales, "_INSPECT_NS", 0)
+    stock = redbolt.Stock(node.url, node_timeout=5, log="log")
+    comparison = Comparison(stock, server_clock, chance)
+    articles = comparison.calls.articles
+    comparison.run(100)
+
+    comparison.call("add", {"cart": dict.fromkeys([*articles, "other"], 1000)})
+    for number in range(40):
+        order = {"id": f"left {number}", "customer": "x", "limit": None, "ttl": 1}
+        comparison.call("reserve", order | {"cart": dict.fromkeys(articles, 3)})
+    comparison.move_clock(600_000)
+    for _ in range(60):
+        comparison.call("take", {"cart": {"other": 1}, "id": None, "customer": None, "limit": None})
+
+    assert not raw(node, "EXISTS", HOLDS)
+    assert set(raw(node, "HKEYS", STATES)) <= {b""}
+    for article in articles:
+        assert int(raw(node, "GET", f"stock:{article}")) == comparison.model.shelf[article]
+    assert_log_gives_counts(node, articles)
+    comparison.assert_same_state()
+
+
+def test_what_a_refund_has_left_is_no_repeat_of_a_change(new_stock):
+    stock = new_stock()
+    stock.add({"chair": 10, "lamp": 50})
+    stock.reserve({"chair": 1, "lamp": 1}, id="a")
+    stock.confirm("a")
+    stock.refund("a", {"chair": 1})
+    with pytest.raises(OrderMismatch):
+        stock.change("a", {"lamp": 1})
+
+
+def test_a_change_reports_what_is_available_after_it(new_stock):
+    stock = new_stock()
+    stock.add({"chair": 10})
+    stock.reserve({"chair": 5}, id="a")
+    stock.reserve({"chair": 5}, id="b")
+    stock.set({"chair": 4})
+    stock.confirm("a")
+    assert stock.change("b", {"chair": 1}) == {"chair": -2}
+    assert stock.available("chair") == -2
+
+
+def test_a_confirm_wins_until_the_last_millisecond(server_clock, node, options):
+    stock = redbolt.Stock(node.url, **options)
     stock.add({"chair": 2})
     for id in "ab":
         stock.reserve({"chair": 1}, id=id, ttl=1)
@@ -177,9 +277,9 @@ def test_many_reservations_cost_a_call_nothing(server_clock, node, count):
     stock = redbolt.Stock(node.url)
     stock.add({"chair": count + 1})
     stock.reserve({"chair": 1}, id="first", ttl=1)
-    [member] = raw(node, "ZRANGE", "redbolt_stock:{stock:}:holds", 0, -1)
+    [member] = raw(node, "ZRANGE", HOLDS, 0, -1)
     copies = "for i = 2, ARGV[2] + 0 do redis.call('zadd', KEYS[1], 0, ARGV[1] .. i) end"
-    raw(node, "EVAL", copies, 1, "redbolt_stock:{stock:}:holds", member, count)
+    raw(node, "EVAL", copies, 1, HOLDS, member, count)
     raw(node, "SET", "stock:chair", 1)
     with Monitor(node) as monitor:
         assert stock.take({"chair": 1}) == {"chair": 0}
@@ -188,4 +288,4 @@ def test_many_reservations_cost_a_call_nothing(server_clock, node, count):
         assert stock.take({"chair": count}) == {"chair": 0}
         assert stock.available("chair") == 0
         assert len(monitor.seen()) < 50
-    assert raw(node, "ZCARD", "redbolt_stock:{stock:}:holds") == count - 8
+    assert raw(node, "ZCARD", HOLDS) == count - 8
