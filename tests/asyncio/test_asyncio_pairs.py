@@ -32,7 +32,8 @@ ASKING = {
     "CountDownLatch": {"wait", "count", "count_down", "set_count"},
     "MultiLock": {"acquire", "release", "extend", "locked"},
     "ReadWriteLock": set(),
-    "Stock": {"add", "take", "reserve", "confirm", "extend", "cancel", "available"},
+    "Stock": {"add", "take", "reserve", "confirm", "extend", "cancel", "available"}
+    | {"release", "change", "refund", "set", "reset_limits", "order", "counts", "reservations"},
     "RateLimiter": {"acquire"},
 }
 """The methods that are awaited: they send commands to a server, or wait."""

@@ -14,14 +14,10 @@ import valkey as valkey_py
 import redbolt
 from redbolt import OrderEnded, OrderMismatch, OutOfStock, OverLimit, SetupError
 from redbolt.local import isolated_locks
+from tests.stock.inspection import data
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
 from tests.support.monitor import Monitor
-
-
-def data(server):
-    """All that the server has, except receipts."""
-    return {key: raw(server, "DUMP", key) for key in raw(server, "KEYS", "*") if b":receipt:" not in key}
 
 
 @each_way

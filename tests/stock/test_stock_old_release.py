@@ -1,6 +1,7 @@
 """During a rolling update, old and new processes share one stock, and one window of a rate limiter."""
 
 import json
+import pickle
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -12,15 +13,13 @@ import pytest
 
 import redbolt
 from redbolt import LockTimeout, OrderEnded, OrderMismatch, OutOfStock, OverLimit, RateLimited
+from tests.stock.inspection import AT_ONCE, HOLDS, expire, logged, refusal
 from tests.support import old_release
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
 from tests.support.old_process import OldProcess
 
 pytestmark = [pytest.mark.optional, each_way]  # git
-
-AT_ONCE = 0.001
-"""A time to live, in seconds, that ends a reservation without a wait worth mentioning."""
 
 
 @pytest.fixture(scope="module", params=old_release.since("691c65a"))
@@ -55,20 +54,6 @@ def stocks(both):
     one, other = (make("Stock", log="changes") for make in both)
     one.add({"chair": 10})
     return one, other
-
-
-def refusal(kind, call, *arguments, **options):
-    """The error of exactly this type that the call raises."""
-    with pytest.raises(kind) as caught:
-        call(*arguments, **options)
-    assert type(caught.value) is kind
-    return caught.value
-
-
-def logged(valkey):
-    """The entries of the log, with their fields as text."""
-    entries = [fields for _, fields in raw(valkey, "XRANGE", "changes", "-", "+")]
-    return [{name.decode(): value.decode() for name, value in fields.items()} for fields in entries]
 
 
 def at_the_same_time(work, things):
@@ -130,7 +115,7 @@ def test_a_reservation_of_the_other_is_respected_and_confirmed(stocks, valkey):
     one.extend("order", AT_ONCE)  # has no effect on goods that are sold
 
     assert one.available("chair") == 3
-    assert not raw(valkey, "EXISTS", "redbolt_stock:{stock:}:holds")
+    assert not raw(valkey, "EXISTS", HOLDS)
 
 
 @pytest.mark.parametrize("call", ["take", "reserve"])
@@ -180,7 +165,7 @@ def test_the_other_moves_the_end_of_a_reservation(stocks, valkey):
     other.extend("order", AT_ONCE)
     eventually(lambda: one.available("chair") != 3, what="the reservation has expired")
     assert one.take({"chair": 1}) == {"chair": 9}
-    assert not raw(valkey, "EXISTS", "redbolt_stock:{stock:}:holds")
+    assert not raw(valkey, "EXISTS", HOLDS)
 
 
 def test_the_limit_of_a_customer_counts_the_orders_of_the_other(stocks):
@@ -290,6 +275,156 @@ def test_a_customer_gets_no_more_from_old_and_new_sellers_together(makers):
 
     at_the_same_time(buy, sellers)
     assert sellers[1].available("chair") == 75
+
+
+# ---- the calls that 691c65a does not have ----
+
+ANN = {"customer": "ann", "limit": 5}
+
+
+@pytest.fixture
+def old(makers):
+    """The stock in the old release, with ten chairs and ten lamps."""
+    stock = makers[0]("Stock")
+    stock.add({"chair": 10, "lamp": 10})
+    return stock
+
+
+@pytest.fixture
+def new(makers):
+    """The same stock in this release."""
+    return makers[1]("Stock")
+
+
+def test_the_orders_of_an_old_process_are_read_and_released(old, new):
+    old.take({"chair": 1}, id="sold", **ANN)
+    old.reserve({"chair": 3, "lamp": 1}, id="held", **ANN)
+    assert new.order("sold") == ("sold", "sold", {"chair": 1}, "ann", None)
+    assert [order[:4] for order in new.reservations("lamp")] == [
+        ("held", "reserved", {"chair": 3, "lamp": 1}, "ann")
+    ]
+    assert new.counts(["chair"]) == {"chair": (6, 3)}
+
+    assert not new.release("sold")
+    assert new.release("held")
+    assert not new.release("late")
+
+    assert refusal(OrderEnded, old.confirm, "held").state == "cancelled"
+    assert refusal(OrderEnded, old.reserve, {"chair": 1}, id="late").state == "cancelled"
+    assert old.take({"chair": 4}, **ANN) == {"chair": 5}
+
+
+@pytest.mark.parametrize("reserved_by", ["old", "new"])
+@pytest.mark.parametrize(("end", "lamps"), [("confirm", 5), ("cancel", 10), ("expire", 10)])
+def test_an_old_process_ends_a_changed_reservation(old, new, valkey, reserved_by, end, lamps):
+    (old if reserved_by == "old" else new).reserve({"chair": 3, "lamp": 1}, id="order", **ANN)
+    new.change("order", {"lamp": 5})
+    assert refusal(OverLimit, old.take, {"lamp": 1}, **ANN).short == {"lamp": 1}
+
+    if end == "expire":
+        old.extend("order", AT_ONCE)
+        eventually(lambda: old.available("lamp") != 5, what="the reservation has expired")
+    else:
+        getattr(old, end)("order")
+
+    assert old.take({"chair": 5}, **ANN) == {"chair": 5}
+    assert old.take({"lamp": 1}) == {"lamp": lamps - 1}
+    assert new.counts(["chair", "lamp"]) == {"chair": (5, 0), "lamp": (lamps - 1, 0)}
+    assert not raw(valkey, "EXISTS", HOLDS)
+
+
+def test_an_old_process_passes_on_the_limit_and_the_first_cart(old, new):
+    new.reserve({"chair": 1}, id="order", **ANN)
+    assert old.reserve({"chair": 1}, id="order", **ANN) == {"chair": 9}
+    new.change("order", {"chair": 2})
+
+    old.extend("order", "3h")
+    assert refusal(OverLimit, new.change, "order", {"chair": 6}).short == {"chair": 1}
+
+    old.confirm("order")
+    assert new.reserve({"chair": 1}, id="order", **ANN) == {"chair": 9}
+    assert refusal(OverLimit, new.take, {"chair": 4}, **ANN).short == {"chair": 1}
+
+
+@pytest.mark.parametrize("sold_by", ["old", "new"])
+def test_an_old_process_cancels_only_what_a_refund_has_left(old, new, sold_by):
+    (old if sold_by == "old" else new).take({"chair": 5, "lamp": 1}, id="order", **ANN)
+    new.refund("order", {"chair": 2, "lamp": 1}, id="return")
+    assert refusal(OverLimit, old.take, {"chair": 3}, **ANN).short == {"chair": 1}
+    refusal(OrderMismatch, old.take, {"chair": 5, "lamp": 1}, id="order", **ANN)
+    refusal(OrderMismatch, old.cancel, "return")
+
+    assert old.cancel("order")
+
+    assert new.counts(["chair", "lamp"]) == {"chair": (10, 0), "lamp": (10, 0)}
+    assert old.take({"chair": 5}, **ANN) == {"chair": 5}
+
+
+def test_an_old_process_sells_no_more_than_a_recount_has_found(old, new):
+    old.reserve({"chair": 4}, id="expired")
+    old.reserve({"chair": 3}, id="open")
+    expire(new, "expired")
+
+    new.set({"chair": 2})
+    refusal(OutOfStock, old.take, {"chair": 1})
+
+    assert old.cancel("open")
+    assert not old.cancel("expired")
+    assert old.take({"chair": 2}) == {"chair": 0}
+
+
+def test_an_old_process_counts_limits_from_a_reset(old, new):
+    old.take({"chair": 5}, id="earlier", **ANN)
+    new.reset_limits()
+    assert old.take({"chair": 4}, **ANN) == {"chair": 1}
+
+    new.cancel("earlier")
+
+    for stock in old, new:
+        assert refusal(OverLimit, stock.take, {"chair": 2}, **ANN).short == {"chair": 1}
+
+
+def test_an_old_process_does_not_return_goods_that_were_cleared(old, new, valkey, clock):
+    old.reserve({"chair": 7}, id="abandoned")
+    expire(new, "abandoned")
+    for _ in range(3):
+        clock(1.1)
+        new.take({"lamp": 1})
+    assert not raw(valkey, "EXISTS", HOLDS)
+
+    assert not old.cancel("abandoned")
+    assert old.reserve({"chair": 1}, id="next") == {"chair": 9}
+    assert new.counts(["chair"]) == {"chair": (9, 1)}
+
+
+PICKLED = {"prefix": "shop:", "keep": "1h", "log": "changes", "lock": "lock:{article}", "blocking_timeout": 0}
+
+
+@pytest.mark.parametrize("options", [{}, PICKLED], ids=["defaults", "options"])
+@pytest.mark.parametrize("loaded_by", ["old", "new"])
+def test_a_pickle_of_the_other_has_the_same_settings(old_processes, actors, valkey, options, loaded_by):
+    process = old_processes[0]
+    if loaded_by == "old":
+        pickled = pickle.dumps(redbolt.Stock(valkey.url, node_timeout=10, **options))
+        stock = process.create("pickle.loads", pickled)
+    else:
+        made_there = process.create(
+            "functools.partial", redbolt.Stock, valkey.url, node_timeout=10, **options
+        )
+        stock = made_there.__call__()  # the result travels as a pickle
+
+    stock.add({"chair": 3})
+    assert stock.reserve({"chair": 1}, id="order", **ANN) == {"chair": 2}
+    stock.confirm("order")
+
+    prefix = options.get("prefix", "stock:")
+    keep = 3600 if options else 86_400
+    assert raw(valkey, "GET", f"{prefix}chair") == b"2"
+    assert keep - 600 < raw(valkey, "TTL", f"redbolt_stock:{{{prefix}}}:order:order") <= keep
+    assert len(logged(valkey)) == (3 if options else 0)
+    if options:
+        raw(valkey, "SET", "lock:chair", "token")
+        refusal(LockTimeout, stock.take, {"chair": 1})
 
 
 # ---- RateLimiter ----

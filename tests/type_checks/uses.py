@@ -3,8 +3,8 @@
 Each wrong use has an ignore comment. mypy and pyright both fail on a comment that suppresses nothing.
 """
 
-from datetime import timedelta
-from typing import Any, assert_type
+from datetime import datetime, timedelta
+from typing import Any, Literal, assert_type
 
 import redis
 import redis.asyncio
@@ -150,3 +150,31 @@ async def stock_and_connections() -> None:
 
     assert_type(ship(1), str)
     assert_type(servers.leader("a").leads, bool)
+
+
+def stock_changes_and_reads(stock: redbolt.Stock) -> None:
+    assert_type(stock.release(17), bool)
+    assert_type(stock.change("a", {7: 1}), dict[int, int])
+    assert_type(stock.refund("a", {"chair": 1}, id="return"), dict[str, int])
+    assert_type(stock.set({"chair": 0}), dict[str, int])
+    assert_type(stock.counts(range(3)), dict[int, redbolt.Count])
+    assert_type(stock.counts(["chair"])["chair"].reserved, int)
+    assert_type(stock.order("a"), redbolt.Order | None)
+    for order in stock.reservations("chair"):
+        assert_type(order.state, Literal["reserved", "sold", "expired", "cancelled"])
+        assert_type(order.until, datetime | None)
+    stock.reset_limits()
+    stock.refund("a", {"chair": 1}, "return")  # type: ignore[call-arg]
+    stock.change({"chair": 1}, {"chair": 1})  # type: ignore[arg-type]
+    stock.set({"chair": "3"})  # type: ignore[dict-item]
+
+
+async def stock_for_tasks(stock: aio.Stock) -> None:
+    assert_type(await stock.release(17), bool)
+    assert_type(await stock.change("a", {7: 1}), dict[int, int])
+    assert_type(await stock.refund("a", {"chair": 1}), dict[str, int])
+    assert_type(await stock.set({"chair": 0}, id="recount"), dict[str, int])
+    assert_type(await stock.counts(["chair"]), dict[str, aio.Count])
+    assert_type(await stock.order("a"), aio.Order | None)
+    assert_type(await stock.reservations("chair"), list[redbolt.Order])
+    stock.reset_limits()  # type: ignore[unused-coroutine]

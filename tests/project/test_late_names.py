@@ -1,0 +1,29 @@
+"""A name that is imported on its first use costs nothing on later ones."""
+
+from importlib import import_module
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+
+
+@pytest.mark.parametrize("package", [redbolt, redbolt.asyncio], ids=lambda package: package.__name__)
+def test_a_late_name_is_imported_once(package, monkeypatch):
+    imported = []
+
+    def counted_import(module):
+        imported.append(module)
+        return import_module(module)
+
+    monkeypatch.setattr(package, "import_module", counted_import)
+    assert "Stock" in package._LATER
+
+    for name, module in package._LATER.items():
+        monkeypatch.delitem(vars(package), name, raising=False)
+        imported.clear()
+
+        for _ in range(3):
+            assert getattr(package, name) is getattr(import_module(module), name)
+
+        assert imported == [module]

@@ -1,0 +1,132 @@
+"""A `Stock` refuses bad input as a whole, and says which article is meant."""
+
+import pytest
+
+from redbolt import SetupError
+from tests.stock.inspection import data, refusal
+from tests.support.actors import each_way
+from tests.support.clients import raw
+
+pytestmark = each_way
+
+
+@pytest.fixture
+def stock(new_stock):
+    """A stock with the orders "sold" and "held"."""
+    stock = new_stock()
+    stock.add({"chair": 9, "lamp": 9})
+    stock.take({"chair": 2, "lamp": 2}, id="sold")
+    stock.reserve({"chair": 2, "lamp": 2}, id="held")
+    return stock
+
+
+@pytest.fixture
+def calls(stock):
+    """Each call that takes a cart, by its name."""
+    return {
+        "add": lambda cart: stock.add(cart, id="new"),
+        "take": lambda cart: stock.take(cart, id="new"),
+        "reserve": lambda cart: stock.reserve(cart, id="new"),
+        "change": lambda cart: stock.change("held", cart),
+        "refund": lambda cart: stock.refund("sold", cart, id="new"),
+        "set": lambda cart: stock.set(cart, id="new"),
+    }
+
+
+def test_a_bad_quantity_names_its_article(calls, valkey):
+    before = data(valkey)
+
+    for name, call in calls.items():
+        for quantity in 1.0, float("nan"), "1,200", True, None, [1]:
+            assert "'lamp'" in str(refusal(TypeError, call, {"chair": 1, "lamp": quantity}))
+        for quantity in -1 if name == "set" else 0, -3, 10**15 + 1, 10**5000:
+            assert "'lamp'" in str(refusal(ValueError, call, {"chair": 1, "lamp": quantity}))
+
+    assert data(valkey) == before
+
+
+def test_a_bad_article_is_named(calls, stock, valkey):
+    before = data(valkey)
+    articles = [
+        (1.5, TypeError, "1.5"),
+        (None, TypeError, "None"),
+        ("", ValueError, "''"),
+        ("x" * 4097, ValueError, "'xxx"),
+        ("é" * 2049, ValueError, "'ééé"),
+    ]
+
+    for article, kind, shown in articles:
+        for call in calls.values():
+            message = str(refusal(kind, call, {"chair": 1, article: 1}))
+            assert shown in message
+            assert len(message) < 300
+        refusal(kind, stock.counts, ["chair", article])
+        refusal(kind, stock.reservations, article)
+
+    assert data(valkey) == before
+
+
+def test_a_bad_cart_changes_nothing(calls, valkey):
+    before = data(valkey)
+    carts = [
+        ({}, ValueError, "from 1 to 1000 articles"),
+        (dict.fromkeys(range(1001), 1), ValueError, "from 1 to 1000 articles"),
+        ({f"{number:200}": 1 for number in range(1000)}, ValueError, "too long"),
+        ({7: 1, "7": 1}, ValueError, "'7' is in the cart twice"),
+        (["chair"], TypeError, "such as"),
+    ]
+
+    for cart, kind, text in carts:
+        for call in calls.values():
+            assert text in str(refusal(kind, call, cart))
+
+    assert data(valkey) == before
+
+
+def test_a_bad_id_changes_nothing(stock, valkey):
+    before = data(valkey)
+    one = {"chair": 1}
+
+    for id, kind in ("", ValueError), ("x" * 4097, ValueError), (1.5, TypeError), (True, TypeError):
+        assert "id must" in str(refusal(kind, stock.release, id))
+        assert "id must" in str(refusal(kind, stock.order, id))
+        assert "id must" in str(refusal(kind, stock.change, id, one))
+        assert "id must" in str(refusal(kind, stock.set, one, id=id))
+        assert "id must" in str(refusal(kind, stock.refund, "sold", one, id=id))
+        assert "order must" in str(refusal(kind, stock.refund, id, one))
+
+    assert data(valkey) == before
+
+
+def test_counts_does_not_take_one_article_for_a_list(stock):
+    for articles in "chair", b"chair", 7, None:
+        assert "a list such as" in str(refusal(TypeError, stock.counts, articles))
+
+
+@pytest.mark.parametrize("command", [("SET", "stock:lamp", "five"), ("HSET", "stock:lamp", "a", 5)], ids=str)
+def test_a_key_that_holds_no_count_is_named(calls, stock, valkey, command):
+    raw(valkey, "DEL", "stock:lamp")
+    raw(valkey, *command)
+    before = data(valkey)
+
+    errors = [refusal(SetupError, call, {"chair": 1, "lamp": 1}) for call in calls.values()]
+    errors.append(refusal(SetupError, stock.change, "held", {"chair": 1}))
+    errors.append(refusal(SetupError, stock.release, "held"))
+    errors.append(refusal(SetupError, stock.counts, ["chair", "lamp"]))
+
+    assert {str(error) for error in errors} == {"key 'stock:lamp' does not hold a count. Nothing was changed"}
+    assert data(valkey) == before
+
+
+def test_a_return_that_would_overflow_names_its_article(stock, valkey):
+    raw(valkey, "SET", "stock:lamp", 45 * 10**14)
+    before = data(valkey)
+
+    errors = [
+        refusal(ValueError, stock.refund, "sold", {"chair": 1, "lamp": 1}),
+        refusal(ValueError, stock.change, "held", {"chair": 1}),
+        refusal(ValueError, stock.release, "held"),
+    ]
+
+    assert all("'lamp' would exceed" in str(error) for error in errors)
+    assert data(valkey) == before
