@@ -101,9 +101,13 @@ def ask(
 
 
 def unknown_outcome(
-    spec: LockSpec, name: bytes, what: str, faults: Mapping[str, str] | None = None
+    spec: LockSpec,
+    name: bytes,
+    what: str,
+    faults: Mapping[str, str] | None = None,
+    advice: str = "A call with an id can be repeated safely",
 ) -> Exception:
-    message = f"a change of {quoted(name)} {what}. A call with an id can be repeated safely"
+    message = f"a change of {quoted(name)} {what}. {advice}"
     return spec.errors.OutcomeUnknown(message, name, faults)
 
 
@@ -126,6 +130,8 @@ class _Copies:
 
     As for a commit, an error proves that nothing was written only if the server itself has turned down each
     copy, and there are at least two: the script of the second would have found the receipt of the first.
+    A refusal may come from the middle of the script, from the wait for replicas, or from a proxy. So it
+    leaves the call in doubt until a later copy is refused in the same words.
 
     Attributes:
         shortfall: why the replicas have not confirmed the call, or empty.
@@ -142,6 +148,8 @@ class _Copies:
         self._may_have_run = False
         self._count = 0
         self._refusals = 0
+        self._last_refusal = ""
+        self._lacks_proof = False
         self._reader_error = ""
         self._patience_ns = longest_ns(spec.node_timeout_ns)
         self._pause_ns = _PAUSE_NS
@@ -162,19 +170,28 @@ class _Copies:
         self._count += 1
         self._reader_error = ""
         text = votes.outcomes()[0][1]
-        if has_waited and (text.startswith(NOT_REPLICATED) or is_refusal(text.encode())):
-            self.shortfall = text
-            self._may_have_run |= text.startswith(NOT_REPLICATED)
-        elif _is_final(text) if votes.maybe_written else is_setup_fault(text):
-            self._refusals += 1
-        elif votes.maybe_written and not _is_turned_down(text, has_waited):
-            self._may_have_run = True
         if re.match(REDIRECTION, text):
+            self._count += 1  # the engine of a cluster has sent further copies
             self._patience_ns = max(self._patience_ns, MOVE_NS)
+
+        if has_waited and text.startswith(NOT_REPLICATED):
+            self.shortfall = text
+            self._may_have_run = True
+        elif not votes.maybe_written:
+            self._refusals += is_setup_fault(text)
+        elif has_waited and _may_refuse_wait(text):
+            self.shortfall = text
+            self._lacks_proof = True
+        elif _is_final(text):
+            self._refusals += 1
+            self._lacks_proof = text != self._last_refusal
+            self._last_refusal = text
+        elif not _is_turned_down(text, has_waited):
+            self._may_have_run = True
 
     def next_try_ns(self, votes: Votes) -> int:
         """When to send the next copy. Raises the error of the call if there is to be none."""
-        is_in_doubt = self._changes and self._may_have_run
+        is_in_doubt = self._changes and (self._may_have_run or self._lacks_proof)
         if self._refusals > 1 and not is_in_doubt:
             message = f"cannot use {quoted(self._name)}: the server refuses it. Nothing was changed"
             raise self._spec.errors.SetupError(message, self._name, self._faults(votes))
@@ -209,6 +226,11 @@ def _is_final(error: str) -> bool:
     meaning = meaning_of(error.encode())
     is_of_script = meaning == Meaning.UNKNOWN and "script:" in error
     return is_refusal(error.encode()) or meaning == Meaning.OTHER_TYPE or is_of_script
+
+
+def _may_refuse_wait(error: str) -> bool:
+    """Whether an error may be a refusal of the WAIT behind a script. That needs no memory."""
+    return is_refusal(error.encode()) and "OOM " not in error
 
 
 def _is_turned_down(error: str, has_waited: bool) -> bool:
