@@ -16,5 +16,6 @@ server keeps its data when it is killed: no client can prevent the loss of data 
 Afterwards, for a third of the time, locks with default settings meet a server that does: see `removals`. Then
 processes with default settings share a hot lock through pauses, slow restarts and errors: see `hot_lock`.
 Then each waiter must get its turn, and no free lock may stay unused: see `turns`.
-Last, the available, reserved and sold goods of a `Stock` must add up: see `stock`.
+Last, the available, reserved and sold goods of a `Stock` must add up, also behind twemproxy and beside an
+earlier release: see `stock`.
 """

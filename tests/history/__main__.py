@@ -7,6 +7,7 @@ python -m tests.history --on cluster sentinel    # while slots move, and replica
 python -m tests.history --on queue               # only the hot lock with default settings
 python -m tests.history --on turns               # only the turns of waiters, and how long a lock is unused
 python -m tests.history --on stock               # only the counts, reservations and log of a Stock
+python -m tests.history --on stock-twemproxy stock-upgrade  # the same behind a proxy, and beside 691c65a
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ from tests.history.groups import GROUPS, play_group
 from tests.history.hot_lock import play_hot_lock
 from tests.history.mistakes import MISTAKES, QUEUE_MISTAKES, REMOVAL_MISTAKES, STOCK_MISTAKES, TURN_MISTAKES
 from tests.history.removals import play_removals
-from tests.history.stock import play_stock
+from tests.history.stock import STOCKS, play_stock
 from tests.history.trouble import Trouble
 from tests.history.turns import play_turns
+from tests.history.twemproxy import PROGRAM as TWEMPROXY
 from tests.history.worker import NAMES
 from tests.history.workers import outcome_of, start_worker
 from tests.simulation.mutants import TRANSACTION_MUTANTS
@@ -101,8 +103,8 @@ def play_on(group: str, seconds: float, mistake: str | None = None) -> list[Foun
     """Record and check a history on servers that change among themselves, of one hot lock, or of a stock."""
     if group in GROUPS:
         found = play_group(group, seconds)
-    elif group == STOCK:
-        found = play_stock(seconds, mistake)
+    elif group in STOCKS:
+        found = play_stock(group, seconds, mistake)
     else:
         found = play_hot_lock(seconds, mistake) if group == QUEUE else play_turns(mistake)
     found.tell()
@@ -159,7 +161,7 @@ def main() -> int:
     parser.add_argument(
         "--on",
         nargs="*",
-        choices=(*GROUPS, QUEUE, TURNS, STOCK),
+        choices=(*GROUPS, QUEUE, TURNS, *STOCKS),
         help="servers that change among themselves, one hot lock, or a stock, in place of the usual history",
     )
     wanted = parser.parse_args()
@@ -167,8 +169,12 @@ def main() -> int:
         held = [play_enough(partial(play_on, group, wanted.seconds)) for group in wanted.on]
         return int(not all(held))
     if wanted.mutants is None:
+        groups = [QUEUE, TURNS, *STOCKS]
+        if TWEMPROXY is None:
+            print("nutcracker is not installed, so no stock runs behind twemproxy")
+            groups.remove("stock-twemproxy")
         histories = [partial(play, wanted.seconds)]
-        histories += [partial(play_on, group, wanted.seconds / 2) for group in (QUEUE, TURNS, STOCK)]
+        histories += [partial(play_on, group, wanted.seconds / 2) for group in groups]
         held = [play_enough(history) for history in histories]
         return int(not all(held))
     missed = []

@@ -74,7 +74,9 @@ class Books:
     def _begin(self, stack: ExitStack) -> None:
         self._node = self._start_node(stack)
         raw(self._node, "RPUSH", LIST, "one")
-        proxies = [stack.enter_context(FaultProxy(self._node)) for _ in range(2)]
+        self._proxies = stack.enter_context(ExitStack())
+        upstream = self._start_upstream(self._proxies)
+        proxies = [self._proxies.enter_context(FaultProxy(upstream)) for _ in range(2)]
         self._url = proxies[0].url
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self._log = self._folder / TOLD
@@ -89,6 +91,10 @@ class Books:
 
     def _start_node(self, stack: ExitStack) -> LocalNode:
         return stack.enter_context(LocalNodes(1, aof=True))[0]
+
+    def _start_upstream(self, stack: ExitStack) -> LocalNode | tuple[str, int]:
+        """Where the requests go behind the faults of the network."""
+        return self._node
 
     def _start_trouble(self, near: FaultProxy, far: FaultProxy) -> Trouble:
         return Trouble([self._node], [(near, far)], self._clerks, self._start)

@@ -6,6 +6,8 @@ import threading
 import uuid
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -16,11 +18,18 @@ from redbolt._redis.commands import (
     HAND_OFF,
     MULTI_ACQUIRE,
     STOCK_ADD,
+    STOCK_CANCEL,
+    STOCK_CHANGE,
     STOCK_CONFIRM,
+    STOCK_CONFIRM_AS_USUAL,
+    STOCK_REFUND,
+    STOCK_RESET_LIMITS,
     STOCK_TAKE,
+    STOCK_TAKE_AS_USUAL,
     Command,
 )
 from redbolt._redis.quorum import GRANTED
+from redbolt._stock import reads
 from redbolt._transaction import commit
 from tests.simulation.mutants import LATE_UNDO_MUTANTS, MUTANTS, QUEUE_MUTANTS, TURN_MUTANTS, sent_as
 
@@ -90,26 +99,57 @@ def _forgotten_undo() -> Iterator[AbstractContextManager[object]]:
     yield mock.patch.object(connection, "wants_repeat", return_value=False)
 
 
+def _in_stock(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
+    """As `_changed`, also for the first copy of a usual call."""
+    yield from _changed(command, old, new)
+    for general, usual in ((STOCK_TAKE, STOCK_TAKE_AS_USUAL), (STOCK_CONFIRM, STOCK_CONFIRM_AS_USUAL)):
+        if command is general:
+            yield from _changed(replace(usual, variants=general.variants), old, new)
+
+
+def _in_read(name: str, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
+    """Send the script of a long read with this change."""
+    source_of = reads._source_of
+    assert old in source_of(name), old
+    changed = source_of(name).replace(old, new)
+    yield mock.patch.object(reads, "_source_of", lambda one: changed if one == name else source_of(one))
+
+
 def _ignored_receipt() -> Iterator[AbstractContextManager[object]]:
     """A stock executes each copy of a call."""
-    for command in (STOCK_ADD, STOCK_TAKE):
-        yield from _changed(command, b"if earlier then", b"if false then")
-
-
-def _late_confirm() -> Iterator[AbstractContextManager[object]]:
-    """A reservation is confirmed although it has expired."""
-    yield from _changed(STOCK_CONFIRM, b"order.ends <= order.now", b"false")
-
-
-def _unlimited_holds() -> Iterator[AbstractContextManager[object]]:
-    """What a customer has reserved does not count towards the limit."""
-    yield from _changed(STOCK_TAKE, b"customer, state_of(article)", b"customer, 0, 0")
+    for command in (STOCK_ADD, STOCK_TAKE, STOCK_REFUND):
+        yield from _in_stock(command, b"last == number", b"false")
 
 
 STOCK_MISTAKES = {
     "ignored-receipt": _ignored_receipt,
-    "late-confirm": _late_confirm,
-    "unlimited-holds": _unlimited_holds,
+    # A reservation is confirmed although it has expired.
+    "late-confirm": partial(_in_stock, STOCK_CONFIRM, b"order.ends <= order.now", b"false"),
+    # What a customer has reserved does not count towards the limit.
+    "unlimited-holds": partial(_in_stock, STOCK_TAKE, b"- bought - held", b"- bought"),
+    # On the short way, a known id is sold again.
+    "usual-repeat": partial(_in_stock, STOCK_TAKE, b", 'NX')", b")"),
+    # On the short way, a sale without an id leaves no receipt for its next copy.
+    "usual-without-receipt": partial(
+        _in_stock, STOCK_TAKE, b"number .. ' ' .. done", b"'1' .. ('0'):rep(14)"
+    ),
+    "released-sale": partial(
+        _in_stock, STOCK_CANCEL, b"spares_sales and not is_reserved", b"spares_sales and false"
+    ),
+    "unlimited-change": partial(
+        _in_stock, STOCK_CHANGE, b"limit and check_limit(", b"false and check_limit("
+    ),
+    "excessive-refund": partial(_in_stock, STOCK_REFUND, b"is_too_much or rest < 0", b"false"),
+    "repeated-refund": partial(_in_stock, STOCK_REFUND, b"if known then", b"if false then"),
+    # A recount takes no notice of what is reserved.
+    "set-beside-holds": partial(
+        _in_stock, STOCK_ADD, b"line.quantity - reserved(", b"line.quantity - 0 * reserved("
+    ),
+    "kept-limits": partial(_in_stock, STOCK_RESET_LIMITS, b"'unlink'", b"'type'"),
+    "counts-without-expired": partial(
+        _in_read, "stock/read_counts", b"count + expired(", b"count + 0 * expired("
+    ),
+    "order-never-expires": partial(_in_read, "stock/read_records", b"'expired'", b"'reserved'"),
 }
 """Those that `tests.history.stock` detects."""
 _OUTAGE_MISTAKES = {

@@ -69,6 +69,8 @@ class Outages(Trouble):
         wrong: the locks that have stayed taken without a holder.
     """
 
+    loading_shows_within = 5.0  # seconds
+
     def __init__(self, folder: Path, *targets: Any) -> None:
         self._folder = folder
         self.wrong: list[str] = []
@@ -166,7 +168,7 @@ class Outages(Trouble):
         before = errors[b"LOADING"]
         with ThreadPoolExecutor(1) as pool:
             starting = pool.submit(node.start, empty=False)
-            if _holds_within(5.0, lambda: errors[b"LOADING"] > before):
+            if _holds_within(self.loading_shows_within, lambda: errors[b"LOADING"] > before):
                 self.seen[event] += 1
             time.sleep(seconds)
             eventually(lambda: self._load_at_full_speed(node), 30)

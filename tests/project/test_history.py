@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.history import stock_log
 from tests.history.claims import Claim, Event, Removal, Visit, claims, falling_fences, overlaps, unexplained
 from tests.history.ledger import Entry, Told, disagreements
-from tests.history.stock_log import DONE, Call, Change, Replay
+from tests.history.mistakes import STOCK_MISTAKES
+from tests.history.stock_calls import DONE, HOT, LONG_TTL, TICKETS, Call
+from tests.history.stock_log import Change, Replay, misreadings
+from tests.history.stock_orders import impossible_orders
+from tests.history.stock_sums import missing_goods
 
 
 def test_claims_that_follow_each_other() -> None:
@@ -123,6 +129,12 @@ def test_the_goods_of_a_log_add_up():
         ([RESERVE, CONFIRM, EXPIRE], "1 of chair came back at 5, and 0 had expired"),
         ([Change("take", "", {"chair": 10})], "leaves -1 of chair"),
         ([Change("reserve", id, {"chair": 3}, "limited 1", 5) for id in "ab"], "gives its customer 6"),
+        ([TAKE, Change("release", "a", ONE)], "has release after take"),
+        ([TAKE, Change("change", "a", ONE)], "has change after take"),
+        ([RESERVE, Change("refund", "a", ONE)], "has refund after reserve"),
+        ([TAKE, Change("refund", "a", {"chair": 2})], "is of an order that holds {'chair': 1}"),
+        ([RESERVE, Change("change", "a", {"chair": 10})], "leaves -1 of chair"),
+        ([RESERVE, Change("set", "", {"chair": 4}, difference={"chair": -4})], "by {'chair': -5}"),
     ],
 )
 def test_changes_that_a_stock_must_not_make(changes, wrong):
@@ -139,7 +151,6 @@ def test_changes_that_a_stock_must_not_make(changes, wrong):
         ("OutcomeUnknown", [0, 1]),
         ("cancelled", [0, 1]),
         ("killed", [0, 1]),
-        ("SetupError", []),
     ],
 )
 def test_how_often_a_call_may_be_in_the_log(outcome, allowed):
@@ -161,3 +172,90 @@ def test_answers_that_the_log_contradicts(call, wrong):
     killed = [Call("add", "", ADD.cart), Call("reserve", "a", ONE), Call("confirm", "a", begun=2)]
     (found,) = stock_log.disagreements([*killed, call], Replay([ADD, RESERVE, CONFIRM]))
     assert wrong in found
+
+
+def test_a_reset_forgets_purchases_but_not_reservations():
+    """The refund of an earlier purchase gives nothing back."""
+    bought = Change("take", "a", {"chair": 3}, "limited 1")
+    held = Change("reserve", "b", {"chair": 2}, "limited 1", 5)
+    replay = Replay(
+        [ADD, bought, held, Change("reset_limits", "", {}), Change("refund", "a", ONE, "limited 1")]
+    )
+    assert (replay.wrong, replay.share("limited 1", "chair")) == ([], 2)
+
+
+@pytest.mark.parametrize(("begun", "allowed"), [(2, [0, 9]), (4, [9])])
+def test_a_read_sees_each_change_that_has_ended_before_it(begun, allowed):
+    cart = {HOT[0]: 9}
+    add = Call("add", "a", cart, outcome=DONE, begun=1, ended=3)
+    replay = Replay([Change("add", "a", cart)])
+    reads = [Call("available", cart=cart, outcome=DONE, answer=n, begun=begun, ended=5) for n in range(12)]
+    assert [read.answer for read in reads if not list(misreadings([add, read], replay))] == allowed
+
+
+def told(event, outcome=DONE, answer=None, **arguments):
+    return Call(event, "a", outcome=outcome, answer=answer, **arguments)
+
+
+def in_turn(*calls):
+    return [replace(call, begun=2 * at, ended=2 * at + 1) for at, call in enumerate(calls)]
+
+
+SOLD = told("take", cart={"chair": 2})
+HELD = told("reserve", cart=ONE, ttl=LONG_TTL)
+REFUNDED = told("refund", cart=ONE, refund="r")
+EXPIRED = told("confirm", "OrderEnded", "expired")
+
+
+@pytest.mark.parametrize(
+    ("calls", "is_possible"),
+    [
+        ([SOLD, told("release", answer=False), told("cancel", answer=True)], True),
+        ([SOLD, told("release", answer=True)], False),
+        ([SOLD, REFUNDED, REFUNDED, told("order", answer=["a", "sold", ONE])], True),
+        ([SOLD, REFUNDED, REFUNDED, told("order", answer=["a", "cancelled", {}])], False),
+        ([HELD, REFUNDED], False),
+        ([HELD, EXPIRED], False),
+        ([HELD, told("extend", "OutcomeUnknown", ttl=0.2), EXPIRED], True),
+        ([HELD, told("extend", "NodesUnavailable", ttl=0.2), EXPIRED], False),
+        (
+            [
+                HELD,
+                told("change", "OutOfStock", cart=SOLD.cart),
+                told("order", answer=["a", "reserved", ONE]),
+            ],
+            True,
+        ),
+        ([HELD, told("change", cart=SOLD.cart), told("order", answer=["a", "reserved", ONE])], False),
+        ([told("take", "OutOfStock", cart=ONE), told("order", answer=["a", "sold", ONE])], False),
+        ([told("release", answer=False), HELD], False),
+        ([SOLD, replace(SOLD, answer=ONE)], False),
+    ],
+)
+def test_what_an_order_may_be_told(calls, is_possible):
+    assert len(list(impossible_orders(in_turn(*calls)))) == (0 if is_possible else 1)
+
+
+def test_calls_that_overlap_may_take_effect_in_either_sequence():
+    unknown = told("order", begun=2, ended=3)
+    assert list(impossible_orders([replace(SOLD, ended=4), unknown])) == []
+    assert list(impossible_orders([replace(SOLD, ended=1), unknown])) != []
+
+
+@pytest.mark.parametrize(
+    ("outcome", "allowed"), [(DONE, [1]), ("OutOfStock", [0]), ("OutcomeUnknown", [0, 1])]
+)
+def test_a_ticket_tells_how_often_a_sale_was_made(outcome, allowed):
+    calls = [
+        Call("add", "a", {HOT[0]: 9, "ticket a": TICKETS}, outcome=DONE),
+        Call("take", "", {HOT[0]: 2, "ticket a": 1}, outcome=outcome),
+    ]
+    shelves = [{HOT[0]: 9 - 2 * times, "ticket a": TICKETS - times} for times in range(3)]
+    assert [at for at in range(3) if not list(missing_goods(calls, shelves[at], {}))] == allowed
+    assert list(missing_goods(calls, shelves[allowed[0]], {HOT[0]: 1})) != []
+
+
+@pytest.mark.parametrize("name", STOCK_MISTAKES)
+def test_each_mistake_of_a_stock_finds_its_place_in_the_scripts(name):
+    """A mistake asserts that the text which it replaces is there."""
+    assert list(STOCK_MISTAKES[name]())
