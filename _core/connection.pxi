@@ -184,6 +184,8 @@ cdef bint conn_add(Connection* conn, size_t length, PendingReply* reply_slot) no
 cdef void conn_flush(Connection* conn) noexcept nogil:
     """Send the queued output, as far as the socket accepts it. The mutex is held."""
     cdef ssize_t sent
+    if conn.unconfirmed.length:
+        queue_confirmations(conn)
     conn_end_hold(conn)
     while conn.out.length:
         sent = send(conn.fd, conn.out.bytes, conn.out.length, MSG_NOSIGNAL | MSG_DONTWAIT)
@@ -263,6 +265,7 @@ cdef void conn_fail(Engine_* e, ConnectionSet* cs, Connection* conn, const char*
         elif reply_slot.command >= 0 and not is_proven(conn, reply_slot.command, reply_slot.variant):
             distrust_form(node, reply_slot.command, reply_slot.variant)
     node_drop_late_undos(node)
+    drop_confirmations(conn)
     for i in range(conn.slots):
         reply_slot = slot_at(conn, i)
         if reply_slot.lease != NULL:

@@ -140,6 +140,7 @@ cdef struct PendingReply:       # a reply that is expected, and what it is for
     uint32_t size               # of the command
     int8_t command              # below 0: a handshake command
     uint8_t variant
+    uint8_t shares              # the reply, that of a WAIT, also belongs to the next pending reply
     PackedCommand* undo         # for an attempt its undo, for other writes the command itself: sent if necessary
     uint64_t key_id             # for a TTL query: the id of the key in the event, 0: no event
     RenewedLease* lease         # the lease that this renews, with the request `request`; only on renewal connections
@@ -198,6 +199,7 @@ cdef struct Connection:
     redisReader* reader
     rb_reply reply
     Text out
+    Text unconfirmed            # a PendingReply for each write in `out` whose WAIT is not queued yet
     PendingReply* reply_slot    # ring buffer
     uint32_t first
     uint32_t slots

@@ -293,6 +293,8 @@ cdef void on_reply(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept nog
     r = request_of(cs, &reply_slot)
     if reply_slot.command == COMPANION:
         on_companion(r, conn, &reply_slot, text)
+        if reply_slot.shares:
+            share_confirmation(cs, conn, text)
         drop_long_text(reply)
         if reply_slot.loop_request != NULL:
             loop_request_free(reply_slot.loop_request)

@@ -122,8 +122,11 @@ cdef void conn_ask(Connection* conn, int64_t due_ns) noexcept nogil:
         conn_queue(conn, ASKING, strlen(ASKING))
 
 
-cdef bint expect_companions(Request* r, Connection* conn, const PendingReply* reply_slot) noexcept nogil:
-    """Record the pending replies to the companions, which are in the packet of the command. The mutex is held."""
+cdef bint expect_companions(Request* r, Connection* conn, const PendingReply* reply_slot, bint defers) noexcept nogil:
+    """Record the pending replies to the companions, which are in the packet of the command. With ``defers``, the
+    last one is a WAIT that follows at the next flush. The mutex is held.
+    """
+    cdef int count = r.companion_count - defers
     cdef PendingReply companion
     cdef int i
     memset(&companion, 0, sizeof(companion))
@@ -133,8 +136,10 @@ cdef bint expect_companions(Request* r, Connection* conn, const PendingReply* re
     companion.sent_ns = reply_slot.sent_ns
     companion.command = COMPANION
     companion.variant = reply_slot.variant
-    for i in range(r.companion_count):
-        if companion.loop_request != NULL and i == r.companion_count - 1:
+    if defers and not defer_confirmation(conn, &companion):
+        return False
+    for i in range(count):
+        if companion.loop_request != NULL and i == count - 1:
             companion.size = REPLY_WEIGHT
         if not conn_push(conn, &companion):
             return False
@@ -149,10 +154,12 @@ cdef bint expect_companions(Request* r, Connection* conn, const PendingReply* re
 cdef bint put_with_companions(Request* r, Connection* conn, int variant, PendingReply* reply_slot) noexcept nogil:
     """Queue the command and its companions, in one packet. The mutex is held."""
     cdef Text* packed = &r.conn_set.packed[variant]
-    if not conn_add(conn, packed.length, reply_slot):
+    cdef bint defers = can_share_confirmation(r, conn)
+    cdef size_t length = packed.length - (confirmation_of(r).length if defers else 0)
+    if not conn_add(conn, length, reply_slot):
         return False
-    if expect_companions(r, conn, reply_slot):
-        conn_write(conn, packed.bytes, packed.length)
+    if expect_companions(r, conn, reply_slot, defers):
+        conn_write(conn, packed.bytes, length)
     else:
         conn_fail(r.engine, r.conn_set, conn, b"out of memory", False)
     return True

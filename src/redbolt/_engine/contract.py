@@ -362,7 +362,8 @@ class Engine(Protocol):
                 reply to the first one is. A yes counts when all their replies have arrived.
             count: how many there are.
             least: how many replicas have to confirm the write. The last command is then WAIT or WAITAOF. Its
-                reply is not among `Votes.replies`; if it names fewer, a yes becomes a fault.
+                reply is not among `Votes.replies`; if it names fewer, a yes becomes a fault. Requests that an
+                event loop sends together share it, if theirs are equal: it then follows the last of them.
         """
 
     def attempt(

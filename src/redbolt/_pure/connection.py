@@ -39,6 +39,7 @@ from redbolt._pure.request import (
     LATE_UNDO,
     Companion,
     Companions,
+    Confirmation,
     Ignored,
     PendingUndo,
     Request,
@@ -272,12 +273,10 @@ class Connection(Opening):
         self.unanswered.append((ignored, 0, 0))
         self.out += _ASKING
 
-    def expect_companions(self, request: Request, companions: Companions, size: int = 0) -> bytes:
-        """Queue the pending replies to the companions of a request, and return what to send. The last one
-        takes ``size`` off the backlog.
-        """
+    def expect_companions(self, request: Request, companions: Companions) -> bytes:
+        """Queue the pending replies to the companions of a request, and return what to send."""
         companion = Companion(request, companions, self.node.index)
-        self.unanswered.extend([(companion, 0, 0)] * (companions.count - 1) + [(companion, 0, size)])
+        self.unanswered.extend([(companion, 0, 0)] * companions.count)
         return companions.data
 
     def _restart_limits(self, sent: int, now: int) -> None:
@@ -459,7 +458,7 @@ class Connection(Opening):
         """Return the answer of an uncommon reply; None if it has none (the connection may be BROKEN then)."""
         if isinstance(request, Ignored):
             return None
-        if isinstance(request, Companion):
+        if isinstance(request, (Companion, Confirmation)):
             request.take(self.node.index, reply, current)
             return None
         if handshake.take_reply(self, request, reply):

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from redbolt._base.system import select
 from redbolt._pure.connection import HANDSHAKE, NO_SIGNAL, READY, Connection
-from redbolt._pure.request import Request
+from redbolt._pure.request import Companion, Companions, Confirmation, Request
 
 if TYPE_CHECKING:
     from redbolt._pure.connection_set import ConnectionSet
@@ -20,7 +20,11 @@ _REPLY_WEIGHT = 8192  # what the replies to its companions add: they may be long
 
 
 class LoopConnection(Connection):
-    """A connection of an event loop. Commands are sent at the end of the loop iteration, undos at once."""
+    """A connection of an event loop. Commands are sent at the end of the loop iteration, undos at once.
+
+    WAIT and WAITAOF block the connection, and cover all earlier writes on it. So the writes that are sent
+    together are followed by one such command for each number of replicas and time limit.
+    """
 
     most_backlog = _MOST_OF_ALL
     full_backlog = _MOST_OF_ALL // 2  # requests wait; the rest is for commands that cannot wait
@@ -28,6 +32,8 @@ class LoopConnection(Connection):
     def __init__(self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: int) -> None:
         Connection.__init__(self, conn_set, node, now, node_timeout_ns)
         self.stuck = False  # the socket takes no more data for now
+        self._unconfirmed: dict[bytes, list[Companion]] = {}
+        """The WAITs that have to follow the writes in ``out``, each with those that expect its reply."""
 
     def interest(self) -> int:
         """The poll events that it waits for."""
@@ -45,14 +51,40 @@ class LoopConnection(Connection):
         self.unanswered.append((request, variant, size))
         self.out += data
         if request.companions is not None:
-            weight = len(request.companions.data) + _REPLY_WEIGHT
-            self.out += self.expect_companions(request, request.companions, weight)
-            size += weight
+            size += self._put_companions(request, request.companions)
         self.backlog += size
         if self.state > READY:  # the agent reads it until it ends
             self.flush()
         elif not self.conn_set.flush_is_due:
             self.conn_set.flush_later()
+
+    def _put_companions(self, request: Request, companions: Companions) -> int:
+        """Queue the companions of a request, except for a WAIT, which follows at the next flush. Return what
+        they add to the backlog.
+        """
+        companion = Companion(request, companions, self.node.index)
+        data = companions.data
+        count = companions.count
+        if companions.least:
+            start = data.rindex(b"*")  # a WAIT has an asterisk only as its first byte
+            self._unconfirmed.setdefault(data[start:], []).append(companion)
+            data = data[:start]
+            count -= 1
+        if not count:
+            return 0
+
+        weight = len(data) + _REPLY_WEIGHT
+        self.unanswered.extend([(companion, 0, 0)] * (count - 1) + [(companion, 0, weight)])
+        self.out += data
+        return weight
+
+    def _put_confirmations(self) -> None:
+        """Queue the WAITs for the writes that are about to be sent."""
+        unconfirmed = self._unconfirmed
+        self._unconfirmed = {}
+        for command, companions in unconfirmed.items():
+            self.unanswered.append((Confirmation(companions), 0, 0))
+            self.out += command
 
     def hold(self, request: Request, variant: int, data: bytes) -> None:
         """Queue a command that is sent with the next one, or when the loop runs its timers."""
@@ -73,6 +105,8 @@ class LoopConnection(Connection):
         sock = self.sock
         if sock is None:
             return  # this is another thread, and the loop's thread has closed the socket meanwhile
+        if self._unconfirmed:
+            self._put_confirmations()
         stuck = False
         try:
             while self.out:

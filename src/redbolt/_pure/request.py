@@ -23,6 +23,7 @@ __all__ = [
     "POST_LIMIT_NS",
     "Companion",
     "Companions",
+    "Confirmation",
     "Ignored",
     "LoopRequest",
     "PendingUndo",
@@ -174,11 +175,12 @@ class Companions:
         self.least = least  # the last one says how many replicas have the write; that many have to
         self.latest: list[Companion | None] = [None] * nodes  # those that were sent last to each node
         self.replies: list[list[bytes | int | str | None]] = [[] for _ in range(nodes)]
+        self.missing = [0] * nodes  # how many of their replies have not arrived
         self.answers: list[Answer | None] = [None] * nodes  # a yes, until all replies are there
 
     def holds_back(self, index: int, answer: Answer) -> bool:
         """Whether a yes does not count yet, because replies to the companions are missing."""
-        if answer[0] != YES or self.latest[index] is None or len(self.replies[index]) >= self.count:
+        if answer[0] != YES or not self.missing[index]:
             return False
         if self.answers[index] is None:  # a delete that was sent twice finds the token only the first time
             self.answers[index] = answer
@@ -193,6 +195,7 @@ class Companion(Request):
         self.begun_ns, self.due_ns = request.begun_ns, request.due_ns
         self.companions_of = request
         companions.latest[index] = self
+        companions.missing[index] = companions.count
         companions.replies[index].clear()
 
     def take(self, index: int, reply: Reply, current: Request | None) -> None:
@@ -209,7 +212,8 @@ class Companion(Request):
             replies.append(text_of(value))
         else:
             replies.append(value if kind in (BULK, INTEGER, STATUS) else None)
-        if len(replies) < companions.count:
+        companions.missing[index] -= 1
+        if companions.missing[index]:
             return
         if companions.least:
             text = replies.pop()
@@ -217,10 +221,24 @@ class Companion(Request):
             if confirmed < companions.least:
                 short = SHORTFALL % (confirmed, companions.least)
                 answer = FAULT, 0, text if isinstance(text, str) else short
-            companions.count -= 1
-            companions.least = 0
         if companions.answers[index] is not None and answer is not None:
             request.count_vote(index, answer)
+
+
+class Confirmation(Request):
+    """The pending reply to a WAIT or WAITAOF that is the last companion of several requests."""
+
+    def __init__(self, companions: list[Companion]) -> None:
+        oldest = companions[0].companions_of
+        super().__init__(PREPARED[TTL.index], (oldest.key,), oldest.node_timeout_ns, 0, 0)
+        self.begun_ns = oldest.begun_ns
+        self.due_ns = oldest.due_ns
+        self._sharers = companions
+
+    def take(self, index: int, reply: Reply, current: Request | None) -> None:
+        """Give the reply to each of the requests."""
+        for companion in self._sharers:
+            companion.take(index, reply, current)
 
 
 class Ignored(Request):

@@ -1,0 +1,88 @@
+# Shared confirmations. WAIT and WAITAOF block their connection, and cover all earlier writes on it. So the writes
+# that an event loop sends together are followed by one such command for each number of replicas and time limit.
+# All functions here that take a connection are called with its mutex held.
+
+cdef inline bint can_share_confirmation(const Request* r, const Connection* conn) noexcept nogil:
+    """Whether the request ends with a WAIT, and what is written now stays in the output until the next flush."""
+    if not r.least or r.loop_request == NULL or not conn.gathers:
+        return False
+    return conn.tls == NULL or rb_tls_is_open(conn.tls)
+
+
+cdef Bytes confirmation_of(const Request* r) noexcept nogil:
+    """The last companion: a WAIT or WAITAOF, which has an asterisk only as its first byte."""
+    cdef size_t start = r.companions.length - 1
+    cdef Bytes command
+    while start and r.companions.bytes[start] != c'*':
+        start -= 1
+
+    command.bytes = r.companions.bytes + start
+    command.length = r.companions.length - start
+    return command
+
+
+cdef bint defer_confirmation(Connection* conn, const PendingReply* reply_slot) noexcept nogil:
+    """Keep the pending reply to the WAIT of a loop request until the next flush; False if memory is short."""
+    if not text_add(&conn.unconfirmed, <const char*>reply_slot, sizeof(PendingReply)):
+        return False
+    reply_slot.loop_request.refs += 1
+    return True
+
+
+cdef void queue_confirmations(Connection* conn) noexcept nogil:
+    """Queue the deferred WAITs, equal ones only once. If memory is short, the rest stays deferred."""
+    while conn.unconfirmed.length:
+        if not queue_first_confirmation(conn):
+            return
+    text_free(&conn.unconfirmed)
+
+
+cdef bint queue_first_confirmation(Connection* conn) noexcept nogil:
+    """Queue the first deferred WAIT for all requests that have the same one; False if memory is short."""
+    cdef PendingReply* deferred = <PendingReply*>conn.unconfirmed.bytes
+    cdef size_t i, left = 0, count = conn.unconfirmed.length // sizeof(PendingReply)
+    cdef Bytes command = confirmation_of(&deferred[0].loop_request.request)
+    cdef Bytes other
+    cdef uint32_t slots = conn.slots
+    if not text_reserve(&conn.out, 2 * command.length + TLS_ROOM):
+        return False
+
+    for i in range(count):
+        other = confirmation_of(&deferred[i].loop_request.request)
+        deferred[i].shares = other.length == command.length and memcmp(other.bytes, command.bytes, other.length) == 0
+        deferred[i].due_ns = deferred[i].loop_request.due_ns  # a long iteration of the loop has extended it
+        if deferred[i].shares and not conn_push(conn, &deferred[i]):
+            conn.slots = slots
+            return False
+    slot_at(conn, conn.slots - 1).shares = 0
+    conn_queue(conn, command.bytes, command.length)
+
+    for i in range(count):
+        if not deferred[i].shares:
+            deferred[left] = deferred[i]
+            left += 1
+    conn.unconfirmed.length = left * sizeof(PendingReply)
+    return True
+
+
+cdef void share_confirmation(ConnectionSet* cs, Connection* conn, const char* text) noexcept nogil:
+    """Give the reply to a WAIT to the other requests that it was sent for."""
+    cdef PendingReply reply_slot
+    cdef bint shares = True
+    while shares:
+        reply_slot = slot_at(conn, 0)[0]
+        conn.first = (conn.first + 1) & (conn.room - 1)
+        conn.slots -= 1
+
+        on_companion(request_of(cs, &reply_slot), conn, &reply_slot, text)
+        loop_request_free(reply_slot.loop_request)
+        shares = reply_slot.shares
+
+
+cdef void drop_confirmations(Connection* conn) noexcept nogil:
+    """Forget the deferred WAITs of a connection that ends: on another one, they would not cover its writes."""
+    cdef PendingReply* deferred = <PendingReply*>conn.unconfirmed.bytes
+    cdef size_t i
+    for i in range(conn.unconfirmed.length // sizeof(PendingReply)):
+        loop_request_free(deferred[i].loop_request)
+    text_free(&conn.unconfirmed)

@@ -1,0 +1,231 @@
+"""Requests of one turn of an event loop share a WAIT, and none counts as confirmed without one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+import redbolt
+from redbolt import NodesUnavailable, OutcomeUnknown
+from redbolt.asyncio import Lock, Stock
+from redbolt.local import LocalNodes
+from tests.support.clients import eventually, raw
+from tests.support.proxy import FaultProxy
+from tests.support.tls import Certificate, TlsFront
+
+TASKS = 50
+PATIENT = {"replicas": 1, "replica_timeout": 10, "node_timeout": 10}
+TOO_MANY = {"replicas": 2, "replica_timeout": 0.05, "node_timeout": 10}
+READONLY = "READONLY You can't write against a read only replica."
+
+
+@pytest.fixture(scope="module")
+def servers() -> Iterator[LocalNodes]:
+    """A primary, and a replica that follows it."""
+    with LocalNodes(2, config=("--repl-diskless-sync-delay", "0")) as nodes:
+        primary, replica = nodes
+        raw(replica, "REPLICAOF", primary.host, primary.port)
+        eventually(lambda: raw(replica, "INFO", "replication")["master_link_status"] == "up", 20)
+        yield nodes
+        redbolt.close()
+
+
+@pytest.fixture
+def primary(servers):
+    """The empty primary; its replica runs again after the test."""
+    raw(servers[0], "FLUSHALL")
+    yield servers[0]
+    servers[1].resume()
+    eventually(lambda: raw(servers[0], "WAIT", 1, 100) == 1, 10)
+
+
+class Waits:
+    """Counts the WAITs that a server has received since this object was created."""
+
+    def __init__(self, server):
+        self._server = server
+        raw(server, "CONFIG", "RESETSTAT")
+
+    @property
+    def count(self):
+        return raw(self._server, "INFO", "commandstats").get("cmdstat_wait", {"calls": 0})["calls"]
+
+
+def locks(url, engine, options, prefix="lock", count=TASKS):
+    return [Lock(url, f"{prefix}-{number}", 30, engine=engine, **options) for number in range(count)]
+
+
+async def connect(url, engine):
+    """Open the connection of the loop, so that the requests of a turn do not have to wait for it."""
+    await acquire_all(locks(url, engine, PATIENT, "first", 2))
+
+
+async def acquire_all(some_locks):
+    """Try each lock once, in the same turn. Return True, False or the type of the error for each."""
+    attempts = [lock.acquire(blocking=False) for lock in some_locks]
+    results = await asyncio.gather(*attempts, return_exceptions=True)
+    return [result if isinstance(result, bool) else type(result) for result in results]
+
+
+async def stocked(url, engine):
+    """A stock with enough chairs, whose scripts the server knows."""
+    stock = Stock(url, engine=engine, **PATIENT)
+    await stock.add({"chair": 1000})
+    await asyncio.gather(stock.take({"chair": 1}), stock.take({"chair": 1}))
+    return stock
+
+
+async def buy_all(stock):
+    sales = [stock.take({"chair": 1}, id=f"order-{number}") for number in range(TASKS)]
+    return await asyncio.gather(*sales, return_exceptions=True)
+
+
+def errors_in(results):
+    return [type(result) for result in results if isinstance(result, BaseException)]
+
+
+@pytest.mark.parametrize("fence", [False, True])
+def test_locks_share_one_wait(servers, primary, engine_kind, fence):
+    async def main():
+        await connect(primary.url, engine_kind)
+        wanted = locks(primary.url, engine_kind, {**PATIENT, "fence": fence})
+        waits = Waits(primary)
+
+        assert await acquire_all(wanted) == [True] * TASKS
+        assert waits.count == 1
+        assert raw(servers[1], "EXISTS", *[f"lock-{number}" for number in range(TASKS)]) == TASKS
+
+    asyncio.run(main())
+
+
+def test_buyers_share_one_wait(primary, engine_kind):
+    async def main():
+        stock = await stocked(primary.url, engine_kind)
+        waits = Waits(primary)
+
+        assert errors_in(await buy_all(stock)) == []
+        assert waits.count == 1
+
+    asyncio.run(main())
+
+
+def test_transactions_share_their_waits(servers, primary, engine_kind):
+    async def write(lock, key, barrier):
+        async with lock.transaction(key) as tx:
+            tx[key] = 1
+            await barrier.wait()
+
+    async def write_all(prefix):
+        keys = [f"{prefix}-{number}" for number in range(TASKS)]
+        barrier = asyncio.Barrier(TASKS)
+        wanted = locks(primary.url, engine_kind, PATIENT)
+        await asyncio.gather(*[write(lock, key, barrier) for lock, key in zip(wanted, keys, strict=True)])
+        return keys
+
+    async def main():
+        await write_all("first")
+        waits = Waits(primary)
+
+        keys = await write_all("key")
+
+        assert waits.count == 2  # for the locks, and for the data
+        assert raw(servers[1], "EXISTS", *keys) == TASKS
+
+    asyncio.run(main())
+
+
+def test_each_request_gets_the_wait_that_it_asked_for(primary, engine_kind):
+    async def main():
+        await connect(primary.url, engine_kind)
+        kinds = [PATIENT, TOO_MANY, {"node_timeout": 10}, {**PATIENT, "replica_timeout": 9}]
+        mixed = [Lock(primary.url, f"lock-{n}", 30, engine=engine_kind, **kinds[n % 4]) for n in range(20)]
+        waits = Waits(primary)
+
+        assert await acquire_all(mixed) == [True, NodesUnavailable, True, True] * 5
+        assert waits.count == 3
+
+    asyncio.run(main())
+
+
+def test_a_wait_that_falls_short_fails_all_that_share_it(servers, primary, engine_kind):
+    async def main():
+        await connect(primary.url, engine_kind)
+        hasty = locks(primary.url, engine_kind, {**PATIENT, "replica_timeout": 0.05})
+        servers[1].pause()
+        waits = Waits(primary)
+
+        assert await acquire_all(hasty) == [NodesUnavailable] * TASKS
+        assert waits.count == 1
+
+    asyncio.run(main())
+    eventually(lambda: raw(primary, "KEYS", "lock-*") == [], 10)
+
+
+@pytest.mark.parametrize("cancelled", [0, TASKS - 1])
+def test_a_cancelled_request_leaves_the_wait_to_the_others(primary, engine_kind, cancelled):
+    async def main():
+        await connect(primary.url, engine_kind)
+        wanted = locks(primary.url, engine_kind, PATIENT)
+        waits = Waits(primary)
+
+        tasks = [asyncio.ensure_future(lock.acquire(blocking=False)) for lock in wanted]
+        await asyncio.sleep(0)
+        tasks.pop(cancelled).cancel()
+
+        assert await asyncio.gather(*tasks) == [True] * (TASKS - 1)
+        assert waits.count == 1
+        eventually(lambda: not raw(primary, "EXISTS", f"lock-{cancelled}"), 10)
+
+    asyncio.run(main())
+
+
+def test_a_script_that_is_sent_again_needs_a_later_wait(servers, primary, engine_kind):
+    """The first WAIT succeeds at once, since the scripts before it were refused and wrote nothing."""
+
+    async def main():
+        await stocked(primary.url, engine_kind)
+        stock = Stock(primary.url, engine=engine_kind, **{**PATIENT, "replica_timeout": 0.05})
+        raw(primary, "SCRIPT", "FLUSH")
+        eventually(lambda: raw(primary, "WAIT", 1, 100) == 1, 10)
+        servers[1].pause()
+
+        assert errors_in(await buy_all(stock)) == [OutcomeUnknown] * TASKS
+
+    asyncio.run(main())
+
+
+def test_a_request_that_moves_to_another_connection_needs_a_wait_there(primary, engine_kind):
+    """After READONLY, the attempt is sent again. The reply to its first WAIT must not settle anything."""
+
+    async def main(proxy):
+        await connect(proxy.url, engine_kind)
+        [lock] = locks(proxy.url, engine_kind, TOO_MANY, count=1)
+        raw(primary, "SET", "lock-0", "another holder")  # so that the first copy writes nothing
+        proxy.replace_reply(READONLY)
+        waits = Waits(primary)
+
+        attempt = asyncio.ensure_future(acquire_all([lock]))
+        while not (proxy.replies_lost or attempt.done()):
+            await asyncio.sleep(0)
+        raw(primary, "DEL", "lock-0")
+
+        assert await attempt == [NodesUnavailable]
+        assert waits.count == 2
+
+    with FaultProxy(primary) as proxy:
+        asyncio.run(main(proxy))
+
+
+@pytest.mark.optional  # openssl
+def test_a_wait_is_shared_over_tls(primary, engine_kind, tmp_path):
+    async def main(url):
+        await connect(url, engine_kind)
+        waits = Waits(primary)
+
+        assert await acquire_all(locks(url, engine_kind, PATIENT)) == [True] * TASKS
+        assert waits.count == 1
+
+    with TlsFront(primary, Certificate(tmp_path)) as front:
+        asyncio.run(main(f"rediss://{front.host}:{front.port}?ssl_ca_certs={front.ca}"))
