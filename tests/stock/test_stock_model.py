@@ -244,7 +244,8 @@ def test_a_change_reports_what_is_available_after_it(new_stock):
 
 def test_a_confirm_wins_until_the_last_millisecond(server_clock, node, options):
     stock = redbolt.Stock(node.url, **options)
-    stock.add({"chair": 2})
+    stock.add({"chair": 3})
+    stock.reserve({"chair": 1}, id="later")  # the last reservation of an article never takes the short way
     for id in "ab":
         stock.reserve({"chair": 1}, id=id, ttl=1)
     server_clock.ms += 999
