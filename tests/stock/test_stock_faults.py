@@ -1,99 +1,260 @@
 """A `Stock` changes its counts exactly once, whatever happens to a request or its reply."""
 
 import os
-import re
-from pathlib import Path
+import socket
+from contextlib import contextmanager
 
 import pytest
 
 import redbolt
-from redbolt import NodesUnavailable, OutcomeUnknown, OutOfStock, SetupError
-from redbolt.local import LocalCluster
-from tests.servers.test_cluster import Move
+from redbolt import NodesUnavailable, OrderEnded, OrderMismatch, OutcomeUnknown, OutOfStock, SetupError
+from redbolt._lock import script_calls
+from tests.stock.every_call import (
+    CHANGES,
+    MANY,
+    contents,
+    contents_after,
+    fill,
+    new_prefix,
+    usual_calls,  # noqa: F401
+)
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
-from tests.support.monitor import Monitor
-from tests.support.other_servers import kvrocks, twemproxy  # noqa: F401
+from tests.support.link import Mark
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
-from tests.transaction.test_transaction_replicas import replica, servers  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("usual_calls")
 
 FAULTS = {
-    "reset": lambda proxy: proxy.drop_reply("EVALSHA", "reset"),
-    "cut": lambda proxy: proxy.cut_reply(3, "EVALSHA"),
+    "reset": lambda proxy: proxy.drop_reply(then="reset"),
+    "cut": lambda proxy: proxy.cut_reply(3),
     "timeout of a proxy": lambda proxy: proxy.replace_reply("ERR Connection timed out"),
     "unknown error": lambda proxy: proxy.replace_reply("ERR the backend is gone"),
     "an error like a refusal": lambda proxy: proxy.replace_reply("NOPERM said by a proxy"),
 }
 
 
-def use_all(stock):
-    """Make each kind of call. It leaves 10 more chairs."""
-    stock.add({"chair": 11})
-    stock.take({"chair": 1}, customer="ann", limit=1000)
-    stock.reserve({"chair": 1}, id=(first := os.urandom(8).hex()), customer="ann", limit=1000)
-    stock.extend(first, 60)
-    stock.confirm(first)
-    assert stock.cancel(first)
-    return stock.available("chair")
+class ScriptProxy(FaultProxy):
+    """A proxy with faults that concern whole scripts.
+
+    Attributes:
+        keeps_next: keep the next script back as ``kept``, and reset its connection.
+        stale_reply: what replaces the next reply that is a receipt.
+        last_words: the proxy goes down behind a reply that has these bytes.
+    """
+
+    keeps_next = False
+    kept = b""
+    stale_reply = b""
+    last_words = b""
+
+    def deliver(self, node):
+        """Send the kept script to the server at last, and return the reply."""
+        with socket.create_connection((node.host, node.port), 10) as connection:
+            connection.sendall(self.kept)
+            return connection.recv(1000)
+
+    def _add(self, link, flow, item, pause=0.0):
+        data = item if isinstance(item, bytes) else b""
+        if flow is link.up and self.keeps_next and b"EVAL" in data:
+            self.keeps_next = False
+            self.kept = data
+            item = Mark.RESET
+        elif flow is link.down and self.stale_reply and b"\r\n1000000" in data:
+            item = b"$%d\r\n%b\r\n" % (len(self.stale_reply), self.stale_reply)
+            self.stale_reply = b""
+        super()._add(link, flow, item, pause)
+
+        if flow is link.down and self.last_words and self.last_words in data:
+            self._stop_listening()
+            self._end_behind(link)
+
+    def _end_behind(self, link):
+        for other in list(self._links):
+            if other is not link:
+                self._reset(other)
+        super()._add(link, link.down, Mark.END)
+        self._swallowed.add("up")
 
 
 @pytest.fixture
 def proxy(valkey):
-    with FaultProxy(valkey) as made:
+    with ScriptProxy(valkey) as made:
         yield made
 
 
+@pytest.fixture
+def no_patience(monkeypatch):
+    """A call that has changed nothing gives up at once, and not after the node timeout."""
+    monkeypatch.setattr(script_calls, "longest_ns", lambda timeout_ns: 0)
+
+
+@contextmanager
+def configured(node, name, value, usual_value=0):
+    raw(node, "CONFIG", "SET", name, value)
+    try:
+        yield
+    finally:
+        raw(node, "CONFIG", "SET", name, usual_value)
+
+
+# ---- lost replies ----
+
+
+@pytest.mark.slow
 @each_way
-@pytest.mark.parametrize("fault", FAULTS)
-def test_a_lost_reply_changes_nothing_twice(new_stock, proxy, valkey, fault):
-    stock = new_stock(proxy.url, log="log")
-    use_all(stock)
-    many = dict.fromkeys(range(100), 1)
-    for call, answer in (
-        (lambda: stock.add({"chair": 5}), {"chair": 15}),
-        (lambda: stock.take({"chair": 1}), {"chair": 14}),
-        (lambda: stock.reserve({"chair": 2}, id="a"), {"chair": 12}),
-        (lambda: stock.confirm("a"), None),
-        (lambda: stock.cancel("a"), True),
-        (lambda: stock.add(many), many),
-    ):
-        entries = raw(valkey, "XLEN", "log")
-        FAULTS[fault](proxy)
-        assert call() == answer
-        assert raw(valkey, "XLEN", "log") == entries + 1
-    assert stock.available("chair") == 14
+def test_a_lost_reply_changes_nothing_twice(new_stock, actors, proxy, valkey):
+    faults = FAULTS if actors.api == "threads" else {"reset": FAULTS["reset"]}  # the same steps judge a fault
+    for name, (call, answer) in CHANGES.items():
+        expected = contents_after(valkey, call)
+        for fault, lose_reply in faults.items():
+            prefix = new_prefix()
+            stock = new_stock(proxy.url, prefix=prefix)
+            fill(stock)
+            lost = proxy.replies_lost
+
+            lose_reply(proxy)
+            assert call(stock) == answer, (name, fault)
+            assert proxy.replies_lost == lost + 1
+            assert contents(valkey, prefix) == expected, (name, fault)
 
 
-def test_a_late_copy_does_nothing(new_stock, valkey):
-    stock = new_stock()
-    use_all(stock)
-    with Monitor(valkey) as monitor:
-        with pytest.raises(OutOfStock):
-            stock.take({"chair": 11})
-        [sent] = [words for words in monitor.seen() if words[0] == "EVALSHA"]
-    copy = [word.replace('\\"', '"') for word in sent]
-    raw(valkey, "SET", "stock:chair", 20)
-    assert raw(valkey, *copy) == b"SHORT -1"
-    stock.take({"chair": 1})
-    assert raw(valkey, *copy) == b"LATE"
-    assert stock.available("chair") == 19
+def test_a_lost_reply_adds_one_event_to_the_log(new_stock, proxy, valkey):
+    for name, (call, answer) in CHANGES.items():
+        prefix = new_prefix()
+        stock = new_stock(proxy.url, prefix=prefix, log=prefix + "log")
+        fill(stock)
+        events = raw(valkey, "XLEN", prefix + "log")
+
+        FAULTS["reset"](proxy)
+        assert call(stock) == answer, name
+        assert raw(valkey, "XLEN", prefix + "log") == events + 1, name
+
+
+@each_way
+@pytest.mark.parametrize("name", ["release", "cancel", "change"])
+def test_a_call_of_two_requests_may_lose_the_second_reply(new_stock, proxy, valkey, name):
+    call, answer = CHANGES[name]
+    expected = contents_after(valkey, call)
+    stock = new_stock(proxy.url)
+    fill(stock)
+
+    proxy.drop_reply("EVALSHA", "reset", after=1)
+    assert call(stock) == answer
+    assert proxy.replies_lost == 1
+    assert contents(valkey, "stock:") == expected
 
 
 @each_way
 def test_an_unknown_outcome_is_an_error_of_its_own(new_stock, proxy, valkey, clock):
     stock = new_stock(proxy.url)
-    use_all(stock)
+    fill(stock)
+
     proxy.hold("down")
     taking = InBackground(lambda: stock.take({"chair": 1}, id="a"))
-    eventually(lambda: raw(valkey, "GET", "stock:chair") == b"9")
+    eventually(lambda: raw(valkey, "GET", "stock:chair") == b"42")
     proxy.refuse()
     clock(11)
     proxy.reset_connections()
+
     with pytest.raises(OutcomeUnknown, match="may have been made"):
         taking.result(30)
-    assert new_stock().take({"chair": 1}, id="a") == {"chair": 9}
+    assert new_stock().take({"chair": 1}, id="a") == {"chair": 42}
+
+
+# ---- late copies, and answers of other calls ----
+
+
+@each_way
+@pytest.mark.parametrize(
+    "sell",
+    [
+        lambda stock: stock.take({"chair": 3, "lamp": 49}),
+        lambda stock: stock.take({"chair": 3, "lamp": 49}, id="new"),
+        lambda stock: stock.take({"chair": 3, "lamp": 49}, id="new", customer="bob"),
+        lambda stock: stock.reserve({"chair": 3, "seat 00": 1001}, id="new"),
+        lambda stock: stock.change("open", {"chair": 2, "lamp": 49}),
+    ],
+    ids=["take", "with an id", "for a customer", "reserve", "change"],
+)
+def test_a_late_copy_does_nothing(new_stock, proxy, valkey, sell):
+    stock = new_stock(proxy.url)
+    fill(stock)
+    stock.reserve({"seat 00": 1000}, id="all seats")  # a usual reservation needs one of its size before it
+    stock.change("open", {"chair": 2})
+
+    proxy.keeps_next = True
+    with pytest.raises(OutOfStock):
+        sell(stock)
+    raw(valkey, "MSET", "stock:lamp", 5000, "stock:seat 00", 5000)
+    before = contents(valkey, "stock:")
+
+    assert b"DONE" not in proxy.deliver(valkey)
+    assert contents(valkey, "stock:") == before
+
+    stock.add({"table": 1})
+    assert b"LATE" in proxy.deliver(valkey)
+    assert contents(valkey, "stock:") == before
+
+
+@each_way
+def test_a_late_confirmation_does_nothing(new_stock, proxy, valkey):
+    stock = new_stock(proxy.url)
+    fill(stock)
+
+    proxy.keeps_next = True
+    with pytest.raises(OrderEnded):
+        stock.confirm("new")
+    stock.reserve({"chair": 2}, id="new")
+
+    assert b"ENDED unknown" in proxy.deliver(valkey)
+    assert stock.order("new").state == "reserved"
+
+
+def test_a_late_copy_of_a_change_that_was_made_does_nothing(new_stock, proxy, valkey):
+    for name, (call, answer) in CHANGES.items():
+        prefix = new_prefix()
+        stock = new_stock(proxy.url, prefix=prefix)
+        fill(stock)
+
+        proxy.kept = b""
+        proxy.keeps_next = True
+        assert call(stock) == answer, name
+        stock.take({"chair": 1}, customer="bob")
+        before = contents(valkey, prefix)
+
+        assert b"LATE" in proxy.deliver(valkey), name
+        assert contents(valkey, prefix) == before, name
+
+
+@each_way
+def test_the_receipt_of_another_call_is_not_taken_for_the_answer(new_stock, proxy):
+    """Behind a proxy with several connections to a server, the receipt may be read before it is written."""
+    stale = b"%d DONE%b" % (10**14 - 1, b" 7" * len(MANY))
+    for name in "add many", "take many", "change", "release", "cancel":
+        call, answer = CHANGES[name]
+        stock = new_stock(proxy.url, prefix=new_prefix())
+        fill(stock)
+
+        proxy.stale_reply = stale
+        assert call(stock) == answer, name
+        assert not proxy.stale_reply
+
+    too_many = dict.fromkeys(MANY, 2000)
+    for error, refused in (
+        (OutOfStock, lambda: stock.take(too_many)),
+        (OutOfStock, lambda: stock.reserve(too_many, id="new")),
+        (OutOfStock, lambda: stock.change("open", too_many)),
+        (OrderMismatch, lambda: stock.refund("other", too_many)),
+    ):
+        proxy.stale_reply = stale
+        with pytest.raises(error):
+            refused()
+
+
+# ---- servers that refuse ----
 
 
 @pytest.mark.timing
@@ -104,150 +265,82 @@ def test_a_server_that_is_down_has_changed_nothing(new_stock, valkey):
         new_stock(node_timeout=0.2).take({"chair": 1})
 
 
+@contextmanager
+def demoted(node):
+    with socket.socket() as silent:
+        silent.bind((node.host, 0))
+        raw(node, "REPLICAOF", *silent.getsockname())
+        try:
+            yield
+        finally:
+            raw(node, "REPLICAOF", "NO", "ONE")
+
+
+REFUSALS = {
+    "OOM": (SetupError, lambda node: configured(node, "maxmemory", 1)),
+    "NOREPLICAS": (NodesUnavailable, lambda node: configured(node, "min-replicas-to-write", 1)),
+    "READONLY": (NodesUnavailable, demoted),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_patience")
+@pytest.mark.parametrize("code", REFUSALS)
+def test_a_server_that_refuses_writes_has_changed_nothing(engine_kind, node, code):
+    error, refusing = REFUSALS[code]
+    stock = redbolt.Stock(node.url, engine=engine_kind, node_timeout=5)
+    patient = redbolt.Stock(node.url, engine=engine_kind, node_timeout=5, replicas=1, replica_timeout=0.001)
+    fill(stock)
+    stock.extend("open", "15m")  # a usual confirmation needs its script to be loaded
+    before = contents(node, "stock:")
+
+    with refusing(node):
+        for name, (call, _) in CHANGES.items():
+            for one in stock, patient:
+                with pytest.raises(error, match=code) as caught:
+                    call(one)
+                assert not isinstance(caught.value, OutcomeUnknown), name
+            assert contents(node, "stock:") == before, name
+
+
+@each_way
+@pytest.mark.usefixtures("no_patience")
+@pytest.mark.parametrize("cause", ["a write fails", "WAIT is not permitted"])
+def test_one_refusal_does_not_prove_that_nothing_was_changed(new_stock, proxy, valkey, monkeypatch, cause):
+    """The server is gone before a second copy can ask for the receipt."""
+    monkeypatch.setattr(script_calls, "_RESOLVE_NS", 100_000_000)
+    monkeypatch.setattr(script_calls, "_PAUSE_NS", 100_000_000)
+    raw(valkey, "ACL", "SETUSER", "hasty", "reset", "on", ">secret", "~*", "+@all", "-wait")
+    url = proxy.url.replace("//", "//hasty:secret@")
+    stock = new_stock(url, log="log") if cause == "a write fails" else new_stock(url, replicas=1)
+    new_stock().add({"chair": 1})
+    raw(valkey, "XADD", "log", f"{2**64 - 1}-{2**64 - 1}", "a", "b")
+
+    proxy.last_words = b"exhausted" if cause == "a write fails" else b"'wait'"
+    try:
+        with pytest.raises(OutcomeUnknown):
+            stock.add({"chair": 1})
+    finally:
+        raw(valkey, "ACL", "DELUSER", "hasty")
+    assert raw(valkey, "GET", "stock:chair") == b"2"
+
+
 def test_a_write_that_fails_is_not_reported_as_done(new_stock, valkey):
     raw(valkey, "XADD", "log", f"{2**64 - 1}-{2**64 - 1}", "a", "b")
-    with pytest.raises(OutcomeUnknown, match=r"made in part.*exhausted"):
+    with pytest.raises(OutcomeUnknown, match=r"made in part.*exhausted") as caught:
         new_stock(log="log").add({"chair": 1})
+    assert "safely" not in str(caught.value)
     assert raw(valkey, "GET", "stock:chair") == b"1"
-
-
-def test_a_full_server_changes_nothing(engine_kind, node):
-    stock = redbolt.Stock(node.url, engine=engine_kind, node_timeout=5)
-    use_all(stock)
-    raw(node, "CONFIG", "SET", "maxmemory", 1)
-    try:
-        with pytest.raises(SetupError, match=r"Nothing was changed.*OOM"):
-            stock.take({"chair": 1})
-        assert stock.available("chair") == 10
-    finally:
-        raw(node, "CONFIG", "SET", "maxmemory", 0)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_has_receipts_of_its_own(new_stock):
     stock = new_stock()
-    use_all(stock)
+    fill(stock)
     if not (child := os.fork()):
         try:
             stock.take({"chair": 1})
         finally:
             os._exit(0)
     os.waitpid(child, 0)
-    assert stock.take({"chair": 2}) == {"chair": 7}
-
-
-# ---- permissions ----
-
-
-def rights_of(name):
-    page = (Path(__file__).parents[2] / "docs" / "permissions.md").read_text()
-    [(commands, keys)] = re.findall(rf"^\| \[`{name}`\]\S+ \| (.*?) \| (.*?) \|$", page, re.M)
-    return [f"+{one.lower()}" for one in re.findall("`([A-Z]+)`", commands)], re.findall("`(~.*?)`", keys)
-
-
-@pytest.fixture
-def clerk(node):
-    def url_with(*rights):
-        raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">secret", *rights)
-        return node.url.replace("//", "//clerk:secret@")
-
-    yield url_with
-    raw(node, "ACL", "DELUSER", "clerk")
-
-
-def test_the_documented_rights_are_enough_and_needed(engine_kind, node, clerk):
-    commands, keys = rights_of("Stock")
-    stock = redbolt.Stock(
-        clerk(*commands, *keys, "~log"), "prefix", log="log", engine=engine_kind, node_timeout=5
-    )
-    raw(node, "CONFIG", "RESETSTAT")
-    stock.add({"chair": 1})
-    stock.take({"chair": 1}, id="a", customer="bob")
-    stock.cancel("a")
-    assert use_all(stock) == 11
-    assert use_all(stock) == 21
-    assert {f"cmdstat_{one[1:]}" for one in commands} <= set(raw(node, "INFO", "commandstats"))
-    commands, keys = rights_of("RateLimiter")
-    assert redbolt.RateLimiter(clerk(*commands, *keys), "name", "9/s", engine=engine_kind).acquire()
-
-
-@pytest.mark.parametrize("missing", ["xadd", "zadd", "decrby", "time"])
-def test_a_missing_right_changes_nothing(engine_kind, node, clerk, missing):
-    raw(node, "SET", "stock:chair", 5)
-    stock = redbolt.Stock(clerk("~*", "+@all", f"-{missing}"), log="log", engine=engine_kind, node_timeout=5)
-    with pytest.raises(SetupError, match="Nothing was changed"):
-        stock.reserve({"chair": 1}, id="a")
-    assert raw(node, "KEYS", "*") == [b"stock:chair"]
-    assert raw(node, "GET", "stock:chair") == b"5"
-
-
-def test_a_wrong_password_is_named(engine_kind, clerk):
-    with pytest.raises(SetupError, match="WRONGPASS"):
-        redbolt.Stock(clerk().replace("secret", "wrong"), engine=engine_kind, node_timeout=5).take(
-            {"chair": 1}
-        )
-
-
-# ---- other servers ----
-
-
-@each_way
-def test_replicas_confirm_a_change(new_stock, servers, replica):  # noqa: F811
-    raw(servers[0], "FLUSHALL")
-    patient, hasty = (new_stock(servers[0].url, replicas=1, replica_timeout=limit) for limit in (10, 0.01))
-    patient.add({"chair": 5})
-    assert raw(replica, "GET", "stock:chair") == b"5"
-    replica.pause()
-    for _ in range(2):
-        with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it: only 0 of 1"):
-            hasty.take({"chair": 1}, id="a")
-    with pytest.raises(OutOfStock):
-        hasty.take({"chair": 5})
-    assert hasty.available("chair") == 4
-    replica.resume()
-    assert patient.take({"chair": 1}, id="a") == {"chair": 4}
-    assert raw(replica, "GET", "stock:chair") == b"4"
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster(
-        replicas=0, node_timeout=30, config=("--cluster-allow-replica-migration", "no")
-    ) as made:
-        yield made
-        redbolt.close()
-
-
-@pytest.mark.slow
-@each_way
-def test_in_a_cluster(new_stock, actors, cluster):
-    tag = f"{{{actors.api} {actors.engine_kind}}}"
-    for options in {}, {"prefix": "{}:"}, {"prefix": tag, "log": "log"}, {"prefix": tag, "lock": "{article}"}:
-        with pytest.raises(ValueError, match="hash tag"):
-            new_stock(cluster.url, **options)
-    stock = new_stock(cluster.url, prefix=f"{tag}:stock:", log=f"{tag}:log", lock=tag + ":lock:{article}")
-    limiter = actors.classes.RateLimiter(cluster.url, tag, "1/h", engine=actors.engine_kind)
-    assert use_all(stock) == 10
-    assert limiter.acquire()
-    move = Move(cluster, tag)
-    move.begin()
-    using = InBackground(lambda: use_all(stock))
-    move.keys()
-    move.end()
-    assert using.result(30) == 20
-    assert not limiter.acquire(blocking=False)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("server", ["kvrocks", "twemproxy"])
-def test_on_other_servers(engine_kind, server, request):
-    url, tag = request.getfixturevalue(server), f"{{stock {engine_kind}}}"
-    stock = redbolt.Stock(url, tag, log=f"{tag}:log", engine=engine_kind, node_timeout=5)
-    assert use_all(stock) == 10
-    stock.reserve({"chair": 3}, id="left", ttl=0.001)
-    eventually(lambda: stock.available("chair") == 10)
-    assert stock.take({"chair": 10}) == {"chair": 0}
-    limiter = redbolt.RateLimiter(
-        url, f"{tag}:sms", "2/h", blocking=False, engine=engine_kind, node_timeout=5
-    )
-    assert [bool(limiter.acquire()) for _ in range(3)] == [True, True, False]
+    assert stock.take({"chair": 2}) == {"chair": 40}

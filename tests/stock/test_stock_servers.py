@@ -1,0 +1,182 @@
+"""A `Stock` with replicas, in a cluster, behind a proxy, and on other servers."""
+
+import pytest
+
+import redbolt
+from redbolt import NodesUnavailable, OutcomeUnknown, OutOfStock
+from redbolt._engine.slot_engine import SlotEngine
+from redbolt._lock import script_calls
+from redbolt.local import LocalCluster
+from redbolt.stock import Count
+from tests.servers.test_cluster import Move
+from tests.stock.every_call import (
+    CHANGES,
+    MANY,
+    contents,
+    contents_after,
+    fill,
+    new_prefix,
+    usual_calls,  # noqa: F401
+)
+from tests.support.actors import each_way
+from tests.support.clients import eventually, raw
+from tests.support.other_servers import kvrocks, twemproxy  # noqa: F401
+from tests.support.requests import InBackground
+from tests.transaction.test_transaction_replicas import replica, servers  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("usual_calls")
+
+
+def use_all(new_stock):
+    """Make each change and each read. ``new_stock()`` makes an empty stock."""
+    for name, (call, answer) in CHANGES.items():
+        stock = new_stock()
+        fill(stock)
+        assert call(stock) == answer, name
+
+    with pytest.raises(OutOfStock):
+        stock.take(dict.fromkeys(MANY, 2000))
+    assert stock.counts(["chair", "table"]) == {"chair": Count(43, 4), "table": Count(0, 0)}
+    assert stock.order("sold").cart == {"chair": 3}
+    assert {order.id for order in stock.reservations("chair")} == {"open", "other"}
+
+    stock.reserve({"chair": 3}, id="left", ttl=0.001)
+    eventually(lambda: stock.available("chair") == 43)
+    assert stock.take({"chair": 43}) == {"chair": 0}
+
+
+# ---- replicas ----
+
+
+@each_way
+def test_replicas_confirm_a_change(new_stock, servers, replica):  # noqa: F811
+    raw(servers[0], "FLUSHALL")
+    patient, hasty = (new_stock(servers[0].url, replicas=1, replica_timeout=limit) for limit in (10, 0.01))
+    patient.add({"chair": 5})
+    assert raw(replica, "GET", "stock:chair") == b"5"
+
+    replica.pause()
+    for _ in range(2):
+        with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it: only 0 of 1"):
+            hasty.take({"chair": 1}, id="a")
+    with pytest.raises(OutOfStock):
+        hasty.take({"chair": 5})
+    assert hasty.available("chair") == 4
+
+    replica.resume()
+    assert patient.take({"chair": 1}, id="a") == {"chair": 4}
+    assert raw(replica, "GET", "stock:chair") == b"4"
+
+
+@pytest.mark.slow
+def test_each_change_waits_for_the_replicas(new_stock, servers, replica):  # noqa: F811
+    primary = servers[0]
+    for name, (call, answer) in CHANGES.items():
+        prefix = new_prefix()
+        stock = new_stock(primary.url, prefix=prefix, replicas=1, replica_timeout=10)
+        fill(stock)
+        assert call(stock) == answer, name
+        assert contents(replica, prefix) == contents(primary, prefix), name
+
+
+@pytest.mark.slow
+def test_a_change_that_no_replica_confirms_is_made_once(new_stock, servers, replica):  # noqa: F811
+    primary = servers[0]
+    replica.pause()
+    for name, (call, _) in CHANGES.items():
+        prefix = new_prefix()
+        fill(new_stock(primary.url, prefix=prefix))
+        stock = new_stock(primary.url, prefix=prefix, replicas=1, replica_timeout=0.001)
+        with pytest.raises(OutOfStock):
+            stock.take({"table": 1})  # the next sale is a usual one
+
+        with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it"):
+            call(stock)
+        assert contents(primary, prefix) == contents_after(primary, call), name
+
+
+# ---- a cluster ----
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    config = "--cluster-allow-replica-migration", "no"
+    with LocalCluster(replicas=0, node_timeout=30, config=config) as made:
+        yield made
+        redbolt.close()
+
+
+@pytest.mark.slow
+@each_way
+def test_in_a_cluster(new_stock, actors, cluster):
+    name = f"{actors.api} {actors.engine_kind}"
+    tag = f"{{{name}}}"
+    for options in {}, {"prefix": "{}:"}, {"prefix": tag, "log": "log"}, {"prefix": tag, "lock": "{article}"}:
+        with pytest.raises(ValueError, match="hash tag"):
+            new_stock(cluster.url, **options)
+
+    def with_log_and_lock():
+        prefix = new_prefix(name)
+        return new_stock(cluster.url, prefix=prefix, log=prefix + "log", lock=prefix + "lock:{article}")
+
+    use_all(lambda: new_stock(cluster.url, prefix=new_prefix(name)))
+    limiter = actors.classes.RateLimiter(cluster.url, tag, "1/h", engine=actors.engine_kind)
+    assert limiter.acquire()
+
+    move = Move(cluster, tag)
+    move.begin()
+    using = InBackground(lambda: use_all(with_log_and_lock))
+    move.keys()
+    move.end()
+    using.result(30)
+    assert not limiter.acquire(blocking=False)
+
+
+@pytest.mark.slow
+def test_no_change_runs_while_its_slot_moves(new_stock, engine_kind, cluster, monkeypatch):
+    """A script would stop halfway, at a key that it has emptied and writes again."""
+    tag = f"moving {engine_kind}"
+    prefixes = {name: new_prefix(tag) for name in CHANGES}
+    stocks = {name: new_stock(cluster.url, prefix=prefix) for name, prefix in prefixes.items()}
+    for stock in stocks.values():
+        fill(stock)
+
+    move = Move(cluster, tag)
+    move.begin()
+    with monkeypatch.context() as patch:
+        patch.setattr(script_calls, "longest_ns", lambda timeout_ns: 0)
+        patch.setattr(script_calls, "MOVE_NS", 0)
+        patch.setattr(SlotEngine, "next_try", lambda *_: None)  # as when its time is up
+        for name, (call, _) in CHANGES.items():
+            with pytest.raises(NodesUnavailable) as caught:
+                call(stocks[name])
+            assert not isinstance(caught.value, OutcomeUnknown), name
+    move.keys()
+    move.end()
+
+    for name, (call, answer) in CHANGES.items():
+        stock = stocks[name]
+        assert stock.counts(["chair", "lamp"]) == {"chair": Count(43, 4), "lamp": Count(48, 2)}, name
+        assert call(stock) == answer, name
+
+
+# ---- other servers ----
+
+
+@pytest.mark.slow
+@pytest.mark.optional
+@pytest.mark.parametrize("other", ["kvrocks", "twemproxy"])
+def test_on_other_servers(engine_kind, other, request):
+    url = request.getfixturevalue(other)
+
+    def new_stock(has_log):
+        prefix = new_prefix()
+        log = prefix + "log" if has_log else None
+        return redbolt.Stock(url, prefix, log=log, engine=engine_kind, node_timeout=5)
+
+    use_all(lambda: new_stock(has_log=False))
+    use_all(lambda: new_stock(has_log=True))
+
+    name = new_prefix() + "sms"
+    limiter = redbolt.RateLimiter(url, name, "2/h", blocking=False, engine=engine_kind, node_timeout=5)
+    assert [bool(limiter.acquire()) for _ in range(3)] == [True, True, False]
