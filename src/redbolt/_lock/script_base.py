@@ -20,10 +20,13 @@ class ScriptBase:
     _option_names: ClassVar[frozenset[str]]
 
     def __init__(self, client: NodeLike, name: str | bytes, options: Mapping[str, Any]) -> None:
-        if not self._option_names.issuperset(options):
-            unknown = min(options.keys() - self._option_names)
-            raise TypeError(f"{type(self).__name__}() got an unexpected keyword argument {unknown!r}")
+        if not options.keys() <= self._option_names:
+            raise self._unexpected(options, self._option_names)
         self._lock = self._lock_type(client, name, 30, **options)
+
+    def _unexpected(self, options: Mapping[str, Any], known: frozenset[str]) -> TypeError:
+        unknown = min(options.keys() - known)
+        return TypeError(f"{type(self).__name__}() got an unexpected keyword argument {unknown!r}")
 
     def __repr__(self) -> str:
         return repr(self._lock).replace(type(self._lock).__name__, type(self).__name__, 1)

@@ -53,6 +53,7 @@ class Profile:
         checks_names: whether a lock needs a check of its name against the client, or the engine of its slot.
         needs_name: whether a lock needs more than `attributes`: that, or a layout of its own.
         attributes: those with which each lock object begins.
+        stocks: the profiles of the stocks that have these servers and options, by their further arguments.
 
     Raises:
         ValueError, TypeError: an option is invalid.
@@ -63,6 +64,7 @@ class Profile:
         self, layout: type[Layout], nodes: tuple[Node, ...], given: Mapping[str, Any], key: bytes
     ) -> None:
         self.nodes, self.given = nodes, given
+        self.stocks: dict[object, Any] = {}
         self.prefix = key_bytes(given["prefix"], "-")[:-1]
         sleep = seconds(given["sleep"], "sleep", zero=True)
         options = LockOptions.check(given, nodes, given.get("clock_drift_factor", DRIFT_FACTOR))

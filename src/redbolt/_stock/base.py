@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, Unpack
+from typing import Any, Final, Unpack
 
 from redbolt._base.arguments import Seconds, _encoded
 from redbolt._base.connected import prefix_for
@@ -12,16 +12,16 @@ from redbolt._holders.labels import place_label
 from redbolt._lock.base import LockBase
 from redbolt._lock.script_base import ScriptBase
 from redbolt._profile.keywords import StockLockKeywords
-from redbolt._stock.profile import StockProfile, StockSettings, stock_profile
+from redbolt._stock.profile import StockProfile, StockSettings, new_profile
 from redbolt.node import NodeLike
 
 __all__ = ["StockBase"]
 
+_OPTION_NAMES: Final = frozenset(StockLockKeywords.__annotations__)
+
 
 class StockBase(ScriptBase):
     """What does not depend on how a stock waits."""
-
-    _option_names = frozenset(StockLockKeywords.__annotations__)
 
     @constructor_of("Stock")
     @lists_options(LockBase)
@@ -36,8 +36,16 @@ class StockBase(ScriptBase):
         **options: Unpack[StockLockKeywords],
     ) -> None:
         # The prefix goes into the lock's name, so that the stocks of many events share one profile of locks.
-        ScriptBase.__init__(self, client, _encoded(prefix, "prefix") + b"*", options)
-        self._stock_profile = stock_profile(self._lock, prefix_for(client, ""), keep, log, lock)
+        name = prefix + "*" if type(prefix) is str else _encoded(prefix, "prefix") + b"*"
+        if not _OPTION_NAMES.issuperset(options):
+            raise self._unexpected(options, _OPTION_NAMES)
+        self._lock = own = self._lock_type(client, name, 30, **options)
+
+        arguments = prefix, keep, log, lock
+        try:
+            self._stock_profile = own._profile.stocks[arguments]
+        except (KeyError, TypeError):  # the checks name an argument that has no hash
+            self._stock_profile = new_profile(own, prefix_for(client, ""), arguments)
 
     @cached_property
     def _stock_profile(self) -> StockProfile:

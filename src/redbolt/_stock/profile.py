@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Hashable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from redbolt._base.arguments import Seconds, _encoded, milliseconds
+from redbolt._base.clock import now_ns
+from redbolt._base.redirects import redirects
 from redbolt._engine import is_of_slot
 from redbolt._lock.base import LockBase
 from redbolt._lock.script_calls import RECEIPT_MS
@@ -14,15 +16,17 @@ from redbolt._redis.keys import related_key
 from redbolt._stock.names import checked_name
 from redbolt.errors import quoted
 
-__all__ = ["ARTICLE", "StockProfile", "StockSettings", "stock_profile"]
+__all__ = ["ARTICLE", "StockProfile", "StockSettings", "new_profile"]
 
 ARTICLE: Final = b"{article}"
 """What stands for the article in the name of its lock."""
 
 _TAG: Final = re.compile(rb"[^{]*(\{[^}]+\})")
 _MOST_PROFILES: Final = 4096
+_INSPECT_NS: Final = 1_000_000_000
 
-_known: Final[dict[object, StockProfile]] = {}
+Arguments: TypeAlias = tuple[str | bytes, Seconds, str | bytes | None, str | bytes | None]
+"""The ``prefix``, ``keep``, ``log`` and ``lock`` of a stock."""
 
 
 class StockSettings(NamedTuple):
@@ -46,8 +50,10 @@ class StockProfile:
         receipts, records: how the keys of a sender's receipt and of an id's record begin.
         states, holds, bought: further keys; see ``stock/include/call.lua``.
         absent: in a cluster, a key that never exists.
-        allows_usual: whether a call may take the short way through ``take.lua`` or ``confirm.lua``.
-        inspect_ns: from then on, the next sale also checks the rights and looks for abandoned articles.
+        inspect_ns: a sale that begins later on the general way also checks the rights, and looks for
+            abandoned articles.
+        is_usual: whether a call may take the short way through ``take.lua`` or ``confirm.lua``. A call that
+            finds an inspection due clears it.
         abandoned: articles whose expired goods this process puts back before its next sale, or None.
     """
 
@@ -64,34 +70,33 @@ class StockProfile:
         self.bought = own + b":bought"
         self.absent = [own + b":absent"] if is_of_slot(lock._engine) else []
 
-        # The record of a usual sale is its receipt, so it must last as long as one.
-        self.allows_usual = not settings.log and not settings.lock and settings.keep_ms >= RECEIPT_MS
         self.inspect_ns = 0
+        self.is_usual = False
         self.abandoned: list[str] | None = None
 
+    def note_abandoned(self) -> None:
+        """An inspection has found abandoned articles. Each sale settles some, until none are left."""
+        self.abandoned = self.abandoned or []
+        self.inspect_ns = 0
+        self.is_usual = False
 
-def stock_profile(
-    own: LockBase,
-    common: str | bytes,
-    keep: Seconds,
-    log: str | bytes | None,
-    lock: str | bytes | None,
-) -> StockProfile:
-    """The profile for the arguments of a stock.
+    def note_all_clear(self) -> None:
+        """An inspection has found nothing to do."""
+        _, keep_ms, log, lock = self.settings
+        self.inspect_ns = now_ns() + _INSPECT_NS
+        # The record of a usual call is its receipt, so it must last as long as one.
+        self.is_usual = not log and not lock and keep_ms >= RECEIPT_MS
+
+
+def new_profile(own: LockBase, common: str | bytes, arguments: Arguments) -> StockProfile:
+    """Check the arguments of a stock, and keep their profile with that of its lock.
 
     Args:
         own: the lock that has its server and options. Its key is the prefix and a star.
         common: the prefix of `connect`.
-        keep, log, lock: as they were given.
+        arguments: as they were given.
     """
-    in_cluster = own._engine.slot is not None
-    # A profile keeps its spec alive, so no other one gets that id.
-    key = id(own._profile.spec), own._key, in_cluster, common, type(keep), keep, log, lock
-    try:
-        return _known[key]
-    except (KeyError, TypeError):
-        pass  # the checks name an argument that has no hash
-
+    _, keep, log, lock = arguments
     start = _encoded(common, "prefix")
     settings = StockSettings(
         prefix=own._key[:-1],
@@ -99,13 +104,14 @@ def stock_profile(
         log=None if log is None else start + checked_name(log, "log"),
         lock=None if lock is None else start + checked_name(lock, "lock"),
     )
-    _check_names(settings, in_cluster)
+    _check_names(settings, is_of_slot(own._engine))
 
     profile = StockProfile(own, settings)
-    if len(_known) >= _MOST_PROFILES:
-        _known.clear()
-    if isinstance(keep, Hashable):
-        _known[key] = profile
+    known = own._profile.stocks
+    if len(known) >= _MOST_PROFILES:
+        known.clear()
+    if isinstance(keep, Hashable) and not redirects:  # the server of a test may be of another kind
+        known[arguments] = profile
     return profile
 
 

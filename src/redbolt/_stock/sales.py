@@ -6,8 +6,10 @@ import json
 from collections.abc import Generator, Mapping
 from typing import Any, Final
 
+from redbolt._base import process
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
+from redbolt._base.tokens import fresh_token
 from redbolt._engine.drivers import Round, Sender, Step
 from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_AS_USUAL
 from redbolt._redis.quorum import GRANTED
@@ -23,12 +25,11 @@ from redbolt._stock.requests import (
     usual_request,
     with_articles,
 )
-from redbolt._stock.senders import FirstCopy, idle_senders, new_sender, numbers, send_change
+from redbolt._stock.senders import FirstCopy, idle_senders, numbers, send_change
 from redbolt.errors import LockError
 
 __all__ = ["reserve", "sell"]
 
-_INSPECT_NS: Final = 1_000_000_000
 _ABANDONED: Final = " abandoned"
 _new_round: Final = tuple.__new__  # Round(...) would be a further Python call
 
@@ -48,26 +49,23 @@ def sell(
     in `_sell`, with the same sender and number.
     """
     order = b"" if id is None else checked_name(id, "id")
-    is_usual = (
-        customer is None
-        and limit is None
-        and profile.allows_usual
-        and type(cart) is dict
-        and len(cart) <= MOST_IN_VOTE
-        and now_ns() < profile.inspect_ns
-    )
-    try:
-        request = usual_request(profile, *cart, *cart.values(), ttl) if is_usual else None
-    except TypeError:
-        request = None  # `_sell` names the argument, also one that has no hash
+    request = None
+    if profile.is_usual and customer is None and limit is None and type(cart) is dict:
+        try:
+            request = (
+                usual_request(profile, *cart, *cart.values(), ttl) if len(cart) <= MOST_IN_VOTE else None
+            )
+        except TypeError:
+            pass  # `_sell` names the argument, also one that has no hash
     if request is None:
         return (yield from _sell(engine, profile, cart, order, customer, limit, ttl))
 
-    idle = idle_senders()
+    process.check_process()
+    idle = idle_senders[process.generation]
     try:
         sender = idle.pop()
     except IndexError:
-        sender = new_sender()
+        sender = fresh_token()
     try:
         articles, _, key_count, head, tail = request
         number = next(numbers)
@@ -81,6 +79,8 @@ def sell(
         receipt = profile.receipts + sender
         yield _new_round(Round, (votes, STOCK_TAKE_AS_USUAL, receipt, arguments, 1, spec.node_timeout_ns, -1))
 
+        if votes.ended_ns >= profile.inspect_ns:
+            profile.is_usual = False
         answer = votes.outcomes()[0][1]
         if votes.verdict != GRANTED or answer == "LONG":
             first = FirstCopy(sender, number, votes)
@@ -143,10 +143,9 @@ def _sell(
     answer = yield from send_change(engine, profile, STOCK_TAKE, request, order, first=first)
     if answer.endswith(_ABANDONED):
         answer = answer.removesuffix(_ABANDONED)
-        profile.abandoned = profile.abandoned or []
-        profile.inspect_ns = 0
+        profile.note_abandoned()
     elif inspects and not is_settling:
-        profile.inspect_ns = now_ns() + _INSPECT_NS
+        profile.note_all_clear()
 
     word, _, details = answer.partition(" ")
     if word != "DONE":

@@ -21,17 +21,15 @@ from redbolt._redis.packing import pack_command
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import MOST_IN_VOTE, NUMBER_AND_ID, Request
 
-__all__ = ["FirstCopy", "idle_senders", "new_sender", "numbers", "send_change"]
+__all__ = ["FirstCopy", "idle_senders", "numbers", "send_change"]
 
 # A script, and not GET: a proxy may pass that to a replica.
 _READ_RECEIPT: Final = b"return redis.call('get', KEYS[1])"
 
 numbers: Final = itertools.count(10**14)
 """They have 15 digits, so that the scripts can compare them as text."""
-_idle: Final[defaultdict[int, list[bytes]]] = defaultdict(list)
-"""By the generation of the process."""
-
-new_sender: Final = fresh_token
+idle_senders: Final[defaultdict[int, list[bytes]]] = defaultdict(list)
+"""Those that have no call under way, by the generation of the process."""
 
 
 class FirstCopy(NamedTuple):
@@ -40,12 +38,6 @@ class FirstCopy(NamedTuple):
     sender: bytes
     number: int
     votes: Votes
-
-
-def idle_senders() -> list[bytes]:
-    """The senders of this process that have no call under way."""
-    process.check_process()
-    return _idle[process.generation]
 
 
 def send_change(
@@ -69,14 +61,15 @@ def send_change(
         usual: what the first copy is, if it may take the short way through the script.
         first: the copy that has been sent already.
     """
-    idle = idle_senders()
+    process.check_process()
+    idle = idle_senders[process.generation]
     if first is not None:
         sender, number = first.sender, first.number
     else:
         try:
             sender = idle.pop()
         except IndexError:
-            sender = new_sender()
+            sender = fresh_token()
         number = next(numbers)
 
     receipt = profile.receipts + sender
