@@ -66,19 +66,34 @@ cdef int add_chunk(Variant* variant, int argument, bytes constant) except -1:
 load_commands()
 
 
+cdef bint add_length(Text* text, char kind, size_t length) noexcept nogil:
+    """Append a line such as "$17". snprintf would take a tenth of the row "take" of the meter."""
+    cdef char[24] line
+    cdef size_t start = sizeof(line) - 2
+    line[start] = c'\r'
+    line[start + 1] = c'\n'
+    while True:
+        start -= 1
+        line[start] = <char>(c'0' + length % 10)
+        length //= 10
+        if length == 0:
+            break
+    start -= 1
+    line[start] = kind
+    return text_add(text, &line[start], sizeof(line) - start)
+
+
 cdef bint pack(Text* text, int command, int variant, const Bytes* arg) noexcept nogil:
     """Append one command to ``text``. The length line of each argument is written here."""
     cdef const Variant* f = &prepared[command].variant[variant]
     cdef const Chunk* chunk
     cdef const Bytes* a
-    cdef char[24] head
-    cdef int i, size
+    cdef int i
     cdef uint32_t more
     if prepared[command].packed_argument:
         a = &arg[prepared[command].packed_argument]
         memcpy(&more, a.bytes, 4)
-        size = snprintf(head, sizeof(head), b"*%zu\r\n", <size_t>(f.words + more))
-        if not text_add(text, head, size):
+        if not add_length(text, c'*', <size_t>(f.words + more)):
             return False
     for i in range(f.chunks):
         chunk = &f.chunk[i]
@@ -92,8 +107,7 @@ cdef bint pack(Text* text, int command, int variant, const Bytes* arg) noexcept 
                 return False
             continue
         a = &arg[chunk.argument]
-        size = snprintf(head, sizeof(head), b"$%zu\r\n", <size_t>a.length)
-        if not (text_add(text, head, size) and text_add(text, a.bytes, a.length)):
+        if not (add_length(text, c'$', <size_t>a.length) and text_add(text, a.bytes, a.length)):
             return False
     return True
 

@@ -58,7 +58,7 @@ def confirm(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, 
     order = checked_name(id, "id")
     request = request_without_cart(profile, is_usual=False)
     usual = None
-    if profile.is_usual and now_ns() < profile.inspect_ns:
+    if profile.is_usual and not profile.settings.log and now_ns() < profile.inspect_ns:
         usual = STOCK_CONFIRM_AS_USUAL, request_without_cart(profile, is_usual=True)
 
     answer = yield from send_change(engine, profile, STOCK_CONFIRM, request, order, usual=usual)

@@ -82,10 +82,9 @@ class StockProfile:
 
     def note_all_clear(self) -> None:
         """An inspection has found nothing to do."""
-        _, keep_ms, log, lock = self.settings
         self.inspect_ns = now_ns() + _INSPECT_NS
         # The record of a usual call is its receipt, so it must last as long as one.
-        self.is_usual = not log and not lock and keep_ms >= RECEIPT_MS
+        self.is_usual = self.settings.keep_ms >= RECEIPT_MS
 
 
 def new_profile(own: LockBase, common: str | bytes, arguments: Arguments) -> StockProfile:

@@ -8,13 +8,14 @@ from functools import lru_cache
 from json.encoder import encode_basestring
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from redbolt._base.arguments import milliseconds
+from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._redis.packing import MAX_PACKED, pack_arguments
 from redbolt._stock.names import LONGEST_NAME, checked_name, checked_quantity
 from redbolt._stock.profile import ARTICLE, StockProfile
 from redbolt.errors import quoted
 
 __all__ = [
+    "CUSTOMER",
     "MOST_ARTICLES",
     "MOST_IN_VOTE",
     "NO_CART",
@@ -23,9 +24,11 @@ __all__ = [
     "Line",
     "Options",
     "Request",
+    "Terms",
     "checked_cart",
     "pack_request",
     "request_without_cart",
+    "sale_request",
     "usual_request",
     "with_articles",
 ]
@@ -35,8 +38,12 @@ MOST_IN_VOTE: Final = 10
 """So many counts fit into the text of a vote."""
 NUMBER_AND_ID: Final = b"%b$15\r\n%d\r\n$%d\r\n%b\r\n%b"
 """Joins the head of a `Request`, the number of a call, the length of its id, the id, and the tail."""
+CUSTOMER: Final = b"%b$%d\r\n%b\r\n"
+"""Joins the tail of a `Request`, the length of a customer, and the customer."""
 
 Options: TypeAlias = Mapping[str, str | int]
+Terms: TypeAlias = tuple[Seconds | None, int | None, bool]
+"""The ``ttl`` and the ``limit`` of a sale as they were given, and whether it has a customer."""
 
 
 class Line(NamedTuple):
@@ -107,6 +114,7 @@ def pack_request(
     options: Options | None,
     *,
     ttl_ms: int | None = None,
+    has_customer: bool = False,
     line_prefix: bytes | None = None,
     last_keys: Sequence[bytes] = (),
 ) -> Request:
@@ -114,8 +122,9 @@ def pack_request(
 
     Args:
         profile, cart: the stock, and the lines.
-        options: those of the script; None for a usual call.
+        options: those of the script; None for a usual call that has none.
         ttl_ms: how long a reservation lasts.
+        has_customer: whether the caller appends a customer to the tail, by `CUSTOMER`.
         line_prefix: for a script that only reads, how the key of each line begins.
         last_keys: keys that follow all others.
     """
@@ -137,9 +146,9 @@ def pack_request(
     for line in cart.lines:
         values += line.name, b"%d" % line.quantity
 
-    head = pack_arguments(keys, more=2 + len(values))
+    head = pack_arguments(keys, more=2 + len(values) + has_customer)
     tail = pack_arguments(values)[4:]
-    if len(head) + len(tail) > MAX_PACKED - LONGEST_NAME - 100:
+    if len(head) + len(tail) > MAX_PACKED - 2 * LONGEST_NAME - 100:
         raise ValueError("the names in this cart are too long: with their keys they must fit into 240 KB")
     articles = tuple([line.article for line in cart.lines])
     return Request(articles, locks, b"%d" % (2 + len(keys)), head, tail)
@@ -163,10 +172,31 @@ def request_without_cart(profile: StockProfile, is_usual: bool) -> Request:
     return pack_request(profile, NO_CART, None if is_usual else {})
 
 
+def sale_request(
+    profile: StockProfile,
+    cart: Mapping[Any, int],
+    terms: Terms,
+    options: Options,
+) -> Request:
+    """The request of `take` or `reserve`."""
+    ttl, limit, has_customer = terms
+    checked = checked_cart(cart)
+    ttl_ms = None if ttl is None else milliseconds(ttl, "ttl")
+    if limit is not None:
+        if not has_customer:
+            raise ValueError("limit needs customer=, who is limited")
+        options = {**options, "limit": checked_quantity(limit, "limit")}
+
+    is_plain = "is_usual" in options and not (has_customer or profile.settings.log or profile.settings.lock)
+    return pack_request(
+        profile, checked, None if is_plain else options, ttl_ms=ttl_ms, has_customer=has_customer
+    )
+
+
 @lru_cache(maxsize=1024, typed=True)
-def usual_request(profile: StockProfile, *goods: Any) -> Request:
-    """The request of a usual sale. ``goods`` are the articles, their quantities, and the ``ttl`` or None."""
+def usual_request(profile: StockProfile, *words: Any) -> Request:
+    """As `sale_request`, for a usual sale. ``words`` are the articles, their quantities, and the terms."""
+    *goods, ttl, limit, has_customer = words
     size = len(goods) // 2
-    cart = checked_cart(dict(zip(goods[:size], goods[size:-1], strict=True)))
-    ttl = goods[-1]
-    return pack_request(profile, cart, None, ttl_ms=None if ttl is None else milliseconds(ttl, "ttl"))
+    cart = dict(zip(goods[:size], goods[size:], strict=True))
+    return sale_request(profile, cart, (ttl, limit, has_customer), {"is_usual": True})

@@ -14,14 +14,16 @@ from redbolt._engine.drivers import Round, Sender, Step
 from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_AS_USUAL
 from redbolt._redis.quorum import GRANTED
 from redbolt._stock.answers import counts_in, error_for
-from redbolt._stock.names import Name, checked_name, checked_quantity
+from redbolt._stock.names import Name, checked_name
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import (
+    CUSTOMER,
     MOST_IN_VOTE,
     NO_CART,
     NUMBER_AND_ID,
-    checked_cart,
+    Terms,
     pack_request,
+    sale_request,
     usual_request,
     with_articles,
 )
@@ -49,16 +51,16 @@ def sell(
     in `_sell`, with the same sender and number.
     """
     order = b"" if id is None else checked_name(id, "id")
+    buyer = b"" if customer is None else checked_name(customer, "customer")
+    terms = ttl, limit, customer is not None
     request = None
-    if profile.is_usual and customer is None and limit is None and type(cart) is dict:
+    if profile.is_usual and type(cart) is dict and len(cart) <= MOST_IN_VOTE:
         try:
-            request = (
-                usual_request(profile, *cart, *cart.values(), ttl) if len(cart) <= MOST_IN_VOTE else None
-            )
+            request = usual_request(profile, *cart, *cart.values(), *terms)
         except TypeError:
             pass  # `_sell` names the argument, also one that has no hash
     if request is None:
-        return (yield from _sell(engine, profile, cart, order, customer, limit, ttl))
+        return (yield from _sell(engine, profile, cart, order, buyer, terms))
 
     process.check_process()
     idle = idle_senders[process.generation]
@@ -68,6 +70,8 @@ def sell(
         sender = fresh_token()
     try:
         articles, _, key_count, head, tail = request
+        if buyer:
+            tail = CUSTOMER % (tail, len(buyer), buyer)
         number = next(numbers)
         arguments = (
             profile.records + order,
@@ -84,13 +88,13 @@ def sell(
         answer = votes.outcomes()[0][1]
         if votes.verdict != GRANTED or answer == "LONG":
             first = FirstCopy(sender, number, votes)
-            return (yield from _sell(engine, profile, cart, order, None, None, ttl, first))
+            return (yield from _sell(engine, profile, cart, order, buyer, terms, first))
     finally:
         idle.append(sender)
 
     word, _, details = answer.partition(" ")
     if word != "DONE":
-        raise error_for(answer, profile, request, order)
+        raise error_for(answer, profile, request, order, buyer)
     if len(articles) == 1:
         return {articles[0]: int(details)}
     return counts_in(details, request)
@@ -118,23 +122,14 @@ def _sell(
     profile: StockProfile,
     cart: Mapping[Any, int],
     order: bytes,
-    customer: Name | None,
-    limit: int | None,
-    ttl: Seconds | None,
+    buyer: bytes,
+    terms: Terms,
     first: FirstCopy | None = None,
 ) -> Generator[Step, Any, dict[Any, int]]:
-    checked = checked_cart(cart)
-    ttl_ms = None if ttl is None else milliseconds(ttl, "ttl")
-    buyer = b"" if customer is None else checked_name(customer, "customer")
-    options: dict[str, str | int] = {"customer": buyer.decode()} if buyer else {}
-    if limit is not None:
-        if not buyer:
-            raise ValueError("limit needs customer=, who is limited")
-        options["limit"] = checked_quantity(limit, "limit")
     inspects = now_ns() >= profile.inspect_ns
-    if inspects:
-        options["inspects"] = True
-    request = pack_request(profile, checked, options, ttl_ms=ttl_ms)
+    request = sale_request(profile, cart, terms, {"inspects": True} if inspects else {})
+    if buyer:
+        request = request._replace(tail=CUSTOMER % (request.tail, len(buyer), buyer))
 
     if profile.abandoned is not None and first is None:
         yield from _settle(engine, profile)

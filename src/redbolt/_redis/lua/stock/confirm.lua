@@ -20,7 +20,7 @@ local function confirm_as_usual()
   local _ = redis.replicate_commands and redis.replicate_commands()
   local clock = call('time')
   ends = tonumber(ends)
-  if ends <= clock[1] * 1000 + math.floor(clock[2] / 1000) then
+  if ends <= clock[1] * 1000 + clock[2] / 1000 then
     return nil
   end
 

@@ -1,17 +1,19 @@
 -- Take a whole cart, or with a time to live reserve it. See include/call.lua for the keys and arguments.
--- options  customer; limit; inspects: look for abandoned articles, and add the word "abandoned" to the answer if any
+-- options  limit; is_usual: this is the first copy, and its answer fits into a vote;
+--          inspects: look for abandoned articles, and add the word "abandoned" to the answer if any
 -- reply    "DONE counts"; "SHORT counts" or "LIMIT rooms", in which some number is negative; "ENDED state" or
 --          "OTHER state" for a known id; or as in include/receipts.lua
 -- include stock/include/members.lua
 
--- The usual call: the first copy of a sale that has no options. Its record is its receipt, and a refusal writes nothing.
--- Returns nil, with nothing written, as soon as anything is unusual. The rows "take" and "sold out" of the meter need it:
--- creating the functions below costs as much as the sale.
-local function take_as_usual()
+-- The usual call: the first copy of a sale, with no expired goods, held lock or known id in its way.
+-- Its record is its receipt, and a refusal writes nothing. Returns nil, with nothing written, as soon as anything is
+-- unusual. The rows "take" and "sold out" of the meter need it: the general way costs twice as much.
+local function take_as_usual(options, check_options, write_options)
   local call, format = redis.call, string.format
   local receipt_key, record_key, states, holds = unpack(KEYS, 1, 4)
   local number, id, keep, cart, ttl = unpack(ARGV, 1, 5)
-  local size = (#ARGV - 6) / 2
+  local size = (#ARGV - #ARGV % 2 - 6) / 2
+  local customer = ARGV[7 + 2 * size] or ''
 
   local left, is_short, now
   for i = 1, size do
@@ -49,7 +51,13 @@ local function take_as_usual()
     left = left and format('%s %d', left, rest) or format('%d', rest)
   end
 
-  if is_short then
+  local notes = ''
+  if options then
+    notes = check_options(options, size, customer, ttl ~= '', now ~= nil)
+  end
+  if not notes then
+    return nil
+  elseif is_short then
     return not call('get', record_key) and 'SHORT ' .. left or nil
   end
 
@@ -67,31 +75,45 @@ local function take_as_usual()
   else
     local head = ends and format('reserved %d ', ends) or 'taken 0 '
     local life = ends and format('%d', keep + ttl) or keep
-    if not call('set', record_key, head .. left .. '\n' .. cart .. '\n', 'PX', life, 'NX') then
+    if not call('set', record_key, head .. left .. notes .. '\n' .. cart .. '\n' .. customer, 'PX', life, 'NX') then
       return nil
     end
   end
 
+  -- A reply that is a table is an error, and no further write follows it.
   local reply
   for i = 1, size do
     local key, article, quantity = KEYS[4 + i], ARGV[5 + 2 * i], ARGV[6 + 2 * i]
     reply = redis.pcall('decrby', key, quantity)
-    if ends then
-      for _, member in ipairs((members_of(article, tonumber(quantity), ends, '', id))) do
-        reply = type(reply) == 'table' and reply or redis.pcall('zadd', holds, '0', member)
-      end
+    local members = ends and members_of(article, tonumber(quantity), ends, customer, id)
+    for j = 1, members and #members or 0 do
+      reply = type(reply) == 'table' and reply or redis.pcall('zadd', holds, '0', members[j])
     end
     if type(reply) == 'table' then
-      -- A right was taken away since the last check. No repeat may find this sale complete.
-      call('set', receipt_key, number .. ' PARTLY ' .. reply.err, 'PX', '600000')
-      call('set', record_key, 'added 0 0 call=failed\n{}\n', 'PX', '1')
-      return 'LONG'
+      break
     end
+  end
+  if options and type(reply) ~= 'table' then
+    reply = write_options(options, size, customer, ends)
+  end
+
+  if type(reply) == 'table' then
+    -- For example, a right was taken away since the last inspection. No repeat may find this sale complete.
+    call('set', receipt_key, number .. ' PARTLY ' .. reply.err, 'PX', '600000')
+    call('set', record_key, 'added 0 0 call=failed\n{}\n', 'PX', '1')
+    return 'LONG'
   end
   return done
 end
 
-local usual_reply = ARGV[6] == '' and take_as_usual()
+local usual_reply
+if ARGV[6] == '' then
+  usual_reply = take_as_usual()
+else
+-- include stock/include/usual_options.lua
+  local options = cjson.decode(ARGV[6])
+  usual_reply = options.is_usual and take_as_usual(options, check_options, write_options)
+end
 if usual_reply then
   return usual_reply
 end

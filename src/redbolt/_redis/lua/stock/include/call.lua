@@ -4,7 +4,7 @@
 -- KEYS[3]      the states of the articles that have holds
 -- KEYS[4]      the holds
 -- KEYS[4 + i]  the count of article i
--- KEYS[5 + n]  what customers have bought; missing in a usual sale
+-- KEYS[5 + n]  what customers have bought; missing in a usual sale without options
 -- KEYS[6 + n]  the log, if the option `has_log` is set
 -- KEYS[7 + n]  the first of `lock_count` locks
 -- In a cluster, a further key never exists. So a server refuses the script while the slot moves. It would otherwise stop
@@ -14,13 +14,14 @@
 -- ARGV[3]        for how many ms a record is kept
 -- ARGV[4]        the cart, as JSON
 -- ARGV[5]        for how many ms a reservation lasts, or empty
--- ARGV[6]        the options, as JSON; empty in a usual call
+-- ARGV[6]        the options, as JSON; empty in a usual call that has none
 -- ARGV[5 + 2 i]  article i
 -- ARGV[6 + 2 i]  its quantity
+-- ARGV[7 + 2 n]  the customer, if a sale has one
 
 -- The keys and arguments by their names. `lines` has an entry for each article.
 local function read_call()
-  local size = (#ARGV - 6) / 2
+  local size = math.floor((#ARGV - 6) / 2)
   local options = ARGV[6] == '' and {} or cjson.decode(ARGV[6])
   local lines = {}
   for i = 1, size do
@@ -44,7 +45,7 @@ local function read_call()
     keep = ARGV[3],
     cart = ARGV[4],
     ttl = tonumber(ARGV[5]),
-    customer = options.customer or '',
+    customer = ARGV[7 + 2 * size] or '',
     options = options,
     lines = lines,
   }

@@ -1,0 +1,61 @@
+-- The locks, the log and the customer of a usual sale; see take.lua. `size` is the number of articles.
+
+-- The notes for the record, or nil if anything is unusual. `options.purchases` gets the new values of the customer's fields.
+local function check_options(options, size, customer, is_reservation, has_holds)
+  local call = redis.call
+  local holds, bought, log = KEYS[4], KEYS[5 + size], KEYS[6 + size]
+  for i = 1, options.lock_count or 0 do
+    if redis.pcall('get', KEYS[6 + size + i]) then
+      return nil
+    end
+  end
+  if options.has_log and call('type', log).ok ~= 'stream' then
+    return nil
+  elseif options.has_log and redis.replicate_commands then
+    -- Redis 5 and 6 need this for the id that XADD makes.
+    redis.replicate_commands()
+  end
+  if customer == '' then
+    return ''
+  end
+
+  local buyer, limit = string.format('%d:', #customer) .. customer, options.limit
+  local holds_of_buyer = '~' .. buyer
+  if limit and has_holds and call('zrangebylex', holds, '[' .. holds_of_buyer, '(' .. holds_of_buyer .. ':', 'LIMIT', '0', '1')[1] then
+    return nil
+  end
+
+  local purchases = {}
+  for i = 1, size do
+    local field, quantity = buyer .. ARGV[5 + 2 * i], ARGV[6 + 2 * i]
+    local sum = (call('hget', bought, field) or 0) + quantity
+    if limit and sum > limit then
+      return nil
+    end
+    purchases[field] = string.format('%d', sum)
+  end
+
+  if is_reservation then
+    return limit and string.format(' limit=%d', limit) or ''
+  end
+  options.purchases = purchases
+  local sale = call('hget', bought, 'sale')
+  return sale and ' sale=' .. sale or ''
+end
+
+-- Count the purchases, and log the sale. Returns the reply of the last command, or the first error.
+local function write_options(options, size, customer, ends)
+  local bought, log = KEYS[5 + size], KEYS[6 + size]
+  for field, sum in pairs(options.purchases or {}) do
+    local reply = redis.pcall('hset', bought, field, sum)
+    if type(reply) == 'table' then
+      return reply
+    end
+  end
+
+  if options.has_log then
+    local id, cart = ARGV[2], ARGV[4]
+    local event, ends_text = ends and 'reserve' or 'take', ends and string.format('%d', ends) or ''
+    return redis.pcall('xadd', log, '*', 'event', event, 'id', id, 'cart', cart, 'customer', customer, 'until', ends_text)
+  end
+end
