@@ -71,8 +71,14 @@ def cli():
     if describe.find("redbolt._cli.main") is None:
         return {}
     group = describe.find("redbolt._cli.commands.cli")
-    commands = {"redbolt": group, **{f"redbolt {name}": each for name, each in group.commands.items()}}
-    return {name: dict(_parameters(command)) for name, command in commands.items()}
+    return {name: dict(_parameters(command)) for name, command in _commands("redbolt", group)}
+
+
+def _commands(name, command):
+    """Yield a command, and all commands below it, with the words that call them."""
+    yield name, command
+    for word, each in getattr(command, "commands", {}).items():
+        yield from _commands(f"{name} {word}", each)
 
 
 def _parameters(command):

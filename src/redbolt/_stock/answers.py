@@ -75,7 +75,8 @@ def error_for(
     if word == "BEHIND":
         message = f"the server's clock was set back: extend order {quoted(order)}, and then change it"
         return errors.SetupError(message, name)
-    return unknown_outcome(profile.spec, name, f"may be made in part: {details or word}")
+    advice = "Check the counts before you repeat it, also with an id"
+    return unknown_outcome(profile.spec, name, f"may be made in part: {details or word}", advice=advice)
 
 
 def _too_little(

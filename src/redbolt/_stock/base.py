@@ -47,15 +47,7 @@ class StockBase(ScriptBase):
         except (KeyError, TypeError):  # the checks name an argument that has no hash
             self._stock_profile = new_profile(own, prefix_for(client, ""), arguments)
 
-    @cached_property
-    def _stock_profile(self) -> StockProfile:
-        """Of a stock that comes from a pickle; the constructor sets it for the others."""
-        prefix, lock, keep_ms, holds, _, _, log = vars(self)["_settings"]
-        return StockProfile(
-            self._lock, StockSettings(prefix, int(keep_ms), None if log == holds else log, lock)
-        )
-
-    def __getstate__(self) -> object:
+    def __getstate__(self) -> tuple[dict[str, Any], dict[str, Any]] | dict[str, Any]:
         """The attributes that 0.1.0 has, so that either version can load the other's pickles."""
         profile = self._stock_profile
         prefix, keep_ms, log, lock = profile.settings
@@ -66,9 +58,16 @@ class StockBase(ScriptBase):
         del attributes["_stock_profile"]
 
         state = super().__getstate__()
-        return (
-            (attributes, state[1]) if isinstance(state, tuple) else attributes
-        )  # with the slots of a subclass
+        if isinstance(state, tuple):  # a subclass has slots
+            return attributes, state[1]
+        return attributes
+
+    @cached_property
+    def _stock_profile(self) -> StockProfile:
+        """Of a stock that comes from a pickle; the constructor sets it for the others."""
+        prefix, lock, keep_ms, holds, _, _, log = vars(self)["_settings"]
+        settings = StockSettings(prefix, int(keep_ms), None if log == holds else log, lock)
+        return StockProfile(self._lock, settings)
 
     def _locks(self, names: tuple[bytes, ...]) -> list[Any]:
         """The locks of some articles. The scripts know their tokens by the label, and pass them."""

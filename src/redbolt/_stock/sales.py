@@ -52,7 +52,7 @@ def sell(
     """
     order = b"" if id is None else checked_name(id, "id")
     buyer = b"" if customer is None else checked_name(customer, "customer")
-    terms = ttl, limit, customer is not None
+    terms: tuple[Any, int | None, bool] = ttl, limit, customer is not None
     request = None
     if profile.is_usual and type(cart) is dict and len(cart) <= MOST_IN_VOTE:
         try:

@@ -62,9 +62,11 @@ if TYPE_CHECKING:
     from redbolt.idempotency import idempotent
     from redbolt.jobs import once
     from redbolt.monitoring import observe, stats
+    from redbolt.stock import Count, Order
 
 __all__ = [
     "Admission",
+    "Count",
     "CountDownLatch",
     "EngineChoice",
     "FairLock",
@@ -85,6 +87,7 @@ __all__ = [
     "MultiLock",
     "Node",
     "NodesUnavailable",
+    "Order",
     "OrderEnded",
     "OrderMismatch",
     "OutOfStock",
@@ -122,10 +125,12 @@ __all__ = [
 
 _LATER = {
     "Admission": "redbolt.asyncio.rate_limiter",
+    "Count": "redbolt.stock",
     "CountDownLatch": "redbolt.asyncio.latch",
     "Field": "redbolt._transaction.keys",
     "Member": "redbolt._transaction.keys",
     "MultiLock": "redbolt.asyncio.multi",
+    "Order": "redbolt.stock",
     "PlainSemaphore": "redbolt.asyncio.plain_semaphore",
     "RateLimiter": "redbolt.asyncio.rate_limiter",
     "ReadWriteLock": "redbolt.asyncio.read_write",

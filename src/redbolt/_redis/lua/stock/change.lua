@@ -27,7 +27,7 @@ local order = load_order(call, call.record)
 local refusal = without_goods(order)
 if refusal then
   return answer(refusal)
-elseif order.cart == call.cart and order.state ~= 'taken' then
+elseif order.cart == call.cart and order.state ~= 'taken' and not string.find(order.left, ' refunded=', 1, true) then
   return answer('DONE ' .. counts_and_notes(order))
 elseif order.state ~= 'reserved' then
   return answer('SOLD')
@@ -38,6 +38,7 @@ end
 local goods, size = {}, 0
 for _, line in ipairs(call.lines) do
   line.change = (order.goods[line.article] or 0) - line.quantity
+  line.released = line.change
   if line.quantity > 0 then
     goods[line.article] = line.quantity
     size = size + 1

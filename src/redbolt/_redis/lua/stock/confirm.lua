@@ -7,27 +7,29 @@
 -- of an article. The record is its receipt. Returns nil, with nothing written, as soon as anything is unusual. The row
 -- "reserve and confirm" of the meter needs it.
 local function confirm_as_usual()
-  local call = redis.call
-  local receipt_key, record_key, states, holds = unpack(KEYS, 1, 4)
-  local number, id, keep = unpack(ARGV, 1, 3)
+  local KEYS, ARGV, call = KEYS, ARGV, redis.call
+  local receipt_key, record_key, states, holds = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+  local number, id, keep = ARGV[1], ARGV[2], ARGV[3]
 
-  local ends, rest, cart = string.match(call('get', record_key) or '', '^reserved (%d+)([^\n]*\n([^\n]*)\n)$')
+  local record = call('get', record_key)
+  local ends, rest, cart = string.match(record or '', '^reserved (%d+)([^\n]*\n([^\n]*)\n)$')
   local receipt = call('get', receipt_key)
   if not ends or (receipt and receipt >= number) then
     return nil
   end
 
-  local _ = redis.replicate_commands and redis.replicate_commands()
+  -- Redis 5 and 6 let a script write behind TIME only after this.
+  local _ = redis.acl_check_cmd or redis.replicate_commands and redis.replicate_commands()
   local clock = call('time')
-  ends = tonumber(ends)
+  ends = ends + 0
   if ends <= clock[1] * 1000 + clock[2] / 1000 then
     return nil
   end
 
   local goods = cjson.decode(cart)
   for article in pairs(goods) do
-    local since, powers = string.match(call('hget', states, article) or '', '(%d+) (%d+)')
-    if not since or ends <= tonumber(since) then
+    local since, powers = string.match(call('hget', states, article) or '', '^(%d+) (%d+)')
+    if not since or ends <= since + 0 then
       return nil
     end
     local head = group(article, powers - 1)
@@ -36,10 +38,16 @@ local function confirm_as_usual()
     end
   end
 
-  for article, quantity in pairs(goods) do
-    call('zrem', holds, unpack((members_of(article, quantity, ends, '', id))))
-  end
+  -- This comes first: it is what fails on a server that is out of memory.
   call('set', record_key, 'confirmed 0' .. rest, 'PX', keep)
+  for article, quantity in pairs(goods) do
+    local reply = redis.pcall('zrem', holds, unpack((members_of(article, quantity, ends, '', id))))
+    if type(reply) == 'table' then
+      -- The right was taken away since the last check, so this is the first article.
+      call('set', record_key, record, 'PX', string.format('%d', keep + ends - clock[1] * 1000))
+      return reply
+    end
+  end
   return 'DONE'
 end
 

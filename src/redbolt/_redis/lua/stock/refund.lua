@@ -75,6 +75,7 @@ if rest == '{}' then
 else
   note_first_call(order)
   order.cart = rest
+  order.left = string.gsub(order.left, ' refunded=1', '') .. ' refunded=1'
 end
 
 reply = answer('DONE ' .. left)

@@ -12,7 +12,8 @@ end
 local last = tonumber(redis.call('hget', call.bought, 'sale') or 0)
 local sale = string.format('%d', math.max(now_ms(call), last + 1))
 
--- This is the first write, so nothing is changed if it is not permitted.
+-- Nothing is changed if the server refuses either command. This receipt stops only copies of earlier calls.
+redis.call('set', KEYS[1], string.format('%d LATE', ARGV[1] - 1), 'PX', '600000')
 redis.call('unlink', call.bought)
 reply = answer('DONE')
 write('hset', call.bought, 'sale', sale)

@@ -9,30 +9,30 @@
 -- Its record is its receipt, and a refusal writes nothing. Returns nil, with nothing written, as soon as anything is
 -- unusual. The rows "take" and "sold out" of the meter need it: the general way costs twice as much.
 local function take_as_usual(options, check_options, write_options)
-  local call, format = redis.call, string.format
-  local receipt_key, record_key, states, holds = unpack(KEYS, 1, 4)
-  local number, id, keep, cart, ttl = unpack(ARGV, 1, 5)
+  local KEYS, ARGV, call, try, format = KEYS, ARGV, redis.call, redis.pcall, string.format
+  local receipt_key, record_key, states, holds = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
+  local number, id, keep, cart, ttl = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
   local size = (#ARGV - #ARGV % 2 - 6) / 2
   local customer = ARGV[7 + 2 * size] or ''
 
   local left, is_short, now
   for i = 1, size do
-    local key, article, quantity = KEYS[4 + i], ARGV[5 + 2 * i], tonumber(ARGV[6 + 2 * i])
-    local count = redis.pcall('get', key) or '0'
-    if count ~= '0' and not (type(count) == 'string' and #count < 16 and string.find(count, '^[1-9]%d*$')) then
+    local key, article, quantity = KEYS[4 + i], ARGV[5 + 2 * i], ARGV[6 + 2 * i] + 0
+    local count = try('get', key) or '0'
+    if count ~= '0' and (count.err or #count > 15 or not string.find(count, '^[1-9]%d*$')) then
       return nil
     end
 
     local state = call('hget', states, article)
     if state then
       if not now then
-        local _ = redis.replicate_commands and redis.replicate_commands()
+        -- Redis 5 and 6 let a script write behind TIME only after this.
+        local _ = redis.acl_check_cmd or redis.replicate_commands and redis.replicate_commands()
         local clock = call('time')
         now = clock[1] * 1000 + math.floor(clock[2] / 1000)
       end
-      local since, powers = string.match(state, '(%d+) (%d+)')
-      powers = tonumber(powers)
-      if ttl ~= '' and (quantity >= 2 ^ powers or tonumber(since) > now) then
+      local since, powers = string.match(state, '^(%d+) (%d+)')
+      if ttl ~= '' and (quantity >= 2 ^ powers or since + 0 > now) then
         return nil
       end
       local beyond = format('%014d', now + 1)
@@ -80,27 +80,27 @@ local function take_as_usual(options, check_options, write_options)
     end
   end
 
-  -- A reply that is a table is an error, and no further write follows it.
-  local reply
+  local failure
   for i = 1, size do
     local key, article, quantity = KEYS[4 + i], ARGV[5 + 2 * i], ARGV[6 + 2 * i]
-    reply = redis.pcall('decrby', key, quantity)
-    local members = ends and members_of(article, tonumber(quantity), ends, customer, id)
-    for j = 1, members and #members or 0 do
-      reply = type(reply) == 'table' and reply or redis.pcall('zadd', holds, '0', members[j])
+    local reply = try('decrby', key, quantity)
+    if ends then
+      local members = members_of(article, quantity + 0, ends, customer, id)
+      for j = 1, #members do
+        reply = type(reply) == 'table' and reply or try('zadd', holds, '0', members[j])
+      end
     end
     if type(reply) == 'table' then
+      -- A right was taken away since the last inspection. No repeat may find this sale complete.
+      call('set', record_key, 'added 0 0 call=failed\n{}\n', 'PX', '1')
+      failure = reply.err
       break
     end
   end
-  if options and type(reply) ~= 'table' then
-    reply = write_options(options, size, customer, ends)
-  end
 
-  if type(reply) == 'table' then
-    -- For example, a right was taken away since the last inspection. No repeat may find this sale complete.
-    call('set', receipt_key, number .. ' PARTLY ' .. reply.err, 'PX', '600000')
-    call('set', record_key, 'added 0 0 call=failed\n{}\n', 'PX', '1')
+  failure = failure or options and write_options(options, size, customer, ends)
+  if failure then
+    call('set', receipt_key, number .. ' PARTLY ' .. failure, 'PX', '600000')
     return 'LONG'
   end
   return done

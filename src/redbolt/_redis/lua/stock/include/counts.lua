@@ -82,7 +82,7 @@ local function plan_changes(call, size, needs_goods)
       lacks[i] = string.format('%d', count)
       is_short = true
     end
-    counts[i] = string.format('%d', line.has_holds and for_sale(call, line.article, count) or count)
+    counts[i] = string.format('%d', line.has_holds and for_sale(call, line.article, count, line.released) or count)
   end
   return table.concat(counts, ' ', 1, size), is_short and 'SHORT ' .. table.concat(lacks, ' ') or nil
 end

@@ -40,8 +40,9 @@ local function reserved(call, prefix, article, since, powers)
 end
 
 -- What a caller is told of a count. After a recount, more may be reserved than is there: then it is 0, and not less.
-local function for_sale(call, article, count)
-  if count < 0 and count + reserved(call, '', article, state_of(call, article)) >= 0 then
+-- `released`: what the call is about to take out of the reservations, or nil.
+local function for_sale(call, article, count, released)
+  if count < 0 and count + reserved(call, '', article, state_of(call, article)) >= (released or 0) then
     return 0
   end
   return count

@@ -3,6 +3,7 @@
 -- has no cart. The counts are those that its call has left. Notes are words such as "limit=4", which 0.1.0 passes on:
 --   limit  that of a reservation
 --   first  "digest:counts" of the call that made the order, if its cart has changed since
+--   refunded  1 if a part has come back, so that its counts are no longer those of its cart
 --   sale   the sale to whose limits it counts; see purchases.lua
 --   call   set or refund, in a record that is "added"
 

@@ -1,11 +1,11 @@
--- Needs members.lua and states.lua.
+-- Needs receipts.lua, members.lua and states.lua.
 
 -- Lower `powers` to those that have members, and delete the state of an article that has none.
 local function shrink_state(call, article, since, powers)
   local used = powers
   while used > 0 do
     local head = group(article, used - 1)
-    if redis.call('zrangebylex', call.holds, '[' .. head, '(' .. head .. ':', 'LIMIT', '0', '1')[1] then
+    if write('zrangebylex', call.holds, '[' .. head, '(' .. head .. ':', 'LIMIT', '0', '1')[1] then
       break
     end
     used = used - 1
@@ -14,13 +14,13 @@ local function shrink_state(call, article, since, powers)
   if used == powers then
     return
   elseif used > 0 then
-    redis.call('hset', call.states, article, string.format('%d %d', since, used))
+    write('hset', call.states, article, string.format('%d %d', since, used))
     return
   end
 
   if since > 0 then
     local latest, cursor = common_state(call)
-    redis.call('hset', call.states, '', string.format('%d ', math.max(since, latest)) .. cursor)
+    write('hset', call.states, '', string.format('%d ', math.max(since, latest)) .. cursor)
   end
-  redis.call('hdel', call.states, article)
+  write('hdel', call.states, article)
 end

@@ -43,19 +43,19 @@ local function check_options(options, size, customer, is_reservation, has_holds)
   return sale and ' sale=' .. sale or ''
 end
 
--- Count the purchases, and log the sale. Returns the reply of the last command, or the first error.
+-- Count the purchases, and log the sale. Returns the text of an error, or nil.
 local function write_options(options, size, customer, ends)
   local bought, log = KEYS[5 + size], KEYS[6 + size]
   for field, sum in pairs(options.purchases or {}) do
     local reply = redis.pcall('hset', bought, field, sum)
     if type(reply) == 'table' then
-      return reply
+      return reply.err
     end
   end
 
   if options.has_log then
     local id, cart = ARGV[2], ARGV[4]
     local event, ends_text = ends and 'reserve' or 'take', ends and string.format('%d', ends) or ''
-    return redis.pcall('xadd', log, '*', 'event', event, 'id', id, 'cart', cart, 'customer', customer, 'until', ends_text)
+    return redis.pcall('xadd', log, '*', 'event', event, 'id', id, 'cart', cart, 'customer', customer, 'until', ends_text).err
   end
 end
