@@ -195,10 +195,10 @@ def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
         while True:
             try:
                 outcome: object = None
-                if isinstance(step, Attempt):
-                    outcome = engine.attempt(step.votes, *step.arguments, step.nodes)
-                elif isinstance(step, Round):
+                if isinstance(step, Round):
                     engine.round(*step)
+                elif isinstance(step, Attempt):
+                    outcome = engine.attempt(step.votes, *step.arguments, step.nodes)
                 elif isinstance(step, Wait):
                     step.wake_event.wait(step.until_ns)
                 elif isinstance(step, Through):

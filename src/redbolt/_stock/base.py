@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cached_property
-from typing import Any, Final, Unpack
+from typing import Any, Final, TypeAlias, Unpack
 
 from redbolt._base.arguments import Seconds, _encoded
 from redbolt._base.connected import prefix_for
@@ -17,11 +16,15 @@ from redbolt.node import NodeLike
 
 __all__ = ["StockBase"]
 
+_State: TypeAlias = dict[str, Any] | tuple[dict[str, Any], dict[str, Any]]
+
 _OPTION_NAMES: Final = frozenset(StockLockKeywords.__annotations__)
 
 
 class StockBase(ScriptBase):
     """What does not depend on how a stock waits."""
+
+    _stock_profile: StockProfile
 
     @constructor_of("Stock")
     @lists_options(LockBase)
@@ -47,7 +50,7 @@ class StockBase(ScriptBase):
         except (KeyError, TypeError):  # the checks name an argument that has no hash
             self._stock_profile = new_profile(own, prefix_for(client, ""), arguments)
 
-    def __getstate__(self) -> tuple[dict[str, Any], dict[str, Any]] | dict[str, Any]:
+    def __getstate__(self) -> _State:
         """The attributes that 0.1.0 has, so that either version can load the other's pickles."""
         profile = self._stock_profile
         prefix, keep_ms, log, lock = profile.settings
@@ -62,12 +65,15 @@ class StockBase(ScriptBase):
             return attributes, state[1]
         return attributes
 
-    @cached_property
-    def _stock_profile(self) -> StockProfile:
-        """Of a stock that comes from a pickle; the constructor sets it for the others."""
-        prefix, lock, keep_ms, holds, _, _, log = vars(self)["_settings"]
+    def __setstate__(self, state: _State) -> None:
+        attributes, slots = state if isinstance(state, tuple) else (state, {})
+        vars(self).update(attributes)
+        for name, value in slots.items():
+            setattr(self, name, value)
+
+        prefix, lock, keep_ms, holds, _, _, log = attributes["_settings"]
         settings = StockSettings(prefix, int(keep_ms), None if log == holds else log, lock)
-        return StockProfile(self._lock, settings)
+        self._stock_profile = StockProfile(self._lock, settings)
 
     def _locks(self, names: tuple[bytes, ...]) -> list[Any]:
         """The locks of some articles. The scripts know their tokens by the label, and pass them."""

@@ -69,14 +69,15 @@ def sell(
     except IndexError:
         sender = fresh_token()
     try:
-        articles, _, key_count, head, tail = request
+        articles = request.articles
+        tail = request.tail
         if buyer:
             tail = CUSTOMER % (tail, len(buyer), buyer)
         number = next(numbers)
         arguments = (
             profile.records + order,
-            key_count,
-            NUMBER_AND_ID % (head, number, len(order), order, tail),
+            request.key_count,
+            NUMBER_AND_ID % (request.head, number, len(order), order, tail),
         )
         spec = profile.spec
         votes = spec.confirmed(engine) if spec.confirmation else engine.votes()
@@ -92,8 +93,8 @@ def sell(
     finally:
         idle.append(sender)
 
-    word, _, details = answer.partition(" ")
-    if word != "DONE":
+    details = answer.removeprefix("DONE ")
+    if details == answer:
         raise error_for(answer, profile, request, order, buyer)
     if len(articles) == 1:
         return {articles[0]: int(details)}
