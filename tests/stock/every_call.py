@@ -6,7 +6,7 @@ from typing import NamedTuple
 import pytest
 
 import redbolt
-from redbolt._stock import profile, sales
+from redbolt._stock import profile
 from tests.support.clients import raw
 
 MANY = {f"seat {number:02}": 1 for number in range(60)}
@@ -101,4 +101,4 @@ def contents_after(node, call, has_log=False):
 def usual_calls(monkeypatch):
     """Only the first sale of a stock inspects it, so later ones are usual however slow the machine is."""
     monkeypatch.setattr(profile, "_known", {})
-    monkeypatch.setattr(sales, "_INSPECT_NS", 3600 * 10**9)
+    monkeypatch.setattr(profile, "_INSPECT_NS", 3600 * 10**9)

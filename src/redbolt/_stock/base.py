@@ -40,7 +40,7 @@ class StockBase(ScriptBase):
     ) -> None:
         # The prefix goes into the lock's name, so that the stocks of many events share one profile of locks.
         name = prefix + "*" if type(prefix) is str else _encoded(prefix, "prefix") + b"*"
-        if not _OPTION_NAMES.issuperset(options):
+        if options and not _OPTION_NAMES.issuperset(options):
             raise self._unexpected(options, _OPTION_NAMES)
         self._lock = own = self._lock_type(client, name, 30, **options)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from json.encoder import encode_basestring
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -193,10 +193,13 @@ def sale_request(
     )
 
 
-@lru_cache(maxsize=1024, typed=True)
-def usual_request(profile: StockProfile, *words: Any) -> Request:
+def _usual_request(profile: StockProfile, *words: Any) -> Request:
     """As `sale_request`, for a usual sale. ``words`` are the articles, their quantities, and the terms."""
     *goods, ttl, limit, has_customer = words
     size = len(goods) // 2
     cart = dict(zip(goods[:size], goods[size:], strict=True))
     return sale_request(profile, cart, (ttl, limit, has_customer), {"is_usual": True})
+
+
+usual_request: Final[Callable[..., Request]] = lru_cache(maxsize=1024, typed=True)(_usual_request)
+"""Raises TypeError for a word that has no hash."""

@@ -21,7 +21,6 @@ from redbolt._stock.requests import (
     MOST_IN_VOTE,
     NO_CART,
     NUMBER_AND_ID,
-    Terms,
     pack_request,
     sale_request,
     usual_request,
@@ -52,15 +51,14 @@ def sell(
     """
     order = b"" if id is None else checked_name(id, "id")
     buyer = b"" if customer is None else checked_name(customer, "customer")
-    terms: tuple[Any, int | None, bool] = ttl, limit, customer is not None
     request = None
     if profile.is_usual and type(cart) is dict and len(cart) <= MOST_IN_VOTE:
         try:
-            request = usual_request(profile, *cart, *cart.values(), *terms)
+            request = usual_request(profile, *cart, *cart.values(), ttl, limit, customer is not None)
         except TypeError:
             pass  # `_sell` names the argument, also one that has no hash
     if request is None:
-        return (yield from _sell(engine, profile, cart, order, buyer, terms))
+        return (yield from _sell(engine, profile, cart, order, buyer, limit, ttl))
 
     process.check_process()
     idle = idle_senders[process.generation]
@@ -89,7 +87,7 @@ def sell(
         answer = votes.outcomes()[0][1]
         if votes.verdict != GRANTED or answer == "LONG":
             first = FirstCopy(sender, number, votes)
-            return (yield from _sell(engine, profile, cart, order, buyer, terms, first))
+            return (yield from _sell(engine, profile, cart, order, buyer, limit, ttl, first))
     finally:
         idle.append(sender)
 
@@ -124,11 +122,12 @@ def _sell(
     cart: Mapping[Any, int],
     order: bytes,
     buyer: bytes,
-    terms: Terms,
+    limit: int | None,
+    ttl: Seconds | None,
     first: FirstCopy | None = None,
 ) -> Generator[Step, Any, dict[Any, int]]:
     inspects = now_ns() >= profile.inspect_ns
-    request = sale_request(profile, cart, terms, {"inspects": True} if inspects else {})
+    request = sale_request(profile, cart, (ttl, limit, bool(buyer)), {"inspects": True} if inspects else {})
     if buyer:
         request = request._replace(tail=CUSTOMER % (request.tail, len(buyer), buyer))
 
