@@ -100,5 +100,15 @@ def contents_after(node, call, has_log=False):
 @pytest.fixture
 def usual_calls(monkeypatch):
     """Only the first sale of a stock inspects it, so later ones are usual however slow the machine is."""
-    monkeypatch.setattr(profile, "_known", {})
+    inspected = []
+    note_all_clear = profile.StockProfile.note_all_clear
+
+    def note(one):
+        inspected.append(one)
+        note_all_clear(one)
+
+    monkeypatch.setattr(profile.StockProfile, "note_all_clear", note)
     monkeypatch.setattr(profile, "_INSPECT_NS", 3600 * 10**9)
+    yield
+    for one in inspected:
+        one.note_abandoned()  # equal stocks of later tests share it
