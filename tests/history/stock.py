@@ -127,8 +127,7 @@ class _Books(Books):
 
     def end(self) -> Found:
         """Go on until enough has happened. Then compare the stocks with what the calls were told."""
-        if self._mistake is None:
-            eventually(self._has_enough, 600)
+        eventually(self._has_enough, 600)
         self._stop()
         self._proxies.close()  # with these connections, the calls end that are still on their way
         raw(self._node, "CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")

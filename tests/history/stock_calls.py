@@ -75,6 +75,12 @@ class Call:
     begun: int = 0
     ended: int = 0
 
+    @property
+    def may_have_ended_since(self) -> bool:
+        """A first copy that leaves no receipt may have its effect, and the next find the order ended."""
+        is_ended = self.outcome == "OrderEnded" and self.answer != "unknown"
+        return is_ended and self.event in ("take", "reserve", "confirm")
+
 
 def calls_in(file: Path) -> dict[str, Call]:
     """The calls that `tests.history.stock_clerk` has written down, by name."""

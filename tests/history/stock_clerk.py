@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -97,11 +98,12 @@ def _later_call(rng: random.Random, first: Call) -> Call:
     if event == "extend":
         call.ttl = _ttl(rng)
     elif event == "change":
-        call.cart = _cart(rng)
+        call.cart = _cart(rng, most=LIMIT + 1)
     elif event == "refund":
         article = rng.choice(list(first.cart))
-        call.cart = {article: 1}
-        call.refund = rng.choice(("", f"refund of {article} of {first.id}"))
+        quantity = rng.choice((1, 1, 2))
+        call.cart = {article: quantity}
+        call.refund = rng.choice(("", f"refund of {quantity} {article} of {first.id}"))
     return call
 
 
@@ -139,11 +141,16 @@ def _make(stock: Any, call: Call) -> Any:
     return method(call.id, **options)
 
 
-def _as_told(call: Call, answer: Any) -> Any:
-    """An answer, with each order as its id, state and cart."""
+def _as_told(call: Call, answer: Any, began: datetime) -> Any:
+    """An answer, with each order as its id, state and cart. The server has the same clock."""
+
+    def told(order: Any) -> list[object]:
+        is_overdue = order.state == "reserved" and order.until < began
+        return [order.id, "reserved after its end" if is_overdue else order.state, order.cart]
+
     if call.event == "reservations":
-        return [order[:3] for order in answer]
-    return answer[:3] if call.event == "order" and answer else answer
+        return [told(order) for order in answer]
+    return told(answer) if call.event == "order" and answer else answer
 
 
 class _Clerk:
@@ -179,7 +186,8 @@ class _Clerk:
 
             yield first
             for _ in range(rng.randrange(5) if first.id else 0):
-                yield _later_call(rng, first)
+                later = _later_call(rng, first)
+                yield from [later] * rng.choice((1, 1, 2))
 
     def calls(self, caller: str) -> Iterator[tuple[str, Call]]:
         """The calls of a caller, each with a name."""
@@ -195,6 +203,7 @@ class _Clerk:
             os.write(self.told, f"\n{json.dumps([name, *told])}".encode())
 
         answers: list[object] = []
+        began = datetime.now(UTC)
         write(call.event, call.id, call.cart, call.customer, call.refund, call.ttl, call.prefix)
         try:
             yield answers
@@ -203,7 +212,7 @@ class _Clerk:
         except redbolt.LockError as error:
             write(type(error).__name__, getattr(error, "state", None))
         else:
-            write(DONE, _as_told(call, *answers))
+            write(DONE, _as_told(call, answers[0], began))
 
     def work(self, caller: str) -> None:
         stocks = self.stocks(redbolt.Stock)

@@ -218,7 +218,7 @@ def _bounds(same: list[Call], confirms: list[Call]) -> tuple[int, int]:
     """How many entries equal calls may have written: at least, and at most."""
     event = same[0].event
     done = [call for call in same if call.outcome == DONE and call.answer is not False]
-    most = len(done) + sum(call.outcome in OPEN for call in same)
+    most = len(done) + sum(call.outcome in OPEN or call.may_have_ended_since for call in same)
     if event == "extend":  # it writes nothing once the goods are sold
         return sum(all(call.ended < one.begun for one in confirms) for call in done), most
     if event == "change":  # it writes nothing if the order has that cart

@@ -157,8 +157,7 @@ def _parts_of(call: Call) -> Iterator[Call]:
             yield replace(call, event="order", id=order[0], cart={}, answer=order)
     elif call.event in _OF_AN_ORDER and call.id and call.outcome != "NodesUnavailable":
         yield call
-        if call.event in ("take", "reserve", "confirm") and call.outcome == "OrderEnded":
-            # A first copy may have had its effect without a receipt; the next one then finds the order ended.
+        if call.may_have_ended_since:
             yield replace(call, outcome=OPEN[0], answer=None)
 
 
