@@ -110,5 +110,6 @@ def usual_calls(monkeypatch):
     monkeypatch.setattr(profile.StockProfile, "note_all_clear", note)
     monkeypatch.setattr(profile, "_INSPECT_NS", 3600 * 10**9)
     yield
-    for one in inspected:
-        one.note_abandoned()  # equal stocks of later tests share it
+    for one in inspected:  # equal stocks of later tests share these profiles
+        one.inspect_ns = 0
+        one.is_usual = False
