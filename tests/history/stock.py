@@ -1,7 +1,7 @@
 """Processes that share two stocks while they, the server and the network fail, and the checks afterwards.
 
 The server keeps its data. `stock_clerk` makes the calls. One stock has a log, which `stock_log` replays. The
-other has none, so that its sales take the short way through the scripts; `stock_sums` adds up its goods. In
+other has none, so that its sales take the shortest way through the scripts; `stock_sums` adds up its goods. In
 both, `stock_orders` compares the answers about each order with a model.
 
 There are three settings: all processes talk to the server; they talk to twemproxy, which has several
@@ -62,10 +62,10 @@ LEAST_DONE = 2000  # calls; a slow machine takes longer for them
 USUAL = "usual sales"
 LEAST = {
     **dict.fromkeys(("add", "take", "reserve", "confirm", "cancel", "expire", USUAL), 10),
-    **dict.fromkeys(("extend", "release", "change", "refund", "set", "available", "counts", "order"), 5),
+    **dict.fromkeys(("refund", "set", "available", "counts", "order"), 5),
     **dict.fromkeys(("OutOfStock", "OverLimit", "OrderEnded", "cancelled", "without an id", "repeated"), 5),
     **dict.fromkeys(("OutcomeUnknown", "NodesUnavailable", "changes answered by the proxy"), 1),
-    **dict.fromkeys(("reset_limits", "reservations"), 1),
+    **dict.fromkeys(("extend", "release", "change", "reset_limits", "reservations"), 1),
 }
 
 

@@ -31,7 +31,7 @@ __all__ = [
 
 LOGGED, UNLOGGED = "logged:", "unlogged:"
 LOGS = {LOGGED: "changes", UNLOGGED: None}
-"""The log of each stock, by its prefix. Only a stock without one takes the short way through its scripts."""
+"""The log of each stock, by its prefix. A sale without one takes the shortest way through its script."""
 
 ARTICLES = [f"article {number}" for number in range(12)]  # a cart of all has too long an answer for a vote
 HOT = ARTICLES[:3]
