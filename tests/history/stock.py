@@ -1,7 +1,7 @@
 """Processes that share two stocks while they, the server and the network fail, and the checks afterwards.
 
 The server keeps its data. `stock_clerk` makes the calls. One stock has a log, which `stock_log` replays. The
-other has none, so that its sales take the shortest way through the scripts; `stock_sums` adds up its goods. In
+other has none, so that its sales take the shortest way through the script; `stock_sums` adds up its goods. In
 both, `stock_orders` compares the answers about each order with a model.
 
 There are three settings: all processes talk to the server; they talk to twemproxy, which has several
