@@ -331,3 +331,20 @@ def test_the_errors_are_those_of_its_client(valkey):
     with valkey_py.Valkey.from_url(valkey.url) as client, pytest.raises(valkey_py.ValkeyError) as caught:
         redbolt.Stock(client).take({"chair": 1})
     assert pickle.loads(pickle.dumps(caught.value)).short == {"chair": 1}
+
+
+class RestoredByHand(redbolt.Stock):
+    def __setstate__(self, state):
+        vars(self).update(state)
+
+
+class SavedByHand(redbolt.Stock):
+    def __getstate__(self):
+        return dict(vars(self))
+
+
+@pytest.mark.parametrize("subclass", [RestoredByHand, SavedByHand])
+def test_a_subclass_may_copy_its_attributes_itself(valkey, subclass):
+    stock = subclass(valkey.url, node_timeout=5)
+    stock.add({"chair": 2})
+    assert pickle.loads(pickle.dumps(stock)).take({"chair": 1}) == {"chair": 1}

@@ -196,7 +196,16 @@ def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
             try:
                 outcome: object = None
                 if isinstance(step, Round):
-                    engine.round(*step)
+                    # Spelled out for the rows "take" of the meter: a star would copy the step first.
+                    engine.round(
+                        step.votes,
+                        step.command,
+                        step.key,
+                        step.args,
+                        step.quorum,
+                        step.node_timeout_ns,
+                        step.maybe_written,
+                    )
                 elif isinstance(step, Attempt):
                     outcome = engine.attempt(step.votes, *step.arguments, step.nodes)
                 elif isinstance(step, Wait):

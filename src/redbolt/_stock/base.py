@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Any, Final, TypeAlias, Unpack
 
 from redbolt._base.arguments import Seconds, _encoded
@@ -23,8 +24,6 @@ _OPTION_NAMES: Final = frozenset(StockLockKeywords.__annotations__)
 
 class StockBase(ScriptBase):
     """What does not depend on how a stock waits."""
-
-    _stock_profile: StockProfile
 
     @constructor_of("Stock")
     @lists_options(LockBase)
@@ -65,15 +64,12 @@ class StockBase(ScriptBase):
             return attributes, state[1]
         return attributes
 
-    def __setstate__(self, state: _State) -> None:
-        attributes, slots = state if isinstance(state, tuple) else (state, {})
-        vars(self).update(attributes)
-        for name, value in slots.items():
-            setattr(self, name, value)
-
-        prefix, lock, keep_ms, holds, _, _, log = attributes["_settings"]
+    @cached_property
+    def _stock_profile(self) -> StockProfile:
+        """Of a stock that comes from a pickle; the constructor sets it for the others."""
+        prefix, lock, keep_ms, holds, _, _, log = vars(self)["_settings"]
         settings = StockSettings(prefix, int(keep_ms), None if log == holds else log, lock)
-        self._stock_profile = StockProfile(self._lock, settings)
+        return StockProfile(self._lock, settings)
 
     def _locks(self, names: tuple[bytes, ...]) -> list[Any]:
         """The locks of some articles. The scripts know their tokens by the label, and pass them."""
