@@ -3,6 +3,8 @@
 import threading
 
 from cpython.dict cimport PyDict_Update
+from cpython.ref cimport Py_INCREF
+from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
 from libc.stdlib cimport getenv
 
 from redbolt import node as _node
@@ -37,12 +39,23 @@ cdef object known_node(client):
     return None
 
 
+cdef tuple types_of(tuple values):
+    """A comprehension would grow a list and copy it, which shows in the row "take, new Stock" of the meter."""
+    cdef tuple types = PyTuple_New(len(values))
+    cdef Py_ssize_t i
+    for i in range(len(values)):
+        kind = type(values[i])
+        Py_INCREF(kind)
+        PyTuple_SET_ITEM(types, i, kind)
+    return types
+
+
 cdef object known_profile(dict known, kind, tuple nodes, tuple options):
     """Look a profile up; None if it is not there."""
     cdef const char* forced = getenv("REDBOLT_ENGINE")
     cdef bytes engine = None if forced == NULL else <bytes>forced
     ids = tuple([<size_t><void*>node for node in nodes])
-    return known.get((kind, ids, options, tuple([type(option) for option in options]), engine, of_threading["local"]))
+    return known.get((kind, ids, options, types_of(options), engine, of_threading["local"]))
 
 
 def set_up_known(dict known not None, lock, clients, name, tuple options not None):

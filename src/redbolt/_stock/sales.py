@@ -54,7 +54,11 @@ def sell(
     request = None
     if profile.is_usual and type(cart) is dict and len(cart) <= MOST_IN_VOTE:
         try:
-            request = usual_request(profile, *cart, *cart.values(), ttl, limit, customer is not None)
+            if len(cart) == 1:  # without the cost of the stars
+                [(article, quantity)] = cart.items()
+                request = usual_request(profile, article, quantity, ttl, limit, customer is not None)
+            else:
+                request = usual_request(profile, *cart, *cart.values(), ttl, limit, customer is not None)
         except TypeError:
             pass  # `_sell` names the argument, also one that has no hash
     if request is None:
