@@ -179,7 +179,15 @@ reply = answer('DONE ' .. left .. hint)
 write_changes(call)
 
 local state = ends and 'reserved' or 'taken'
-local order = {id = call.id, state = state, ends = ends, left = left, cart = call.cart, customer = call.customer, goods = goods}
+local order = {
+  id = call.id,
+  state = state,
+  ends = ends,
+  left = left,
+  cart = call.cart,
+  customer = call.customer,
+  goods = goods,
+}
 if ends then
 -- include stock/include/holds.lua
   add_holds(call, order)

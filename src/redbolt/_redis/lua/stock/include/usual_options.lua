@@ -20,8 +20,8 @@ local function check_options(options, size, customer, is_reservation, has_holds)
   end
 
   local buyer, limit = string.format('%d:', #customer) .. customer, options.limit
-  local holds_of_buyer = '~' .. buyer
-  if limit and has_holds and call('zrangebylex', holds, '[' .. holds_of_buyer, '(' .. holds_of_buyer .. ':', 'LIMIT', '0', '1')[1] then
+  -- A customer who has holds goes the general way, which adds them up.
+  if limit and has_holds and call('zrangebylex', holds, '[~' .. buyer, '(~' .. buyer .. ':', 'LIMIT', '0', '1')[1] then
     return nil
   end
 
@@ -56,6 +56,8 @@ local function write_options(options, size, customer, ends)
   if options.has_log then
     local id, cart = ARGV[2], ARGV[4]
     local event, ends_text = ends and 'reserve' or 'take', ends and string.format('%d', ends) or ''
-    return redis.pcall('xadd', log, '*', 'event', event, 'id', id, 'cart', cart, 'customer', customer, 'until', ends_text).err
+    local reply = redis.pcall('xadd', log, '*', 'event', event, 'id', id, 'cart', cart, 'customer', customer,
+      'until', ends_text)
+    return reply.err
   end
 end
