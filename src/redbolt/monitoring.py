@@ -222,6 +222,9 @@ class Stats(Counts):
     faults: Counter[str] = field(default_factory=Counter)
     calls: dict[str, CallCounts] = field(default_factory=dict)
 
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update({"calls": {}} | state)  # the pickles of earlier versions have no calls
+
     def add(self, event: Event) -> None:
         """Count an event."""
         super().add(event)
