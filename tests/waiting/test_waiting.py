@@ -501,6 +501,7 @@ def test_with_a_number_of_tries_it_ends_after_them(deployment: Deployment) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 @only("names", [1, 1000], ids=["one name", "a thousand names"])
 def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> None:
     """They share a few connections, and each acquires the lock or stops waiting at its deadline."""
@@ -529,12 +530,16 @@ def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> 
             assert (any_granted, done) == (False, 0)
             stranger.ask(*(["DEL", f"name {number}"] for number in range(names)))
             tell(process)
-            line = finish(process)
+            line, errors = process.communicate(timeout=30 * SLACK)
+            assert process.returncode == 0, errors
+            assert all(one.startswith("still waiting for lock") for one in errors.splitlines()), errors
             descriptors, threads, granted = json.loads(line)
             assert granted == 900
             assert descriptors <= 0
             assert threads <= 0
         assert stranger.ask(["DBSIZE"]) == [b":0\r\n"]
+    with check_of_time():
+        assert not errors, "the replies have not been read for two seconds"
 
 
 @pytest.mark.slow
