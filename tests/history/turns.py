@@ -72,8 +72,6 @@ class Trial:
         self.nodes = stack.enter_context(LocalNodes(3 if case.fault == "node stopped" else 1))
         self.proxy = stack.enter_context(FaultProxy(self.nodes[0]))
         self.proxy.delay(FAR, FAR)
-        if case.fault == "message lost":  # the connection on which it listens carries nothing any more
-            self.proxy.drop_reply("PTTL", then="silence")
         self.log = Path(stack.enter_context(tempfile.TemporaryDirectory()), "blocks")
         self.log.touch()
         self.workers: list[Popen[str]] = []
@@ -109,9 +107,22 @@ class Trial:
             nodes.sort(key=lambda node: node.url)  # the first one has the queue
             nodes.pop(0).pause()
         elif fault == "message lost":
-            eventually(lambda: self.proxy.replies_lost)
+            self._silence_listener()
         for node in nodes:
             raw(node, "DEL", NAME)
+
+    def _silence_listener(self) -> None:
+        """From its next PTTL on, the connection on which the waiter listens carries nothing any more.
+
+        A waiter also sends one PTTL with its requests, when it asks what the key holds. That one has to pass.
+        """
+
+        def ttls_asked() -> int:
+            return int(raw(self.nodes[0], "INFO", "commandstats").get("cmdstat_pttl", {}).get("calls", 0))
+
+        eventually(lambda: ttls_asked() >= 2, 10, "the waiter has asked what the key holds")
+        self.proxy.drop_reply("PTTL", then="silence")
+        eventually(lambda: self.proxy.replies_lost, 10, "the listener has asked again")
 
     def delays(self) -> Iterator[str]:
         """Let the processes take turns, and tell what is late."""
