@@ -21,7 +21,7 @@ import redis.asyncio
 import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._holders.callers import lease_of
-from redbolt._redis.quorum import GRANTED
+from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 from redbolt.monitoring import Event, observe
@@ -198,13 +198,15 @@ class _Run:
     Attributes:
         places: the lines that have run under a lock, in their order.
         found: what was written behind the loss: the place, and the command or function.
-        lost: whether the locks were taken away.
+        lost: whether the run has reached the line at which the locks are taken away.
+        failure: why a lock could not be taken away. The run then proves nothing.
     """
 
     def __init__(self, wanted: SourceLine | None) -> None:
         self._wanted = wanted
         self._held: dict[int, tuple[Any, Lease]] = {}
         self.lost = False
+        self.failure: Exception | None = None
         self.places: dict[SourceLine, None] = {}
         self.found: list[tuple[SourceLine, str]] = []
 
@@ -225,10 +227,16 @@ class _Run:
             place = SourceLine(frame.f_code.co_filename, frame.f_lineno or 0)
             self.places[place] = None
             if place == self._wanted:
-                self.lost = True
-                for lock, lease in self._held.values():
-                    _take_away(lock, lease)
+                self._lose_locks()
         return self.trace
+
+    def _lose_locks(self) -> None:
+        self.lost = True
+        try:
+            for lock, lease in list(self._held.values()):
+                _take_away(lock, lease)
+        except Exception as error:  # raised here, it would reach the code under test, which may catch it
+            self.failure = error
 
     def sent(self, words: Sequence[Any]) -> None:
         """A command is sent with redis-py."""
@@ -247,7 +255,7 @@ def _take_away(lock: Any, lease: Lease) -> None:
     engine, options = lock._engine, lock._profile.options
     votes = engine.votes()
     engine.round(votes, command, lock._key, arguments, options.quorum, options.node_timeout_ns)
-    if votes.verdict != GRANTED:
+    if votes.verdict not in (GRANTED, REFUSED):  # refused: the server has dropped it already
         raise LockError("a server does not answer, so the lock could not be taken away")
     lease.shorten(now_ns())
 
@@ -266,6 +274,7 @@ class LockLosses:
         Raises:
             AssertionError: something was written behind a loss; the message has the lines. Or the code does
                 not do the same each time.
+            LockError: a lock could not be taken away, because its servers did not answer.
         """
         targets = tuple(writes)
         first = self._run(call, None, targets)
@@ -317,6 +326,9 @@ class LockLosses:
             except LockError:
                 if wanted is None:
                     raise
+            finally:
+                if run.failure is not None:
+                    raise run.failure
         return run
 
 

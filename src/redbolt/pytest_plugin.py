@@ -45,7 +45,7 @@ def lock_losses() -> LockLosses:
 
     The code runs once for each of its lines under a lock, and the lock is lost at that line, as if the
     process had been paused there for too long. The test fails if something is written after that, and names
-    the lines.
+    the lines. It also fails if a lock cannot be taken away, for example because a server does not answer.
     """
     from redbolt._lock_losses import LockLosses
 

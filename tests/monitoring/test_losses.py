@@ -150,3 +150,33 @@ def test_redis_py_outside_the_folders_of_the_interpreter(lock_losses, valkey: Lo
     with redis.Redis.from_url(valkey.url) as shop:
         lock_losses(read)
     assert 1 < len(seen) <= 3  # a run for each line of `read`, and none for those of redis-py
+
+
+@pytest.mark.parametrize("caught", [(), (Exception,)], ids=["raises", "catches"])
+def test_a_lock_that_cannot_be_taken_away_fails_the_test(lock_losses, redbolt_node, caught):
+    runs = []
+
+    def ship():
+        runs.append(f"lock:{len(runs)}")
+        redbolt_node.resume()
+        lock = redbolt.Lock(redbolt_node.url, runs[-1], 10, node_timeout=1)
+        stall = redbolt_node.pause if len(runs) > 1 else bool
+        with suppress(*caught):
+            lock.acquire(), stall()  # one line, so that the server is silent at the first line under the lock
+            redbolt_node.resume()
+            lock.release()
+
+    with pytest.raises(redbolt.LockError, match="could not be taken away"):
+        lock_losses(ship)
+
+
+def test_a_lock_that_the_server_has_dropped_counts_as_taken_away(lock_losses, valkey):
+    def sell_after_a_flush():
+        with redis.Redis.from_url(valkey.url) as shop, suppress(redbolt.LockLost):
+            lock = redbolt.Lock(valkey.url, "lock:chairs", 10)
+            lock.acquire(), shop.delete("lock:chairs")  # one line, so that the key is gone at the next one
+            shop.set("chairs", 1)
+            lock.release()
+
+    with pytest.raises(AssertionError, match=r"has written all the same \(SET chairs\)"):
+        lock_losses(sell_after_a_flush)
