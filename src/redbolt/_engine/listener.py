@@ -29,6 +29,8 @@ class Listener:
 
     Attributes:
         asked: a bit for each node whose answer to `track` it awaits. Other answers do not concern it.
+        has_channel: whether it has asked for a channel. An answer does not say whose query it belongs to, and
+            only the one to its own query shows that it has subscribed. So it gets all later answers, too.
         events: those that the waiter has not taken yet.
         ticket: the word that its messages begin with; empty if it gets none.
     """
@@ -38,11 +40,13 @@ class Listener:
         self.events: deque[Event] = deque()
         self.key_ids: set[int] = set()
         self.asked = 0
+        self.has_channel = False
         board.listeners[ticket or self] = self
 
     def track(self, key: bytes, nodes: int, node_timeout_ns: int, channel: bytes = b"") -> None:
         """As `LoopConnections.track`. From now on it gets the events of the key and of the channel."""
         board = self.board
+        self.has_channel |= bool(channel)
         self.asked |= nodes
         with board.lock:
             for key_id in map(board.engine.key_id, filter(None, (key, channel))):
@@ -119,7 +123,8 @@ class Board(ABC):
             if what == TTL_REPORTED:
                 if not listener.asked >> index & 1:
                     continue
-                listener.asked &= ~(1 << index)
+                if not listener.has_channel:
+                    listener.asked &= ~(1 << index)
             listener.events.append(event)
             listener.wake_event.wake()
 

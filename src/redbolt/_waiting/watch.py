@@ -193,7 +193,9 @@ class Watch:
         elif what == TTL_REPORTED:
             if not node.is_tracked and ticket is not None and ticket.word == b"behind":
                 ticket.confirm_ns = 0  # it may have been taken for dead before it has subscribed
-            node.has_changed |= not (tells or node.is_tracked)
+            # An earlier answer may have been for a waiter with another channel, before this one subscribed.
+            may_have_missed = not node.is_tracked or (self.method == "channel" and value == -2)
+            node.has_changed |= may_have_missed and not tells
             has_no_end = value == -1 or (value == -2 and not tells)
             node.free_ns = NEVER if has_no_end else now + (value + 1) * _MS
             node.is_tracked, node.losses = True, 0
