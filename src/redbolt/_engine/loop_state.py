@@ -3,7 +3,7 @@
 Everything that belongs to one event loop is kept by one `Loop`, which is an attribute of the event loop. No
 longer-lived object refers strongly to either. When the event loop is gone, its tasks are gone, too, and its
 connections are retired. The same happens when it is closed and another loop is used. Nothing waits on a
-closed loop.
+closed loop. Its waiting tasks are dropped at once, since their leases are renewed until they are destroyed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Loop:
         self._alarms: list[tuple[int, int, Alarm]] = []
         self._numbers = itertools.count()
         self._cancelled = 0
-        self._rings: TimerHandle | None = None
+        self._rings: Callable[[], TimerHandle | None] | None = None  # gives the loop's timer
         self._rings_ns = NEVER
         self._sleepers: dict[Future[None], Callable[[], bool] | None] = {}
         self._watcher = watcher_for(loop)
@@ -112,7 +112,7 @@ class Loop:
         """
         alarm = Alarm(due_ns, callback)
         heapq.heappush(self._alarms, (due_ns, next(self._numbers), alarm))
-        if due_ns < self._rings_ns:
+        if due_ns < self._rings_ns or (self._rings is None and self._rings_ns == NEVER):
             self._set()
         return alarm
 
@@ -129,16 +129,29 @@ class Loop:
 
     def _set(self) -> None:
         """Set the loop's timer for the next alarm."""
-        if self._rings is not None:
-            self._rings.cancel()
-            self._rings = None
+        timer = None if self._rings is None else self._rings()
+        self._rings = None
+        if timer is not None:
+            timer.cancel()
         self._rings_ns = NEVER
         loop = self.loop
         if not self._alarms or loop is None:
             return
         self._rings_ns = self._alarms[0][0]
         left_s = min(max(0.0, (self._rings_ns - now_ns()) / 1e9), _LONGEST_S)
-        self._rings = loop.call_later(left_s, self._ring, context=self._context)
+        timer = loop.call_later(left_s, self._ring, context=self._context)
+        try:
+            self._rings = weakref.ref(timer, self._drop_tasks_if_closed)
+        except TypeError:  # the timers of this kind of loop have no weak references
+            self._rings = lambda: timer
+
+    def _drop_tasks_if_closed(self, timer: object) -> None:
+        """The loop has discarded its timer. That is the only sign that it gives when it is closed."""
+        if self.loop is None and self.generation == process.generation:
+            self._alarms = []
+            self._sleepers = {}
+            self.waiting = set()
+            self.end()
 
     def _ring(self) -> None:
         now, newest = now_ns(), next(self._numbers)  # alarms set from now on run next time
@@ -176,7 +189,7 @@ class Loop:
             try:
                 await future
             finally:
-                del self._sleepers[future]
+                self._sleepers.pop(future, None)
                 self.cancel(alarm)
 
     # ---- connections ----
@@ -261,14 +274,13 @@ class WakeEvent:
             future = loop.future()
             loop.waiting.add(future)
             self._future = weakref.ref(future)
-            alarm = loop.at(until_ns, self._end_wait) if until_ns < NEVER else None
+            alarm = loop.at(until_ns, self._end_wait)  # even for NEVER: its timer tells of a closed loop
             try:
                 if not self._open:  # another thread may have called `wake` since the first check
                     await future
             finally:
                 self._future = None
                 loop.waiting.discard(future)
-                if alarm is not None:
-                    loop.cancel(alarm)
+                loop.cancel(alarm)
         opened, self._open = self._open, False
         return opened

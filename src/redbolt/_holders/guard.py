@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from abc import ABC, abstractmethod
 from asyncio import CancelledError, Task
 from types import TracebackType
@@ -25,18 +26,26 @@ class Loss(Protocol):
     async def wait(self) -> bool: ...
 
 
+async def _watch(lost: Loss, task: Task[Any]) -> Task[Any] | None:
+    """Keep a task alive until its lock is released or lost. Returns it if it has to be cancelled."""
+    return task if await lost.wait() else None
+
+
 class BlockGuard(ABC, Generic[T]):
     """Acquires a lock for its block unless the task holds it, and cancels the block when the lock is lost. It
     can be used once. ``T`` is what the block gets.
+
+    Only the event loop keeps its tasks alive. The lock may refer to the guard through an exit stack, and the
+    lease is renewed until the task that holds it is destroyed.
     """
 
     def __init__(self) -> None:
         self._used = False
         self._takes = False  # the guard acquired the lock, and releases it
-        self._task: Task[Any]
+        self._task: weakref.ref[Task[Any]]
         self._lost: Loss
         self._cancelling = 0
-        self._watcher: Task[bool] | None = None
+        self._watching: weakref.ref[Task[Task[Any] | None]] | None = None
         self._was_cancelled = False  # the guard has cancelled the task
 
     @abstractmethod
@@ -68,7 +77,7 @@ class BlockGuard(ABC, Generic[T]):
         if task is None or self._used:
             raise RuntimeError("a guard belongs to a task, and is used once")
         self._used = True
-        self._task = task
+        self._task = weakref.ref(task)
         if not self._holds():
             await self._acquire()
             self._takes = True
@@ -77,24 +86,41 @@ class BlockGuard(ABC, Generic[T]):
             raise self._error(lost.reason)
         self._cancelling = task.cancelling()
         self._lost = lost
-        self._watcher = asyncio.create_task(lost.wait(), name="redbolt-guard")
-        self._watcher.add_done_callback(self._cancel_block)
+
+        watcher = asyncio.create_task(_watch(lost, task), name="redbolt-guard")
+        watcher.add_done_callback(self._cancel_block)
+        self._watching = weakref.ref(watcher)
         return held
 
-    def _cancel_block(self, watcher: Task[bool]) -> None:
-        if self._watcher is watcher and not watcher.cancelled() and watcher.result():
+    @property
+    def _watcher(self) -> Task[Task[Any] | None] | None:
+        """The task that waits for the loss while the block runs."""
+        return None if self._watching is None else self._watching()
+
+    def _cancel_block(self, watcher: Task[Task[Any] | None]) -> None:
+        if self._watcher is watcher and not watcher.cancelled() and (task := watcher.result()):
             self._was_cancelled = True
-            self._task.cancel()
+            task.cancel()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        watcher, self._watcher = self._watcher, None  # first: from now on the guard does not cancel the task
-        if watcher is None or running_task() is None:  # the task is being destroyed
+        watching, self._watching = self._watching, None  # first: from now on it does not cancel the task
+        if watching is None:
             return
-        watcher.cancel()
+        watcher = watching()
+        if watcher is not None and not watcher.get_loop().is_closed():
+            watcher.cancel()
+
+        task = self._task()
+        is_destroyed = running_task() is None or (task is None and isinstance(error, GeneratorExit))
+        if is_destroyed:
+            if self._takes:
+                await self._exit(error)  # an open block would keep the lease renewed
+            return
+
         reason = self._lost.reason
-        ours = self._was_cancelled and self._task.uncancel() <= self._cancelling
+        ours = self._was_cancelled and task is not None and task.uncancel() <= self._cancelling
         if ours and isinstance(error, CancelledError):
             if self._takes:
                 await self._release_lost()
