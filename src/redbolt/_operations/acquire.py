@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from functools import partial
 from typing import Any, NoReturn, cast
 
@@ -15,13 +15,14 @@ from redbolt._holders.callers import Caller
 from redbolt._operations import leases
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
+from redbolt._operations.late_grants import give_up, hold_if_valid
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.once import OnceLayout, acquire_run
 from redbolt._operations.ownership import is_held_by
 from redbolt._operations.queries import find_holder
 from redbolt._operations.reenter import acquire_again
 from redbolt._profile.options import AcquireOptions
-from redbolt._redis.quorum import REFUSED
+from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import Turn
 from redbolt._waiting.waiter import Reader, Waiter
@@ -45,7 +46,7 @@ def acquire(
     spec: LockSpec | None = None,
 ) -> Generator[Step, Any, bool]:
     """Go on with an acquire whose first attempt was not granted, or was not sent: enter the lock again, or
-    wait in the queue. A quorum also agrees on the fence.
+    wait in the queue. A quorum also agrees on the fence. The lease is valid when this returns True.
 
     Args:
         lock: the lock.
@@ -60,23 +61,61 @@ def acquire(
         True if the lock was acquired, False if another client still holds it.
     """
     once = partial(
-        _acquire, lock, engine, lease, options or lock._acquire_options(), reader, started_ns, spec
+        _until_valid, lock, engine, lease, options or lock._acquire_options(), reader, started_ns, spec
     )
     if isinstance(lock._layout, OnceLayout):
         return acquire_run(lock, lock._layout, engine, once)
-    return _with_fence(lock, engine, lease, once) if lock._profile.options.fence else once()
+    return once()
 
 
-def _with_fence(
-    lock: RedisLock, engine: Sender, lease: Lease, once: Callable[[], Generator[Step, Any, bool]]
+def _until_valid(
+    lock: RedisLock,
+    engine: Sender,
+    lease: Lease,
+    options: AcquireOptions,
+    reader: Reader | None,
+    started_ns: int,
+    spec: LockSpec | None,
 ) -> Generator[Step, Any, bool]:
-    if not lease.value and not (yield from once()):
+    """Acquire the lock, and do so again while there is time if the lease has expired before it is used."""
+    first, layout = lease._votes, lock._layout
+    started_ns = started_ns or (now_ns() if first is None else first.started_ns)
+    if first is not None and first.verdict == GRANTED and not lease.value:
+        hold_if_valid(lock, lease, first)
+
+    may_repeat_run = True
+    while True:
+        if not lease.value and not (
+            yield from _acquire(lock, engine, lease, options, reader, started_ns, spec)
+        ):
+            return False
+        if not lease.value:  # it has entered again, with the lease that it had
+            return True
+        if not lease.fence_agreed:
+            yield from _agree_on_fence(lock, engine, lease)
+        if lock._lock_steps.is_held(lease):
+            return True
+
+        give_up(lock, lease, engine, spec)
+        if isinstance(layout, OnceLayout) and may_repeat_run:  # other hosts have left the run to this one
+            may_repeat_run = False
+            layout.began_ns = now_ns()
+        elif not _has_time(options, started_ns) or (reader is not None and reader.run is not None):
+            return False
+
+
+def _has_time(options: AcquireOptions, started_ns: int) -> bool:
+    """Whether a caller still waits. One that counts its tries has spent more time than their pauses allow."""
+    if not options.blocking or options.retry.count is not None:
         return False
-    if not lease.fence_agreed and is_of_slot(lock._engine):
+    return options.timeout is None or now_ns() < started_ns + int(options.timeout * 1e9)
+
+
+def _agree_on_fence(lock: RedisLock, engine: Sender, lease: Lease) -> Generator[Step, Any, None]:
+    if is_of_slot(lock._engine):
         yield from count_again(engine, lock._lock_spec, lease, lock._layout.is_owner(lease))
-    if not lease.fence_agreed:
+    if not lease.fence_agreed and lease.held:
         yield from agree(engine, lock._lock_spec, lease.fence or 0)
-    return True
 
 
 def _acquire(
@@ -88,13 +127,12 @@ def _acquire(
     started_ns: int,
     spec: LockSpec | None,
 ) -> Generator[Step, Any, bool]:
-    caller, layout, take = lease._caller, lock._layout, partial(lock._lock_steps.hold, lock, lease)
+    caller, layout, take = lease._caller, lock._layout, partial(hold_if_valid, lock, lease)
     first, lease._votes = lease._votes, None
     retry, blocking, timeout, token = options
     beside = None if not layout.side else _other_side(lock, caller, options)
     if first is not None and first.verdict == REFUSED and not blocking and beside is None:
         return False
-    started_ns = started_ns or (now_ns() if first is None else first.started_ns)
     before, queue = lock._lock_steps.lease_of(lock, caller), lock._lock_steps.queue_of(lease)
     spec = spec or lock._lock_spec
     if beside is not None:  # the others wait for this caller to stop writing

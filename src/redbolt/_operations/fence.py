@@ -74,15 +74,18 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
 def count_again(
     engine: Sender, spec: LockSpec, lease: Lease, is_owner: tuple[Command, tuple[bytes, ...]]
 ) -> Generator[Step, Any, None]:
-    """Give a lease in a cluster its fence, after the counter was on another server than the lock.
+    """Give a lease in a cluster its fence, after the counter was on another server than the lock. A lease
+    that has expired meanwhile gets none.
 
     Raises:
         LockLost, NodesUnavailable, SetupError: the server does not confirm the lock.
     """
     votes = yield from ask_until_served(engine, spec, is_owner, partial(spec.votes, engine))
+    if not lease.held:  # a later holder may have a lower number
+        return
     if votes.verdict == UNDECIDED:
         raise unavailable_error(engine, votes, spec, "cannot get a fence for")
-    if votes.verdict != GRANTED or not lease.held:  # a later holder may have a lower number
+    if votes.verdict != GRANTED:
         raise spec.errors.LockLost(f"lock {quoted(spec.key)} was lost before it had a fence", spec.key)
     lease.fence, lease.fence_agreed = number_of(votes, 1)
 

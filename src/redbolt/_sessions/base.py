@@ -13,7 +13,7 @@ from redbolt._holders.blocks import Block
 from redbolt._holders.callers import Caller, Name, lease_of
 from redbolt._holders.labels import Holder
 from redbolt._holders.multi_base import waiting_limits
-from redbolt._sessions.backend import Grant, SessionBackend
+from redbolt._sessions.backend import Grant, SessionBackend, Waiter
 from redbolt._sessions.claims import Claim
 from redbolt.errors import LockTimeout, quoted
 
@@ -184,6 +184,15 @@ class SessionBase:
         if not blocking:
             limit = 0.0
         return None if limit is None else now_ns() + int(limit * 1e9)
+
+    @staticmethod
+    def _discard_lost_grant(waiter: Waiter | None) -> bool:
+        """Give up a grant that was lost before its caller could go on. Returns whether to ask again."""
+        if waiter is None or waiter.granted is None or waiter.granted.held:
+            return False
+        waiter.granted.abandon()
+        waiter.granted = None
+        return True
 
     def _timeout(self, holder: Holder | None) -> LockTimeout:
         """The error of a ``with`` statement that did not get the lock."""

@@ -166,8 +166,11 @@ class TaskLock(SessionLock, _WithBlocks):
             raise RuntimeError(NO_TASK)
         return caller_of(task)
 
-    def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
-        return in_thread(call, waiter)
+    async def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+        result = await in_thread(call, waiter)
+        while self._discard_lost_grant(waiter):
+            result = await in_thread(call, waiter)
+        return result
 
     def _run(self, calls: Calls) -> Any:
         return await_calls(calls)

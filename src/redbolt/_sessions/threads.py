@@ -12,7 +12,7 @@ from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import calling_thread
 from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
-from redbolt._sessions.backend import Grant
+from redbolt._sessions.backend import Grant, Waiter
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.multi import MultiBase
 from redbolt.lease import Loss
@@ -72,6 +72,12 @@ class ThreadLock(SessionLock, _WithBlocks):
     """A lock that belongs to the thread that has acquired it."""
 
     _calling = staticmethod(calling_thread)
+
+    def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+        result = call()
+        while self._discard_lost_grant(waiter):
+            result = call()
+        return result
 
     def _run(self, calls: Calls) -> Any:
         return make_calls(calls)

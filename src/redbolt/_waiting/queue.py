@@ -16,9 +16,10 @@ from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, on_offset
 from redbolt._engine import Engine, Votes, on_close, on_idle
 from redbolt._engine.contract import common_order
-from redbolt._engine.drivers import LockSpec
+from redbolt._engine.drivers import LockSpec, Sender
 from redbolt._waiting.line import new_line
 from redbolt._waiting.outage import Outage
+from redbolt._waiting.stalled_loops import Lookouts
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 
@@ -68,6 +69,7 @@ class Queue:
         stall_checker: a waiter that wakes the first one if nothing has moved for long, since the first one
             may not know that it is first. Without a stall checker the first one is woken at once; usually
             that is not needed.
+        lookouts: the waiters that check whether the event loop of the first one still runs.
         last_votes: the votes of the first waiter's last request.
         outage: the outage of the servers, if no quorum answered the first waiter's last attempt.
         missed_handoffs: by node, how many hand-offs in a row it answered too late.
@@ -97,6 +99,7 @@ class Queue:
         self.handed_off_ns = -(1 << 62)
         self.known_first: Waiter | None = None
         self.stall_checker: Waiter | None = None
+        self.lookouts = Lookouts()
         self.last_votes: Votes | None = None
         self.outage: Outage | None = None
         self._swept_ns = -(1 << 62)
@@ -212,11 +215,11 @@ class Queue:
         if first and self.waiters and self.stall_checker is None:
             self.wake_first()
 
-    def undo_handed(self, waiter: Waiter) -> None:
-        """Release what was handed to a waiter that has left."""
+    def undo_handed(self, waiter: Waiter, sender: Sender | None = None) -> None:
+        """Release what was handed to a waiter that has left or stalled; by default with its own engine."""
         for lease in list(waiter.handed):  # cleared last, so that an interrupted call can be repeated
             lease.end()
-            waiter.spec.undo(waiter.engine or self.engine, lease.value, lease.maybe_written)
+            waiter.spec.undo(sender or waiter.engine or self.engine, lease.value, lease.maybe_written)
             self.note_release()
         waiter.handed.clear()
 
@@ -262,8 +265,8 @@ class Queue:
                 return waiter
             meant.clear()  # the waiter is about to leave
 
-    def front(self, most: int) -> list[Waiter]:
-        """The first waiters."""
+    def front(self, most: int | None) -> list[Waiter]:
+        """The first waiters; with None, all of them."""
         while True:
             try:
                 return list(islice(self.waiters, most))
@@ -300,6 +303,7 @@ class Queue:
         if self.stall_checker is waiter:
             self.stall_checker = None
         if not waiter.handed and not waiter.accepted:
+            self.lookouts.note_heir(waiter)
             waiter.handed.append(lease)
         if waiter.gone and not waiter.accepted:
             self.undo_handed(waiter)

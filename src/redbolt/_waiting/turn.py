@@ -108,6 +108,7 @@ class Turn:
                 waiting that was asked for.
         """
         queue, waiter = self._queue, self._waiter
+        queue.lookouts.note_sender(self._engine)
         try:
             queue.waiters.append(waiter)
             if first is not None:
@@ -118,8 +119,9 @@ class Turn:
                 if waiter.generation != process.generation:  # a signal handler has forked
                     self._ticket = None
                     waiter.stay()
+                    queue.lookouts.note_sender(self._engine)
                     queue.waiters.append(waiter)
-                if waiter.handed:
+                if waiter.handed and waiter.claim_lease():
                     self._granted(waiter.handed[0])
                     waiter.accepted = True
                     return True
@@ -130,8 +132,10 @@ class Turn:
                 if step is None:
                     return self._end()
                 if isinstance(step, Wait):
-                    is_thread = self._engine is queue.engine
-                    yield step._replace(until_ns=min(step.until_ns, now + SLICE_NS)) if is_thread else step
+                    until_ns = queue.lookouts.check(queue, waiter, self._engine, now)
+                    if self._engine is queue.engine:  # a thread
+                        until_ns = min(until_ns, now + SLICE_NS)
+                    yield step._replace(until_ns=until_ns) if until_ns < step.until_ns else step
                 elif (yield from step):
                     return True
         finally:
@@ -149,6 +153,7 @@ class Turn:
                 queue.arrival = ticket.arrival
             ticket.quit(self._engine)
         queue.leave(self._waiter)
+        queue.lookouts.leave(queue, self._waiter, self._engine)
         if self._watch is not None and self._watch.listener is not None:
             self._watch.listener.close()
 

@@ -84,6 +84,7 @@ class Waiter:
         self.listener: weakref.ref[WakeEvent] | None = None
         self.reserved_ns = 0
         self._open = [True]
+        self._lease_open = [True]
 
     @property
     def engine(self) -> Sender | None:
@@ -108,12 +109,20 @@ class Waiter:
         except IndexError:
             return False
 
+    def claim_lease(self) -> bool:
+        """Win the lease that was handed to it: for the waiter, or for another one that finds it stalled."""
+        try:
+            return self._lease_open.pop()
+        except IndexError:
+            return False
+
     def stay(self) -> None:
         """The waiter is in a forked child: a lease that was being handed to it belongs to the parent."""
         self.generation = process.generation
         self.handed.clear()
         self.accepted = self.gone = self.dismissed = False
         self._open = [True]
+        self._lease_open = [True]
 
     def reopen(self) -> None:
         """Return the right that `claim` took."""

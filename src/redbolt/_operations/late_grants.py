@@ -1,0 +1,45 @@
+"""A grant whose validity has ended before its receiver could go on: its event loop was blocked, or its
+process was stopped. Somebody else may hold the lock by then, so the grant is given up.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from redbolt._base.clock import now_ns
+from redbolt._engine import Votes
+from redbolt._engine.drivers import LockSpec, Sender
+from redbolt._operations import leases
+from redbolt._operations.lock_object import RedisLock
+from redbolt._redis.quorum import GRANTED
+from redbolt.lease import Lease
+
+__all__ = ["give_up", "hold_if_valid", "is_late"]
+
+
+def is_late(votes: Votes) -> bool:
+    """Whether an attempt was granted, and its validity has ended since."""
+    return now_ns() >= votes.valid_until_ns and votes.verdict == GRANTED
+
+
+def hold_if_valid(lock: RedisLock, lease: Lease, grant: Any) -> None:
+    """As `leases.hold`, but an expired grant is only noted in the lease, for `give_up`. It is not renewed or
+    reported as lost, and it does not displace a later holder in this process.
+    """
+    if now_ns() < grant.valid_until_ns:
+        lock._lock_steps.hold(lock, lease, grant)
+    else:
+        lease._begin(grant, lock._lease_terms.lease_ms)
+
+
+def give_up(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None) -> None:
+    """Delete the token of a lease that its caller has never seen, and prepare the lease for another grant."""
+    leases.end_lease(lease)
+    leases.undo(lock, lease, sender, spec)
+
+    lease._votes = lease.renewal = lease.renewal_terms = lease.max_validity_ns = None
+    lease.holds = lease.on_lost = lease.fence = None
+    lease.fence_agreed = True
+    lease._abandoned = False
+    lease._lost = 0
+    lease.value = b""

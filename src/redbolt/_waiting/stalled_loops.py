@@ -1,0 +1,115 @@
+"""Keeps a queue moving when a task at its front cannot run, because its event loop is blocked or stopped.
+
+Only the first waiter talks to the servers, so those behind it depend on its loop. If a queue is used by
+several loops, or by a loop and by threads, one waiter of each is a lookout: it checks that the loop at the
+front still runs callbacks. If not, the tasks of that loop are dismissed, and join the queue again when they
+run. A lease that was handed to one of them, and not accepted yet, is released.
+"""
+
+from __future__ import annotations
+
+import weakref
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from redbolt._base.clock import NEVER
+from redbolt._engine.drivers import Sender
+from redbolt._waiting.waiter import Waiter
+
+if TYPE_CHECKING:
+    from redbolt._waiting.queue import Queue
+
+__all__ = ["Lookouts"]
+
+_INTERVAL_NS: Final = 250_000_000
+_STALLED_NS: Final = 750_000_000  # a loop that runs no callback for this long has stalled
+
+
+@dataclass
+class _Probe:
+    """A callback that was scheduled in the loop of a sender."""
+
+    sender: weakref.ref[Sender]
+    sent_ns: int
+    has_run: bool = False
+
+    def run(self) -> None:
+        self.has_run = True
+
+
+@dataclass
+class _Lookout:
+    waiter: Waiter
+    probe: _Probe | None = None
+
+
+class Lookouts:
+    """The lookouts of one queue, by sender: the engine that all threads share, or that of a loop."""
+
+    def __init__(self) -> None:
+        self._senders: set[weakref.ref[Sender]] = set()
+        self._lookouts: dict[weakref.ref[Sender], _Lookout] = {}
+        self._heir: weakref.ref[Waiter] | None = None
+
+    def note_sender(self, sender: Sender) -> None:
+        """A waiter with this sender is about to join the queue."""
+        if (known := weakref.ref(sender)) not in self._senders:
+            self._senders.difference_update([each for each in self._senders.copy() if each() is None])
+            self._senders.add(known)
+
+    def note_heir(self, waiter: Waiter) -> None:
+        """A lease is being handed to this waiter."""
+        self._heir = weakref.ref(waiter)
+
+    def check(self, queue: Queue, waiter: Waiter, sender: Sender, now: int) -> int:
+        """Check the loop at the front, if that is up to this waiter. Returns the time of its next check."""
+        if len(self._senders) < 2:
+            return NEVER
+        lookout = self._lookouts.setdefault(weakref.ref(sender), _Lookout(waiter))
+        if lookout.waiter is not waiter:
+            return NEVER
+
+        front = self._front(queue)
+        other: Any = None if front is None else front.engine
+        probe = lookout.probe
+        if other is None or other is sender or other is queue.engine:
+            lookout.probe = None
+        elif probe is None or probe.sender() is not other or probe.has_run:
+            if probe is None or now >= probe.sent_ns + _INTERVAL_NS // 2:
+                lookout.probe = _Probe(weakref.ref(other), now)
+                other.loop.soon(lookout.probe.run)
+        elif now >= probe.sent_ns + _STALLED_NS:
+            self._pass_over(queue, other, sender)
+            return now
+        return now + _INTERVAL_NS
+
+    def leave(self, queue: Queue, waiter: Waiter, sender: Sender) -> None:
+        """A waiter has left the queue. If it was a lookout, the last one with its sender takes over."""
+        lookout = self._lookouts.get(weakref.ref(sender)) if self._lookouts else None
+        if lookout is None or lookout.waiter is not waiter:
+            return
+        self._lookouts.pop(weakref.ref(sender), None)
+        for other in reversed(queue.front(None)):
+            if other.engine is sender:
+                other.wake()
+                return
+
+    def _front(self, queue: Queue) -> Waiter | None:
+        """The waiter on which the others depend."""
+        heir = None if self._heir is None else self._heir()
+        if heir is not None and heir.handed and not heir.accepted and not heir.dismissed:
+            return heir
+        return next(iter(queue.front(1)), None)
+
+    def _pass_over(self, queue: Queue, stalled: Sender, sender: Sender) -> None:
+        """Dismiss the waiters of a stalled loop."""
+        for waiter in queue.front(None):
+            if waiter.engine is stalled and queue.take_out(waiter):
+                waiter.dismiss()
+
+        heir = None if self._heir is None else self._heir()
+        self._heir = None
+        if heir is not None and heir.engine is stalled and heir.handed and heir.claim_lease():
+            heir.dismiss()
+            queue.undo_handed(heir, sender)
+        queue.wake_first()

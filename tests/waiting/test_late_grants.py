@@ -1,0 +1,125 @@
+"""A lease expires between its grant and the next step of its task."""
+
+import asyncio
+
+import pytest
+
+import redbolt.asyncio
+from redbolt._operations import acquire
+from tests.support.clients import PATIENT, eventually, raw
+
+BEYOND_A_LEASE = 31  # seconds
+
+
+def run(story):
+    async def and_close():
+        try:
+            await story
+        finally:
+            await redbolt.asyncio.close()
+
+    asyncio.run(and_close())
+
+
+async def hand_off_to(lock, call):
+    """Start a task, and hand it the lock. It has not run again when this returns."""
+    async with lock:
+        task = asyncio.create_task(call)
+        while not lock._queue.waiters:
+            await asyncio.sleep(0)
+    return task
+
+
+def test_a_task_waits_again_if_another_client_has_taken_its_expired_lease(engine_kind, valkey, clock):
+    losses = []
+    lock = redbolt.asyncio.Lock(
+        valkey.url, "name", engine=engine_kind, on_lost=lambda *loss: losses.append(loss)
+    )
+
+    async def block():
+        async with lock:
+            return lock.held, raw(valkey, "GET", "name") == lock.lease.token
+
+    async def story():
+        task = await hand_off_to(lock, block())
+        clock(BEYOND_A_LEASE)
+        raw(valkey, "SET", "name", "another client")
+        while not (task.done() or lock._queue.last_votes):
+            await asyncio.sleep(0)
+
+        assert not task.done()
+        assert raw(valkey, "GETDEL", "name") == b"another client"
+        assert await task == (True, True)
+
+    run(story())
+    assert not losses
+
+
+def test_an_acquire_whose_time_is_over_returns_false_and_deletes_its_token(engine_kind, valkey, clock):
+    lock = redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind)
+
+    async def try_for_a_while():
+        return await lock.acquire(blocking_timeout=BEYOND_A_LEASE - 1), lock.lease
+
+    async def story():
+        task = await hand_off_to(lock, try_for_a_while())
+        assert raw(valkey, "EXISTS", "name")
+        clock(BEYOND_A_LEASE)
+        assert await task == (False, None)
+        await asyncio.to_thread(eventually, lambda: not raw(valkey, "EXISTS", "name"))
+
+    run(story())
+
+
+def test_an_update_reads_again_after_its_lease_has_expired(engine_kind, valkey, clock):
+    lock = redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind)
+    raw(valkey, "SET", "stock", "10")
+
+    def sell(tx):
+        tx["stock"] = left = int(tx["stock"]) - 1
+        return left
+
+    async def story():
+        task = await hand_off_to(lock, lock.update(sell, "stock"))
+        clock(BEYOND_A_LEASE)
+        raw(valkey, "DEL", "name")
+        raw(valkey, "SET", "stock", "5")
+        assert await task == 4
+
+    run(story())
+    assert raw(valkey, "GET", "stock") == b"4"
+
+
+@pytest.mark.parametrize("renew", [True, False])
+def test_a_lease_that_expires_during_the_second_round_of_a_fence_is_replaced(
+    engine_kind, valkeys, clock, monkeypatch, renew
+):
+    nodes = list(valkeys)[:3]
+    lock = redbolt.asyncio.RedLock(
+        [node.url for node in nodes],
+        "name",
+        30,
+        renew=renew,
+        fence=True,
+        node_timeout=PATIENT,
+        engine=engine_kind,
+    )
+    for number, node in enumerate(nodes):  # counters that differ, and are ahead of the servers' time
+        raw(node, "SET", lock._lock_spec.fence, 8 * 10**15 + 1000 * number)
+    agree, numbers = acquire.agree, []
+
+    def agree_and_stall(engine, spec, number):
+        yield from agree(engine, spec, number)
+        numbers.append(number)
+        if len(numbers) == 1:
+            clock(BEYOND_A_LEASE)
+
+    monkeypatch.setattr(acquire, "agree", agree_and_stall)
+
+    async def story():
+        async with lock:
+            assert lock.held
+            assert lock.lease.renewed == renew
+            assert lock.lease.fence > numbers[0]
+
+    run(story())

@@ -1,0 +1,126 @@
+"""Waiters behind a task whose event loop is blocked do not sleep beside a free lock."""
+
+import asyncio
+import threading
+import time
+from contextlib import closing, contextmanager
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from tests.support.async_in_thread import LoopThread
+from tests.support.clients import SLACK, eventually, raw
+from tests.support.time_checks import check_of_time
+
+LIMIT = 5 * SLACK  # seconds; far less than a lease
+
+
+@pytest.fixture
+def thread_lock(engine_kind, valkey):
+    return redbolt.Lock(valkey.url, "name", engine=engine_kind)
+
+
+@pytest.fixture
+def task_lock(engine_kind, valkey):
+    return redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind)
+
+
+async def visit(lock):
+    async with lock:
+        return lock.held
+
+
+def visit_in_thread(lock):
+    with lock:
+        return lock.held
+
+
+@contextmanager
+def tasks_of_a_blocked_loop(lock, background):
+    """Three tasks wait, and their loop is blocked during the block. They get their turns afterwards."""
+    is_blocked, may_go_on = threading.Event(), threading.Event()
+
+    async def visits():
+        return await asyncio.gather(*[visit(lock) for _ in range(3)])
+
+    def block():
+        is_blocked.set()
+        may_go_on.wait()
+
+    with closing(LoopThread()) as loop:
+        tasks = background.submit(loop.do, visits())
+        eventually(lambda: len(lock._queue.waiters) == 3)
+        loop.soon(block)
+        try:
+            assert is_blocked.wait(LIMIT)
+            yield
+        finally:
+            may_go_on.set()
+        assert tasks.result(LIMIT) == [True] * 3
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("caller", ["thread", "task"])
+def test_a_waiter_passes_a_blocked_loop_within_two_seconds(
+    valkey, thread_lock, task_lock, background, caller
+):
+    raw(valkey, "SET", "name", "another client", "PX", 30_000)
+
+    with closing(LoopThread()) as other_loop, tasks_of_a_blocked_loop(task_lock, background):
+        if caller == "thread":
+            waiter = background.submit(visit_in_thread, thread_lock)
+        else:
+            waiter = background.submit(other_loop.do, visit(task_lock))
+        raw(valkey, "DEL", "name")
+        freed = time.monotonic()
+
+        assert waiter.result(LIMIT)
+        with check_of_time():
+            assert time.monotonic() - freed < 2
+
+
+def test_a_lease_that_was_handed_to_a_blocked_task_is_taken_back(thread_lock, task_lock, background):
+    assert thread_lock.acquire()
+
+    with tasks_of_a_blocked_loop(task_lock, background):
+        thread_lock.release()
+        assert thread_lock.acquire(blocking_timeout=LIMIT)
+        assert thread_lock.owned()
+        thread_lock.release()
+
+
+def test_the_next_waiter_looks_out_when_one_has_given_up(valkey, task_lock, background):
+    raw(valkey, "SET", "name", "another client", "PX", 30_000)
+
+    async def two_waiters():
+        return await asyncio.gather(task_lock.acquire(blocking_timeout=0.1), visit_after_it())
+
+    async def visit_after_it():
+        await asyncio.sleep(0.05)
+        raw(valkey, "DEL", "name")
+        return await visit(task_lock)
+
+    with closing(LoopThread()) as other_loop, tasks_of_a_blocked_loop(task_lock, background):
+        assert background.submit(other_loop.do, two_waiters()).result(LIMIT) == [False, True]
+
+
+def test_a_task_of_a_loop_that_runs_keeps_its_place(valkey, thread_lock, task_lock, background, clock):
+    raw(valkey, "SET", "name", "another client", "PX", 30_000)
+    queue = task_lock._queue
+
+    with closing(LoopThread()) as loop:
+        task = background.submit(loop.do, visit(task_lock))
+        eventually(lambda: queue.waiters)
+        waiters = queue.front(None)
+        thread = background.submit(visit_in_thread, thread_lock)
+        eventually(lambda: len(queue.waiters) == 2)
+
+        for _ in range(10):
+            clock(0.2)
+            loop.do(asyncio.sleep(0.005))
+        assert queue.front(1) == waiters
+
+        raw(valkey, "DEL", "name")
+        assert task.result(LIMIT)
+        assert thread.result(LIMIT)
