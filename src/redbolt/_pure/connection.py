@@ -142,6 +142,7 @@ class Connection(Opening):
         self.channels: set[bytes] = set()  # the pub/sub channels that it has subscribed to
         # `resend_unproven` has processed the queue up to this one.
         self._resent_up_to: PendingReply | None = None
+        self._extended: set[tuple[int, bool]] = set()  # the occasions on which `extend_opening` gave time
 
     # ---- opening ----
 
@@ -171,6 +172,24 @@ class Connection(Opening):
         else:
             self.proceed(now, 0)
 
+    def extend_opening(self, more_ns: int) -> bool:
+        """Give it more time to become ready, because its event loop was late. Return whether it got that.
+
+        A busy loop is always late. So each step is extended at most twice: once while it is under way, and
+        once when only the loop holds it up.
+        """
+        occasion = (self.state, self.can_proceed())
+        if occasion in self._extended:
+            return False
+        self._extended.add(occasion)
+
+        self.opened_ns += more_ns
+        if self.connect_by_ns:
+            self.connect_by_ns += more_ns
+        if self.answer_by_ns:
+            self.answer_by_ns += more_ns
+        return True
+
     def greet(self) -> None:
         """The socket is open: begin the handshake, or become ready at once if there is none."""
         self.state = HANDSHAKE
@@ -182,6 +201,7 @@ class Connection(Opening):
         """Become ready, and send the node its pending undos first."""
         now = now_ns()
         self.state = READY
+        self._extended.clear()  # it may have to answer a PING later
         self.fresh_until_ns = now + IDLE_NS
         if self.answer_by_ns:
             self.answer_by_ns = 0

@@ -529,21 +529,22 @@ class LoopConnections:
                 conn.room_ns = 0
 
     def _wait_for_connections(self, conn_set: ConnectionSet) -> None:
-        """If the loop runs late, extend the deadlines of connections that are being opened."""
+        """If the loop runs late, extend the deadlines of connections that are being opened, and of the
+        requests that wait for them.
+        """
         late_ns = now_ns() - self._timers_ns
         if late_ns <= _HELD_UP_NS:
             return
         self._timers_ns += late_ns  # this delay is accounted for
         more_ns = late_ns + _AFTER_NS
+
+        extended = 0  # a bit for each node
         for conn in conn_set.conns:
-            if conn is not None and conn.state < READY:
-                conn.opened_ns += more_ns
-                if conn.connect_by_ns:
-                    conn.connect_by_ns += more_ns
-                if conn.answer_by_ns:
-                    conn.answer_by_ns += more_ns
+            if conn is not None and conn.state < READY and conn.extend_opening(more_ns):
+                extended |= 1 << conn.node.index
+
         for request in self._requests:
-            if request.waiting:
+            if request.waiting & extended:
                 request.due_ns += more_ns
 
     def _expect_connections(self) -> None:

@@ -7,6 +7,7 @@ import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from redbolt._base import greenlets
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, select, strerror
 from redbolt._pure import descriptors
@@ -94,6 +95,17 @@ class Opening:
             self._finish_connect(now)
         elif self._switch_ns and now >= self._switch_ns:
             self._next_address(now, "no connection in its time")
+
+    def can_proceed(self) -> bool:
+        """Whether what it waits for is there: an address, a dialed socket, or an event of its own socket."""
+        if self.state == RESOLVING:
+            return self._look_up.done if self._dial is None else self._dial.done
+        if self.fd == -1:
+            return False
+
+        poll = greenlets.poll()
+        poll.register(self.fd, self.interest())
+        return bool(poll.poll(0))
 
     def due_again_ns(self) -> int:
         """When to continue even without an event; NEVER if there is nothing to do then."""
