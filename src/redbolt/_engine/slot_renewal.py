@@ -12,7 +12,7 @@ from redbolt._engine.contract import (
 from redbolt._engine.drivers import Round
 from redbolt._engine.settings import Grant, Settings
 from redbolt._engine.topology import SlotRouter
-from redbolt._redis.quorum import GRANTED, validity_end_ns
+from redbolt._redis.quorum import GRANTED, renewed_life_ms, validity_end_ns
 
 __all__ = ["SlotRenewal"]
 
@@ -70,13 +70,15 @@ class SlotRenewal:
         return self._failures > failures and not (self.is_stopped or self._is_paused or self._inner.lost)
 
     def renew_here(self) -> None:
-        """Renew the lease in this thread."""
-        length_ms, quorum, drift_ns, node_timeout_ns, _, command, _ = self._settings
-        votes = self._engine.votes()
-        if command is None:
-            return
-        arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
+        """Renew the lease in this thread, for as long as the engine would have."""
+        lease_ms, quorum, drift_ns, node_timeout_ns, _, command, _ = self._settings
         started_ns = now_ns()  # the votes may be those of its last part
+        length_ms = renewed_life_ms(started_ns, lease_ms, drift_ns, self._until_ns)
+        if command is None or length_ms <= 0:
+            return
+
+        votes = self._engine.votes()
+        arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
         self._engine.inner.round(votes, *arguments)
         self._engine.round_again(Round(votes, *arguments), move_ns=0)  # other leases are due, too
         if votes.verdict == GRANTED and not self.is_stopped:
