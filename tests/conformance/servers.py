@@ -213,6 +213,7 @@ class Deployment:
             "quorum": independent servers. "keys": a test can
             read and replace the data. "moved blocks": a block may end in another thread or task.
             "decorator": `redbolt.locked` takes the URL. "flat memory": nothing is kept for a free name.
+            "direct": each URL is the address of one server, so a test can put a proxy in front of it.
         features: gives the `LockType.features` that a type has on these servers.
     """
 
@@ -223,7 +224,7 @@ class Deployment:
     features: Callable = lambda lock_type: lock_type.features
 
 
-REDIS = {"locks", "shared", "redis", "keys", "moved blocks", "decorator", "flat memory"}
+REDIS = {"locks", "shared", "redis", "keys", "moved blocks", "decorator", "flat memory", "direct"}
 SQL = REDIS - {"shared", "redis"}
 # "sampled": engines and callers take turns, unless REDBOLT_EVERY_VARIANT is set.
 ELSEWHERE = {"locks", "shared", "redis", "sampled"}

@@ -166,6 +166,11 @@ class FaultProxy:
         return len(self.accepted)
 
     @property
+    def has_lost_bytes(self) -> bool:
+        """Whether data of an open connection was dropped."""
+        return any(link.lossy for link in list(self._links))
+
+    @property
     def open_connections(self) -> int:
         """The number of open connections."""
         return len(self._links)

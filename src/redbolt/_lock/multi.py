@@ -27,6 +27,7 @@ from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Group, Operations, acquire_all, release_all
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._holders.reports import ReleaseReport, report_acquire
+from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
 from redbolt._lock.base import LockBase
 from redbolt._operations.extend import reacquire
 from redbolt._operations.leases import (
@@ -36,10 +37,11 @@ from redbolt._operations.leases import (
 )
 from redbolt._operations.ownership import is_held_by, lease_of_caller
 from redbolt._operations.queries import is_owner
+from redbolt._operations.release import is_only_queued, release
 from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
-from redbolt.errors import LockLost, quoted
+from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease
 
 __all__ = ["MultiBase", "release_at_once", "take_at_once"]
@@ -168,7 +170,8 @@ def take_at_once(
     """Acquire plain locks with one engine by one command, if all of them are free and nobody waits for them.
     ``leases`` are new ones for the caller, if it has made them.
 
-    False: that is impossible, or one is not free; nothing is held then.
+    False: that is impossible, one is not free, or the grant has expired before the caller could go on;
+    nothing is held then.
 
     A sharding proxy looks like one server, but runs a script where its first key belongs. So the other keys
     are read back in the same round trip, each by a command of its own, and the grant counts only if all have
@@ -199,8 +202,10 @@ def take_at_once(
         token = new_token(label) if (label := locks[0]._token_label) else None
         if not (yield Attempt(votes, (key, token, settings, others))):
             return False
-        if reads and votes.replies()[0][: len(reads)] != [votes.token] * len(reads):
+        is_sharded = bool(reads) and votes.replies()[0][: len(reads)] != [votes.token] * len(reads)
+        if is_sharded:
             _sharded.add(weakref.ref(first, _sharded.discard))
+        if is_sharded or now_ns() >= votes.valid_until_ns:
             arguments = (votes.token, *others)
             yield Round(
                 engine.votes(),
@@ -230,6 +235,7 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
 
     Raises:
         LockLost: one of them was lost. All are released.
+        ReleaseUnconfirmed: the command got no answer, and one of them may have been lost or still be there.
     """
     leases: list[Lease] = []
     for lock in locks:
@@ -262,9 +268,12 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
             else:
                 interrupt_release(lock, lease)
     if votes.verdict != GRANTED:
-        return False
+        if is_only_queued(engine, votes):
+            return False
+        yield from _release_again(pairs, engine)
+        return True
     error = None
-    if not votes.deleted:
+    if judge_release(Finding(votes.deleted > 0)) is Outcome.LOST:
         names = ", ".join(quoted(lease.key) for lease in leases)
         error = spec.errors.LockLost(f"one of the locks {names} was lost before they were released", key)
     if report is not None:
@@ -272,3 +281,20 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
     if error is not None:
         raise error
     return True
+
+
+def _release_again(pairs: Sequence[tuple[LockBase, Lease]], engine: Sender) -> Generator[Step, Any, None]:
+    """Release each lock alone after the command for all has failed, and raise the first error."""
+    problems: list[LockError] = []
+    for lock, lease in reversed(pairs):
+        report = ReleaseReport([(lock, lease)]) if events.observers else None
+        error = None
+        try:
+            yield from release(lock, engine, lease, is_repeat=True)
+        except LockError as problem:
+            error = problem
+            problems.append(problem)
+        if report is not None:
+            report.ended(error)
+    if problems:
+        raise problems[0]

@@ -10,7 +10,8 @@ from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step, run
 from redbolt._engine.outcomes import unavailable_error
-from redbolt._operations.release import repeat_delete
+from redbolt._holders.unanswered_release import Finding, Outcome
+from redbolt._operations.release import in_doubt, is_only_queued, judge_delete, repeat_delete
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
 from redbolt._waiting.queue import Queue
@@ -49,15 +50,21 @@ class ByKey(NamedTuple):
         """Release a lock; False if no node had its token.
 
         Raises:
-            ReleaseUnconfirmed: no quorum of nodes confirmed it in time.
+            ReleaseUnconfirmed: no quorum of nodes confirmed it in time, or it may have been lost.
         """
         spec, token = self.spec_for(name), token_bytes(given)
         votes = sender.votes()
         yield Round(votes, RELEASE, spec.key, (token,), spec.quorum, spec.node_timeout_ns)
-        if votes.verdict != GRANTED:
-            yield from repeat_delete(sender, spec, (RELEASE, (token,)), -1, votes, votes.started_ns)
-            return True  # an earlier delete may have removed the token
-        return votes.deleted > 0
+        started_ns, is_repeat = votes.started_ns, votes.verdict != GRANTED
+        is_undisputed = is_repeat and is_only_queued(sender, votes)
+        if is_repeat:
+            votes = yield from repeat_delete(sender, spec, (RELEASE, (token,)), -1, votes, started_ns)
+
+        finding = Finding(votes.deleted > 0, is_repeat=is_repeat, is_undisputed=is_undisputed)
+        outcome = yield from judge_delete(sender, spec, finding, started_ns)
+        if outcome is Outcome.UNCONFIRMED:
+            raise in_doubt(spec)
+        return outcome is Outcome.RELEASED
 
     def extend(
         self, sender: Sender, name: str | bytes, given: str | bytes, length_ms: int

@@ -10,19 +10,20 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
 from redbolt._engine.outcomes import causes
 from redbolt._holders.callers import ANYBODY
+from redbolt._holders.unanswered_release import IN_DOUBT, Finding, Outcome, judge_release
 from redbolt._operations import leases
 from redbolt._operations.hand_off import hand_off
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import is_foreign, required, through_engine_of
 from redbolt._operations.reenter import release_once
 from redbolt._operations.wait_for_renewal import wait_for_renewal
-from redbolt._redis.commands import RELEASE, UNDO_HAND_OFF, Command
+from redbolt._redis.commands import EXISTS, RELEASE, UNDO_HAND_OFF, Command
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt.errors import LockLost, ReleaseUnconfirmed
 from redbolt.lease import Lease
 
-__all__ = ["after_hang_up", "release", "repeat_delete"]
+__all__ = ["after_hang_up", "in_doubt", "is_only_queued", "judge_delete", "release", "repeat_delete"]
 
 _BEHIND = "queued behind"  # the engine's cause for a node whose reply another thread will read
 _CLOSED = "the server closed the connection"
@@ -38,6 +39,33 @@ def after_hang_up(
     if call[0] is RELEASE and any(text == _CLOSED for _, text in votes.outcomes()):
         return UNDO_HAND_OFF, call[1] * 2
     return None
+
+
+def is_only_queued(engine: Sender, votes: Votes) -> bool:
+    """Whether no node has failed: a delete has only followed a write whose reply another thread reads."""
+    reasons = causes(engine, votes).values()
+    return bool(reasons) and all(text.startswith(_BEHIND) for text in reasons)
+
+
+def judge_delete(
+    engine: Sender, spec: LockSpec, finding: Finding, started_ns: int
+) -> Generator[Step, Any, Outcome]:
+    """`judge_release`. Where it leaves a doubt, the nodes are asked whether somebody else has the key, within
+    the node timeout of the release that began at ``started_ns``.
+    """
+    spent_ns = now_ns() - started_ns
+    if judge_release(finding) is Outcome.UNCONFIRMED and spent_ns < longest_ns(spec.node_timeout_ns):
+        votes, enough = engine.votes(), len(engine.nodes) - spec.quorum + 1
+        yield Round(votes, EXISTS, spec.key, (), enough, shortened_ns(spec.node_timeout_ns, spent_ns))
+        finding = finding._replace(is_undisputed=votes.verdict == REFUSED)
+    return judge_release(finding)
+
+
+def in_doubt(spec: LockSpec) -> ReleaseUnconfirmed:
+    """The error for `Outcome.UNCONFIRMED`."""
+    return spec.errors.ReleaseUnconfirmed(
+        f"the release of lock {spec.key!r} could not be confirmed ({IN_DOUBT})", spec.key
+    )
 
 
 def repeat_delete(
@@ -92,7 +120,7 @@ def repeat_delete(
 
 
 def release(
-    lock: RedisLock, engine: Sender, given: Lease | None, votes: Votes | None = None
+    lock: RedisLock, engine: Sender, given: Lease | None, votes: Votes | None = None, is_repeat: bool = False
 ) -> Generator[Step, Any, None]:
     """Release a lease: hand it off to the next waiter of this process, or delete its token. The lease is
     no longer claimed as soon as the release begins.
@@ -102,6 +130,7 @@ def release(
         engine: sends the commands.
         given: the lease.
         votes: the votes of the delete, if it was sent after `begin_release`. Default None.
+        is_repeat: whether the same call has sent a delete for several locks, which got no answer.
     """
     begun, key, options = votes is not None, lock._key, lock._profile.options
     lease = given if begun and given is not None else required(lock, given, "release")
@@ -119,7 +148,8 @@ def release(
     node_timeout_ns, begun_ns = options.node_timeout_ns, 0
     hands_off = queue is not None and queue.waiters and queue.handoffs < options.max_handoffs and lease.held
     lost = "" if begun else lease.found_lost
-    first = begun or not lease.release_unknown
+    is_retry = lease.release_unknown and not begun and not is_repeat
+    finding = Finding(False, is_repeat=is_repeat or is_retry, is_doubt_reported=is_retry)
     call = lock._layout.release(lease)
     try:
         lease.release_unknown = True  # until the result is known
@@ -131,7 +161,8 @@ def release(
             if done is True:
                 return None
             if done:  # the handoff failed; some nodes may have replaced the token before the undo
-                first = done.verdict == REFUSED and not done.yes
+                is_refused = done.verdict == REFUSED and not done.yes
+                finding = Finding(done.yes >= options.quorum, is_repeat=not is_refused)
                 node_timeout_ns = shortened_ns(node_timeout_ns, now_ns() - begun_ns)
         if votes is None:
             lease.abandon()
@@ -143,13 +174,25 @@ def release(
             if queue is not None and queue.waiters:  # the first must not try before the turn is counted
                 queue.handed_off_ns = now_ns()
             yield Round(votes, call[0], key, call[1], options.quorum, node_timeout_ns, lease.maybe_written)
+        begun_ns = begun_ns or votes.started_ns
         if votes.verdict != GRANTED:
             leases.note_release(lease)
-            begun_ns = begun_ns or votes.started_ns
+            is_undisputed = not finding.is_repeat and is_only_queued(engine, votes)
+            finding = finding._replace(is_repeat=True, is_undisputed=is_undisputed)
             votes = yield from repeat_delete(
                 engine, lock._lock_spec, call, lease.maybe_written, votes, begun_ns
             )
-            first = False
+
+        finding = finding._replace(
+            was_there=finding.was_there or votes.deleted > 0,
+            is_overdue=votes.started_ns >= lease.valid_until_ns,
+        )
+        if is_repeat or lost:  # after a stall, a free key says too little: a holder may have come and gone
+            outcome = judge_release(finding)
+        else:
+            outcome = yield from judge_delete(engine, lock._lock_spec, finding, begun_ns)
+        if outcome is Outcome.UNCONFIRMED:
+            raise in_doubt(lock._lock_spec)
         leases.note_release(lease)
     except ReleaseUnconfirmed as error:
         if not lost:
@@ -158,10 +201,12 @@ def release(
         leases.end_release(lock, lease, engine)
         raise _lost(lock, lost) from error
     except BaseException:
+        if votes is None and not lease.ended:  # no delete was sent, so the engine has none to repeat
+            lease.abandon()
+            lock._lock_spec.undo(engine, lease.value, lease.maybe_written)
         leases.interrupt_release(lock, lease)
         raise
-    # An earlier release of the same lease may have deleted the token.
-    if not lost and not votes.deleted and (first or votes.started_ns >= lease.valid_until_ns):
+    if not lost and outcome is Outcome.LOST:
         lost = "its token is gone from the servers"
     leases.end_release(lock, lease, engine)
     if lost:

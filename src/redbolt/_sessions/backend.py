@@ -8,6 +8,7 @@ from typing import ClassVar, NamedTuple, Protocol
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
+from redbolt._holders.unanswered_release import IN_DOUBT, Finding, Outcome, judge_release
 from redbolt.errors import LockLost, ReleaseUnconfirmed, quoted
 
 __all__ = ["Entry", "Grant", "SessionBackend", "Unavailable", "Waiter"]
@@ -105,8 +106,8 @@ class Grant:
         """The record of the job with this name, and the servers' time of this run in milliseconds."""
         raise NotImplementedError
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> bool:
-        """Store the record of a job, and end it. Returns whether it was there, or raises `Unavailable`."""
+    def remove_now(self, record: bytes | None, is_lost: bool) -> Finding:
+        """Store the record of a job, and end it. Raises `Unavailable` if the servers do not answer."""
         raise NotImplementedError
 
     def withdraw(self) -> None:
@@ -152,16 +153,18 @@ class Grant:
         """Release it. Without an answer, it is removed as soon as the servers are back."""
         reason, name = self.reason, self.name
         try:
-            found = self.remove_now(record, bool(reason))
+            outcome = judge_release(self.remove_now(record, bool(reason)))
         except BaseException as error:
             self.abandon()
             if not isinstance(error, Unavailable):
                 raise
             if not reason:
                 raise ReleaseUnconfirmed(f"cannot release {quoted(name)}: {error}", name) from error
-        if reason or not found:
+        if reason or outcome is Outcome.LOST:
             self.lost = reason or self._gone
             raise LockLost(f"lock {quoted(name)} was lost before it was released: {self.lost}", name)
+        if outcome is Outcome.UNCONFIRMED:
+            raise ReleaseUnconfirmed(f"cannot confirm the release of {quoted(name)}: {IN_DOUBT}", name)
 
     def end(self) -> None:
         """Note that it is no longer held."""

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
+from redbolt._holders.unanswered_release import Finding
 from redbolt._sessions.backend import Entry, Grant, Unavailable, Waiter
 from redbolt._sql.database import Database
 from redbolt._sql.dialect import Conflict, Rows
@@ -207,18 +208,22 @@ class Lease(Grant):
         with suppress(LockLost, ReleaseUnconfirmed):
             self.release()
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> bool:
+    def remove_now(self, record: bytes | None, is_lost: bool) -> Finding:
         row, began_ns, is_in_doubt = self.row, now_ns(), False
 
-        def remove(until_ns: int) -> bool:
+        def remove(until_ns: int) -> Finding:
             nonlocal is_in_doubt
             try:
-                return self.remove(until_ns) or is_in_doubt
+                was_there = self.remove(until_ns)
+                if was_there or not is_in_doubt:
+                    return Finding(was_there)
+                # A release leaves the fence in the row, and each later holder raises it.
+                return Finding(False, is_repeat=True, is_undisputed=row.state(until_ns).fence == self.fence)
             except Conflict:
                 if now_ns() < began_ns + _BUSY_NS:
                     raise
                 self.abandon()  # the successor has to wait for that transaction anyway
-                return True
+                return Finding(True)
             except Unavailable:
                 is_in_doubt = True
                 raise

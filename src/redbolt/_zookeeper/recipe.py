@@ -30,6 +30,7 @@ from kazoo.protocol.serialization import (
 
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
+from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
 from redbolt._sessions.backend import Entry, Grant, Unavailable, Waiter
 from redbolt._zookeeper.session import PAUSE, Session
 from redbolt.errors import NodesUnavailable
@@ -148,27 +149,37 @@ class Contender(Grant):
         except (Unavailable, NoNodeError):
             self.abandon()
 
-    def remove_now(self, record: bytes | None, is_lost: bool) -> bool:
+    def _is_latest(self, until_ns: int) -> bool:
+        """Whether no node has been created in its folder since its own."""
+        folder = self.session.ask(Exists(self.folder, None), until_ns)
+        if folder is None or folder.czxid > self.fence:
+            return False
+        created = (folder.cversion + folder.numChildren) // 2  # the version counts creations and deletions
+        [place] = _places([self.path.rpartition("/")[2]])
+        return bool(created == place.number + 1)
+
+    def remove_now(self, record: bytes | None, is_lost: bool) -> Finding:
         session, outcome, tries = self.session, None, 0
 
-        def delete(until_ns: int) -> bool:
+        def delete(until_ns: int) -> Finding:
             nonlocal tries
             session.wait_until_ready(until_ns)
             tries += 1
             try:
                 session.ask(Delete(self.path, -1), until_ns)
             except NoNodeError:
-                return tries > 1  # the reply to an earlier try was lost
-            return True
+                is_repeat = tries > 1
+                return Finding(False, is_repeat, is_undisputed=is_repeat and self._is_latest(until_ns))
+            return Finding(True)
 
         if record is not None:
             write = Transaction([CheckVersion(self.path, -1), SetData(record_of(self.folder), record, -1)])
             outcome = session.persist(partial(session.ask, write))[-1]
         self.end()
-        found = session.persist(delete, _LEAST_NS if is_lost else max(_LEAST_NS, session.timeout_ns // 3))
-        if found and isinstance(outcome, Exception):
+        finding = session.persist(delete, _LEAST_NS if is_lost else max(_LEAST_NS, session.timeout_ns // 3))
+        if judge_release(finding) is Outcome.RELEASED and isinstance(outcome, Exception):
             raise Unavailable(f"the run was not recorded: {outcome!r}")
-        return found
+        return finding
 
 
 def folder_of(root: str, name: str | bytes) -> str:

@@ -1,0 +1,108 @@
+"""Releases that get no answer or are cancelled, and multi-locks whose grant expires before it is used."""
+
+import asyncio
+from contextlib import nullcontext
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt import LockLost, ReleaseUnconfirmed
+from redbolt.asyncio import multi
+from tests.support.clients import PATIENT, eventually, raw
+from tests.support.proxy import FaultProxy
+
+
+@pytest.fixture
+def proxy(valkey, engine_kind, monkeypatch):
+    monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
+    with FaultProxy(valkey) as made:
+        yield made
+
+
+def pair(module, url):
+    return module.MultiLock(module.Lock(url, name, node_timeout=PATIENT) for name in ("a", "b"))
+
+
+def test_a_multi_lock_whose_reply_is_lost_is_unconfirmed_and_can_be_released_again(proxy, valkey):
+    lock = pair(redbolt, proxy.url)
+    with lock:  # the server learns the scripts
+        pass
+    assert lock.acquire()
+
+    proxy.drop_reply(then="reset")
+    with pytest.raises(ReleaseUnconfirmed):
+        lock.release()
+    assert raw(valkey, "EXISTS", "a", "b") == 0
+
+    lock.release()
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_release_on_which_the_server_hangs_up_fails_only_beside_another_holder(
+    proxy, valkey, background, is_lost
+):
+    def hang_up(sent_before):
+        try:
+            eventually(lambda: proxy.bytes_up > sent_before)
+            raw(valkey, "CLIENT", "KILL", "TYPE", "normal")
+        finally:
+            raw(valkey, "CLIENT", "UNPAUSE")
+
+    lock = redbolt.Lock(proxy.url, "name", node_timeout=PATIENT)
+    with lock:  # the engine learns which command releases
+        pass
+
+    with pytest.raises((LockLost, ReleaseUnconfirmed)) if is_lost else nullcontext(), lock:
+        if is_lost:
+            raw(valkey, "SET", "name", "another holder", "PX", 30_000)
+        raw(valkey, "CLIENT", "PAUSE", 30_000, "WRITE")
+        hung_up = background.submit(hang_up, proxy.bytes_up)
+
+    hung_up.result()
+    assert raw(valkey, "GET", "name") == (b"another holder" if is_lost else None)
+
+
+def test_a_multi_lock_is_not_entered_with_a_grant_that_has_expired(proxy, valkey, clock, monkeypatch):
+    run_async, tokens = multi.run_async, []
+
+    def with_a_pause(steps):
+        """The loop is blocked for longer than the lease when the first reply is there."""
+        result = None
+        try:
+            while True:
+                result = yield steps.send(result)
+                if not tokens:
+                    tokens.append(raw(valkey, "GET", "a"))
+                    clock(31)
+        except StopIteration as end:
+            return end.value
+
+    async def enter():
+        async with pair(redbolt.asyncio, proxy.url) as lock:
+            assert lock.held
+            assert tokens[0] not in (None, raw(valkey, "GET", "a"))
+
+    monkeypatch.setattr(multi, "run_async", lambda steps, engine: run_async(with_a_pause(steps), engine))
+    asyncio.run(enter())
+
+
+@pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
+def test_a_release_that_is_cancelled_while_it_waits_for_a_renewal_sends_its_delete(
+    proxy, valkey, clock, lock_type
+):
+    async def cancel_release():
+        lock = getattr(redbolt.asyncio, lock_type)(proxy.url, "name", node_timeout=PATIENT)
+        assert await lock.acquire()
+        lease = lock.lease
+        proxy.hold()
+        clock(10.5)
+        eventually(lambda: lease.renewal.awaits_quorum)
+
+        asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
+        with pytest.raises(asyncio.CancelledError):
+            await lock.release()
+        proxy.heal()
+        await asyncio.to_thread(eventually, lambda: not raw(valkey, "EXISTS", "name"), 10)
+
+    asyncio.run(cancel_release())

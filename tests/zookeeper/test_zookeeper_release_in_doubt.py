@@ -1,0 +1,48 @@
+"""The reply to a release is lost: the folder tells whether another holder has followed."""
+
+import pytest
+from kazoo.protocol.serialization import Delete
+
+import redbolt.zookeeper
+from redbolt import ReleaseUnconfirmed
+from redbolt._sessions.backend import Unavailable
+from redbolt._zookeeper.session import Session
+
+pytestmark = pytest.mark.peers
+
+
+@pytest.fixture
+def new_lock(zookeepers):
+    yield lambda: redbolt.zookeeper.Lock(zookeepers.url, "in doubt")
+    redbolt.zookeeper.close()
+
+
+def lose_next_reply(monkeypatch, meanwhile):
+    ask = Session.ask
+
+    def unanswered(session, request, until_ns):
+        reply = ask(session, request, until_ns)
+        if not isinstance(request, Delete):
+            return reply
+        monkeypatch.setattr(Session, "ask", ask)
+        meanwhile()
+        raise Unavailable("no reply in time")
+
+    monkeypatch.setattr(Session, "ask", unanswered)
+
+
+def visit(lock):
+    with lock:
+        pass
+
+
+def test_it_counts_as_released_if_nobody_has_followed(new_lock, monkeypatch):
+    visit(new_lock())
+    with new_lock() as lock:
+        lose_next_reply(monkeypatch, lambda: None)
+    assert not lock.locked()
+
+
+def test_it_is_unconfirmed_if_another_holder_has_come_and_gone(new_lock, monkeypatch):
+    with pytest.raises(ReleaseUnconfirmed, match="may have been lost"), new_lock():
+        lose_next_reply(monkeypatch, lambda: visit(new_lock()))
