@@ -8,7 +8,7 @@ from typing import Protocol, TypeAlias
 from redbolt._clients.dialer import Dialer
 from redbolt._clients.discovery import Discovery
 
-__all__ = ["Servers", "addresses_of", "note_same", "other_spellings", "servers_of", "spellings"]
+__all__ = ["Servers", "addresses_of", "note_same", "other_spellings", "rank_of", "servers_of", "spellings"]
 
 Servers: TypeAlias = frozenset[tuple[Hashable, ...]]
 """Equal for the same addresses (or cluster, or Sentinel service) and databases, in any order and with any
@@ -55,3 +55,11 @@ def note_same(servers: Servers, earlier: Iterable[Servers]) -> None:
 def other_spellings(servers: Servers) -> frozenset[Servers]:
     """The other values that stand for the same cluster."""
     return spellings.get(servers, frozenset())
+
+
+def rank_of(servers: Servers) -> str:
+    """A text by which every process sorts servers. It is equal for all spellings of one cluster."""
+    same = {servers}
+    while more := {other for known in same for other in other_spellings(known)} - same:
+        same |= more
+    return min("".join(sorted(map(str, addresses_of(spelling)))) for spelling in same)
