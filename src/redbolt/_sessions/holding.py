@@ -73,11 +73,6 @@ class SessionLock(SessionBase):
             elif self._may_try(mine, caller, deadline_ns):
                 label = self._token_label or place_label(caller.name)
                 yield partial(self._call, partial(self._take, label, deadline_ns, waiter), waiter)
-                while waiter.granted is not None and not waiter.granted.held:  # lost before this step
-                    waiter.cancel()
-                    waiter = Waiter()
-                    if deadline_ns is None or now_ns() < deadline_ns:
-                        yield partial(self._call, partial(self._take, label, deadline_ns, waiter), waiter)
                 if waiter.granted is not None:
                     if self._max_hold is not None:
                         waiter.granted.hold_until_ns = now_ns() + int(self._max_hold * 1e9)
