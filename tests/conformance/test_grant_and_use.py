@@ -5,6 +5,7 @@ that gets the lock in time has also deleted that token.
 """
 
 import types
+from contextlib import suppress
 from itertools import count
 
 from redbolt import LockLost
@@ -51,7 +52,8 @@ class Stall:
                 awaited = steps.send(None)
             except StopIteration:
                 return
-            yield awaited
+            with suppress(Exception):  # of the future: the call gets it when it asks for the result
+                yield awaited
             if not visit.entered.done():
                 self.pass_point()
 

@@ -11,7 +11,15 @@ from collections import Counter
 import pytest
 
 from tests.programs import finish
-from tests.simulation import MUTANTS, play, play_hot_lock, play_late_undos, play_transactions, play_turns
+from tests.simulation import (
+    MUTANTS,
+    play,
+    play_blocked_loop,
+    play_hot_lock,
+    play_late_undos,
+    play_transactions,
+    play_turns,
+)
 
 FOUND = {
     0: "a waiting acquire kept the loop busy until its last try was due",
@@ -57,7 +65,7 @@ def test_each_waiter_gets_its_turns() -> None:
 @pytest.mark.slow
 def test_a_simulation_depends_only_on_its_seed() -> None:
     """The result depends only on the seed, not on earlier runs or on the process."""
-    scenes = play, play_late_undos, play_transactions, play_hot_lock, play_turns
+    scenes = play, play_late_undos, play_transactions, play_hot_lock, play_turns, play_blocked_loop
     outcomes = [scene(3) for scene in scenes]
     play(4)
     assert [scene(3) for scene in scenes] == outcomes

@@ -1,5 +1,5 @@
 """The library on simulated servers, in virtual time. The modules `play`, `late_undos`, `transactions`,
-`hot_lock` and `turns` say what is run and checked.
+`hot_lock`, `turns` and `blocked_loop` say what is run and checked.
 
     python -m tests.simulation --seeds 1500 --events 2000
 
@@ -9,6 +9,7 @@ share one clock. The clock stands still while code runs. So a run depends only o
 at once, and every delay is exact.
 """
 
+from .blocked_loop import play_blocked_loop
 from .hot_lock import play_hot_lock
 from .late_undos import play_late_undos
 from .mutants import MUTANTS
@@ -23,6 +24,7 @@ __all__ = [
     "Outcome",
     "Violation",
     "play",
+    "play_blocked_loop",
     "play_hot_lock",
     "play_late_undos",
     "play_transactions",

@@ -15,8 +15,17 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
-from . import MUTANTS, Violation, play, play_hot_lock, play_late_undos, play_transactions, play_turns
-from .mutants import LATE_UNDO_MUTANTS, QUEUE_MUTANTS, TRANSACTION_MUTANTS, TURN_MUTANTS
+from . import (
+    MUTANTS,
+    Violation,
+    play,
+    play_blocked_loop,
+    play_hot_lock,
+    play_late_undos,
+    play_transactions,
+    play_turns,
+)
+from .mutants import BLOCKED_LOOP_MUTANTS, LATE_UNDO_MUTANTS, QUEUE_MUTANTS, TRANSACTION_MUTANTS, TURN_MUTANTS
 
 MOST_TOLD = 10
 
@@ -33,10 +42,14 @@ class Result(NamedTuple):
 
 
 def one(seed: int, events: int, mutant: str | None) -> Result:
-    """Play one seed: locks, late undos, transactions, a hot lock, and turns. Only one can find a mutant."""
-    scenes = [play, play_late_undos, play_transactions, play_hot_lock, play_turns]
+    """Play one seed: locks, late undos, transactions, a hot lock, turns, and a blocked loop. Only one can
+    find a mutant.
+    """
+    scenes = [play, play_late_undos, play_transactions, play_hot_lock, play_turns, play_blocked_loop]
     if mutant in TURN_MUTANTS:
         scenes = [play_turns]
+    elif mutant in BLOCKED_LOOP_MUTANTS:
+        scenes = [play_blocked_loop]
     elif mutant in QUEUE_MUTANTS:
         scenes = [play_hot_lock]
     elif mutant in LATE_UNDO_MUTANTS:

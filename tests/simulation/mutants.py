@@ -10,6 +10,7 @@ from typing import Any
 from unittest import mock
 
 from redbolt._base.clock import now_ns
+from redbolt._operations import in_task
 from redbolt._profile import options
 from redbolt._pure import engine, loop_connections, maintenance, pool, renewals, request, resp
 from redbolt._redis.commands import (
@@ -32,6 +33,7 @@ from redbolt._waiting.queue import Queue
 from .lua import digest
 
 __all__ = [
+    "BLOCKED_LOOP_MUTANTS",
     "LATE_UNDO_MUTANTS",
     "MUTANTS",
     "QUEUE_MUTANTS",
@@ -225,6 +227,13 @@ def _asking_every(pause_ms: int) -> _Patches:
     yield mock.patch.object(watch, "_ASK_NS", pause_ms * 1_000_000)
 
 
+def _late_grant() -> _Patches:
+    """A task takes the grant of its first attempt, however old that is."""
+    yield mock.patch.object(in_task, "is_late", return_value=False)
+
+
+BLOCKED_LOOP_MUTANTS: dict[str, Callable[[], _Patches]] = {"late-grant": _late_grant}
+"""Those that need a loop that is blocked for longer than a lease."""
 TURN_MUTANTS: dict[str, Callable[[], _Patches]] = {
     "no-free-turn": _no_free_turn,
     "no-yield": _no_yield,
@@ -264,6 +273,7 @@ MUTANTS: dict[str, Callable[[], _Patches]] = {
     **TRANSACTION_MUTANTS,
     **QUEUE_MUTANTS,
     **TURN_MUTANTS,
+    **BLOCKED_LOOP_MUTANTS,
 }
 
 

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import weakref
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from redbolt._base.clock import NEVER
 from redbolt._engine.drivers import Sender
 from redbolt._waiting.waiter import Waiter
 
 if TYPE_CHECKING:
+    from redbolt._engine.loop_engine import LoopEngine
     from redbolt._waiting.queue import Queue
 
 __all__ = ["Lookouts"]
@@ -70,14 +71,14 @@ class Lookouts:
             return NEVER
 
         front = self._front(queue)
-        other: Any = None if front is None else front.engine
+        other = None if front is None else front.engine
         probe = lookout.probe
         if other is None or other is sender or other is queue.engine:
             lookout.probe = None
         elif probe is None or probe.sender() is not other or probe.has_run:
             if probe is None or now >= probe.sent_ns + _INTERVAL_NS // 2:
                 lookout.probe = _Probe(weakref.ref(other), now)
-                other.loop.soon(lookout.probe.run)
+                cast("LoopEngine", other).loop.soon(lookout.probe.run)
         elif now >= probe.sent_ns + _STALLED_NS:
             self._pass_over(queue, other, sender)
             return now
