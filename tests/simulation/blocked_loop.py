@@ -42,8 +42,11 @@ class BlockedLoop(Play):
         super().got(lease)
 
     def in_time(self, begun_ns: int, limit: float, what: str) -> None:
-        """The time of a call counts from the end of the last block of the loop."""
-        super().in_time(max(begun_ns, self.unblocked_ns), limit, what)
+        """A call during which the loop was blocked counts from the end of that, and has a second more."""
+        if begun_ns < self.unblocked_ns:
+            begun_ns = self.unblocked_ns
+            limit += 1.0  # the engine gives a request more time in a loop that was late
+        super().in_time(begun_ns, limit, what)
 
     def block(self) -> None:
         """Let time pass without a turn of the loop."""
