@@ -238,6 +238,19 @@ def test_the_copy_of_a_sale_needs_its_own_confirmation(valkey, callers, error):
         assert result(stock.available("chair")) == 5
 
 
+@each_caller
+def test_a_sale_is_confirmed_on_a_server_that_refuses_evalsha(valkey, callers):
+    with Refuser(valkey) as refuser, calling(callers) as (api, result):
+        stock = api.Stock(refuser.url, **CONFIRMED)
+        result(stock.add({"chair": 10}))
+        result(stock.take({"chair": 1}))
+        refuser.refuse("NOPERM User shop has no permissions to run the 'evalsha' command")
+
+        assert result(stock.take({"chair": 3})) == {"chair": 6}
+
+        assert refuser.later[-1][0] == b"WAIT"
+
+
 @each_refusal
 @each_caller
 def test_a_booking_is_sent_again_in_full(valkey, callers, error):

@@ -229,8 +229,10 @@ def _is_final(error: str) -> bool:
 
 
 def _may_refuse_wait(error: str) -> bool:
-    """Whether an error may be a refusal of the WAIT behind a script. That needs no memory."""
-    return is_refusal(error.encode()) and "OOM " not in error
+    """Whether an error may be a refusal of the WAIT behind a script. That needs no memory, and a refusal of
+    EVALSHA concerns the script, whose next copy has to wait for the replicas too.
+    """
+    return is_refusal(error.encode()) and "OOM " not in error and "evalsha" not in error.lower()
 
 
 def _is_turned_down(error: str, has_waited: bool) -> bool:
