@@ -231,8 +231,8 @@ cdef class Steps:
         votes = get(checked(lease, Lease), L._votes)
         if type(votes) is not Votes or (reader is not None and (<Votes>votes).verdict != GRANTED):
             return python.after_attempt(lock, lease, reader)
-        if (<Votes>votes).verdict != GRANTED:
-            return False
+        if (<Votes>votes).verdict != GRANTED or rb_now_ns() >= (<Votes>votes).valid_until_ns:
+            return False  # see `redbolt._operations.late_grants`
         self.hold(lock, lease, votes)
         if reader is not None:
             put(lease, L._is_busy, False)

@@ -6,10 +6,10 @@ from collections.abc import Generator
 from functools import partial
 from typing import Any, NoReturn, cast
 
-from redbolt._base.clock import now_ns
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._clients.sameness import addresses_of, other_spellings, spellings
 from redbolt._engine import is_of_slot
-from redbolt._engine.drivers import Attempt, LockSpec, Sender, Step
+from redbolt._engine.drivers import Attempt, LockSpec, Sender, Sleep, Step
 from redbolt._engine.outcomes import foreign_key, unavailable_error
 from redbolt._holders.callers import Caller
 from redbolt._operations import leases
@@ -26,6 +26,7 @@ from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import Turn
 from redbolt._waiting.waiter import Reader, Waiter
+from redbolt._waiting.yielding import has_yielded, let_others_go_first
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
@@ -146,6 +147,9 @@ def _acquire(
             return True
     label = lease._label or leases.label_of(lock, caller)
     new_token = partial(lock._lock_steps.new_token, label) if label else None
+    if first is None and beside is None and queue is not None and not _may_join(options):
+        if not (yield from _yield_briefly(lock, engine, queue, spec, options, started_ns)):
+            return False
     if first is None and (beside is not None or _may_try_at_once(lease, queue, engine, options, started_ns)):
         reads = reader or Reader(b"", 0)
         first = lease._votes = spec.votes(engine, reads.commands, reads.count)
@@ -204,15 +208,37 @@ def _acquire(
         first = None
 
 
+def _may_join(options: AcquireOptions) -> bool:
+    """Whether the caller waits long enough to join the queue on the server."""
+    retry, blocking, timeout, _ = options
+    return blocking and retry.count is None and (timeout is None or timeout > _LEAST_WAIT)
+
+
+def _yield_briefly(
+    lock: RedisLock, engine: Sender, queue: Queue, spec: LockSpec, options: AcquireOptions, started_ns: int
+) -> Generator[Step, Any, bool]:
+    """After a run of turns, let others go before a caller that joins no queue. Returns whether it may go on."""
+    if queue.waiters or not has_yielded(queue, started_ns):
+        return True
+    if not (yield from let_others_go_first(engine, queue, spec, lock._profile.options.waiting)):
+        return True
+
+    retry, blocking, timeout, _ = options
+    if not blocking or retry.count == 1:
+        return False
+    deadline_ns = NEVER if timeout is None else started_ns + int(timeout * 1e9)
+    pause_ns = NEVER if retry.count is None else int(retry.pause(1) * 1e9)
+    yield Sleep(min(now_ns() + pause_ns, deadline_ns))
+    return now_ns() < deadline_ns
+
+
 def _may_try_at_once(
     lease: Lease, queue: Queue | None, engine: Sender, options: AcquireOptions, now: int
 ) -> bool:
     """Whether to try before waiting. Earlier waiters have priority, unless the caller does not wait."""
-    retry, blocking, timeout, token = options
-    may_join = retry.count is None and (timeout is None or timeout > _LEAST_WAIT)
-    is_wanted = (queue is not None and (queue.waiters or (queue.is_hot(now) and may_join))) or leases.is_busy(
-        lease
-    )
+    _, blocking, timeout, token = options
+    has_line = queue is not None and (queue.waiters or (queue.is_hot(now) and _may_join(options)))
+    is_wanted = has_line or leases.is_busy(lease)
     if is_wanted and blocking and timeout != 0:
         return False
     return token is None or not engine.pending(token)
