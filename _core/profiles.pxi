@@ -79,12 +79,12 @@ def set_up_known(dict known not None, lock, clients, name, tuple options not Non
     if len(key) > USUAL_KEY:
         return False
     attributes = vars_of(lock)
-    if "_profile" in attributes:
+    if "_lock_profile" in attributes:
         return False
     PyDict_Update(attributes, profile.attributes)
-    attributes["_profile"] = profile
+    attributes["_lock_profile"] = profile
     attributes["name"] = name
-    attributes["_key"] = key
+    attributes["_server_key"] = key
     attributes["_own_leases"] = {}
     attributes["_open_blocks"] = []
     if profile.needs_name:

@@ -133,7 +133,7 @@ cdef class Steps:
         cdef dict attributes = vars_of(lock)
         cdef Py_ssize_t at = FIRST_SLOT
         caller = self.calling_thread() if caller is None else checked(caller, Caller)
-        lease, key, engine = new_instance(Lease), attributes["_key"], attributes["_engine"]
+        lease, key, engine = new_instance(Lease), attributes["_server_key"], attributes["_lock_engine"]
         while at <= LAST_SLOT:
             slot(lease, at)[0] = slot(new_one, at)[0]
             Py_INCREF(<object>slot(lease, at)[0])
@@ -174,7 +174,7 @@ cdef class Steps:
         """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
         cdef dict attributes = vars_of(lock)
         queue, key = self.queue_of(lease), get(lease, L.key)
-        layout, caller = None if self.is_plain else attributes["_layout"], checked(get(lease, L._caller), Caller)
+        layout, caller = None if self.is_plain else attributes["_lock_layout"], checked(get(lease, L._caller), Caller)
         if layout is None or layout.labels_tokens:
             label = attributes.get("_token_label") or place_label(get(caller, SOURCE)(), type(caller) is Caller)
             put(lease, L._label, label)
@@ -204,7 +204,7 @@ cdef class Steps:
         token = self.first_token(lock, lease, sender, reader)
         if token is False:
             return None
-        extra = () if self.is_plain else lock._layout.extra
+        extra = () if self.is_plain else lock._lock_layout.extra
         return get(lease, L._votes), get(lease, L.key), token, self.settings, extra
 
     cpdef take(self, lock, lease, options=None, reader=None):
@@ -218,7 +218,7 @@ cdef class Steps:
         token = self.first_token(lock, lease, engine, reader)
         if token is False:
             return False
-        votes, key, extra = get(lease, L._votes), get(lease, L.key), () if self.is_plain else lock._layout.extra
+        votes, key, extra = get(lease, L._votes), get(lease, L.key), () if self.is_plain else lock._lock_layout.extra
         if type(engine) is Engine and delegate is None:
             (<Engine>engine).new_attempt(&r, -1)
             r.fresh = True  # no connection has to be searched for an earlier write of the token
@@ -369,7 +369,7 @@ cdef class Steps:
         queue, renewal = self.queue_of(lease), get(lease, L.renewal)
         if queue is not None and queue.waiters:
             return False
-        if get(lease, L._engine) is not vars_of(lock)["_engine"]:
+        if get(lease, L._engine) is not vars_of(lock)["_lock_engine"]:
             return False
         cdef bint is_simple = get(lease, L.count) == 1 and not get(lease, L.in_transaction) and not get(lease, L._lost)
         if not (is_simple and is_as_granted(renewal) and self.is_held(lease)):
@@ -395,7 +395,7 @@ cdef class Steps:
         if not self.take_from_holder(lock, lease):
             return None
         key, value = get(lease, L.key), get(lease, L.value)
-        command, arguments = (commands.RELEASE, (value,)) if self.is_plain else lock._layout.release(lease)
+        command, arguments = (commands.RELEASE, (value,)) if self.is_plain else lock._lock_layout.release(lease)
         written = get(lease, L.first_written) if is_as_granted(get(lease, L.renewal)) else lease.maybe_written
         votes = self.votes_of_release(lease, sender)
         return votes, command, key, arguments, self.limits.quorum, self.limits.node_timeout_ns, written
@@ -419,7 +419,7 @@ cdef class Steps:
         cdef Request r
         cdef Votes votes
         cdef bint is_untouched = is_as_granted(get(lease, L.renewal))
-        command, arguments = (None, (get(lease, L.value),)) if self.is_plain else lock._layout.release(lease)
+        command, arguments = (None, (get(lease, L.value),)) if self.is_plain else lock._lock_layout.release(lease)
         votes, key = self.votes_of_release(lease, engine), get(lease, L.key)
         memset(&r, 0, sizeof(r))
         prepare_ask(
@@ -433,7 +433,7 @@ cdef class Steps:
         return votes
 
     cpdef bint after_release(self, lock, lease, sender, votes) except -1:
-        if type(votes) is not Votes or (not self.is_plain and lock._layout.after_release is not None):
+        if type(votes) is not Votes or (not self.is_plain and lock._lock_layout.after_release is not None):
             return python.after_release(lock, lease, sender, votes)
         if (<Votes>votes).verdict != GRANTED or not (<Votes>votes).deleted:
             return False

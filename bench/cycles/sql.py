@@ -75,7 +75,7 @@ class OnDatabase(Scenario):
             return
         stack.callback(redbolt.close)
         with redbolt.sql.Lock(server.url, "bare") as lock:  # creates the table and the row
-            statements = lock._backend.statements
+            statements = lock._session_backend.statements
         connection = stack.enter_context(closing(server.connect(autocommit=True)))
         if kind is PostgreSQL:
             connection.prepare_threshold = None  # prepared statements fail behind a pooler

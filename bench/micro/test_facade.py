@@ -51,7 +51,7 @@ class _Instant:
 def lock(request: pytest.FixtureRequest) -> redbolt.Lock:
     """A lock with such an engine. Its lease belongs to the thread or to the object."""
     lock = redbolt.Lock(NODE, "bench:micro", timeout=10, thread_local=request.param, engine="pure")
-    object.__setattr__(lock, "_engine", _Instant())
+    object.__setattr__(lock, "_lock_engine", _Instant())
     return lock
 
 

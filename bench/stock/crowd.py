@@ -94,7 +94,7 @@ class Crowd:
         self._callers.call = self._contend_async if "loop" in self.options else self._contend
         sleep(max(0, start_ns - monotonic_ns()) / 1e9)
         self._callers.run(0, 1)
-        queue = getattr(self._locks[0], "_queue", None)  # shared by the locks of one name
+        queue = getattr(self._locks[0], "_wait_queue", None)  # shared by the locks of one name
         counts = {name: getattr(queue, name, 0) for name in ("tries", "grants")}
         return {"tallies": tallies, "notes": self._library.notes, **counts}
 

@@ -42,13 +42,13 @@ class Backend:
                 return OnceLayout(key, nodes, schedule)
 
             def _note_success(self) -> None:
-                self._layout.done = True
+                self._lock_layout.done = True
 
         return JobLock
 
     def fence(self, lock: Any) -> Any:
         """The fence of a held lock; None if it has none."""
-        return lock.fence if lock._profile.options.fence else None
+        return lock.fence if lock._lock_profile.options.fence else None
 
     def validity(self, lock: Any, ttl: float) -> float:
         """Seconds for which a lock with this ``timeout`` is valid after a renewal."""
@@ -80,7 +80,7 @@ class Sessions(Backend):
         return lock.fence
 
     def validity(self, lock: Any, ttl: float) -> float:
-        return ttl if self._name == "sql" else 0.6 * int(lock._session.timeout_ns) / 1e9
+        return ttl if self._name == "sql" else 0.6 * int(lock._shared_session.timeout_ns) / 1e9
 
 
 @cache

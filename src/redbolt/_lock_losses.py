@@ -213,7 +213,7 @@ class _Run:
     def note(self, event: Event) -> None:
         """Remember who holds what."""
         # On Python 3.11, `asyncio.wait_for` acquires in a task that is not the holder.
-        lease = lease_of(event.lock, event.lock._calling()) or event.lock._queue.lease
+        lease = lease_of(event.lock, event.lock._current_caller()) or event.lock._wait_queue.lease
         if event.what == "acquired" and lease is not None:
             self._held[id(event.lock)] = event.lock, lease
         elif event.what in ("released", "lost"):
@@ -251,10 +251,10 @@ class _Run:
 
 def _take_away(lock: Any, lease: Lease) -> None:
     """Let a lease end as if the process had been paused for longer than it."""
-    command, arguments = lock._layout.release(lease)
-    engine, options = lock._engine, lock._profile.options
+    command, arguments = lock._lock_layout.release(lease)
+    engine, options = lock._lock_engine, lock._lock_profile.options
     votes = engine.votes()
-    engine.round(votes, command, lock._key, arguments, options.quorum, options.node_timeout_ns)
+    engine.round(votes, command, lock._server_key, arguments, options.quorum, options.node_timeout_ns)
     if votes.verdict not in (GRANTED, REFUSED):  # refused: the server has dropped it already
         raise LockError("a server does not answer, so the lock could not be taken away")
     lease.shorten(now_ns())

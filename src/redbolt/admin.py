@@ -103,5 +103,5 @@ def _resolve(servers: Any, name: str | bytes, prefix: str | bytes) -> tuple[tupl
     nodes = as_nodes((servers,) if several is None else several)
     check_key(nodes, name, key)
     if redirects:  # a test with isolated locks must not reach the real servers
-        nodes = RedLock(nodes, name, prefix=prefix)._engine.nodes
+        nodes = RedLock(nodes, name, prefix=prefix)._lock_engine.nodes
     return nodes, key

@@ -77,7 +77,7 @@ def idempotent(
         find = partial(find_class, function, {})
 
         def result_of(lock: Any, record: bytes, digest: bytes) -> Any:
-            return records.decode(record, digest, lock._key, lock._profile.options.errors, find)
+            return records.decode(record, digest, lock._server_key, lock._lock_profile.options.errors, find)
 
         def call(*args: Any, **kwargs: Any) -> Any:
             lock, digest, returned = lock_of(name_of(args, kwargs)), digest_of(args, kwargs), []
@@ -128,7 +128,7 @@ def _claim(name: LockName, function: Any, lock: Any) -> None:
     function = getattr(function, "func", function)
     called = getattr(function, "__qualname__", type(function).__name__)
     user = f"{getattr(function, '__module__', '')}.{called}"
-    users = _users(name_shape(name), lock._key, lock._profile.servers)
+    users = _users(name_shape(name), lock._server_key, lock._lock_profile.servers)
     if user not in users:
         users.append(user)
         if len(users) > 1:
@@ -157,5 +157,5 @@ def forget_result(client: Server, name: str | bytes, **options: Unpack[Idempoten
     """
     lock = lock_maker(client, options, for_tasks=False)(name)
     with lock.transaction(decode=False) as tx:
-        tx.run("DEL", record_key(lock._key))
+        tx.run("DEL", record_key(lock._server_key))
     return bool(tx.results[0])

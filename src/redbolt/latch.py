@@ -45,7 +45,7 @@ class CountDownLatch(CounterBase):
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
         lock = self._lock
-        return run(set_count(lock, lock._engine, count), lock._engine)
+        return run(set_count(lock, lock._lock_engine, count), lock._lock_engine)
 
     def count_down(self) -> int:
         """Decrement the count and return the new value. At zero, all waiters wake up.
@@ -55,7 +55,7 @@ class CountDownLatch(CounterBase):
                 known whether the count was decremented.
         """
         lock = self._lock
-        return run(count_down(lock, lock._engine), lock._engine)
+        return run(count_down(lock, lock._lock_engine), lock._lock_engine)
 
     def count(self) -> int:
         """Ask the server for the count; 0 if the latch is open.
@@ -64,7 +64,7 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
         lock = self._lock
-        return run(read_count(lock, lock._engine), lock._engine)
+        return run(read_count(lock, lock._lock_engine), lock._lock_engine)
 
     def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the count is zero.
@@ -80,6 +80,6 @@ class CountDownLatch(CounterBase):
             ValueError, TypeError: the timeout is not valid; nothing was sent.
         """
         lock = self._lock
-        engine, options = lock._engine, lock._acquire_options(None, None, timeout, None, {})
+        engine, options = lock._lock_engine, lock._acquire_options(None, None, timeout, None, {})
         steps = wait_until_open(lock, engine, options)
         return run(steps, engine)

@@ -113,8 +113,8 @@ class RedLock(QuorumLock, Lock):
             NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        spec = self._by_key.spec_for(resource, self._ttl(ttl_ms))
-        return take_in_thread(self._engine, spec, self._manager_retry, None, grant)
+        spec = self._by_key.spec_for(resource, self._checked_ttl(ttl_ms))
+        return take_in_thread(self._lock_engine, spec, self._manager_retry, None, grant)
 
     def unlock(self, resource: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a resource.
@@ -130,7 +130,7 @@ class RedLock(QuorumLock, Lock):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time. Call `unlock` again.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine = self._engine
+        engine = self._lock_engine
         return run(self._by_key.release(engine, resource, token), engine)
 
     @overload
@@ -156,7 +156,7 @@ class RedLock(QuorumLock, Lock):
             LockNotOwned, LockLost: as for `Lock.extend`; never in the manager style.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine = self._engine
+        engine = self._lock_engine
         if is_resource(args, kwargs):
             return run(self._extend_resource(engine, *args, **kwargs), engine)
         return super().extend(*args, **kwargs)

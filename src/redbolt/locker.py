@@ -29,7 +29,7 @@ from redbolt.retry import Retry
 
 __all__ = ["Keys", "Locker", "token_of"]
 
-_DERIVED = ("_by_key", "_engine", "engine_choice")  # rebuilt after unpickling
+_DERIVED = ("_by_key", "_lock_engine", "engine_choice")  # rebuilt after unpickling
 
 
 class _Default(int):
@@ -77,7 +77,7 @@ class Keys:
         self._by_key = ByKey(spec, DRIFT_FACTOR, prefix, with_own_names(nodes))
         if restart_grace is not None:
             nodes = with_grace(nodes, seconds(restart_grace, "restart_grace"))
-        self._engine, self.engine_choice = chosen(nodes, engine)
+        self._lock_engine, self.engine_choice = chosen(nodes, engine)
         if redirects:
             redirect(self)
 
@@ -98,7 +98,7 @@ class Keys:
     def nodes(self) -> tuple[Node, ...]:
         """The nodes that store the locks."""
         given = self._given[0]
-        return _as_own(self._engine.nodes, (given,) if isinstance(given, Node) else given)
+        return _as_own(self._lock_engine.nodes, (given,) if isinstance(given, Node) else given)
 
     def _acquire_arguments(
         self, key: str | bytes, timeout: Seconds, tries: int, delay: Seconds, patience: Seconds | None
@@ -157,7 +157,7 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
         spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
-        return take_in_thread(self._engine, spec, retry, limit, token_of)
+        return take_in_thread(self._lock_engine, spec, retry, limit, token_of)
 
     def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.
@@ -173,7 +173,7 @@ class Locker(Keys):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time; it can be retried.
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
-        engine = self._engine
+        engine = self._lock_engine
         return run(self._by_key.release(engine, key, token), engine)
 
     def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
@@ -191,5 +191,5 @@ class Locker(Keys):
             NodesUnavailable, SetupError: no quorum of nodes replied.
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
-        engine, length_ms = self._engine, lease_ms(seconds, DRIFT_FACTOR, "seconds")
+        engine, length_ms = self._lock_engine, lease_ms(seconds, DRIFT_FACTOR, "seconds")
         return run(self._by_key.extend(engine, key, token, length_ms), engine)

@@ -43,8 +43,8 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
 
     __slots__ = ()
 
-    _of = SyncLock
-    _run = staticmethod(run)
+    _member_type = SyncLock
+    _run_steps = staticmethod(run)
 
     def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
         """Acquire all locks, or none.
@@ -58,18 +58,18 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
         Raises:
             LockError, NodesUnavailable, SetupError: as by `Lock.acquire`. Nothing is held then.
         """
-        limits = self._limits(blocking, blocking_timeout)
+        limits = self._wait_limits(blocking, blocking_timeout)
         leases = [lock._lock_steps.new_lease(lock) for lock in self.locks]
         try:
-            return self._take(leases, limits)
+            return self._take_lock(leases, limits)
         except BaseException:
-            self._undo(leases)
+            self._undo_acquire(leases)
             raise
 
-    def _take(self, leases: list[Lease], limits: tuple[bool, float | None]) -> bool:
-        locks, engine = self.locks, self.locks[0]._engine
+    def _take_lock(self, leases: list[Lease], limits: tuple[bool, float | None]) -> bool:
+        locks, engine = self.locks, self.locks[0]._lock_engine
         return run(take_at_once(locks, engine, leases[0]._caller, leases), engine) or make_calls(
-            self._acquiring(
+            self._acquire_calls(
                 leases[0]._caller,
                 limits,
                 acquire=lambda index, blocking, left: locks[index].acquire(None, blocking, left),
@@ -77,10 +77,10 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             )
         )
 
-    def _undo(self, leases: list[Lease]) -> None:
+    def _undo_acquire(self, leases: list[Lease]) -> None:
         """Give up what the caller has acquired since these leases were new, after an interrupt."""
         for lock, lease in zip(self.locks, leases, strict=True):
-            undo(lock, acquired_since(lock, lease), lock._engine)
+            undo(lock, acquired_since(lock, lease), lock._lock_engine)
 
     def release(self) -> None:
         """Release all locks.
@@ -89,10 +89,10 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             LockNotOwned, LockLost, ReleaseUnconfirmed: as by `Lock.release`, for the first lock with a
                 problem. The others are released.
         """
-        locks, engine = self.locks, self.locks[0]._engine
+        locks, engine = self.locks, self.locks[0]._lock_engine
         caller = locks[0]._lock_steps.calling_thread()
         if not run(release_at_once(locks, engine, caller), engine):
-            make_calls(self._releasing(caller, lambda index: locks[index].release()))
+            make_calls(self._release_calls(caller, lambda index: locks[index].release()))
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease of each lock; see `Lock.extend`.
@@ -114,7 +114,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
 
     def _acquire_or_raise(self, *limits: Any) -> None:
         if not self.acquire(*limits):
-            raise self._timeout()
+            raise self._timeout_error()
 
     def __enter__(self) -> Self:
         blocks, leases = [], []
@@ -125,16 +125,18 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
         try:
             is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
             if not (
-                self._take(leases, (self.blocking, self.blocking_timeout)) if is_original else self.acquire()
+                self._take_lock(leases, (self.blocking, self.blocking_timeout))
+                if is_original
+                else self.acquire()
             ):
-                raise self._timeout()
+                raise self._timeout_error()
             for lock, block, lease in zip(self.locks, blocks, leases, strict=True):
                 lock._lock_steps.begin_block(lock, block, lease)
             return self
         except BaseException:
             for lock, block in zip(self.locks, blocks, strict=True):
                 forget_block(lock, block)
-            self._undo(leases)
+            self._undo_acquire(leases)
             raise
 
     def __exit__(
@@ -147,7 +149,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
                 self.locks[0]._lock_steps.calling_thread(),
                 error,
                 self.release,
-                SyncLock._end,
+                SyncLock._end_block,
             )
         )
 

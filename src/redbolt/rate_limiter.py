@@ -82,7 +82,7 @@ class _Limiter(ScriptBase):
         super().__init__(client, name, options)
         self._most, self._limits = _checked(limits)
 
-    def _steps(
+    def _acquire_steps(
         self,
         engine: Sender,
         weight: int,
@@ -93,7 +93,7 @@ class _Limiter(ScriptBase):
         """Book a time, and sleep until then. After a lost reply it books again, which wastes a booking."""
         if events.has_observers and not is_reported:
             with CallReport(self, "acquire") as report:
-                admission = yield from self._steps(
+                admission = yield from self._acquire_steps(
                     engine, weight, blocking, blocking_timeout, is_reported=True
                 )
                 report.outcome = "done" if admission else "rate_limited"
@@ -106,8 +106,8 @@ class _Limiter(ScriptBase):
         patience = options.timeout if options.blocking else 0
         patience_us = b"1e99" if patience is None else b"%d" % (patience * 1e6)
         packed = pack_arguments((b"%d" % weight, patience_us, *self._limits))
-        call = ScriptCall(RATE_BOOK, lock._key, (b"", b"1", packed))
-        answer = yield from ask(engine, lock._profile.spec, lock._key, call)
+        call = ScriptCall(RATE_BOOK, lock._server_key, (b"", b"1", packed))
+        answer = yield from ask(engine, lock._lock_profile.spec, lock._server_key, call)
         word, _, wait_us = answer.partition(" ")
         if word != "DONE":
             return Admission(int(wait_us) / 1e6)
@@ -115,10 +115,10 @@ class _Limiter(ScriptBase):
             yield Sleep(now_ns() + 1000 * int(wait_us))
         return Admission()
 
-    def _entering(self, engine: Sender) -> Generator[Step, Any, None]:
-        """As `_steps`, for ``with`` and the decorator."""
-        if not (admission := (yield from self._steps(engine, 1, None, None))):
-            key, wait = self._lock._key, seconds_text(admission.retry_after)
+    def _enter_calls(self, engine: Sender) -> Generator[Step, Any, None]:
+        """As `_acquire_steps`, for ``with`` and the decorator."""
+        if not (admission := (yield from self._acquire_steps(engine, 1, None, None))):
+            key, wait = self._lock._server_key, seconds_text(admission.retry_after)
             message = f"the rate limit {quoted(key)} is used up: try again in {wait}"
             error = self._lock._lock_errors.RateLimited(message, key)
             error.retry_after = admission.retry_after
@@ -133,16 +133,16 @@ class _Limiter(ScriptBase):
 
             @wraps(function)
             async def limited_task(*args: Any, **kwargs: Any) -> Any:
-                engine = loop_engine(self._lock._engine)
-                await run_async(self._entering(engine), engine)
+                engine = loop_engine(self._lock._lock_engine)
+                await run_async(self._enter_calls(engine), engine)
                 return await function(*args, **kwargs)
 
             return cast(F, limited_task)
 
         @wraps(function)
         def limited(*args: Any, **kwargs: Any) -> Any:
-            engine = self._lock._engine
-            run(self._entering(engine), engine)
+            engine = self._lock._lock_engine
+            run(self._enter_calls(engine), engine)
             return function(*args, **kwargs)
 
         return cast(F, limited)
@@ -187,12 +187,12 @@ class RateLimiter(_Limiter):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
             ValueError, TypeError: an argument is invalid, such as a weight above a limit; nothing was sent.
         """
-        engine = self._lock._engine
-        return run(self._steps(engine, weight, blocking, blocking_timeout), engine)
+        engine = self._lock._lock_engine
+        return run(self._acquire_steps(engine, weight, blocking, blocking_timeout), engine)
 
     def __enter__(self) -> Self:
-        engine = self._lock._engine
-        run(self._entering(engine), engine)
+        engine = self._lock._lock_engine
+        run(self._enter_calls(engine), engine)
         return self
 
     def __exit__(self, *error: object) -> None:

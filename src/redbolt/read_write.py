@@ -50,4 +50,4 @@ class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
     """
 
     __slots__ = ()
-    _sides = ReadLock, WriteLock
+    _side_types = ReadLock, WriteLock

@@ -49,8 +49,8 @@ class ReentrantLock(SyncLock):
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or is not set up for locks.
         """
-        engine = self._engine
-        return run(force_unlock(self, engine, self._calling()), engine)
+        engine = self._lock_engine
+        return run(force_unlock(self, engine, self._current_caller()), engine)
 
 
 class FencedLock(ReentrantLock):

@@ -41,8 +41,8 @@ class Semaphore(PermitLock, SyncLock):
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
-        engine = self._engine
-        return run(count_permits(self, engine, self._calling()), engine)
+        engine = self._lock_engine
+        return run(count_permits(self, engine, self._current_caller()), engine)
 
     def set_permits(self, permits: int) -> int:
         """Change the number of permits. Current holders keep theirs, even above the new limit.
@@ -54,5 +54,5 @@ class Semaphore(PermitLock, SyncLock):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
-        engine = self._engine
-        return run(count_permits(self, engine, self._calling(), permits), engine)
+        engine = self._lock_engine
+        return run(count_permits(self, engine, self._current_caller(), permits), engine)

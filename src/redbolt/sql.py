@@ -51,7 +51,7 @@ class Lock(SqlBase, ThreadLock):
             LockLost: the lock is lost, so the transaction must be rolled back.
             LockError: the caller does not hold the lock, or there is no transaction.
         """
-        make_calls(self._verifying(connection, call_now))
+        make_calls(self._verify_calls(connection, call_now))
 
 
 class ReentrantLock(Lock):
@@ -66,7 +66,7 @@ class MultiLock(ThreadMultiLock[Lock]):
 
     __slots__ = ()
 
-    _of = Lock
+    _member_type = Lock
 
     def verify(self, connection: Any) -> None:
         """Call `Lock.verify` for each lock."""

@@ -63,7 +63,7 @@ class Stock(StockBase):
             cart: a quantity for each of at most 1,000 articles.
             id: names the delivery, so that it is added once however often it is reported.
         """
-        return self._run("add", changes.add, cart, id)
+        return self._run_steps("add", changes.add, cart, id)
 
     def take(
         self,
@@ -88,7 +88,7 @@ class Stock(StockBase):
             OrderMismatch: the id belongs to another cart, customer or kind of call.
             OrderEnded: the order with this id was cancelled or has expired.
         """
-        return self._run("take", sales.sell, cart, id, customer, limit)
+        return self._run_steps("take", sales.sell, cart, id, customer, limit)
 
     def reserve(
         self,
@@ -105,7 +105,7 @@ class Stock(StockBase):
             cart, id, customer, limit: as for `take`.
             ttl: how long the reservation lasts, by the server's clock. Default ``"15m"``.
         """
-        return self._run("reserve", sales.reserve, cart, id, customer, limit, ttl)
+        return self._run_steps("reserve", sales.reserve, cart, id, customer, limit, ttl)
 
     def confirm(self, id: Name) -> None:
         """Sell the goods of the reservation ``id``. Does nothing if they are sold already.
@@ -113,7 +113,7 @@ class Stock(StockBase):
         Raises:
             OrderEnded: the reservation has expired, was cancelled, or is not known.
         """
-        self._run("confirm", changes.confirm, id)
+        self._run_steps("confirm", changes.confirm, id)
 
     def extend(self, id: Name, ttl: Seconds) -> None:
         """Have the reservation ``id`` end ``ttl`` from now. Does nothing if its goods are sold already.
@@ -121,7 +121,7 @@ class Stock(StockBase):
         Raises:
             OrderEnded: the reservation has expired, was cancelled, or is not known.
         """
-        self._run("extend", changes.extend, id, ttl)
+        self._run_steps("extend", changes.extend, id, ttl)
 
     def change(self, id: Name, cart: Mapping[Article, int]) -> dict[Article, int]:
         """Give the reservation ``id`` another cart: whole, or it keeps the old one. Returns what is left of
@@ -133,7 +133,7 @@ class Stock(StockBase):
             OrderMismatch: the order is sold already.
             OrderEnded: the reservation has expired, was cancelled, or is not known.
         """
-        return self._run("change", changes.change, id, cart)
+        return self._run_steps("change", changes.change, id, cart)
 
     def release(self, id: Name) -> bool:
         """End the reservation ``id``, as after a payment that has failed. A sale stays as it is. Returns
@@ -141,7 +141,7 @@ class Stock(StockBase):
 
         An unknown id is remembered as cancelled, so a `reserve` that is still on its way takes nothing.
         """
-        return self._run("release", changes.release, id)
+        return self._run_steps("release", changes.release, id)
 
     def cancel(self, id: Name) -> bool:
         """Put the goods of an order back, whether they are reserved or sold. Returns whether this call did.
@@ -149,7 +149,7 @@ class Stock(StockBase):
         An unknown id is remembered as cancelled, so a call that is still on its way takes nothing. If the
         order is older than ``keep``, its goods do not come back: `order` gives None for it, and `add` helps.
         """
-        return self._run("cancel", changes.cancel, id)
+        return self._run_steps("cancel", changes.cancel, id)
 
     def refund(
         self, order: Name, cart: Mapping[Article, int], *, id: Name | None = None
@@ -165,7 +165,7 @@ class Stock(StockBase):
             OrderMismatch: the order has less, or is only reserved; or ``id`` belongs to another call.
             OrderEnded: the order has expired, was cancelled, or is not known.
         """
-        return self._run("refund", changes.refund, order, cart, id)
+        return self._run_steps("refund", changes.refund, order, cart, id)
 
     def set(self, counts: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
         """Say how much is on the shelf, reserved goods included. Returns how much is for sale.
@@ -176,36 +176,36 @@ class Stock(StockBase):
             counts: a number from 0 for each of at most 1,000 articles.
             id: names the recount, so that a late repeat does not undo the sales since.
         """
-        return self._run("set", changes.set_counts, counts, id)
+        return self._run_steps("set", changes.set_counts, counts, id)
 
     def reset_limits(self) -> None:
         """Begin a new sale: earlier purchases no longer count towards a customer's ``limit``, and their
         refunds no longer raise it. Open reservations go on counting.
         """
-        self._run("reset_limits", changes.reset_limits)
+        self._run_steps("reset_limits", changes.reset_limits)
 
     def available(self, article: Name) -> int:
         """Ask the server how much of an article is for sale."""
-        return self._run("available", reads.available, article)
+        return self._run_steps("available", reads.available, article)
 
     def counts(self, articles: Iterable[Article]) -> dict[Article, Count]:
         """Ask the server how much of each article is for sale, and how much is reserved. Each 1,000 articles
         take one request.
         """
-        return self._run("counts", reads.counts, articles)
+        return self._run_steps("counts", reads.counts, articles)
 
     def order(self, id: Name) -> Order | None:
         """Ask the server for an order. None if the id is not known, or is not that of an order."""
-        return self._run("order", reads.order, id)
+        return self._run_steps("order", reads.order, id)
 
     def reservations(self, article: Name) -> list[Order]:
         """Ask the server for the open reservations of an article, the first to end first.
 
         They are read in pages, so one that is made or changed meanwhile may be missing.
         """
-        return self._run("reservations", reads.reservations, article)
+        return self._run_steps("reservations", reads.reservations, article)
 
-    def _run(
+    def _run_steps(
         self,
         method: str | None,
         steps: Callable[[Sender, StockProfile, *_Arguments], Generator[Step, Any, _Result]],
@@ -214,14 +214,14 @@ class Stock(StockBase):
         """Make a call, which observers see as ``method``. None: it is a part of one that they see."""
         if events.has_observers and method:
             with CallReport(self, method):
-                return self._run(None, steps, *arguments)
+                return self._run_steps(None, steps, *arguments)
 
-        engine = self._lock._engine
+        engine = self._lock._lock_engine
         try:
             return run(steps(engine, self._stock_profile, *arguments), engine)
         except Locked as locked:
-            locks = MultiLock(*self._locks(locked.args), blocking_timeout=self._lock.blocking_timeout)
+            locks = MultiLock(*self._article_locks(locked.args), blocking_timeout=self._lock.blocking_timeout)
 
         with suppress(LockLost, ReleaseUnconfirmed), locks:  # the call has been made by then
-            result = self._run(None, steps, *arguments)
+            result = self._run_steps(None, steps, *arguments)
         return result

@@ -75,7 +75,7 @@ class Semaphore(PermitsBase, Lock):
         Raises:
             NodesUnavailable: they did not answer.
         """
-        return self._backend.free()
+        return self._session_backend.free()
 
 
 class ReadWriteLock(ReadWriteBase[Lock]):
@@ -85,7 +85,7 @@ class ReadWriteLock(ReadWriteBase[Lock]):
         read, write: the two sides, each with the methods of `Lock`.
     """
 
-    _side = Lock
+    _side_type = Lock
 
 
 class MultiLock(ThreadMultiLock[Lock]):
@@ -95,7 +95,7 @@ class MultiLock(ThreadMultiLock[Lock]):
 
     __slots__ = ()
 
-    _of = Lock
+    _member_type = Lock
 
 
 _Lock = TypeVar("_Lock")

@@ -251,5 +251,5 @@ def test_the_property_waiting_is_that_of_the_threads(engine_kind: str, valkeys: 
         redbolt.RedLock(urls, NAME, engine=engine_kind),
     ]
     for one, other in zip(mine, theirs, strict=True):
-        assert one._queue is other._queue
+        assert one._wait_queue is other._wait_queue
         assert one.waiting == "tracking"

@@ -94,7 +94,7 @@ def test_a_changed_environment_counts_for_the_next_lock(client, monkeypatch):
 def test_a_closed_engine_is_not_used_again(client, engine_kind):
     first = Lock(client, "name", engine=engine_kind)
     close_engines()
-    assert Lock(client, "name", engine=engine_kind)._engine is not first._engine
+    assert Lock(client, "name", engine=engine_kind)._lock_engine is not first._lock_engine
 
 
 def test_the_caches_are_bounded_and_keep_no_client_alive(client, valkey, engine_kind, monkeypatch):

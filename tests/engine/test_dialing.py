@@ -359,7 +359,7 @@ def test_a_server_without_hello(missing: bytes | Step, said: dict[str, int]) -> 
         asked = len(server.received("HELLO"))
         assert asked <= 1  # an older redis-py sends it only if ``protocol`` is given
         lock.release()
-        lock._engine.close()
+        lock._lock_engine.close()
         assert lock.acquire(blocking=False)
         assert len(server.received("HELLO")) == asked
         lock.release()
@@ -375,7 +375,7 @@ def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: Local
     try:
         with pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
-        lock._engine.close()
+        lock._lock_engine.close()
         with check_of_time():
             for _ in range(3):
                 with pytest.raises(NodesUnavailable, match="left out"):
@@ -526,6 +526,6 @@ def test_a_child_can_dial(valkey: LocalNode, gate: Gate) -> None:
     def child() -> bool:
         gate.open.set()
         lock = Lock(client, "child", node_timeout=5)
-        return lock._engine is engine and lock.acquire(blocking=False)
+        return lock._lock_engine is engine and lock.acquire(blocking=False)
 
     assert in_child(child)

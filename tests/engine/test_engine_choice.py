@@ -46,7 +46,7 @@ def test_the_engine_is_the_one_that_was_asked_for(engine_of, engine_kind: str) -
     module = type(engine).__module__
     assert module == "redbolt._core" if engine_kind == "native" else module.startswith("redbolt._pure")
     assert type(engine.votes()).__module__.split(".")[:2] == module.split(".")[:2]
-    assert engine is redbolt.Lock("redis://127.0.0.1:1", "name", engine=engine_kind)._engine
+    assert engine is redbolt.Lock("redis://127.0.0.1:1", "name", engine=engine_kind)._lock_engine
 
 
 def test_the_native_engine_is_compiled() -> None:
@@ -75,7 +75,7 @@ def test_without_force_the_native_engine_is_the_default() -> None:
 def test_an_unforced_engine_falls_back_to_pure_and_reports_the_reason() -> None:
     said = python(BLOCKED + "print(redbolt.engine())")
     assert said == "pure (the native engine cannot be loaded: the core is blocked by a test)"
-    code = "print(redbolt.Lock('redis://127.0.0.1:1', 'name')._engine.kind)"
+    code = "print(redbolt.Lock('redis://127.0.0.1:1', 'name')._lock_engine.kind)"
     assert python(BLOCKED + code) == "pure"
 
 
@@ -100,7 +100,8 @@ for call in (lambda: redbolt.engine({argument[9:]}), lambda: redbolt.Lock(url, '
 
 @pytest.mark.slow
 def test_the_environment_forces_an_engine() -> None:
-    code = "import redbolt; print(redbolt.engine(), redbolt.Lock('redis://127.0.0.1:1', 'name')._engine.kind)"
+    lock = "redbolt.Lock('redis://127.0.0.1:1', 'name')"
+    code = f"import redbolt; print(redbolt.engine(), {lock}._lock_engine.kind)"
     assert python(code, "pure") == "pure (forced by REDBOLT_ENGINE) pure"
     assert python(code, "native") == "native (forced by REDBOLT_ENGINE) native"
     assert python(code, "") == "native (the default) native"
@@ -108,7 +109,8 @@ def test_the_environment_forces_an_engine() -> None:
 
 @pytest.mark.slow
 def test_an_argument_wins_over_the_environment() -> None:
-    code = "import redbolt; print(redbolt.Lock('redis://127.0.0.1:1', 'name', engine='native')._engine.kind)"
+    lock = "redbolt.Lock('redis://127.0.0.1:1', 'name', engine='native')"
+    code = f"import redbolt; print({lock}._lock_engine.kind)"
     assert python(code, "pure") == "native"
 
 

@@ -185,7 +185,7 @@ def test_a_server_may_learn_hello(engine_kind: str) -> None:
         server.start()
         with lock:
             pass
-        lock._engine.close()
+        lock._lock_engine.close()
         with lock:
             assert "3" in spoken()
         redbolt.close()

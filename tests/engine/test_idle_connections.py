@@ -78,7 +78,7 @@ def test_all_nodes_forget(make: Make, valkeys: LocalNodes, clock: Callable[[floa
             with check_of_time():
                 assert time.monotonic() - started < 0.25 + 0.3 * SLACK
             if lease is not None:  # a reply that is due while the clock jumps would be late
-                eventually(lambda lease=lease: not lock._engine.pending(lease.value))
+                eventually(lambda lease=lease: not lock._lock_engine.pending(lease.value))
             clock(600)
             for middle in middles:
                 middle.forget()

@@ -56,7 +56,7 @@ def granted(url: str, engine_kind: str) -> bool:
         got = False
     else:
         lock.release()
-    eventually(lambda: not lock._engine.pending(token))
+    eventually(lambda: not lock._lock_engine.pending(token))
     return got
 
 

@@ -70,7 +70,7 @@ def test_connect_makes_all_types(engine_kind: str, valkeys: LocalNodes, module: 
         }
         for lock_type, lock in made.items():
             assert type(lock) is getattr(module, lock_type)
-            assert lock._key == b"shop:a"
+            assert lock._server_key == b"shop:a"
             assert lock.engine_choice.name == engine_kind
         assert type(r.read_write_lock("a")) is module.ReadWriteLock
         assert type(r.count_down_latch("a")) is module.CountDownLatch

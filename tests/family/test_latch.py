@@ -21,7 +21,7 @@ def test_all_who_wait_go_on_at_zero(anywhere: Actors) -> None:
     assert not counter.do(lambda: latch.wait(0))
     assert not counter.do(lambda: latch.wait(0.05))
     waiting = [other.start(latch.wait) for other in others]
-    eventually(lambda: len(latch._lock._queue.waiters) == len(others))
+    eventually(lambda: len(latch._lock._wait_queue.waiters) == len(others))
     assert [counter.do(latch.count_down) for _ in range(2)] == [2, 1]
     assert counter.do(latch.count) == 1
     assert not any(one.done() for one in waiting)

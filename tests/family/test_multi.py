@@ -198,7 +198,7 @@ def test_leases_are_fresh_after_a_wait(actors: Actors, clock: Any, lock_type: st
     other.do(second.acquire)
     queries = ttl_queries(actors.server)
     waiting = actor.start(lock.acquire)
-    eventually(lambda: second._queue.waiters and ttl_queries(actors.server) > queries)
+    eventually(lambda: second._wait_queue.waiters and ttl_queries(actors.server) > queries)
     settled(lambda: ttl_queries(actors.server))  # the jump would time out a request that is under way
     clock(6 if fate in ("aged", "removed") else 11)
     actors.ask("PEXPIRE", "a", 4000 if fate == "aged" else 0)
@@ -206,7 +206,7 @@ def test_leases_are_fresh_after_a_wait(actors: Actors, clock: Any, lock_type: st
         assert other.do(lambda: first.acquire(blocking=False))
     other.do(second.release)
     if fate == "taken":
-        eventually(lambda: first._queue.waiters)
+        eventually(lambda: first._wait_queue.waiters)
         assert not actors.ask("EXISTS", "b")  # it never waits out of order
         other.do(first.release)
     assert waiting.result(5 * SLACK)

@@ -147,7 +147,7 @@ def test_waiting_readers_enter_together(actors: Actors) -> None:
     )
     writer.do(lock.write.acquire)
     entering = [reader.start(lock.read.acquire) for reader in readers]
-    eventually(lambda: len(lock.read._queue.waiters) == len(readers))
+    eventually(lambda: len(lock.read._wait_queue.waiters) == len(readers))
     writer.do(lock.write.release)
     assert all(one.result(5 * SLACK) for one in entering)  # none has released
     assert len(actors.ask("HGETALL", "name")) == 1 + len(readers)

@@ -215,7 +215,7 @@ def test_a_plain_semaphore_counts(anywhere: Actors) -> None:
     assert not two.do(lambda: sem.acquire(2, blocking_timeout=0.05))
     assert two.do(sem.available) == 1
     waiting = two.start(lambda: sem.acquire(4))
-    eventually(lambda: sem._lock._queue.waiters)
+    eventually(lambda: sem._lock._wait_queue.waiters)
     assert one.do(lambda: sem.release(2)) == 3
     assert not waiting.done()
     one.do(sem.release)

@@ -101,7 +101,7 @@ def test_a_reader_wakes_when_a_writer_of_the_other_side_releases(ours: Actors, j
             actor.start(lambda: (lock.read.acquire(), time.monotonic())) if ours.api == "threads" else None
         )
         waiting = waiting or actor.start(acquire)
-        eventually(lambda: lock.read._queue.waiters)
+        eventually(lambda: lock.read._wait_queue.waiters)
         unlocking = write.start_unlock()
         ended = waiting.result(10 * SLACK)[1]
         actor.do(lock.read.release)
@@ -231,7 +231,7 @@ def test_permits_are_counted_across(ours: Actors, java: JavaRedisson) -> None:
     assert java.call("permits.try_acquire", name="name") is None
     assert java.call("permits.available", name="name") == 0
     waiting = two.start(sem.acquire)
-    eventually(lambda: sem._queue.waiters)
+    eventually(lambda: sem._wait_queue.waiters)
     assert java.call("permits.release", name="name", permit=permit) is True
     assert waiting.result(10 * SLACK)
     getting = java.start("permits.acquire", name="name", lease_ms=300)
@@ -253,7 +253,7 @@ def test_plain_permits_are_counted_across(ours: Actors, java: JavaRedisson) -> N
     actor.do(lambda: sem.release(2))
     getting.result(10)
     waiting = actor.start(sem.acquire)
-    eventually(lambda: sem._lock._queue.waiters)
+    eventually(lambda: sem._lock._wait_queue.waiters)
     java.call("semaphore.release", name="name", count=3)
     assert waiting.result(10 * SLACK)
     assert java.call("semaphore.available", name="name") == 2

@@ -200,7 +200,7 @@ def test_whatever_frees_ours_wakes_their_waiter(spot: Spot, theirs: RedissonLock
     if how == "force_unlock":
         assert spot.stranger().force_unlock() is True
     else:
-        ours._lock_spec.undo(ours._engine, owner_of(ours), -1)
+        ours._lock_spec.undo(ours._lock_engine, owner_of(ours), -1)
     waiting.result(10)
     assert spot.holders() == {theirs.owner: b"1"}
     theirs.unlock()

@@ -349,7 +349,7 @@ def test_a_token_that_was_read_is_not_the_next_holders(
     assert first.lease is not None
     lease, token = first.lease, first.lease.token
     waiting = hands[0].begin(second.acquire)
-    eventually(lambda: second._queue.waiters)
+    eventually(lambda: second._wait_queue.waiters)
     first.release()
     assert waiting.result(20 * SLACK)
     assert not redbolt.Locker(valkey.url, engine=engine_kind).release(NAME, token)
@@ -422,7 +422,7 @@ async def test_another_task_may_wait_for_what_the_caller_of_acquire_holds(
     lock, other = (redbolt.asyncio.Lock(valkey.url, NAME, engine=engine_kind) for _ in range(2))
     async with lock:
         waiting = asyncio.create_task(other.acquire())
-        while not lock._queue.waiters:
+        while not lock._wait_queue.waiters:
             await asyncio.sleep(0)
             assert not waiting.done()
     assert await waiting

@@ -220,7 +220,7 @@ def test_updates_in_one_queue_get_the_errors_of_their_own_clients(
     with redbolt.Lock(valkey.url, "name", engine=engine_kind) as holder:
         for client in (valkey.url, _Client.from_url(valkey.url), valkey.url):
             pending.append(InBackground(partial(update, client)))
-            eventually(lambda: len(holder._queue.waiters) == len(pending), what="the update waits")
+            eventually(lambda: len(holder._wait_queue.waiters) == len(pending), what="the update waits")
     assert [one.result(30) for one in pending] == [False, True, False]
 
 

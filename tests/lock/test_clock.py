@@ -122,7 +122,7 @@ def test_a_resumed_node_is_used_again_with_a_large_clock_value(
         assert lock.acquire(blocking=False)
         lock.release()
     valkeys[0].resume()
-    engine = lock._engine
+    engine = lock._lock_engine
 
     def all_five() -> bool:
         votes = attempt(engine, b"other", None, quorum=5, limit=0.1)

@@ -90,7 +90,7 @@ def test_it_grows_behind_holders_that_have_none(engine_kind: str, valkey: Any, t
     for _ in range(2):
         with blocks[0]():
             following = InBackground(follow)
-            eventually(lambda: locks[1]._queue.waiters, what="it waits")
+            eventually(lambda: locks[1]._wait_queue.waiters, what="it waits")
         following.result()
     assert seen[0] < seen[1]  # type: ignore[operator]
 

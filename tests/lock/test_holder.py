@@ -42,7 +42,7 @@ def test_who_holds_a_lock(actors: Actors) -> None:
         assert found.token == actors.ask("GET", "name")
         assert f"process {os.getpid()} on {host()}" in str(found)
         waiting = two.start(lock.acquire)
-        eventually(lambda: lock._queue.waiters)
+        eventually(lambda: lock._wait_queue.waiters)
         one.do(lock.release)
         assert waiting.result(5 * SLACK)
         one, two = two, one

@@ -46,7 +46,7 @@ def test_a_release_to_a_waiter(lock):
     with ThreadPoolExecutor(1) as waiter, lock:
         lease = lock.lease
         waiter.submit(lambda: lock.acquire() and lock.release())
-        eventually(lambda: lock._queue.waiters)
+        eventually(lambda: lock._wait_queue.waiters)
     assert lease.state is State.HANDED_OFF
 
 

@@ -167,7 +167,7 @@ def test_hand_off(wire: Wire) -> None:
         lock, next_one = wire.lock(), wire.lock()
         assert until_it_works(lambda: lock.acquire(blocking_timeout=5 * SLACK))
         waiting = InBackground(lambda: next_one.acquire(blocking_timeout=10 * SLACK))
-        eventually(lambda: (lock if isinstance(lock, redbolt.Lock) else lock.lock)._queue.waiters)
+        eventually(lambda: (lock if isinstance(lock, redbolt.Lock) else lock.lock)._wait_queue.waiters)
         if lose is not None:
             wire.lose(*lose)
         until_it_works(lock.release)

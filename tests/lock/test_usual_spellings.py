@@ -118,7 +118,7 @@ def test_text_that_is_no_duration_is_refused(valkey):
 @pytest.mark.parametrize("url", ["redis://127.0.0.1:1", "zk://127.0.0.1:1"])
 def test_multi_lock_takes_a_list_and_a_name_twice(api, url):
     locks = api.connect(url).multi_lock(["b", "a", "b"], b"a", "c").locks
-    assert [lock._key for lock in locks] == [b"a", b"b", b"c"]
+    assert [lock._server_key for lock in locks] == [b"a", b"b", b"c"]
 
 
 @each_way

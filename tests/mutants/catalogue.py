@@ -369,7 +369,7 @@ MUTANTS = (
     ),
     _both(
         "a holder that loops never yields",
-        Change(LEASE_RECORDS, "lock._queue.yield_turn(held_ns // turns)", "pass"),
+        Change(LEASE_RECORDS, "lock._wait_queue.yield_turn(held_ns // turns)", "pass"),
         tests=(f"{RULES}::test_a_holder_that_loops_leaves_the_lock_free_after_a_run",),
     ),
     Mutant(

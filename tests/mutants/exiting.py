@@ -16,7 +16,7 @@ def main(url: str, engine_kind: str) -> None:
 
     @atexit.register
     def owe() -> None:
-        lock._engine.undo(b"name", b"token")
+        lock._lock_engine.undo(b"name", b"token")
         began.append(time.monotonic_ns())
 
 

@@ -112,7 +112,7 @@ def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(engine_ki
         eventually(lambda: all(token_on(server) == token for server in servers))
         raw(forgetful, "DEL", NAME)
         successor = InBackground(succeed)
-        eventually(lambda: lock._queue.waiters)
+        eventually(lambda: lock._wait_queue.waiters)
         for proxy in proxies:
             proxy.hold("down")  # the forgetful node answers before the quorum does
         with Monitor(forgetful) as monitor:

@@ -45,7 +45,7 @@ def end(urls: list[str], engine_kind: str, how: str) -> None:
     elif how.startswith("with a delete that nobody waits for"):
         if how.endswith("on new connections"):
             redbolt.close()
-        held._engine.undo(held.lease.key, held.lease.token)
+        held._lock_engine.undo(held.lease.key, held.lease.token)
     elif how == "after an extend without an answer":
         try:
             held.extend(1)

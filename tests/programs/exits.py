@@ -69,7 +69,7 @@ def hold(urls: list[str], engine_kind: str, holding: str) -> None:
         held.append(take(a_lock(urls, engine_kind, name)))
         waiting = a_lock(urls, engine_kind, name, sleep=60)
         threading.Thread(target=waiting.acquire, daemon=True).start()
-        eventually(lambda: waiting._queue.waiters)
+        eventually(lambda: waiting._wait_queue.waiters)
     elif holding == "while a thread waits for its loss":
         lock = take(a_lock(urls, engine_kind, name))
         held.append(lock)

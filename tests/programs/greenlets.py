@@ -311,13 +311,13 @@ def leaves(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
 
         assert lock.acquire()
         waiters = [greenlets.spawn(lock.acquire) for _ in range(3)]
-        eventually(lambda lock=lock: len(lock._queue.waiters) == 3)  # type: ignore[misc]
+        eventually(lambda lock=lock: len(lock._wait_queue.waiters) == 3)  # type: ignore[misc]
         limits = [greenlets.spawn(limited) for _ in range(3)]
         outcomes = [greenlets.wait(limit) for limit in limits]
         for waiter in waiters:
             waiter.kill()
         eventually(lambda waiters=waiters: all(waiter.dead for waiter in waiters))  # type: ignore[misc]
-        left = len(lock._queue.waiters)
+        left = len(lock._wait_queue.waiters)
         lock.release()
         free = not lock.locked()
 

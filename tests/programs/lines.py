@@ -39,11 +39,11 @@ def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
     def start(numbers: range) -> list[threading.Thread]:
         started = []
         for number in numbers:
-            before = len(lock._queue.waiters)
+            before = len(lock._wait_queue.waiters)
             thread = threading.Thread(target=use, args=(number,))
             thread.start()
             started.append(thread)
-            eventually(lambda before=before: len(lock._queue.waiters) > before)  # type: ignore[misc]
+            eventually(lambda before=before: len(lock._wait_queue.waiters) > before)  # type: ignore[misc]
         return started
 
     threads = start(range(4))
@@ -51,7 +51,7 @@ def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
     input()
 
     def child() -> bool:
-        queue = lock._queue
+        queue = lock._wait_queue
         assert not queue.waiters
         assert queue.lease is None
         assert queue.known_first is None
@@ -72,7 +72,7 @@ def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
     for thread in threads:
         thread.join()
     assert served == [0, 1, 2, 3]
-    assert not lock._queue.waiters
+    assert not lock._wait_queue.waiters
     redbolt.close()
 
 
@@ -158,7 +158,7 @@ def interrupted(
     stop.set()
     for thread in threads:
         thread.join()
-    queue = lock._queue
+    queue = lock._wait_queue
     if queue.waiters:
         wrong.append(f"{len(queue.waiters)} are left in line")
     if queue.is_held_here():

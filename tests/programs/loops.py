@@ -58,7 +58,7 @@ def end(urls: list[str], engine_kind: str, loop_kind: str, how: str) -> None:
         while not await waiting.locked():
             await asyncio.sleep(0.001)
         tasks.append(asyncio.create_task(wait()))
-        while not waiting._queue.waiters:
+        while not waiting._wait_queue.waiters:
             await asyncio.sleep(0.001)
         await asyncio.sleep(0.01)
         _say("held")
@@ -147,7 +147,7 @@ def fork(urls: list[str], engine_kind: str, loop_kind: str) -> dict[str, Any]:
         held = lock(urls, engine_kind, "held")
         assert await held.acquire()
         waiting = asyncio.create_task(lock(urls, engine_kind, "held").acquire())
-        while not held._queue.waiters:
+        while not held._wait_queue.waiters:
             await asyncio.sleep(0.001)
         in_flight = asyncio.create_task(lock(urls, engine_kind, "in flight").acquire())
         await asyncio.sleep(0)

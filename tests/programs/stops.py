@@ -114,7 +114,7 @@ def at_another_hour(urls: list[str], engine_kind: str, path: str) -> None:
         ]
         for thread in threads:
             thread.start()
-        eventually(lambda rivals=rivals: rivals._queue.waiters)  # type: ignore[misc]
+        eventually(lambda rivals=rivals: rivals._wait_queue.waiters)  # type: ignore[misc]
         wall, left, count, before = time.time(), lock.left(), renewal.renewed, time.monotonic()
         shift[:] = struct.pack("=q", hours * 3600)
         moved = abs(time.time() - wall)

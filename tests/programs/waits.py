@@ -142,7 +142,7 @@ def contend(
     urls: list[str], engine_kind: str, threads: int, seconds: float, waiting: str | None
 ) -> dict[str, Any]:
     """Several threads increment a number on the first server repeatedly. Returns how often each one did."""
-    queue = lock_on(urls, engine_kind)._queue
+    queue = lock_on(urls, engine_kind)._wait_queue
     served = [0] * threads
     client: Any = redis.Redis.from_url(urls[0])
     print("ready", flush=True)

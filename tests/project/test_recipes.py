@@ -128,7 +128,7 @@ def test_no_secret_is_ever_shown(valkey: LocalNode, caplog: pytest.LogCaptureFix
     client = own_client(valkey, **wrong)
     lock = Lock(client, "name")
     texts = [repr(lock), str(redbolt.engine(lock)), repr(lock.nodes), str(lock.nodes[0].dialer)]
-    texts += [lock.nodes[0].address, repr(lock._engine), repr(lock.__dict__)]
+    texts += [lock.nodes[0].address, repr(lock._lock_engine), repr(lock.__dict__)]
     with pytest.raises(LockError) as caught:
         lock.acquire(blocking=False)
     texts += [str(caught.value), repr(caught.value), repr(caught.value.causes), caplog.text]

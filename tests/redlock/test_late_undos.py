@@ -51,7 +51,7 @@ def test_a_late_undo_cannot_produce_two_holders(engine_kind, valkeys, proxies, c
     options = {"timeout": 30, "engine": engine_kind, "node_timeout": LIMIT * SLACK}
     lock = redbolt.RedLock([proxy.url for proxy in proxies], KEY, renew=how == "renewal", **options)
     lock.acquire()
-    retire_the_silent_connection(lock._engine, proxies, last, clock)
+    retire_the_silent_connection(lock._lock_engine, proxies, last, clock)
     raw(last, "SET", KEY, lease_of(lock).token, "PX", 30_000)  # as a renewal restores it
     if how == "renewal":
         clock(1.2)

@@ -52,7 +52,7 @@ def test_a_quorum_that_has_forgotten_grants_twice_or_not(
         first = field.lock(NAME, LEASE, quorum=5, **options)
         second = field.lock(NAME, LEASE, **options)
         eventually(lambda: granted(first), 3 * LEASE + 2, "all servers are old enough")
-        engine = (first.lock if isinstance(first, LoopThreadLock) else first)._engine
+        engine = (first.lock if isinstance(first, LoopThreadLock) else first)._lock_engine
         eventually(lambda: not engine.pending(first.lease.token), what="all servers have answered")
         for server in list(valkeys)[3:]:
             raw(server, "DEL", NAME)
@@ -113,7 +113,7 @@ def test_a_single_server_grants_again_when_its_grace_is_over(
         lock.release()
     lock.extend(5)
     waiting = InBackground(lambda: bool(lock.acquire()) and (lock.release() or True))
-    eventually(lambda: lock._queue.waiters)
+    eventually(lambda: lock._wait_queue.waiters)
     lock.release()
     assert waiting.result()
 
@@ -132,10 +132,10 @@ def test_a_lock_is_handed_on_by_a_young_server(engine_kind: str, valkeys: LocalN
     old.acquire()
     key = raw(server, "GET", NAME)
     young = redbolt.Lock(server.url, NAME, 10, engine=engine_kind, restart_grace=3600)
-    votes = young._engine.votes()
+    votes = young._lock_engine.votes()
     target = young._lock_spec
     arguments = (target.key, b"next", Settings(10_000, 1, 0, int(SLACK * 1e9), target.hand_off), (key,))
-    assert young._engine.attempt(votes, *arguments)
+    assert young._lock_engine.attempt(votes, *arguments)
     assert raw(server, "GET", NAME) == b"next"
 
 

@@ -168,7 +168,7 @@ def test_a_holder_that_is_killed(engine_kind: str, valkeys: LocalNodes, size: in
 
         waiting = threading.Thread(target=wait)
         waiting.start()
-        eventually(lambda: lock._queue.waiters)
+        eventually(lambda: lock._wait_queue.waiters)
         process.kill()
         killed = time.monotonic()
         waiting.join(10 * SLACK)

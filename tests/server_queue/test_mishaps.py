@@ -105,5 +105,5 @@ def test_a_redlock_leaves_the_queue_without_the_agent(rivals, monkeypatch):
     """A process that ends by os._exit gives the agent no time to send an undo."""
     rivals.lock_type = "RedLock"
     holder = rivals.holder()
-    monkeypatch.setattr(type(holder.lock._engine), "undo", lambda *arguments: None)
+    monkeypatch.setattr(type(holder.lock._lock_engine), "undo", lambda *arguments: None)
     rivals.serve(holder)

@@ -95,7 +95,7 @@ def test_each_type_of_lock(engine_kind: str, what: str, cluster: LocalCluster) -
         assert not InBackground(lambda: make(r).acquire(blocking=False)).result()
         waiting = InBackground(use)
         if what not in ("several locks", "fair lock"):
-            eventually(lambda: lock._queue.waiters)
+            eventually(lambda: lock._wait_queue.waiters)
     assert waiting.result()
 
 
@@ -326,7 +326,7 @@ def test_a_lease_whose_slot_moves(engine_kind: str, cluster: LocalCluster) -> No
 
     with lock:
         waiting = InBackground(use)
-        eventually(lambda: lock._queue.waiters)
+        eventually(lambda: lock._wait_queue.waiters)
         is_renewed()
         move.begin()
         is_renewed()
@@ -342,7 +342,7 @@ def test_a_lease_whose_slot_moves(engine_kind: str, cluster: LocalCluster) -> No
 def test_close_ends_the_thread_that_looks_after_leases(engine_kind: str, cluster: LocalCluster) -> None:
     lock = Lock(cluster.url, f"closed {engine_kind}", 600, renew=True, engine=engine_kind)
     assert lock.acquire()
-    known = lock._engine._cluster
+    known = lock._lock_engine._cluster
     known.refresh()
     thread = known._renewing
     redbolt.close()

@@ -48,7 +48,7 @@ def test_locks_with_an_address_resolver_share_their_connections() -> None:
     node = Node.from_client(given)
     assert node == Node.from_client(given)
     assert node.discovery.remap(("b", 2)) == ("b.example.org", 3)
-    assert Lock(given, "name")._engine is Lock(given, "name")._engine
+    assert Lock(given, "name")._lock_engine is Lock(given, "name")._lock_engine
 
 
 def test_what_valkey_glide_cannot_give() -> None:

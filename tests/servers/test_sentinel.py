@@ -374,7 +374,7 @@ def test_waiters_of_a_lock_with_replicas(engine_kind: str, group: LocalSentinels
 
     with locks[0]:
         others = [InBackground(lambda lock=lock: use(lock)) for lock in locks[1:]]
-        eventually(lambda: len(locks[0]._queue.waiters) == 2)
+        eventually(lambda: len(locks[0]._wait_queue.waiters) == 2)
     for other in others:
         other.result()
     assert None not in tokens

@@ -46,7 +46,7 @@ def heirs(database):
 )
 def test_usual_spellings_of_a_url(url, shown):
     lock = pickle.loads(pickle.dumps(redbolt.connect(url, prefix="shop:").lock("job")))
-    assert (repr(lock), lock._key) == (f"<Lock 'job' on {shown}>", b"shop:job")
+    assert (repr(lock), lock._server_key) == (f"<Lock 'job' on {shown}>", b"shop:job")
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_the_table_and_the_rights_of_the_manual_suffice_and_a_lack_is_named(data
     for _ in range(2):
         with lock:
             assert lock.owned()
-    statement = lock._backend.statements.create
+    statement = lock._session_backend.statements.create
     assert "".join(create.split()) == "".join(statement.split())
     with pytest.raises(SetupError, match=r"password") as caught:
         Lock(database.url_of("app:hunter2"), "job").acquire()
@@ -172,7 +172,7 @@ def test_unused_connections_are_closed_so_that_a_test_database_can_be_dropped(da
 
 def test_a_renewal_that_is_due_does_not_race_the_release(database):
     with Lock(database.url, "job") as lock:
-        lease = lock._grant()
+        lease = lock._last_grant()
     lease.due_ns = 0  # as the thread sees it, if it has listed the lease before the release
     database.admin("UPDATE redbolt_locks SET token = %s", lease.token)
     lease.tend()
@@ -232,7 +232,9 @@ def test_waiting_threads_share_two_connections_and_enter_in_order(database):
     with ThreadPoolExecutor(30) as pool, Lock(database.url, "job") as lock:
         for number in range(30):
             pool.submit(wait, number)
-            eventually(lambda number=number: sum(map(len, lock._backend.database.lines.values())) > number)
+            eventually(
+                lambda number=number: sum(map(len, lock._session_backend.database.lines.values())) > number
+            )
         eventually(lambda: len(database.sessions()) <= 2)
     assert entered == list(range(30))
 

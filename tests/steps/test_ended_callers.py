@@ -148,7 +148,7 @@ def test_a_transaction_that_times_out_leaves_another_lease_of_its_task_alone(val
         lock = redbolt.asyncio.Lock(valkey.url, "name")
         raw(valkey, "SET", "name", "another holder")
         acquiring = asyncio.ensure_future(lock.acquire())
-        while not lock._queue.waiters:
+        while not lock._wait_queue.waiters:
             await asyncio.sleep(0.001)
         asyncio.get_running_loop().call_soon(raw, valkey, "DEL", "name")
         with pytest.raises(LockTimeout):

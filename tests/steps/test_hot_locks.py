@@ -21,7 +21,7 @@ class Rival:
         self.server, self.name, self.keys = server, name, keys_of_queue(name.encode())
         raw(server, "SET", name, "rival", "PX", 60_000)
         raw(server, "ZADD", self.keys[0], 1, "rival")
-        redbolt.Lock(server.url, name, engine=engine)._queue.note_rivals(now_ns())
+        redbolt.Lock(server.url, name, engine=engine)._wait_queue.note_rivals(now_ns())
 
     def release_when_waited_for(self):
         def release():
@@ -101,7 +101,7 @@ def test_another_thread_waits_for_it(valkey, rival):
 
     rival.release_when_waited_for()
     with redbolt.Lock(valkey.url, rival.name) as lock:
-        queue = lock._queue
+        queue = lock._wait_queue
         following = InBackground(follow)
         eventually(lambda: queue.waiters)
         assert lock.held

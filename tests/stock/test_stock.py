@@ -310,7 +310,7 @@ def test_from_connect(valkey):
     assert servers.rate_limiter("sms", "1/h").acquire()
     assert not servers.rate_limiter("sms", "1/h").acquire()
     assert raw(valkey, "EXISTS", "shop:stock:chair", "shop:changes", "shop:sms") == 3
-    raw(valkey, "SET", servers.lock("lock:chair")._key, "token")
+    raw(valkey, "SET", servers.lock("lock:chair")._server_key, "token")
     with pytest.raises(redbolt.LockTimeout):
         stock.take({"chair": 1})
 

@@ -157,7 +157,7 @@ def test_old_code_stays_exact(new_stock, client, kind):
 def test_calls_do_not_wait_for_one_another(new_stock, valkey, cart):
     """Else, once one has had to wait, all would go on at the speed of the lock."""
     stock = new_stock(lock="lock:{article}", blocking_timeout=0)
-    with redbolt.MultiLock(*stock._locks([f"lock:{article}" for article in cart])):
+    with redbolt.MultiLock(*stock._article_locks([f"lock:{article}" for article in cart])):
         assert raw(valkey, "EXISTS", "lock:chair")
         assert InBackground(lambda: stock.add(cart)).result() == cart
 

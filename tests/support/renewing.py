@@ -47,7 +47,7 @@ def lease_of(lock: AnyLock) -> Lease:
 
 def all_answered(lock: AnyLock) -> None:
     """Wait for nodes that are slower than the quorum: after a jump of the clock they would be left out."""
-    settled(lock._engine, lease_of(lock).value)
+    settled(lock._lock_engine, lease_of(lock).value)
 
 
 def count(lock: AnyLock | Lease) -> int:

@@ -91,7 +91,7 @@ def lease_of(lock: AnyLock | AnyThreadLock) -> Lease:
 async def all_answered(lock: AnyLock) -> None:
     """Wait for nodes that are slower than the quorum: after a jump of the clock they would be left out."""
     token = lease_of(lock).value
-    await soon(lambda: not lock._engine.pending(token), what="all nodes have answered")
+    await soon(lambda: not lock._lock_engine.pending(token), what="all nodes have answered")
 
 
 async def delete(deployment: Tasks) -> None:
@@ -142,7 +142,7 @@ class Hand:
 
     async def in_line(self, place: int = 1) -> None:
         """Wait until the lock's queue has ``place`` waiters."""
-        queue = self.lock._queue
+        queue = self.lock._wait_queue
         await soon(lambda: len(queue.waiters) >= place, what=f"{place} stand in line")
 
     def let_go(self) -> Task[bool]:

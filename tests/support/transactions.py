@@ -142,7 +142,7 @@ class Queued:
     @property
     def waiting(self) -> int:
         """How many wait for their turn."""
-        return len(self._first._queue.waiters)
+        return len(self._first._wait_queue.waiters)
 
     def add(self, block: Any, **options: Any) -> InBackground[None]:
         """Start a transaction, and wait until it stands in line, if the lock is taken."""

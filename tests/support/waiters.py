@@ -54,7 +54,7 @@ class Waiters:
 
     def __init__(self, make: Callable[..., AnyLock]) -> None:
         self._make = make
-        self.queue = make()._queue
+        self.queue = make()._wait_queue
         self.served: list[int] = []
         self.threads: list[InBackground[bool]] = []
 

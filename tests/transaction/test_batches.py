@@ -254,7 +254,7 @@ def test_a_caller_that_has_left_before_its_function_began_is_not_written(queue, 
     monkeypatch.setattr(Run, "_execute", execute_late)
     with queue.first():
         holder, leaving = queue.update(lambda tx: tx.set("first", 1)), queue.update(late)
-        waiters = list(queue.data.lock()._queue.waiters)
+        waiters = list(queue.data.lock()._wait_queue.waiters)
     holder.result()
     with pytest.raises(TimeLimit):
         leaving.result()

@@ -129,13 +129,13 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
         def ahead() -> None:
             with first.transaction(data_of(name)) as tx:
                 inside.set()
-                line = first._queue
+                line = first._wait_queue
                 eventually(lambda: len(line.waiters) >= 3 or over.is_set(), 20)
                 tx[data_of(name)] = int(tx[data_of(name)] or 0) + 1
 
         def behind() -> None:
             inside.wait()
-            line = first._queue
+            line = first._wait_queue
             eventually(lambda: line.waiters or over.is_set(), 20)
             add(threads.lock(name, **options), data_of(name))
 
@@ -202,7 +202,7 @@ def test_an_interrupt_in_an_update_that_follows(threads, ahead):
     def follow(name, call):
         threads.ask("DEL", "n")
         holder, other, over = threads.lock(name), threads.lock(name), threading.Event()
-        waiters = holder._queue.waiters
+        waiters = holder._wait_queue.waiters
 
         def hold():
             with holder:

@@ -65,7 +65,7 @@ def test_it_waits_for_another_process(data: Data) -> None:
     add.keys = ("number",)  # type: ignore[attr-defined]
     lock = Data("threads", data.engine_kind, data.server, data.lock_type).lock()
     adding = [InBackground(lambda: _add(lock))]
-    eventually(lambda: lock._queue.waiters, what="it waits")
+    eventually(lambda: lock._wait_queue.waiters, what="it waits")
     adding += [queue.add(add) for _ in range(3)]
     data.ask("DEL", NAME)
     data.ask("PUBLISH", f"redisson_lock__channel:{{{NAME}}}", 0)
@@ -139,7 +139,7 @@ def test_a_renewed_lease(data: Data, clock: Callable[[float], None]) -> None:
 
     with locks[0].transaction("key") as tx:
         following = InBackground(follow)
-        line = locks[0]._queue
+        line = locks[0]._wait_queue
         eventually(lambda: line.waiters, what="it stands in line")
         length = life(data.server, NAME.encode())
         data.ask("PEXPIRE", NAME, 5000)
@@ -181,7 +181,7 @@ def test_nobody_follows_under_a_lost_lease(data: Data, clock: Callable[[float], 
         following = []
         for number, block in enumerate((second, third), 1):
             following.append(InBackground(block))
-            line = locks[0]._queue
+            line = locks[0]._wait_queue
             eventually(lambda number=number, line=line: len(line.waiters) == number, what="it stands in line")
         tx["key"] = "first"
     assert inside.wait(20)

@@ -104,7 +104,7 @@ def test_a_burst_survives_a_blocked_loop(engine_kind: str, valkey, clock, commit
     )
 
     async def main() -> set[int]:
-        engine = loop_engine(data.lock()._engine)
+        engine = loop_engine(data.lock()._lock_engine)
         await engine.round(engine.votes(), EXISTS, b"data", (), 1, 20 * 10**9)
         all_votes = [engine.votes(reads, 1) for _ in range(300)]
         futures = [engine.round(votes, EXISTS, b"data", (), 1, 20 * 10**9) for votes in all_votes]

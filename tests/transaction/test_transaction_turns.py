@@ -156,7 +156,7 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
         lock = threads.lock()
         with lock.transaction("key"):
             task = loop.create_task(use())
-            loop.run_until_complete(until(lambda: lock._queue.waiters))
+            loop.run_until_complete(until(lambda: lock._wait_queue.waiters))
             loop.close()
     else:
         task = loop.create_task(use())
@@ -188,7 +188,7 @@ def test_an_event_loop_that_was_closed_while_it_handed_off(engine_kind, lock_typ
     async def use() -> None:
         async with data.lock(timeout=2).transaction("key") as tx:
             inside.set()
-            while not lock._queue.waiters:
+            while not lock._wait_queue.waiters:
                 await asyncio.sleep(0)
             tx["key"] = 1
             loop.stop()

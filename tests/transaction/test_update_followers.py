@@ -69,7 +69,7 @@ async def test_the_next_block_does_not_wait_for_the_code_behind_a_block(data):
 
     async with data.block() as tx:
         both = asyncio.gather(buy("a"), buy("b"))
-        while len(tx.lease.lock._queue.waiters) < 2:
+        while len(tx.lease.lock._wait_queue.waiters) < 2:
             await asyncio.sleep(0)
     await both
     assert order[2:] == [f"after {name}" for name in order[:2]]

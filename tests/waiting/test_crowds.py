@@ -143,7 +143,7 @@ def test_a_burst_in_an_outage_is_not_searched_for_each_fault(engine_kind, valkey
         valkey.pause()
         try:
             everybody = asyncio.gather(*[use() for _ in range(300)])
-            await soon(lambda: len(lock._queue.waiters) == 300 and looks)
+            await soon(lambda: len(lock._wait_queue.waiters) == 300 and looks)
         finally:
             valkey.resume()
         await everybody

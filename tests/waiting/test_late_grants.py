@@ -25,7 +25,7 @@ async def hand_off_to(lock, call):
     """Start a task, and hand it the lock. It has not run again when this returns."""
     async with lock:
         task = asyncio.create_task(call)
-        while not lock._queue.waiters:
+        while not lock._wait_queue.waiters:
             await asyncio.sleep(0)
     return task
 
@@ -44,7 +44,7 @@ def test_a_task_waits_again_if_another_client_has_taken_its_expired_lease(engine
         task = await hand_off_to(lock, block())
         clock(BEYOND_A_LEASE)
         raw(valkey, "SET", "name", "another client")
-        while not (task.done() or lock._queue.last_votes):
+        while not (task.done() or lock._wait_queue.last_votes):
             await asyncio.sleep(0)
 
         assert not task.done()

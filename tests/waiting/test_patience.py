@@ -97,7 +97,7 @@ def test_one_outage_after_the_other(cut: Cut) -> None:
         before = looks()
         cut.heal()
         eventually(lambda before=before: looks() > before, what="it listens again")  # type: ignore[misc]
-        eventually(lambda: lock._queue.outage is None, what="the reply has arrived")
+        eventually(lambda: lock._wait_queue.outage is None, what="the reply has arrived")
     cut.free()
     granted, _ = waiting.ended()
     with check_of_time():

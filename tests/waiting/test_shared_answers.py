@@ -27,7 +27,7 @@ class Scene:
     """Waiters for one key that have a channel each, as those of a `FairLock` have."""
 
     def __init__(self, lock):
-        self._engine, self._spec = lock._engine, lock._lock_spec
+        self._engine, self._spec = lock._lock_engine, lock._lock_spec
         self._board = UnconnectedBoard(self._engine, "channel", {})
         self._watches = []
 

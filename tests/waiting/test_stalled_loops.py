@@ -50,7 +50,7 @@ def tasks_of_a_blocked_loop(lock, background):
 
     with closing(LoopThread()) as loop:
         tasks = background.submit(loop.do, visits())
-        eventually(lambda: len(lock._queue.waiters) == 3)
+        eventually(lambda: len(lock._wait_queue.waiters) == 3)
         loop.soon(block)
         try:
             assert is_blocked.wait(LIMIT)
@@ -107,7 +107,7 @@ def test_the_next_waiter_looks_out_when_one_has_given_up(valkey, task_lock, back
 
 def test_a_task_of_a_loop_that_runs_keeps_its_place(valkey, thread_lock, task_lock, background, clock):
     raw(valkey, "SET", "name", "another client", "PX", 30_000)
-    queue = task_lock._queue
+    queue = task_lock._wait_queue
 
     with closing(LoopThread()) as loop:
         task = background.submit(loop.do, visit(task_lock))

@@ -461,7 +461,7 @@ def test_each_waiter_has_its_own_deadline(deployment: Deployment) -> None:
         late.append(outcome.took - limit)
     with check_of_time():
         assert min(late) < 0.05 * SLACK  # the machine does not stall every time
-    assert not deployment.lock()._queue.waiters
+    assert not deployment.lock()._wait_queue.waiters
 
 
 @each_way

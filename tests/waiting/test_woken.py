@@ -72,7 +72,7 @@ async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
         looks, lock = deployment.looks(), deployment.lock(timeout=LEASE, local_queue=line)
         waiting.append(asyncio.create_task(take_and_release(lock)))
         await (deployment.hears(looks) if not line or len(waiting) == 1 else asyncio.sleep(0))
-    with cancelled_when_granted(waiting[0], lock._engine) as hit:
+    with cancelled_when_granted(waiting[0], lock._lock_engine) as hit:
         deployment.free()
         _, late = await asyncio.wait(waiting, timeout=SOON)
     for task in late:
@@ -120,7 +120,7 @@ def taken(request: pytest.FixtureRequest, deployment: Tasks) -> Iterator[Tasks]:
         deployment.take(name=name)
         lock = deployment.thread_lock(name)
         others.append(InBackground(lambda lock=lock: lock.acquire() and lock.release()))  # type: ignore[misc]
-        eventually(lambda lock=lock: lock._queue.waiters and lock._queue.waiters[0].listener)  # type: ignore[misc]
+        eventually(lambda lock=lock: lock._wait_queue.waiters and lock._wait_queue.waiters[0].listener)  # type: ignore[misc]
     deployment.take()
     yield deployment
     for name in names:

@@ -20,7 +20,7 @@ def run(lock, clock, seconds=0.1):
         with lock:
             clock(seconds)
     with check_of_time():
-        assert lock._queue.yields_until_ns
+        assert lock._wait_queue.yields_until_ns
 
 
 @pytest.mark.timing
@@ -41,7 +41,7 @@ def test_a_yield_does_not_use_up_the_time_of_a_waiter(engine_kind, valkey, clock
     """Not even that of one behind the first."""
     new = partial(redbolt.Lock, valkey.url, "name", 600, engine=engine_kind)
     run(lock := new(), clock)
-    lock._queue.yields_until_ns = now_ns() + 100 * 10**9
+    lock._wait_queue.yields_until_ns = now_ns() + 100 * 10**9
     line = Waiters(new)
     line.join(0)
     line.join(1, blocking_timeout=20)
@@ -52,7 +52,7 @@ def test_a_yield_does_not_use_up_the_time_of_a_waiter(engine_kind, valkey, clock
 def test_a_free_lock_is_acquired_although_the_node_of_the_queue_is_silent(engine_kind, valkeys, clock):
     lock = redbolt.RedLock([node.url for node in valkeys], "name", 60, node_timeout=0.3, engine=engine_kind)
     run(lock, clock, 0.002)
-    silent = valkeys[lock._queue.order[0]]
+    silent = valkeys[lock._wait_queue.order[0]]
     silent.pause()
     try:
         assert lock.acquire(blocking_timeout=0.05)
@@ -77,7 +77,7 @@ def test_holders_of_a_semaphore_that_overlap_do_not_yield(engine_kind, valkey, c
     for _ in range(2 * RUN_TURNS):
         with one, other:
             clock(0.1)
-    assert not one._queue.yields_until_ns
+    assert not one._wait_queue.yields_until_ns
 
 
 @pytest.mark.slow
@@ -89,5 +89,5 @@ def test_a_run_outlasts_many_other_names(engine_kind, valkey, clock):
             for number in range(50):
                 with redbolt.Lock(valkey.url, f"{turn}:{number}", 60, engine=engine_kind):
                     pass
-    assert lock._queue.yields_until_ns
-    assert len(lock._profile.table.runs) <= MOST_RUNS
+    assert lock._wait_queue.yields_until_ns
+    assert len(lock._lock_profile.table.runs) <= MOST_RUNS

@@ -412,7 +412,7 @@ def test_a_question_is_answered_after_a_restart() -> None:
         assert not lock.locked()
         servers.pause()
         questions = [InBackground(question) for question in (lock.locked, lock.holder)]
-        sent = lock._session._client._pending
+        sent = lock._shared_session._client._pending
         eventually(lambda: sum(type(request).__name__ == "GetChildren" for request, *_ in list(sent)) >= 2)
         servers.kill()
         servers.start()

@@ -53,7 +53,7 @@ def test_a_busy_holder_with_a_long_timeout_leaves_a_silent_server(server):
     with FaultProxy((server.host, server.port)) as one, FaultProxy((server.host, server.port)) as two:
         servers = zookeeper.connect(f"zk://127.0.0.1:{one.port},127.0.0.1:{two.port}", timeout=600)
         with check_of_time(LockLost), servers.lock("long") as lock, ThreadPoolExecutor(20) as pool:
-            (one if lock._session._server[-1] == one.port else two).hold()
+            (one if lock._shared_session._server[-1] == one.port else two).hold()
             for _ in range(20):  # for longer than the session that was granted
                 pool.submit(lock.locked)  # kazoo sends no ping while there are requests
                 assert not lock.lost.wait(0.2)

@@ -86,7 +86,7 @@ def test_heartbeats_need_no_right_and_a_release_is_no_loss(zookeepers, operator)
         with redbolt.zookeeper.Lock(zookeepers.url, "job", SESSION) as lock:
             lost = lock.lost
             assert not lost.wait(1.2 * SESSION)
-        eventually(lambda: not lock._session._watched)
+        eventually(lambda: not lock._shared_session._watched)
         assert not lost.is_set()
     finally:
         operator.set_acls("/", OPEN_ACL_UNSAFE)

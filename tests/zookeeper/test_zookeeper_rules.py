@@ -96,7 +96,7 @@ def test_watchers_and_folders_do_not_pile_up(url, operator):
     with zookeeper.Lock(url, "job") as lock:
         for _ in range(10):
             assert not zookeeper.Lock(url, "job").acquire(blocking_timeout=0.03)
-        assert sum(map(len, lock._session._client._data_watchers.values())) <= 2
+        assert sum(map(len, lock._shared_session._client._data_watchers.values())) <= 2
     for number in range(70):
         with zookeeper.Lock(url, f"order:{number}"):
             pass

@@ -36,10 +36,10 @@ def reason(target: Any, error: Exception) -> str:
 def find(target: Any, key: bytes) -> Held:
     """Ask who holds a lock. Its token is the name of the entry, which is unique in any library."""
     lock = _lock(target, key)
-    held = Held(shown(lock._key), lock._hosts)
+    held = Held(shown(lock._server_key), lock._hosts)
     try:
-        entries = lock._backend.entries()
-        held.rests_until, held.next_run, held.last_run = times_of(lock._backend.read_record())
+        entries = lock._session_backend.entries()
+        held.rests_until, held.next_run, held.last_run = times_of(lock._session_backend.read_record())
     except LockError as error:
         held.error = str(error)
         return held
@@ -60,7 +60,7 @@ def _holders(entries: list[Entry]) -> list[Entry]:
 
 def matching(target: Any, pattern: bytes) -> Iterator[Held]:
     """The held locks whose names match a pattern."""
-    for name in _lock(target, "any")._backend.names():
+    for name in _lock(target, "any")._session_backend.names():
         if fnmatchcase(name, pattern):
             held = find(target, name)
             if held.kind or held.error:
@@ -69,7 +69,7 @@ def matching(target: Any, pattern: bytes) -> Iterator[Held]:
 
 def evict(url: str, name: str | bytes, held: Held) -> bool:
     """Release a lock, if it still has this holder."""
-    backend = _lock(url, name)._backend
+    backend = _lock(url, name)._session_backend
     entries = backend.entries()
     if not entries or entries[0].name != held.token:
         return False
@@ -80,7 +80,7 @@ def evict(url: str, name: str | bytes, held: Held) -> bool:
 
 def reset_job(target: Any, key: bytes) -> bool:
     """Clear the record of a job. Returns whether there was one."""
-    backend = _lock(target, key)._backend
+    backend = _lock(target, key)._session_backend
     if record := backend.read_record():
         backend.clear_record()
     return bool(record)
@@ -94,4 +94,4 @@ def examine(url: str) -> dict[str, Any]:
             pass
     except LockError as error:
         problems.append(f"locks do not work: {error}")
-    return {"node": lock._hosts, "version": lock._product, "problems": problems, "hints": []}
+    return {"node": lock._hosts, "version": lock._product_name, "problems": problems, "hints": []}

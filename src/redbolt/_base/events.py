@@ -112,7 +112,7 @@ Event.__module__ = Call.__module__ = "redbolt.monitoring"  # their public names,
 class Source(Protocol):
     """A lock that reports events, on any backend."""
 
-    _key: bytes
+    _server_key: bytes
 
     def _node_faults(self) -> dict[str, str]:
         """A new dict of the servers that are known to be unavailable, and why. Sends nothing."""
@@ -130,7 +130,7 @@ def report(
     seconds, faults = ((ended_ns or now_ns()) - began_ns) / 1e9, lock._node_faults()
     if causes:
         faults.update(causes)
-    name = lock._key.decode("utf-8", "backslashreplace")
+    name = lock._server_key.decode("utf-8", "backslashreplace")
     # Event(...) would be a further Python call.
     event = tuple.__new__(Event, (what, name, type(lock).__name__, seconds, renewals, faults, lock))
     notify(observers, event)

@@ -28,7 +28,7 @@ class MultiLockBase(Generic[L]):
 
     __slots__ = ("__weakref__", "blocking", "blocking_timeout", "locks")
 
-    _of: type[L]
+    _member_type: type[L]
 
     @constructor_of("MultiLock")
     def __init__(
@@ -48,7 +48,7 @@ class MultiLockBase(Generic[L]):
                     "each member must be a lock of the module of this MultiLock, not a string: for names, use"
                     ' connect(url).multi_lock("a", "b")'
                 )
-            if not isinstance(lock, self._of):
+            if not isinstance(lock, self._member_type):
                 raise TypeError(f"each member must be a lock of the module of this MultiLock, not {lock!r}")
         by_id = dict(zip(map(self._lock_id, given), given, strict=True))
         if len(by_id) < len(given):
@@ -83,7 +83,7 @@ class MultiLockBase(Generic[L]):
         names = ", ".join(map(quoted, keys))
         return errors.LockTimeout(f"the locks {names} were not acquired together in the time given", keys[0])
 
-    def _limits(self, blocking: bool | None, timeout: Seconds | None) -> tuple[bool, float | None]:
+    def _wait_limits(self, blocking: bool | None, timeout: Seconds | None) -> tuple[bool, float | None]:
         return waiting_limits(self, blocking, timeout)
 
 

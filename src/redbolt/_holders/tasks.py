@@ -83,7 +83,7 @@ def awaiting(lock: Any, task: object = None) -> tuple[Caller, LoopEngine]:
     also notices a fork, and that threads have become greenlets.
     """
     lock._lock_steps.check_process()
-    running, sender = task_and_engine(lock._engine)
+    running, sender = task_and_engine(lock._lock_engine)
     if running is None:
         raise RuntimeError(NO_TASK)
     return caller_of(task or running), sender

@@ -52,9 +52,9 @@ def _reading(lock: SyncLock | AsyncLock, engine: Sender) -> Generator[Step, Any,
     """The record, in one round trip and without acquiring the lock. None also after a fault or a redirection:
     the transaction that follows waits for the server, or reports the cause.
     """
-    key = record_key(lock._key)
+    key = record_key(lock._server_key)
     votes = engine.votes(pack_command((b"GET", key)), 1)
-    yield Round(votes, EXISTS, key, (), 1, lock._profile.options.node_timeout_ns)
+    yield Round(votes, EXISTS, key, (), 1, lock._lock_profile.options.node_timeout_ns)
     return _record_in(votes)
 
 
@@ -65,10 +65,10 @@ def _record_in(votes: Votes) -> bytes | None:
 
 def run_once(lock: SyncLock, produce: Callable[[], bytes], keep: float) -> bytes:
     """Return the record. If there is none under the lock either, produce it and store it for ``keep``."""
-    engine = lock._engine
+    engine = lock._lock_engine
     if record := run(_reading(lock, engine), engine):
         return record
-    key, tx = record_key(lock._key), None
+    key, tx = record_key(lock._server_key), None
     try:
         with lock.transaction(key, decode=False) as tx:
             record = tx[key]
@@ -83,10 +83,10 @@ def run_once(lock: SyncLock, produce: Callable[[], bytes], keep: float) -> bytes
 
 async def run_once_async(lock: AsyncLock, produce: Callable[[], Awaitable[bytes]], keep: float) -> bytes:
     """As `run_once`, for tasks. Once the record is produced, a cancellation waits for the commit."""
-    engine = loop_engine(lock._engine)
+    engine = loop_engine(lock._lock_engine)
     if record := await run_async(_reading(lock, engine), engine):
         return record
-    key, tx = record_key(lock._key), None
+    key, tx = record_key(lock._server_key), None
     try:
         async with AsyncExitStack() as block:
             tx = await block.enter_async_context(lock.transaction(key, decode=False))

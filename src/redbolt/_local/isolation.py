@@ -103,17 +103,17 @@ class _Redirect:
 
     def _replacements(self, lock: Any) -> dict[str, Any]:
         own, new = vars(lock), dict[str, Any]()
-        if "_engine" in own:
-            nodes = tuple(Node(path=self._path, db=db) for db in range(len(lock._engine.nodes)))
-            new["_engine"] = engine = engine_for(nodes, lock._engine.kind)
+        if "_lock_engine" in own:
+            nodes = tuple(Node(path=self._path, db=db) for db in range(len(lock._lock_engine.nodes)))
+            new["_lock_engine"] = engine = engine_for(nodes, lock._lock_engine.kind)
             self._engines.add(engine)
         if isinstance(lock, LockBase):
             new |= {"_own_leases": {}, "_open_blocks": [], "_own_queue": _ABSENT, "_lock_steps": steps}
-            new["_profile"] = profile = copy.copy(lock._profile)
+            new["_lock_profile"] = profile = copy.copy(lock._lock_profile)
             profile.options = profile.options._replace(replicas=None)
             profile.spec = profile.spec._replace(confirmation=())
             profile.servers = servers_of(nodes)
-            profile.table = table_for(profile.servers, lock._layout.acquire)
+            profile.table = table_for(profile.servers, lock._lock_layout.acquire)
             if lock._reentry_name is not None:
                 new["_reentry_name"] = profile.servers, *lock._reentry_name[1:]
         elif isinstance(lock, Common):
@@ -134,7 +134,7 @@ def _existing_locks() -> list[Any]:
         kinds.extend(kind.__subclasses__())
     wanted = set(map(id, kinds))  # `isinstance` would evaluate lazy objects
     locks = [one for one in objects if id(type(one)) in wanted]
-    return [lock for lock in locks if ("local" if isinstance(lock, Common) else "_engine") in vars(lock)]
+    return [lock for lock in locks if ("local" if isinstance(lock, Common) else "_lock_engine") in vars(lock)]
 
 
 def _is_held(lock: Any) -> bool:

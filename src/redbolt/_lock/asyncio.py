@@ -52,11 +52,11 @@ class AsyncLock(LockBase, AsyncTransactions):
 
     _blocks_threads = False
 
-    def _calling(self) -> Caller:
+    def _current_caller(self) -> Caller:
         return caller_of(running_task())
 
     def _loss_of(self, lease: Lease | None) -> Lost:
-        return Lost(lease, self._engine)
+        return Lost(lease, self._lock_engine)
 
     @property
     def lost(self) -> Lost:
@@ -68,7 +68,7 @@ class AsyncLock(LockBase, AsyncTransactions):
             LockNotOwned: another task holds the lock. That task must read this property and pass the object
                 on.
         """
-        return Lost(self._lease_to_watch(), self._engine)
+        return Lost(self._lease_to_watch(), self._lock_engine)
 
     def acquire(
         self,
@@ -100,9 +100,9 @@ class AsyncLock(LockBase, AsyncTransactions):
 
         The source of the algorithm is https://redis.io/docs/latest/develop/use/patterns/distributed-locks/.
         """
-        return self._acquire(running_task(), sleep, blocking, blocking_timeout, token, **unknown)
+        return self._acquire_in_task(running_task(), sleep, blocking, blocking_timeout, token, **unknown)
 
-    async def _acquire(
+    async def _acquire_in_task(
         self,
         task: object,
         sleep: Seconds | None = None,
@@ -154,17 +154,21 @@ class AsyncLock(LockBase, AsyncTransactions):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time. It is safe to call again;
                 otherwise the key expires with its lease.
         """
-        return self._released(running_task())
+        return self._release_in_task(running_task())
 
-    async def _released(self, task: object) -> None:
+    async def _release_in_task(self, task: object) -> None:
         caller, engine = awaiting(self, task)
         await give(self, engine, lease_of_caller(self, caller))
 
-    def _do(self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any) -> Coroutine[Any, Any, T]:
+    def _run_operation(
+        self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any
+    ) -> Coroutine[Any, Any, T]:
         """Run an operation for the calling task."""
-        return self._done(running_task(), steps, *arguments)
+        return self._await_operation(running_task(), steps, *arguments)
 
-    async def _done(self, task: object, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any) -> T:
+    async def _await_operation(
+        self, task: object, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any
+    ) -> T:
         caller, engine = awaiting(self, task)
         return await run_async(steps(self, engine, caller, *arguments), engine)
 
@@ -187,7 +191,7 @@ class AsyncLock(LockBase, AsyncTransactions):
                 requested one, whichever is sooner.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        return self._do(extend, additional_time, replace_ttl)
+        return self._run_operation(extend, additional_time, replace_ttl)
 
     def reacquire(self) -> Coroutine[Any, Any, bool]:
         """Reset the remaining time of the lease to its full length; to be awaited.
@@ -198,7 +202,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         Raises:
             LockNotOwned, LockLost, NodesUnavailable: as in `extend`.
         """
-        return self._do(reacquire)
+        return self._run_operation(reacquire)
 
     async def locked(self) -> bool:
         """Ask the servers whether the lock is held, so that an attempt to acquire it would fail.
@@ -207,7 +211,7 @@ class AsyncLock(LockBase, AsyncTransactions):
             NodesUnavailable: too few nodes answered to decide.
         """
         self._check_named()
-        engine = loop_engine(self._engine)
+        engine = loop_engine(self._lock_engine)
         return await run_async(is_locked(self, engine), engine)
 
     async def holder(self) -> Holder | None:
@@ -218,7 +222,7 @@ class AsyncLock(LockBase, AsyncTransactions):
             TypeError: several may hold this type of lock, and the servers do not know them.
         """
         self._check_named()
-        engine = loop_engine(self._engine)
+        engine = loop_engine(self._lock_engine)
         return await run_async(find_holder(self, engine), engine)
 
     def owned(self) -> Coroutine[Any, Any, bool]:
@@ -227,7 +231,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         Raises:
             NodesUnavailable: too few nodes answered to decide.
         """
-        return self._do(is_owner)
+        return self._run_operation(is_owner)
 
     def guard(self) -> Guard:
         """Return a context manager that cancels its block when the lease is lost.
@@ -261,18 +265,18 @@ class AsyncLock(LockBase, AsyncTransactions):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        task, engine = task_and_engine(self._engine)
+        task, engine = task_and_engine(self._lock_engine)
         block = self._lock_steps.end_usual_block(self, caller_of(task))
         if block is None:
-            await self._exit(anchor_of_block(), error)
+            await self._exit_block(anchor_of_block(), error)
             return
         try:
             is_original = getattr(self.release, "__func__", None) is _RELEASE
-            await (give(self, engine, block.lease) if is_original else self._end(block))
+            await (give(self, engine, block.lease) if is_original else self._end_block(block))
         except LockError as problem:
             self._report_release_error(problem, error)
 
-    async def _exit(self, anchor: object, error: BaseException | None) -> None:
+    async def _exit_block(self, anchor: object, error: BaseException | None) -> None:
         """End the block of this anchor."""
         if running_task() is None:  # the task is being destroyed: nothing can be awaited
             block = block_of_destroyed_task(self, anchor)
@@ -281,16 +285,16 @@ class AsyncLock(LockBase, AsyncTransactions):
                 if block.lease is not None:
                     block.lease.abandon()
             return
-        caller = self._calling()
+        caller = self._current_caller()
         try:
-            await self._end(find_block(self, anchor, caller, lease_of(self, caller) is not None))
+            await self._end_block(find_block(self, anchor, caller, lease_of(self, caller) is not None))
         except LockError as problem:
             self._report_release_error(problem, error)
 
-    async def _end(self, block: Block | None) -> None:
-        """See `_ending`."""
-        give_lease = partial(give, self, loop_engine(self._engine))
-        await await_calls(self._ending(block, lambda: _result(self.release()), give_lease))
+    async def _end_block(self, block: Block | None) -> None:
+        """See `_end_calls`."""
+        give_lease = partial(give, self, loop_engine(self._lock_engine))
+        await await_calls(self._end_calls(block, lambda: _result(self.release()), give_lease))
 
 
 _ACQUIRE, _RELEASE = AsyncLock.acquire, AsyncLock.release
@@ -315,7 +319,7 @@ class Guard(BlockGuard[Lease]):
 
     async def _acquire(self) -> None:
         lock = await AsyncLock.__aenter__(self._lock)
-        block = find_block(lock, self._anchor, lock._calling(), True)  # the last one of the task
+        block = find_block(lock, self._anchor, lock._current_caller(), True)  # the last one of the task
         assert block is not None
         block.anchor = self._anchor
 
@@ -325,12 +329,12 @@ class Guard(BlockGuard[Lease]):
         return lease, self._lock._loss_of(lease)
 
     async def _exit(self, error: BaseException | None) -> None:
-        await self._lock._exit(self._anchor, error)
+        await self._lock._exit_block(self._anchor, error)
 
     async def _release_lost(self) -> None:
         lock = self._lock
         with suppress(LockError):
-            await lock._end(find_block(lock, self._anchor, lock._calling(), True))
+            await lock._end_block(find_block(lock, self._anchor, lock._current_caller(), True))
 
     def _error(self, reason: str) -> LockLost:
         return self._lock._lost_meanwhile(reason)

@@ -51,9 +51,9 @@ def unexpected(call: str, names: Iterable[str]) -> TypeError:
 
 class _Configurable(RedisLock, Protocol):
     sleep: float
-    _construct: ClassVar[Callable[..., None]]
+    _base_init: ClassVar[Callable[..., None]]
 
-    def _arguments(self) -> dict[str, Any]: ...
+    def _init_arguments(self) -> dict[str, Any]: ...
 
 
 def set_attribute(lock: _Configurable, name: str, value: object) -> None:
@@ -69,9 +69,9 @@ def set_attribute(lock: _Configurable, name: str, value: object) -> None:
     kind = type(lock)
     if name in ("lua_release", "lua_extend", "lua_reacquire") and kind.__module__.startswith("redbolt."):
         raise AttributeError(f"a {kind.__name__} has no attribute {name!r}, and would ignore it; {COMPAT}")
-    if name in _FIXED and "_engine" in vars(lock) and value != getattr(lock, name):
+    if name in _FIXED and "_lock_engine" in vars(lock) and value != getattr(lock, name):
         raise AttributeError(f"{name} of a {kind.__name__} cannot be changed: create another lock")
-    if name in _CHANGEABLE and hasattr(lock, "_engine"):  # else a derived class prepares its arguments
+    if name in _CHANGEABLE and hasattr(lock, "_lock_engine"):  # else a derived class prepares its arguments
         value = _checked(lock, name, value)
     object.__setattr__(lock, name, value)
 
@@ -112,7 +112,7 @@ def reduced(lock: _Configurable) -> tuple[Any, ...]:
     """
     if is_held_by_anybody(lock):
         raise TypeError(f"{lock!r} is held, and a copy would not be: release it first, or create a new lock")
-    given = lock._arguments()
+    given = lock._init_arguments()
     ours = vars(remade(type(lock), given, {})).keys() | {"_own_queue"}
     changed = {name: value for name, value in vars(lock).items() if name not in ours or name in _CHANGEABLE}
     return remade, (type(lock), given, changed)
@@ -121,7 +121,7 @@ def reduced(lock: _Configurable) -> tuple[Any, ...]:
 def remade(kind: type[_Configurable], given: Mapping[str, Any], changed: dict[str, Any]) -> _Configurable:
     """A lock created with these arguments and changed attributes."""
     lock = kind.__new__(kind)
-    lock._construct(**given)
+    lock._base_init(**given)
     for name, value in changed.items():
         object.__setattr__(lock, name, value)
     return lock

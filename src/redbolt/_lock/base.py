@@ -78,13 +78,13 @@ class LockBase(ABC):
     engine_choice: EngineChoice
     _layout_type: ClassVar[type[Layout]] = StringLayout
     _blocks_threads: ClassVar[bool]
-    _construct: ClassVar[Callable[..., None]]  # redbolt's constructor; a derived class may have another
+    _base_init: ClassVar[Callable[..., None]]  # redbolt's constructor; a derived class may have another
     _option_names: ClassVar[tuple[str, ...]] = OPTIONS
     # See `redbolt._operations.lock_object.RedisLock`.
-    _profile: Profile
-    _key: bytes
-    _engine: Engine
-    _layout: Layout
+    _lock_profile: Profile
+    _server_key: bytes
+    _lock_engine: Engine
+    _lock_layout: Layout
     _lock_steps: Any
     _lock_errors: Errors
     _lease_terms: Terms
@@ -141,16 +141,16 @@ class LockBase(ABC):
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)
 
-    _construct = __init__
+    _base_init = __init__
 
     def _set_up(self, nodes: tuple[Node, ...], name: str | bytes | None, options: tuple[Any, ...]) -> None:
         """Check the arguments of the constructor and set up the lock. Sends nothing."""
         key = self._key_of(options[_PREFIX], name)
         profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
         attributes = vars(self)
-        if "_profile" in attributes:  # the constructor runs again
+        if "_lock_profile" in attributes:  # the constructor runs again
             attributes.update(_own_queue=None, _on_lost=None)
-        attributes.update(profile.attributes, _profile=profile, name=name, _key=key)
+        attributes.update(profile.attributes, _lock_profile=profile, name=name, _server_key=key)
         attributes.update(_own_leases={}, _open_blocks=[])
         if profile.needs_name:
             self._apply_name()
@@ -172,15 +172,15 @@ class LockBase(ABC):
 
     def _apply_name(self) -> None:
         """Set up what a profile cannot share; see `Profile.needs_name`."""
-        profile, key, kind, attributes = self._profile, self._key, self._layout_type, vars(self)
+        profile, key, kind, attributes = self._lock_profile, self._server_key, self._layout_type, vars(self)
         if profile.checks_names:
             if self.name is not None:
                 check_key(profile.nodes, self.name, key)
-            attributes["_engine"] = profile.engine_for(key)
-            if is_of_slot(self._engine) and (kind.has_related_keys or profile.options.fence):
+            attributes["_lock_engine"] = profile.engine_for(key)
+            if is_of_slot(self._lock_engine) and (kind.has_related_keys or profile.options.fence):
                 check_braces(key)
         if kind is not StringLayout:
-            attributes["_layout"] = self._make_layout(key, self._engine.nodes)
+            attributes["_lock_layout"] = self._make_layout(key, self._lock_engine.nodes)
         if kind.is_reentrant:
             attributes["_reentry_name"] = profile.servers, key, kind.side
 
@@ -196,9 +196,9 @@ class LockBase(ABC):
             if self._reentry_name is not None:
                 attributes["_lease_terms"] = Terms(*self._lease_terms)
 
-    def _arguments(self) -> dict[str, Any]:
-        """The arguments with which `_construct` creates a copy."""
-        profile = self._profile
+    def _init_arguments(self) -> dict[str, Any]:
+        """The arguments with which `_base_init` creates a copy."""
+        profile = self._lock_profile
         return {**profile.given, "client": profile.nodes[0], "name": self.name, "on_lost": self._on_lost}
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
@@ -208,10 +208,10 @@ class LockBase(ABC):
     @property
     def _lock_spec(self) -> LockSpec:
         """The arguments of its attempts, for the operations."""
-        layout, profile = self._layout, self._profile
-        fence = related_key(layout.fence, self._key) if profile.options.fence else b""
+        layout, profile = self._lock_layout, self._lock_profile
+        fence = related_key(layout.fence, self._server_key) if profile.options.fence else b""
         return profile.spec._replace(
-            key=self._key,
+            key=self._server_key,
             extra=layout.extra,
             new_token=layout.new_token if layout.makes_tokens else None,
             channel=layout.channel,
@@ -221,25 +221,27 @@ class LockBase(ABC):
         )
 
     @property
-    def _queue(self) -> Queue:
+    def _wait_queue(self) -> Queue:
         """The waiters for this lock in this process. It lasts as long as an object that has used it."""
         queue = self._own_queue
         if queue is None:
-            queue = vars(self)["_own_queue"] = self._new_queue(self._profile.options.local_queue)
+            queue = vars(self)["_own_queue"] = self._new_queue(self._lock_profile.options.local_queue)
         return queue
 
     def _new_queue(self, is_shared: bool = False) -> Queue:
         """The queue of its name, or one for a single waiter."""
-        layout, engine = self._layout, self._engine
+        layout, engine = self._lock_layout, self._lock_engine
         kinds = (WriterQueue, ReaderQueue) if layout.side else (Queue, SharedQueue)
         kind = kinds[layout.is_shared]
-        queue = self._profile.table.queue_for(self._key, engine, kind) if is_shared else kind(engine)
-        if layout.patience_ms and self._profile.options.waiting is None and queue.method == "tracking":
+        queue = (
+            self._lock_profile.table.queue_for(self._server_key, engine, kind) if is_shared else kind(engine)
+        )
+        if layout.patience_ms and self._lock_profile.options.waiting is None and queue.method == "tracking":
             queue.method = Waiting("channel", "not waited yet")
         return queue
 
     @abstractmethod
-    def _calling(self) -> Caller:
+    def _current_caller(self) -> Caller:
         """The thread or task that is running."""
 
     @abstractmethod
@@ -254,28 +256,28 @@ class LockBase(ABC):
 
     def __repr__(self) -> str:
         nodes = ", ".join(node.address for node in self.nodes)
-        return f"<{type(self).__name__} {self._key!r} on {nodes}>"
+        return f"<{type(self).__name__} {self._server_key!r} on {nodes}>"
 
     # ---- local state: nothing is sent ----
 
     @property
     def nodes(self) -> tuple[Node, ...]:
         """The servers of the lock."""
-        return _as_own(self._engine.nodes, self._profile.nodes)
+        return _as_own(self._lock_engine.nodes, self._lock_profile.nodes)
 
     @property
     def lease(self) -> Lease | None:
         """The current lease (with ``thread_local``, that of the caller), even if it has expired. None if
         there is none.
         """
-        return lease_of_caller(self, self._calling())
+        return lease_of_caller(self, self._current_caller())
 
     @property
     def fence(self) -> int | None:
         """The fencing number of the current lease, which is higher than that of every holder before. None if
         there is no lease. The lock must have been created with ``fence=True``.
         """
-        if not self._profile.options.fence:
+        if not self._lock_profile.options.fence:
             raise AttributeError(f"this {type(self).__name__} has no fence: create it with fence=True")
         lease = self.lease
         return None if lease is None else lease.fence
@@ -286,7 +288,7 @@ class LockBase(ABC):
         "tracking" (the server reports changes of the key), "channel" (the release publishes a message) or
         "polling". The attribute ``reason`` says why.
         """
-        return self._queue.method
+        return self._wait_queue.method
 
     @property
     def held(self) -> bool:
@@ -312,22 +314,23 @@ class LockBase(ABC):
         Raises:
             LockNotOwned: another thread or task holds the lock. A loss would not be reported to the caller.
         """
-        caller = self._calling()
+        caller = self._current_caller()
         lease = lease_of_caller(self, caller)
         if lease is None and lease_of_others(self, caller) is not None:
             raise self._lock_errors.LockNotOwned(
-                f"lock {self._key!r} is held by another {caller.noun}: read lock.lost there, and pass it on",
-                self._key,
+                f"lock {self._server_key!r} is held by another {caller.noun}: read lock.lost there, and pass"
+                " it on",
+                self._server_key,
             )
         return lease
 
     def _node_faults(self) -> dict[str, str]:
-        away = self._engine.unavailable()
+        away = self._lock_engine.unavailable()
         if not away:
             return {}
         return {
             node.address: "it does not answer"
-            for bit, node in enumerate(self._engine.nodes)
+            for bit, node in enumerate(self._lock_engine.nodes)
             if away >> bit & 1
         }
 
@@ -344,7 +347,7 @@ class LockBase(ABC):
         """Check the arguments of one acquire. The settings of the lock replace omitted ones."""
         if unknown:
             raise unexpected("acquire()", unknown)
-        if not self._key:
+        if not self._server_key:
             raise ValueError(_NAMELESS)
         retry, timeout = self.retry, self.blocking_timeout
         if sleep is not None:
@@ -356,12 +359,12 @@ class LockBase(ABC):
         return AcquireOptions(retry, blocking, timeout, None if token is None else token_bytes(token))
 
     def _check_named(self) -> None:
-        if not self._key:
+        if not self._server_key:
             raise ValueError(_NAMELESS)
 
     def _check_transactions(self) -> None:
         """Raise TypeError if the lock has no transactions."""
-        if not self._layout.has_transactions:
+        if not self._lock_layout.has_transactions:
             raise TypeError(f"a {type(self).__name__} has no transactions: use a Lock or a ReentrantLock")
 
     def _hand_over(self, lease: Lease) -> None:
@@ -370,10 +373,12 @@ class LockBase(ABC):
     def _refused_by_mock(self, acquire: object) -> None:
         """Raise LockTimeout if `acquire` is a mock, so that no server is asked for a reason."""
         if not getattr(acquire, "__qualname__", "").endswith(".acquire"):
-            key = self._key
+            key = self._server_key
             raise self._lock_errors.LockTimeout(f"lock {key!r} was not acquired in the time given", key)
 
-    def _ending(self, block: Block | None, release: Callable[[], Any], give: Callable[[Any], Any]) -> Calls:
+    def _end_calls(
+        self, block: Block | None, release: Callable[[], Any], give: Callable[[Any], Any]
+    ) -> Calls:
         """End a block, and release what it owns; without one, what the caller holds. A lease goes to ``give``
         only if the method ``release``, which a derived class may extend, would not find it.
         """
@@ -392,7 +397,7 @@ class LockBase(ABC):
             guard_remaining(self, block.caller)
 
     def _lost_meanwhile(self, reason: str) -> LockLost:
-        key = self._key
+        key = self._server_key
         return self._lock_errors.LockLost(f"lock {key!r} was lost while its block ran: {reason}", key)
 
     def _report_release_error(self, problem: LockError, error: BaseException | None) -> None:
@@ -402,4 +407,4 @@ class LockBase(ABC):
         elif self.raise_on_release_error:
             raise problem
         else:
-            _log.warning("lock %s was not released cleanly: %s", quoted(self._key), problem)
+            _log.warning("lock %s was not released cleanly: %s", quoted(self._server_key), problem)

@@ -58,7 +58,7 @@ class CallReport:
             # The name of this event becomes a label, and the key of a limiter is often that of a user.
             events.notify(events.observers, Event("failed", type_name, type_name, seconds, 0, faults, lock))
 
-        name = lock._key.decode("utf-8", "backslashreplace")
+        name = lock._server_key.decode("utf-8", "backslashreplace")
         call = Call(self._call, outcome, name, type_name, seconds, faults, self._source)
         events.notify(events.call_observers, call)
 

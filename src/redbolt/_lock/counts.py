@@ -65,7 +65,7 @@ class CounterBase:
 
 def _passing_lease(lock: LockBase) -> Lease:
     """A lease for one call alone, whose caller has no other: nobody holds anything afterwards."""
-    caller = lock._calling()
+    caller = lock._current_caller()
     return new_lease(lock, type(caller)(caller.source, caller.life), True)
 
 
@@ -125,7 +125,7 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Generator[St
     number = b"%d" % check_permits(count)
     free = yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number)
     if free == count:  # there were none, so others may wait. Nobody knows for how long these were held
-        *_, ended_ns = semaphore._profile.table.runs.get(semaphore._key, (0,))
+        *_, ended_ns = semaphore._lock_profile.table.runs.get(semaphore._server_key, (0,))
         count_turns(semaphore, 1, max(ended_ns, now_ns() - RUN_NS // RUN_TURNS))
     return free
 

@@ -62,7 +62,7 @@ class MultiBase(MultiLockBase[L]):
 
     __slots__ = ("groups",)
 
-    _run: Callable[..., Any]  # `run` or `run_async`
+    _run_steps: Callable[..., Any]  # `run` or `run_async`
     _acquire_or_raise: Callable[..., Any]
 
     @constructor_of("MultiLock")
@@ -70,22 +70,27 @@ class MultiBase(MultiLockBase[L]):
         self, *locks: L | Iterable[L], blocking: bool = True, blocking_timeout: Seconds | None = None
     ) -> None:
         super().__init__(*locks, blocking=blocking, blocking_timeout=blocking_timeout)
-        engines = list(map(attrgetter("_engine"), self.locks))
+        engines = list(map(attrgetter("_lock_engine"), self.locks))
         self.groups = [tuple(indexes) for _, indexes in groupby(range(len(engines)), engines.__getitem__)]
 
     @staticmethod
     def _lock_id(lock: LockBase) -> tuple[str, int, bytes, int]:
-        if not lock._key:
+        if not lock._server_key:
             lock._check_named()
-        return lock._profile.rank, lock._engine.slot or 0, lock._key, lock._layout.acquire.index
+        return (
+            lock._lock_profile.rank,
+            lock._lock_engine.slot or 0,
+            lock._server_key,
+            lock._lock_layout.acquire.index,
+        )
 
     def _at_once(self, steps: Callable[..., Any], caller: Caller, group: Group) -> Any:
         """Run `take_at_once` or `release_at_once` for the locks of one server."""
         locks = self.locks[group[0] : group[-1] + 1]
-        engine = caller.sender(locks[0]._engine)
-        return self._run(steps(locks, engine, caller), engine)
+        engine = caller.sender(locks[0]._lock_engine)
+        return self._run_steps(steps(locks, engine, caller), engine)
 
-    def _acquiring(
+    def _acquire_calls(
         self,
         caller: Caller,
         limits: tuple[bool, float | None],
@@ -97,14 +102,14 @@ class MultiBase(MultiLockBase[L]):
         locks, groups = self.locks, self.groups
 
         def refreshed(index: int, age_ns: int) -> Any:
-            engine = caller.sender(locks[index]._engine)
-            return self._run(_refresh(locks[index], engine, caller, age_ns), engine)
+            engine = caller.sender(locks[index]._lock_engine)
+            return self._run_steps(_refresh(locks[index], engine, caller, age_ns), engine)
 
         at_once = partial(self._at_once, take_at_once, caller) if len(groups) > 1 else None
         operations = Operations(acquire, release, lambda at: _is_kept(locks[at], caller), refreshed, at_once)
         return acquire_all(groups, operations, limits)
 
-    def _releasing(self, caller: Caller, release: Callable[[int], Any]) -> Calls:
+    def _release_calls(self, caller: Caller, release: Callable[[int], Any]) -> Calls:
         """Release locks that one command has not released."""
         groups = self.groups
         at_once = partial(self._at_once, release_at_once, caller) if len(groups) > 1 else None
@@ -122,18 +127,21 @@ class MultiBase(MultiLockBase[L]):
         for lock in self.locks:
             lock._check_transactions()
         for lock in self.locks:
-            if lock._engine is not first._engine and self._lock_id(lock)[:2] != self._lock_id(first)[:2]:
+            if (
+                lock._lock_engine is not first._lock_engine
+                and self._lock_id(lock)[:2] != self._lock_id(first)[:2]
+            ):
                 raise ValueError(
                     "a transaction is one script, so its locks must be on one server, and in a cluster in one"
                     f" slot (give their names the same part in braces): {first!r} and {lock!r} are not"
                 )
-            if lock._profile.spec.confirmation != first._profile.spec.confirmation:
+            if lock._lock_profile.spec.confirmation != first._lock_profile.spec.confirmation:
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
-        return self.locks, partial(self._acquire_or_raise, *self._limits(blocking, timeout))
+        return self.locks, partial(self._acquire_or_raise, *self._wait_limits(blocking, timeout))
 
-    def _timeout(self) -> BaseException:
-        errors = errors_for(node for lock in self.locks for node in lock._profile.nodes)
-        return self._not_acquired([lock._key for lock in self.locks], errors)
+    def _timeout_error(self) -> BaseException:
+        errors = errors_for(node for lock in self.locks for node in lock._lock_profile.nodes)
+        return self._not_acquired([lock._server_key for lock in self.locks], errors)
 
 
 def _is_kept(lock: LockBase, caller: Caller) -> bool:
@@ -177,18 +185,18 @@ def take_at_once(
     are read back in the same round trip, each by a command of its own, and the grant counts only if all have
     the token.
     """
-    first, spec, reads = locks[0]._engine, locks[0]._profile.spec, []
+    first, spec, reads = locks[0]._lock_engine, locks[0]._lock_profile.spec, []
     if len(first.nodes) > 1 or not 1 < len(locks) <= MOST_AT_ONCE or weakref.ref(first) in _sharded:
         return False
     leases = leases or [lock._lock_steps.new_lease(lock, caller) for lock in locks]
     for lock, lease in zip(locks, leases, strict=True):
-        queue, own = lock._lock_steps.queue_of(lease), lock._profile.spec
+        queue, own = lock._lock_steps.queue_of(lease), lock._lock_profile.spec
         if (
-            lock._engine is not first
-            or not lock._profile.is_plain
+            lock._lock_engine is not first
+            or not lock._lock_profile.is_plain
             or own[1:5] != spec[1:5]
             or own.confirmation != spec.confirmation
-            or lock._profile.options.fence
+            or lock._lock_profile.options.fence
             or (queue is not None and (queue.waiters or queue.is_hot(now_ns())))
             or lease._before is not None
         ):
@@ -240,14 +248,19 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
     leases: list[Lease] = []
     for lock in locks:
         lease = lease_of_caller(lock, caller)
-        if lease is None or lease.blocks or not lock._profile.is_plain or not lock._lock_steps.is_held(lease):
+        if (
+            lease is None
+            or lease.blocks
+            or not lock._lock_profile.is_plain
+            or not lock._lock_steps.is_held(lease)
+        ):
             return False
         leases.append(lease)
         if lease.value != leases[0].value or lease._engine is not leases[0]._engine:
             return False
     if not 1 < len(leases) <= MOST_AT_ONCE:
         return False
-    pairs, votes, spec = list(zip(locks, leases, strict=True)), engine.votes(), locks[0]._profile.spec
+    pairs, votes, spec = list(zip(locks, leases, strict=True)), engine.votes(), locks[0]._lock_profile.spec
     report = ReleaseReport(pairs) if events.observers else None
     begun: list[tuple[LockBase, Lease]] = []
     try:

@@ -102,11 +102,11 @@ class PermitLock(LockBase):
         vars(self).update(permits=check_permits(permits), _expire_idle=check_bool(expire_idle, "expire_idle"))
         super().__init__(client, name, timeout, **options)
 
-    _construct = __init__
+    _base_init = __init__
 
-    def _arguments(self) -> dict[str, Any]:
+    def _init_arguments(self) -> dict[str, Any]:
         optional = {"expire_idle": True} if self._expire_idle else {}  # older versions can unpickle the rest
-        return {**super()._arguments(), "permits": self.permits, **optional}
+        return {**super()._init_arguments(), "permits": self.permits, **optional}
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
         return _CheckedLayout(key, nodes, self.permits, self._expire_idle)
@@ -117,4 +117,4 @@ def count_permits(
 ) -> Generator[Step, Any, int]:
     """How many permits are free; with a number, after there are so many in all."""
     wanted = b"" if permits is None else b"%d" % check_permits(permits)
-    return (yield from ask_number(engine, lock._lock_spec, PERMIT_COUNT, wanted, *lock._layout.extra))
+    return (yield from ask_number(engine, lock._lock_spec, PERMIT_COUNT, wanted, *lock._lock_layout.extra))

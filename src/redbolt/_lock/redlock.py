@@ -102,7 +102,7 @@ class QuorumLock(LockBase):
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)
 
-    _construct = __init__
+    _base_init = __init__
 
     def _key_of(self, prefix: str | bytes, name: Any) -> bytes:
         return b"" if name is None else key_bytes(prefix, name)
@@ -119,10 +119,10 @@ class QuorumLock(LockBase):
         )
         return profile
 
-    def _arguments(self) -> dict[str, Any]:
-        arguments = super()._arguments()
+    def _init_arguments(self) -> dict[str, Any]:
+        arguments = super()._init_arguments()
         del arguments["client"]
-        return {**arguments, "clients": self._profile.nodes}
+        return {**arguments, "clients": self._lock_profile.nodes}
 
     def transaction(self, *keys: Any, **options: Any) -> NoReturn:
         """Raise TypeError: only a lock on one server has transactions."""
@@ -134,15 +134,15 @@ class QuorumLock(LockBase):
             " which cannot tell alone whether the lock is held; use a Lock on that server"
         )
 
-    def _ttl(self, ttl_ms: int) -> int:
+    def _checked_ttl(self, ttl_ms: int) -> int:
         return lease_ms(
-            min(whole(ttl_ms, "ttl_ms"), 1 << 60) / 1000, self._profile.options.drift_factor, "ttl_ms"
+            min(whole(ttl_ms, "ttl_ms"), 1 << 60) / 1000, self._lock_profile.options.drift_factor, "ttl_ms"
         )
 
     def _extend_resource(
         self, sender: Sender, resource: str | bytes, token: str | bytes, ttl_ms: int
     ) -> Generator[Step, Any, bool]:
-        return self._by_key.extend(sender, resource, token, self._ttl(ttl_ms))
+        return self._by_key.extend(sender, resource, token, self._checked_ttl(ttl_ms))
 
 
 def is_resource(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

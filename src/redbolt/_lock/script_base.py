@@ -21,10 +21,10 @@ class ScriptBase:
 
     def __init__(self, client: NodeLike, name: str | bytes, options: Mapping[str, Any]) -> None:
         if not options.keys() <= self._option_names:
-            raise self._unexpected(options, self._option_names)
+            raise self._check_keywords(options, self._option_names)
         self._lock = self._lock_type(client, name, 30, **options)
 
-    def _unexpected(self, options: Mapping[str, Any], known: frozenset[str]) -> TypeError:
+    def _check_keywords(self, options: Mapping[str, Any], known: frozenset[str]) -> TypeError:
         unknown = min(options.keys() - known)
         return TypeError(f"{type(self).__name__}() got an unexpected keyword argument {unknown!r}")
 

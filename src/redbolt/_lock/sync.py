@@ -38,7 +38,7 @@ class SyncLock(LockBase, SyncTransactions):
 
     _blocks_threads = True
 
-    def _calling(self) -> Caller:
+    def _current_caller(self) -> Caller:
         caller: Caller = self._lock_steps.calling_thread()
         return caller
 
@@ -97,7 +97,7 @@ class SyncLock(LockBase, SyncTransactions):
             acquired: bool = self._lock_steps.take(self, lease, options)
             return acquired
         except BaseException:
-            undo(self, lease, self._engine)
+            undo(self, lease, self._lock_engine)
             raise
 
     def adopt(self, lease: Lease) -> None:
@@ -146,7 +146,7 @@ class SyncLock(LockBase, SyncTransactions):
                 the requested time if that is sooner.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine = self._engine
+        engine = self._lock_engine
         return run(extend(self, engine, calling_thread(), additional_time, replace_ttl), engine)
 
     def reacquire(self) -> bool:
@@ -158,7 +158,7 @@ class SyncLock(LockBase, SyncTransactions):
         Raises:
             LockNotOwned, LockLost, NodesUnavailable: as in `extend`.
         """
-        engine = self._engine
+        engine = self._lock_engine
         return run(reacquire(self, engine, calling_thread()), engine)
 
     def locked(self) -> bool:
@@ -168,7 +168,7 @@ class SyncLock(LockBase, SyncTransactions):
             NodesUnavailable: too few nodes answered to decide.
         """
         self._check_named()
-        engine = self._engine
+        engine = self._lock_engine
         return run(is_locked(self, engine), engine)
 
     def holder(self) -> Holder | None:
@@ -180,7 +180,7 @@ class SyncLock(LockBase, SyncTransactions):
             TypeError: several may hold this type of lock, and the servers do not know them.
         """
         self._check_named()
-        engine = self._engine
+        engine = self._lock_engine
         return run(find_holder(self, engine), engine)
 
     def owned(self) -> bool:
@@ -189,7 +189,7 @@ class SyncLock(LockBase, SyncTransactions):
         Raises:
             NodesUnavailable: too few nodes answered to decide.
         """
-        engine = self._engine
+        engine = self._lock_engine
         return run(is_owner(self, engine, calling_thread()), engine)
 
     def __enter__(self) -> Self:
@@ -197,12 +197,12 @@ class SyncLock(LockBase, SyncTransactions):
         try:
             if not self._lock_steps.enter(self, begun, _ACQUIRE):
                 self._refused_by_mock(self.acquire)
-                run(raise_timeout(self, self._engine), self._engine)
+                run(raise_timeout(self, self._lock_engine), self._lock_engine)
             return self
         except BaseException:
             for block, lease in begun:
                 forget_block(self, block)
-                undo(self, acquired_since(self, lease), self._engine)
+                undo(self, acquired_since(self, lease), self._lock_engine)
             raise
 
     def __exit__(
@@ -211,7 +211,9 @@ class SyncLock(LockBase, SyncTransactions):
         try:
             if not self._lock_steps.leave(self, _RELEASE):
                 caller = calling_thread()
-                self._end(find_block(self, anchor_of_block(), caller, lease_of(self, caller) is not None))
+                self._end_block(
+                    find_block(self, anchor_of_block(), caller, lease_of(self, caller) is not None)
+                )
         except LockError as problem:
             self._report_release_error(problem, error)
         except BaseException:
@@ -222,9 +224,9 @@ class SyncLock(LockBase, SyncTransactions):
         "this lock blocks its thread; for 'async with' take the one in redbolt.asyncio"
     )
 
-    def _end(self, block: Block | None) -> None:
-        """See `_ending`."""
-        make_calls(self._ending(block, self.release, partial(self._lock_steps.give, self)))
+    def _end_block(self, block: Block | None) -> None:
+        """See `_end_calls`."""
+        make_calls(self._end_calls(block, self.release, partial(self._lock_steps.give, self)))
 
 
 _ACQUIRE, _RELEASE = SyncLock.acquire, SyncLock.release

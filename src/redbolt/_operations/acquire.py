@@ -64,8 +64,8 @@ def acquire(
     once = partial(
         _until_valid, lock, engine, lease, options or lock._acquire_options(), reader, started_ns, spec
     )
-    if isinstance(lock._layout, OnceLayout):
-        return acquire_run(lock, lock._layout, engine, once)
+    if isinstance(lock._lock_layout, OnceLayout):
+        return acquire_run(lock, lock._lock_layout, engine, once)
     return once()
 
 
@@ -79,7 +79,7 @@ def _until_valid(
     spec: LockSpec | None,
 ) -> Generator[Step, Any, bool]:
     """Acquire the lock, and do so again while there is time if the lease has expired before it is used."""
-    first, layout = lease._votes, lock._layout
+    first, layout = lease._votes, lock._lock_layout
     started_ns = started_ns or (now_ns() if first is None else first.started_ns)
     if first is not None and first.verdict == GRANTED and not lease.value:
         hold_if_valid(lock, lease, first)
@@ -113,8 +113,8 @@ def _has_time(options: AcquireOptions, started_ns: int) -> bool:
 
 
 def _agree_on_fence(lock: RedisLock, engine: Sender, lease: Lease) -> Generator[Step, Any, None]:
-    if is_of_slot(lock._engine):
-        yield from count_again(engine, lock._lock_spec, lease, lock._layout.is_owner(lease))
+    if is_of_slot(lock._lock_engine):
+        yield from count_again(engine, lock._lock_spec, lease, lock._lock_layout.is_owner(lease))
     if not lease.fence_agreed and lease.held:
         yield from agree(engine, lock._lock_spec, lease.fence or 0)
 
@@ -128,7 +128,7 @@ def _acquire(
     started_ns: int,
     spec: LockSpec | None,
 ) -> Generator[Step, Any, bool]:
-    caller, layout, take = lease._caller, lock._layout, partial(hold_if_valid, lock, lease)
+    caller, layout, take = lease._caller, lock._lock_layout, partial(hold_if_valid, lock, lease)
     first, lease._votes = lease._votes, None
     retry, blocking, timeout, token = options
     beside = None if not layout.side else _other_side(lock, caller, options)
@@ -164,12 +164,12 @@ def _acquire(
         if first is not None and first.verdict == REFUSED:
             return False
         raise unavailable_error(engine, first, spec, "cannot acquire")
-    as_reentrant = lock._profile.servers, lock._key, b""
-    may_hold = spellings or lock._key in lease.name_entry.leases or as_reentrant in caller.reentrant
+    as_reentrant = lock._lock_profile.servers, lock._server_key, b""
+    may_hold = spellings or lock._server_key in lease.name_entry.leases or as_reentrant in caller.reentrant
     if timeout is None and retry.count is None and may_hold:
         _refuse_wait_for_itself(lock, caller)
     deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
-    settings = lock._profile.options
+    settings = lock._lock_profile.options
     if layout.patience_ms:
         in_turn = wait_in_server_queue(
             lock,
@@ -186,7 +186,7 @@ def _acquire(
     if not settings.local_queue or beside is not None:
         queue = lock._new_queue()
     else:
-        queue = vars(lock)["_own_queue"] = queue or lock._queue
+        queue = vars(lock)["_own_queue"] = queue or lock._wait_queue
     while True:
         waiter = Waiter(spec, engine, accepts_handoff, reader, new_token)
         if caller.may_wait is not None and not caller.may_wait(waiter):
@@ -220,7 +220,7 @@ def _yield_briefly(
     """After a run of turns, let others go before a caller that joins no queue. Returns whether it may go on."""
     if queue.waiters or not has_yielded(queue, started_ns):
         return True
-    if not (yield from let_others_go_first(engine, queue, spec, lock._profile.options.waiting)):
+    if not (yield from let_others_go_first(engine, queue, spec, lock._lock_profile.options.waiting)):
         return True
 
     retry, blocking, timeout, _ = options
@@ -246,9 +246,9 @@ def _may_try_at_once(
 
 def raise_timeout(lock: RedisLock, engine: Sender) -> Generator[Step, Any, NoReturn]:
     """Raise the LockTimeout of a ``with`` statement that did not acquire the lock, with the reason."""
-    found = yield from foreign_key(engine, lock._lock_spec, not lock._layout.is_shared)
+    found = yield from foreign_key(engine, lock._lock_spec, not lock._lock_layout.is_shared)
     why = found or "somebody else holds it"
-    if not found and lock._layout.holder_query is not None:
+    if not found and lock._lock_layout.holder_query is not None:
         try:
             holder = yield from find_holder(lock, engine)
         except LockError:
@@ -256,7 +256,7 @@ def raise_timeout(lock: RedisLock, engine: Sender) -> Generator[Step, Any, NoRet
         if holder is not None:
             why += f": {holder}"
     raise lock._lock_errors.LockTimeout(
-        f"lock {lock._key!r} was not acquired in the time given: {why}", lock._key
+        f"lock {lock._server_key!r} was not acquired in the time given: {why}", lock._server_key
     )
 
 
@@ -268,15 +268,16 @@ def _refuse_holder(lock: RedisLock, options: AcquireOptions) -> bool:
     """
     if not options.blocking or options.timeout == 0:
         return False
-    if lock._layout.is_shared:
+    if lock._lock_layout.is_shared:
         raise lock._lock_errors.LockError(
-            f"this caller holds a permit of {lock._key!r} through this object already: take another one"
-            " through another object",
-            lock._key,
+            f"this caller holds a permit of {lock._server_key!r} through this object already: take another"
+            " one through another object",
+            lock._server_key,
         )
     raise lock._lock_errors.LockError(
-        f"lock {lock._key!r} is held by this caller already, and is not reentrant: it would wait for itself",
-        lock._key,
+        f"lock {lock._server_key!r} is held by this caller already, and is not reentrant: it would wait for"
+        " itself",
+        lock._server_key,
     )
 
 
@@ -287,17 +288,17 @@ def _refuse_wait_for_itself(lock: RedisLock, caller: Caller) -> None:
     Raises:
         LockError: the caller holds the lock, and would wait for itself.
     """
-    profile = lock._profile
-    reentrant = caller.reentrant.get((profile.servers, lock._key, b"")) if profile.is_plain else None
-    for lease in [reentrant] if reentrant is not None else profile.table.leases_of(lock._key):
+    profile = lock._lock_profile
+    reentrant = caller.reentrant.get((profile.servers, lock._server_key, b"")) if profile.is_plain else None
+    for lease in [reentrant] if reentrant is not None else profile.table.leases_of(lock._server_key):
         if not is_held_by(caller, lease) or not caller.is_calling():  # a task may wait for another
             continue
         other = lease.lock
         if other is not None and other.thread_local and (lease.renewed or lease.left() > _SOON):
             raise lock._lock_errors.LockError(
-                f"lock {lock._key!r} is held by this caller already, by another lock object: it would wait"
-                " for itself",
-                lock._key,
+                f"lock {lock._server_key!r} is held by this caller already, by another lock object: it would"
+                " wait for itself",
+                lock._server_key,
             )
 
 
@@ -307,11 +308,11 @@ def _other_side(lock: RedisLock, caller: Caller, options: AcquireOptions) -> Lea
     Raises:
         LockError: the caller reads, and would wait for itself to write.
     """
-    servers, layout = lock._profile.servers, lock._layout
+    servers, layout = lock._lock_profile.servers, lock._lock_layout
     same = set(map(addresses_of, (servers, *other_spellings(servers))))
     for (where, key, side), other in caller.reentrant.copy().items():
         if (
-            key != lock._key
+            key != lock._server_key
             or side in (b"", layout.side)
             or addresses_of(where) not in same
             or not other.held
@@ -322,8 +323,8 @@ def _other_side(lock: RedisLock, caller: Caller, options: AcquireOptions) -> Lea
             return cast("Lease", other)
         if options.blocking and options.timeout != 0:
             raise lock._lock_errors.LockError(
-                f"lock {lock._key!r} is held by this caller for reading: release that before writing, or it"
-                " would wait for itself",
-                lock._key,
+                f"lock {lock._server_key!r} is held by this caller for reading: release that before writing,"
+                " or it would wait for itself",
+                lock._server_key,
             )
     return None

@@ -58,8 +58,10 @@ def _without_renewals(
     try:
         if renewal is not None:
             renewal.pause()
-            yield from wait_for_renewal(lease, now_ns() + longest_ns(lock._profile.options.node_timeout_ns))
-        now, key = now_ns(), lock._key
+            yield from wait_for_renewal(
+                lease, now_ns() + longest_ns(lock._lock_profile.options.node_timeout_ns)
+            )
+        now, key = now_ns(), lock._server_key
         if not lease.held:
             raise lock._lock_errors.LockLost(f"cannot {what} lock {key!r}: its lease has ended", key)
         return (yield from _set_ttl(lock, engine, lease, length(now), now))
@@ -71,16 +73,16 @@ def _without_renewals(
 def _set_ttl(
     lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now: int
 ) -> Generator[Step, Any, bool]:
-    options = lock._profile.options
+    options = lock._lock_profile.options
     drift = drift_ns(length_ms, options.drift_factor)
     if validity_end_ns(0, length_ms, drift) <= 0:
         raise ValueError(f"{length_ms} ms leave no validity: clock drift alone takes more")
     valid_until_ns = validity_end_ns(now, length_ms, drift)  # a cluster may get the command in parts
     lease.shorten(valid_until_ns)
     votes = lock._lock_spec.confirmed(engine)
-    command, args = lock._layout.extend(lease, length_ms)
+    command, args = lock._lock_layout.extend(lease, length_ms)
     try:
-        yield Round(votes, command, lock._key, args, options.quorum, options.node_timeout_ns)
+        yield Round(votes, command, lock._server_key, args, options.quorum, options.node_timeout_ns)
     except BaseException:
         lease.note_unanswered(now, valid_until_ns)
         raise
@@ -91,7 +93,7 @@ def _set_ttl(
         lease.lose()
         lock._lock_spec.undo(engine, lease.value, lease.maybe_written)
         raise lock._lock_errors.LockLost(
-            f"lock {lock._key!r} is lost: its token is gone from the servers", lock._key
+            f"lock {lock._server_key!r} is lost: its token is gone from the servers", lock._server_key
         )
     if votes.maybe_written:
         lease.note_unanswered(now, valid_until_ns)

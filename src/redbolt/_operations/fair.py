@@ -164,24 +164,24 @@ def wait_in_server_queue(
     """Wait where the server keeps the order, after a ``first`` attempt that was not granted. Each waiter asks
     for itself, always with the same token, and has a channel of its own on which it is told of its turn.
     """
-    token = options.token or lock._layout.new_token()
+    token = options.token or lock._lock_layout.new_token()
     spec = lock._lock_spec._replace(
-        extra=(b"%d" % lock._layout.patience_ms,),
-        channel=b"%b:%b" % (lock._layout.channel, token),
+        extra=(b"%d" % lock._lock_layout.patience_ms,),
+        channel=b"%b:%b" % (lock._lock_layout.channel, token),
         methods=("channel", "polling"),
     )
-    queue = Queue(lock._engine)
+    queue = Queue(lock._lock_engine)
     queue.last_votes = first  # they count if no time is left for another attempt
     member = Waiter(spec, engine, accepts_handoff=False)
     name = weakref.ref(engine), spec.key
-    crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock._engine))
+    crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock._lock_engine))
     retry, until_ns = options.retry, NEVER if deadline_ns is None else deadline_ns
     votes: Votes | None = None
     tries = _Tries(retry)
     acquired = may_have_place = False
     try:
         while True:
-            if engine is lock._engine:
+            if engine is lock._lock_engine:
                 yield from crowd.arrive(member, until_ns)
             crowd.tokens.add(token)
             crowd.sleeping.waiters.append(member)
@@ -218,7 +218,7 @@ def wait_in_server_queue(
             started_ns=started_ns,
             deadline_ns=deadline_ns,
             token=token,
-            waiting=lock._profile.options.waiting,
+            waiting=lock._lock_profile.options.waiting,
         )
         acquired = yield from turn.wait(votes)
         return acquired
@@ -229,6 +229,6 @@ def wait_in_server_queue(
             crowd.leave(member, token)
             raise
         finally:
-            lock._queue.method = queue.method
+            lock._wait_queue.method = queue.method
             if not acquired and (may_have_place or queue.tries):
                 spec.undo(engine, token, -1)  # that also leaves the queue

@@ -43,12 +43,12 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool =
     """The lease of an acquire that begins, by default for the calling thread. After any error or interrupt
     from here on, `undo` has to follow.
     """
-    profile, caller = lock._profile, caller or calling_thread()
-    lease = Lease(lock._key, 0, None, caller.owner, weakref.ref(lock))
-    lease._caller, lease._engine, lease.name_entry = caller, lock._engine, profile.table
+    profile, caller = lock._lock_profile, caller or calling_thread()
+    lease = Lease(lock._server_key, 0, None, caller.owner, weakref.ref(lock))
+    lease._caller, lease._engine, lease.name_entry = caller, lock._lock_engine, profile.table
     lease._is_of_block = is_of_block
     if profile.options.local_queue:
-        lease._place = lock._key, lock._engine
+        lease._place = lock._server_key, lock._lock_engine
     before = lease_of(lock, caller)
     if before is not None:
         lease._before, lease._holds_before = before, before.holds
@@ -71,7 +71,7 @@ def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, reader: Reader 
     """The arguments of an attempt, which also reads the data of a transaction. None if the caller may hold
     the lock already, or if others of this process go first.
     """
-    key, profile, layout = lease.key, lock._profile, lock._layout
+    key, profile, layout = lease.key, lock._lock_profile, lock._lock_layout
     queue = queue_of(lease) if profile.table.queues else None
     lease._label = label_of(lock, lease._caller)  # here, since few frames are in between
     if lease._before is not None or not key or not layout.is_ready:
@@ -95,12 +95,16 @@ def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, reader: Reader 
 
 def label_of(lock: RedisLock, caller: Caller) -> bytes:
     """The label for the tokens of a caller; empty if they have none."""
-    return lock._token_label or place_label(caller.name) if lock._layout.labels_tokens else b""
+    return lock._token_label or place_label(caller.name) if lock._lock_layout.labels_tokens else b""
 
 
 def votes_for(lock: RedisLock, sender: Sender, reader: Reader | None) -> Votes:
     """The votes of an attempt that sends further commands along."""
-    spec = lock._lock_spec if lock._profile.options.fence or lock._layout.reads else lock._profile.spec
+    spec = (
+        lock._lock_spec
+        if lock._lock_profile.options.fence or lock._lock_layout.reads
+        else lock._lock_profile.spec
+    )
     return spec.votes(sender) if reader is None else spec.votes(sender, reader.commands, reader.count)
 
 
@@ -142,16 +146,16 @@ def hold(lock: RedisLock, lease: Lease, grant: Any) -> None:
     lease._before = lease._holds_before = None  # or leases that are never released would form a chain
     until_ns = NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns
     if terms.renewed or lock._on_lost is not None:
-        renew(lease, lock._profile.settings, grant, until_ns)
+        renew(lease, lock._lock_profile.settings, grant, until_ns)
         lease.renewal_terms = terms
     record(lock, lease)
-    if lock._profile.has_options or lock._on_lost is not None:
+    if lock._lock_profile.has_options or lock._on_lost is not None:
         apply_options(lock, lease, grant, until_ns)
 
 
 def apply_options(lock: RedisLock, lease: Lease, grant: Any, until_ns: int) -> None:
     """The part of `hold` that only some types of locks and some options need."""
-    layout, options, terms = lock._layout, lock._profile.options, lock._lease_terms
+    layout, options, terms = lock._lock_layout, lock._lock_profile.options, lock._lease_terms
     if layout.is_reentrant:
         lease.holds = [Hold(terms, until_ns)]
     if options.fence:
@@ -174,7 +178,7 @@ def renew(lease: Lease, settings: Settings, grant: Any, until_ns: int) -> Renewa
 
 def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
     """Enter a lease where its caller finds it, and if it ``is_latest`` where other lock objects do."""
-    caller, table, layout = lease._caller, lease.name_entry, lock._layout
+    caller, table, layout = lease._caller, lease.name_entry, lock._lock_layout
     if not lock._is_per_caller:
         _keep_expired(lock, lock._own_leases.get(ANYBODY), lease.owner)
     store_lease(lock, caller, lease)
@@ -313,11 +317,11 @@ def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> Any:
     queue = queue_of(lease) if lease.name_entry.queues else None
     if queue is not None and queue.waiters:
         return None
-    if lease._engine is not lock._engine or not lease.begin_release():
+    if lease._engine is not lock._lock_engine or not lease.begin_release():
         return None
     forget(lock, lease)
-    command, arguments = lock._layout.release(lease)
-    settings = lock._profile.settings
+    command, arguments = lock._lock_layout.release(lease)
+    settings = lock._lock_profile.settings
     votes, written = votes_of_release(queue, sender), lease.maybe_written
     return votes, command, lease.key, arguments, settings.quorum, settings.node_timeout_ns, written
 
@@ -355,23 +359,23 @@ def count_turns(lock: Any, turns: int, began_ns: int) -> None:
     """
     if lock is None:
         return
-    table, now = lock._profile.table, now_ns()
-    before, held_ns, ended_ns = table.runs.pop(lock._key, (0, 0, 0))
+    table, now = lock._lock_profile.table, now_ns()
+    before, held_ns, ended_ns = table.runs.pop(lock._server_key, (0, 0, 0))
     if began_ns < ended_ns:
         before = held_ns = 0
     turns, held_ns = before + turns, held_ns + turns * (now - began_ns)
     if turns < RUN_TURNS or held_ns < RUN_NS:
-        table.note_run(lock._key, (turns, held_ns, now))
-    elif lock._layout.has_queue:  # others are shared, or have an order of their own
-        lock._queue.yield_turn(held_ns // turns)
+        table.note_run(lock._server_key, (turns, held_ns, now))
+    elif lock._lock_layout.has_queue:  # others are shared, or have an order of their own
+        lock._wait_queue.yield_turn(held_ns // turns)
 
 
 def end_release(lock: RedisLock, lease: Lease, sender: Sender) -> None:
     """End a lease whose token is absent on a quorum."""
     if lease.receipt_key:
         sender.post(DELETE_RECEIPT, lease.receipt_key, ())
-    if lock._layout.after_release is not None:
-        command, arguments = lock._layout.after_release
+    if lock._lock_layout.after_release is not None:
+        command, arguments = lock._lock_layout.after_release
         sender.post(command, lease.key, arguments)
     end_lease(lease)
 

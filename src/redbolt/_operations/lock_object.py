@@ -28,10 +28,10 @@ class RedisLock(Owned, Protocol):
         _token_label: stands for the caller and its place in the tokens; empty for the real ones.
     """
 
-    _key: bytes
-    _engine: Engine
-    _profile: Profile
-    _layout: Layout
+    _server_key: bytes
+    _lock_engine: Engine
+    _lock_profile: Profile
+    _lock_layout: Layout
     _lock_errors: Errors
     _lease_terms: Terms
     _on_lost: OnLost | None
@@ -40,10 +40,10 @@ class RedisLock(Owned, Protocol):
     @property
     def _lock_spec(self) -> LockSpec: ...
     @property
-    def _queue(self) -> Queue: ...
+    def _wait_queue(self) -> Queue: ...
     @property
     def lease(self) -> Lease | None: ...
-    def _calling(self) -> Caller: ...
+    def _current_caller(self) -> Caller: ...
     def _acquire_options(
         self, sleep: None = None, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> AcquireOptions: ...

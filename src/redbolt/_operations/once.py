@@ -145,7 +145,7 @@ def _contend(
     """Try a few times, unless a quorum remembers a run. A refusal may come from a token that is about to be
     undone: its host got only some of the servers, or got no answer in time.
     """
-    memory, rest, options = layout.extra[0], layout.extra[1:], lock._profile.options
+    memory, rest, options = layout.extra[0], layout.extra[1:], lock._lock_profile.options
     for pause in _PAUSES:
         layout.began_ns = now_ns()
         try:

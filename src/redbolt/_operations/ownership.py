@@ -43,8 +43,8 @@ def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
     """Return a lease that another thread or task has acquired with this object and not released, unless
     several may hold the lock.
     """
-    listed = lock._profile.table.leases_of(lock._key)
-    for lease in () if lock._layout.is_shared else (*listed, *lock._own_leases.copy().values()):
+    listed = lock._lock_profile.table.leases_of(lock._server_key)
+    for lease in () if lock._lock_layout.is_shared else (*listed, *lock._own_leases.copy().values()):
         if lease.owner not in (caller.owner, 0) and lease.is_claimed() and lease.lock is lock:
             return lease
     return None
@@ -52,7 +52,7 @@ def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
 
 def is_held_by_anybody(lock: RedisLock) -> bool:
     """Whether this object has a lease that was not released."""
-    caller = lock._calling()
+    caller = lock._current_caller()
     mine = lease_of(lock, caller)
     return (mine is not None and mine.is_claimed()) or lease_of_others(lock, caller) is not None
 
@@ -63,7 +63,7 @@ def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
     Raises:
         LockNotOwned: the caller has no lease, or a parent process holds it.
     """
-    key, errors = lock._key, lock._lock_errors
+    key, errors = lock._server_key, lock._lock_errors
     if lease is None:
         raise errors.LockNotOwned(f"cannot {what} lock {key!r}: {_why_not_held(lock)}", key)
     if lease.in_transaction and lease.count == 1 and what in ("release", "hand over"):
@@ -76,7 +76,7 @@ def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
 
 
 def _why_not_held(lock: RedisLock) -> str:
-    caller = lock._calling()
+    caller = lock._current_caller()
     if lease_of_others(lock, caller) is None:
         return "it is not held by this caller"
     return (
@@ -87,7 +87,7 @@ def _why_not_held(lock: RedisLock) -> str:
 
 def is_foreign(lock: RedisLock, lease: Lease, sender: Sender) -> bool:
     """Whether the holder has acquired this reentrant lock through another engine for the same servers."""
-    return lease._engine is not lock._engine and sender is not lease._caller.sender(lease._engine)
+    return lease._engine is not lock._lock_engine and sender is not lease._caller.sender(lease._engine)
 
 
 def through_engine_of(

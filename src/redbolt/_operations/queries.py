@@ -50,9 +50,9 @@ def ask_number(
 def is_locked(lock: RedisLock, engine: Sender) -> Generator[Step, Any, bool]:
     """Query the nodes whether the lock is held by any client."""
     votes = engine.votes()
-    enough = len(engine.nodes) - lock._profile.options.quorum + 1
-    command, args = lock._layout.is_locked
-    yield Round(votes, command, lock._key, args, enough, lock._profile.options.node_timeout_ns)
+    enough = len(engine.nodes) - lock._lock_profile.options.quorum + 1
+    command, args = lock._lock_layout.is_locked
+    yield Round(votes, command, lock._server_key, args, enough, lock._lock_profile.options.node_timeout_ns)
     if votes.verdict in (GRANTED, REFUSED):
         return votes.verdict == GRANTED
     raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
@@ -64,9 +64,14 @@ def is_owner(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step,
     if lease is None or not lease.held:
         return False
     votes = engine.votes()
-    command, args = lock._layout.is_owner(lease)
+    command, args = lock._lock_layout.is_owner(lease)
     yield Round(
-        votes, command, lock._key, args, lock._profile.options.quorum, lock._profile.options.node_timeout_ns
+        votes,
+        command,
+        lock._server_key,
+        args,
+        lock._lock_profile.options.quorum,
+        lock._lock_profile.options.node_timeout_ns,
     )
     if votes.verdict in (GRANTED, REFUSED):
         return votes.verdict == GRANTED and lease.held
@@ -83,11 +88,11 @@ def find_holder(lock: RedisLock, engine: Sender) -> Generator[Step, Any, Holder 
         NodesUnavailable, SetupError: too few nodes answered to decide.
         TypeError: several may hold this lock at once, and the servers do not know them.
     """
-    query = lock._layout.holder_query
+    query = lock._lock_layout.holder_query
     if query is None:
-        raise TypeError(f"the servers do not know who holds {lock._key!r}")
-    words = tuple(lock._key if word is None else word for word in query)
-    reads = partial(engine.votes, pack_command(words, (b"PTTL", lock._key)), 2)
+        raise TypeError(f"the servers do not know who holds {lock._server_key!r}")
+    words = tuple(lock._server_key if word is None else word for word in query)
+    reads = partial(engine.votes, pack_command(words, (b"PTTL", lock._server_key)), 2)
     votes = yield from ask_until_served(engine, lock._lock_spec, (EXISTS, ()), reads)
     if votes.verdict == REFUSED:
         return None
@@ -104,7 +109,7 @@ def find_holder(lock: RedisLock, engine: Sender) -> Generator[Step, Any, Holder 
     left = None if left_ms < 0 else left_ms / 1000
     label = read_label(token)
     if label is None:
-        host, pid = lock._layout.owner_of(token) or (None, None)
+        host, pid = lock._lock_layout.owner_of(token) or (None, None)
         return Holder(token, host, pid, left=left)
     since = datetime.fromtimestamp(label.since, UTC)
     return Holder(

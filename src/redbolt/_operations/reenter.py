@@ -54,7 +54,7 @@ def _set_count(
         valid_until_ns = validity_end_ns(started_ns, spec.lease_ms, spec.drift_ns)
         lease.shorten(valid_until_ns)
         votes = engine.votes()
-        command, args = lock._layout.extend(lease, spec.lease_ms)
+        command, args = lock._lock_layout.extend(lease, spec.lease_ms)
         yield Round(votes, command, spec.key, args, spec.quorum, spec.node_timeout_ns)
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
             lease.renew(started_ns, spec.lease_ms, valid_until_ns)
@@ -172,15 +172,17 @@ def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Generator[Ste
         if votes.verdict != REFUSED:
             return
     _lose(lock, engine, lease)
-    raise lock._lock_errors.LockLost(f"lock {lock._key!r} was lost before it was released", lock._key)
+    raise lock._lock_errors.LockLost(
+        f"lock {lock._server_key!r} was lost before it was released", lock._server_key
+    )
 
 
 def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step, Any, bool]:
     """Release the lock, whoever holds it. Returns whether it was held."""
     spec, lease = lock._lock_spec, lease_of(lock, caller)
     votes = engine.votes()
-    command, args = lock._layout.force_unlock()
-    yield Round(votes, command, lock._key, args, spec.quorum, spec.node_timeout_ns)
+    command, args = lock._lock_layout.force_unlock()
+    yield Round(votes, command, lock._server_key, args, spec.quorum, spec.node_timeout_ns)
     if votes.verdict not in (GRANTED, REFUSED):
         raise unavailable_error(engine, votes, spec, "cannot free")
     if lease is not None:
@@ -212,8 +214,8 @@ def _wanted(lock: RedisLock, lease: Lease) -> tuple[LockSpec, Callable[[], None]
 
 def renew_on(lock: RedisLock, lease: Lease, terms: Terms, until_ns: int) -> None:
     """Let the agent renew a lease on other terms than it was granted on, or only monitor it."""
-    options, latest = lock._profile.options, (lease.started_ns, lease.length_ms, lease.valid_until_ns)
-    settings = settings_for(type(lock._layout), terms, options.quorum, options.node_timeout_ns)
+    options, latest = lock._lock_profile.options, (lease.started_ns, lease.length_ms, lease.valid_until_ns)
+    settings = settings_for(type(lock._lock_layout), terms, options.quorum, options.node_timeout_ns)
     renewal = leases.renew(lease, settings, lease, until_ns)
     lease.renewal_terms = terms
     if latest[1] != terms.lease_ms:  # the lease came from another lock, or was extended

@@ -132,7 +132,7 @@ def release(
         votes: the votes of the delete, if it was sent after `begin_release`. Default None.
         is_repeat: whether the same call has sent a delete for several locks, which got no answer.
     """
-    begun, key, options = votes is not None, lock._key, lock._profile.options
+    begun, key, options = votes is not None, lock._server_key, lock._lock_profile.options
     lease = given if begun and given is not None else required(lock, given, "release")
     if is_foreign(lock, lease, engine):
         return (yield from through_engine_of(lock, lease, release))
@@ -150,7 +150,7 @@ def release(
     lost = "" if begun else lease.found_lost
     is_retry = lease.release_unknown and not begun and not is_repeat
     finding = Finding(False, is_repeat=is_repeat or is_retry, is_doubt_reported=is_retry)
-    call = lock._layout.release(lease)
+    call = lock._lock_layout.release(lease)
     try:
         lease.release_unknown = True  # until the result is known
         if votes is None:
@@ -216,5 +216,5 @@ def release(
 
 def _lost(lock: RedisLock, reason: str) -> LockLost:
     return lock._lock_errors.LockLost(
-        f"lock {lock._key!r} was lost before it was released: {reason}", lock._key
+        f"lock {lock._server_key!r} was lost before it was released: {reason}", lock._server_key
     )

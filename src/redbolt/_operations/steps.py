@@ -100,10 +100,10 @@ def take(
 
 def try_first(lock: RedisLock, lease: Lease, reader: Reader | None = None) -> bool:
     """Acquire a lock that is free. False if `acquire` has to go on."""
-    arguments = first_attempt(lock, lease, lock._engine, reader)
+    arguments = first_attempt(lock, lease, lock._lock_engine, reader)
     if arguments is None:
         return False
-    lock._engine.attempt(*arguments)
+    lock._lock_engine.attempt(*arguments)
     return not is_late(arguments[0]) and after_attempt(lock, lease, reader)
 
 
@@ -111,7 +111,7 @@ def go_on_taking(
     lock: RedisLock, lease: Lease, options: AcquireOptions | None, reader: Reader | None
 ) -> bool:
     """The rest of `take`."""
-    return run(acquire(lock, lock._engine, lease, options, reader), lock._engine)
+    return run(acquire(lock, lock._lock_engine, lease, options, reader), lock._lock_engine)
 
 
 def give(lock: RedisLock, lease: Lease | None) -> None:
@@ -132,7 +132,7 @@ def give(lock: RedisLock, lease: Lease | None) -> None:
 
 def delete(lock: RedisLock, lease: Lease) -> None:
     """Release a lease."""
-    engine = lock._engine
+    engine = lock._lock_engine
     try:
         arguments = lock._lock_steps.begin_release(lock, lease, engine)
         if arguments is not None:
@@ -146,4 +146,4 @@ def delete(lock: RedisLock, lease: Lease) -> None:
 
 def go_on_giving(lock: RedisLock, lease: Lease | None, votes: Votes | None) -> None:
     """The rest of `give`."""
-    run(release(lock, lock._engine, lease, votes), lock._engine)
+    run(release(lock, lock._lock_engine, lease, votes), lock._lock_engine)

@@ -19,13 +19,13 @@ __all__ = ["adopt", "hand_over"]
 def _offer(lock: RedisLock, lease: Lease) -> None:
     """Detach a lease from its holder without ending it."""
     leases.forget(lock, lease)
-    lease.offer((lock._engine, lock._layout.acquire))
+    lease.offer((lock._lock_engine, lock._lock_layout.acquire))
 
 
 def hand_over(lock: RedisLock, lease: Lease) -> None:
     """Detach the caller's lease, so that another thread or task can adopt it; see `Lease.hand_over`."""
-    key = lock._key
-    if required(lock, lease_of_caller(lock, lock._calling()), "hand over") is not lease:
+    key = lock._server_key
+    if required(lock, lease_of_caller(lock, lock._current_caller()), "hand over") is not lease:
         raise lock._lock_errors.LockNotOwned(
             f"cannot hand over lock {key!r}: this lease is not held by this caller", key
         )
@@ -40,10 +40,10 @@ def hand_over(lock: RedisLock, lease: Lease) -> None:
 
 def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
     """The caller becomes the holder of a lease that was handed over."""
-    key, errors, before = lock._key, lock._lock_errors, lease_of(lock, caller)
+    key, errors, before = lock._server_key, lock._lock_errors, lease_of(lock, caller)
     if lease.offered is None:
         raise errors.LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
-    if lease.key != key or lease.offered not in (None, (lock._engine, lock._layout.acquire)):
+    if lease.key != key or lease.offered not in (None, (lock._lock_engine, lock._lock_layout.acquire)):
         raise ValueError(f"the lease of {quoted(lease.key)} does not belong to lock {quoted(key)}")
     if before is not None and before.held:
         raise errors.LockError(f"lock {key!r} is held by this caller already", key)
@@ -51,15 +51,15 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
         raise errors.LockError(f"another holder has adopted this lease of lock {key!r}", key)
     try:
         lease.belong(weakref.ref(lock))
-        losses_of(lock._engine).forget(lease)  # from now on a loss is reported to this lock
+        losses_of(lock._lock_engine).forget(lease)  # from now on a loss is reported to this lock
         lease._caller, lease._is_of_block, lease.on_lost = caller, False, None
-        lease._place = (key, lock._engine) if lock._profile.options.local_queue else None
+        lease._place = (key, lock._lock_engine) if lock._lock_profile.options.local_queue else None
         if lease.holds:
             lease.holds = [hold._replace(on_lost=None) for hold in lease.holds]
         if lease.held:
             _apply_terms(lock, lease)
             # Somebody may have taken the key away, so that it has another holder.
-            others = lock._profile.table.leases_of(key)
+            others = lock._lock_profile.table.leases_of(key)
             leases.record(lock, lease, not any(other.held for other in others))
             if lock._on_lost is not None:
                 leases.listen(lease, lock._on_lost)

@@ -11,7 +11,7 @@ from redbolt._base import process
 from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
 from redbolt._base.redirects import redirects
 from redbolt._base.system import ENGINE_VARIABLE, ENVIRONMENT
-from redbolt._clients.sameness import servers_of
+from redbolt._clients.sameness import rank_of, servers_of, spellings
 from redbolt._engine import Engine, chosen, is_of_slot, on_close, on_idle
 from redbolt._engine.drivers import LockSpec
 from redbolt._profile.layout import Layout, StringLayout, settings_for
@@ -45,7 +45,6 @@ class Profile:
         prefix: the beginning of each key.
         servers: the same for all profiles on these servers, whatever their settings.
         table: what this process holds or awaits there.
-        rank: sorts the servers in an order that is the same in all processes.
         engine_kind: "native" or "pure".
         has_transactions, key_form: whether the locks have transactions, and how their client sends names.
         is_plain: whether the locks are plain string keys, and share their layout.
@@ -84,7 +83,7 @@ class Profile:
         self.needs_name = self.checks_names or not self.is_plain
         self.servers = servers_of(engine.nodes)
         self.table = table_for(self.servers, layout.acquire)
-        self.rank = "".join(sorted(str((node.identity, node.db)) for node in engine.nodes))
+        self._rank = rank_of(self.servers)
         self.attributes: dict[str, Any] = {
             "timeout": None if given["timeout"] is None else as_seconds(given["timeout"], "timeout"),
             "sleep": sleep,
@@ -94,16 +93,21 @@ class Profile:
             "raise_on_release_error": check_bool(given["raise_on_release_error"], "raise_on_release_error"),
             "retry": polling(sleep),
             "engine_choice": choice,
-            "_engine": engine,
+            "_lock_engine": engine,
             "_lock_errors": options.errors,
             "_is_per_caller": options.thread_local,
             "_lease_terms": options.terms,
-            "_layout": StringLayout(key, nodes),
+            "_lock_layout": StringLayout(key, nodes),
         }
+
+    @property
+    def rank(self) -> str:
+        """Sorts and identifies the servers in a `MultiLock`; see `rank_of`."""
+        return rank_of(self.servers) if self.servers in spellings else self._rank
 
     def engine_for(self, key: bytes) -> Engine:
         """The engine of a lock. In a cluster it is that of the key's slot."""
-        engine: Engine = self.attributes["_engine"]
+        engine: Engine = self.attributes["_lock_engine"]
         return engine if self._cluster is None else self._cluster.for_key(key)
 
 

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds
 from redbolt._base.clock import now_ns
+from redbolt._base.former_names import with_former_names, without_former_names
 from redbolt._base.tokens import read_label
 from redbolt._holders.blocks import Block
 from redbolt._holders.callers import Caller, Name, lease_of
@@ -19,6 +20,7 @@ from redbolt.errors import LockTimeout, quoted
 
 __all__ = ["SessionBase"]
 
+_FORMER_NAMES = {"_server_key": "_key", "_session_settings": "_settings"}
 _OF_HOLDERS = frozenset(("_own_leases", "_open_blocks", "_is_per_caller", "_reentry_name"))
 _ELSEWHERE = {"adopt", "lease", "nodes", "set_permits", "waiting"}
 
@@ -32,8 +34,8 @@ class SessionBase:
     """
 
     _hosts: str  # the servers, for messages
-    _product: str
-    _lifetime: ClassVar[str]  # explains why there is no such method as {what}
+    _product_name: str
+    _lifetime_hint: ClassVar[str]  # explains why there is no such method as {what}
     _own_options: ClassVar[str] = ""
     _is_reentrant: ClassVar[bool] = False
     # Pickles of earlier versions lack these.
@@ -58,8 +60,8 @@ class SessionBase:
     ) -> None:
         if unknown:
             raise TypeError(
-                f"a lock on {self._product} has no option {', '.join(unknown)}; it has timeout, blocking,"
-                f" blocking_timeout, prefix, {self._own_options}thread_local, max_hold and on_lost"
+                f"a lock on {self._product_name} has no option {', '.join(unknown)}; it has timeout,"
+                f" blocking, blocking_timeout, prefix, {self._own_options}thread_local, max_hold and on_lost"
             )
         if on_lost is not None and not callable(on_lost):
             raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
@@ -71,16 +73,17 @@ class SessionBase:
         self.blocking_timeout = (
             None if blocking_timeout is None else seconds(blocking_timeout, "blocking_timeout", zero=True)
         )
-        self._key = key_bytes(prefix, name)
+        self._server_key = key_bytes(prefix, name)
         self._thread_local, self._on_lost = thread_local, on_lost
         self._max_hold = None if max_hold is None else seconds(max_hold, "max_hold")
         self._hold_nothing()
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name not in _OF_HOLDERS}
+        state = {name: value for name, value in vars(self).items() if name not in _OF_HOLDERS}
+        return with_former_names(self, state, _FORMER_NAMES)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+        vars(self).update(without_former_names(state, _FORMER_NAMES))
         self._hold_nothing()
 
     def __repr__(self) -> str:
@@ -89,27 +92,27 @@ class SessionBase:
     def __getattr__(self, name: str) -> Any:
         if name in _ELSEWHERE:
             raise AttributeError(
-                f"{name} is for locks on Redis and Valkey; a lock on {self._product} has none"
+                f"{name} is for locks on Redis and Valkey; a lock on {self._product_name} has none"
             )
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     @property
-    def _backend(self) -> SessionBackend:
+    def _session_backend(self) -> SessionBackend:
         """This name on the servers, by the connections of the current process."""
         raise NotImplementedError
 
     @property
-    def _identity(self) -> tuple[str, bytes]:
+    def _lock_identity(self) -> tuple[str, bytes]:
         """Equal for all objects of the same lock. It sorts the same in all processes."""
         raise NotImplementedError
 
     @property
-    def _kind(self) -> str:
+    def _entry_kind(self) -> str:
         """See `redbolt._sessions.backend.Entry`."""
         return "lock"
 
     def _node_faults(self) -> dict[str, str]:
-        fault = self._backend.fault
+        fault = self._session_backend.fault
         return {self._hosts: fault} if fault else {}
 
     def _hold_nothing(self) -> None:
@@ -117,39 +120,39 @@ class SessionBase:
         self._own_leases: dict[int, Any] = {}
         self._open_blocks: list[Block] = []
         self._is_per_caller = self._thread_local
-        self._reentry_name: Name | None = (*self._identity, b"") if self._is_reentrant else None
+        self._reentry_name: Name | None = (*self._lock_identity, b"") if self._is_reentrant else None
 
-    def _calling(self) -> Caller:
+    def _current_caller(self) -> Caller:
         """The thread or task for which a call is made."""
         raise NotImplementedError
 
     # ---- local state ----
 
-    def _mine(self) -> Claim | None:
-        claim: Claim | None = lease_of(self, self._calling())
+    def _own_claim(self) -> Claim | None:
+        claim: Claim | None = lease_of(self, self._current_caller())
         return None if claim is None or claim.grant.is_inherited else claim
 
-    def _grant(self) -> Grant | None:
-        mine = self._mine()
+    def _last_grant(self) -> Grant | None:
+        mine = self._own_claim()
         return None if mine is None else mine.grant
 
     @property
     def held(self) -> bool:
         """Whether the caller holds the lock, by the local clock. No server is asked."""
-        mine = self._mine()
+        mine = self._own_claim()
         return mine is not None and mine.held
 
     def left(self) -> float:
         """Seconds for which the lock is still valid if the servers stop answering; 0.0 if it is not
         held.
         """
-        mine = self._mine()
+        mine = self._own_claim()
         return 0.0 if mine is None else max(0.0, (mine.grant.valid_until_ns() - now_ns()) / 1e9)
 
     @property
     def fence(self) -> int | None:
         """A number that is higher than those of all earlier holders; None if the lock is not held."""
-        mine = self._mine()
+        mine = self._own_claim()
         return None if mine is None else mine.fence
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
@@ -158,7 +161,7 @@ class SessionBase:
         Raises:
             TypeError: always.
         """
-        raise TypeError(self._lifetime.format(what="extend()"))
+        raise TypeError(self._lifetime_hint.format(what="extend()"))
 
     def reacquire(self) -> bool:
         """Not supported: the lock lasts until it is released.
@@ -166,7 +169,7 @@ class SessionBase:
         Raises:
             TypeError: always.
         """
-        raise TypeError(self._lifetime.format(what="reacquire()"))
+        raise TypeError(self._lifetime_hint.format(what="reacquire()"))
 
     def transaction(self, *keys: Any, **options: Any) -> Any:
         """Not supported: transactions are for data on Redis.
@@ -194,7 +197,7 @@ class SessionBase:
         waiter.granted = None
         return True
 
-    def _timeout(self, holder: Holder | None) -> LockTimeout:
+    def _timeout_error(self, holder: Holder | None) -> LockTimeout:
         """The error of a ``with`` statement that did not get the lock."""
         return LockTimeout(
             f"lock {quoted(self.name)} was not acquired in the time given: somebody else holds it: {holder}"
@@ -203,7 +206,7 @@ class SessionBase:
     # ---- questions ----
 
     def _find_holder(self) -> Holder | None:
-        entries = self._backend.entries()
+        entries = self._session_backend.entries()
         if not entries:
             return None
         _, name, token, created_ms, left = entries[0]

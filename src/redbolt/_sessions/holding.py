@@ -34,26 +34,26 @@ class SessionLock(SessionBase):
     release: Callable[..., Any]
     holder: Callable[..., Any]
 
-    def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+    def _call_blocking(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
         """Make a call that blocks."""
         return call()
 
-    def _run(self, calls: Calls) -> Any:
+    def _run_steps(self, calls: Calls) -> Any:
         """Run an algorithm for the caller."""
         raise NotImplementedError
 
-    def _take(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
-        self._backend.acquire(label, deadline_ns, waiter)
+    def _take_lock(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+        self._session_backend.acquire(label, deadline_ns, waiter)
 
     def _release_grant(self, grant: Grant) -> None:
         grant.release()
 
     # ---- acquiring ----
 
-    def _acquiring(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
+    def _acquire_calls(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
         began_ns, deadline_ns = now_ns(), self._deadline_ns(blocking, blocking_timeout)
-        caller = self._calling()
-        mine = self._mine()
+        caller = self._current_caller()
+        mine = self._own_claim()
         if mine is not None and not mine.held:
             if self._is_reentrant and self._is_callers(mine, caller):
                 raise self._lost_error(mine.lost_reason)
@@ -63,20 +63,22 @@ class SessionLock(SessionBase):
             mine = None
         waiter, claim = Waiter(), None
         try:
-            if mine is not None and (self._is_reentrant or self._kind == "read"):
+            if mine is not None and (self._is_reentrant or self._entry_kind == "read"):
                 caller.note_reentry(mine)
                 mine.count += 1
                 claim = mine
-            elif self._kind == "read" and (outer := self._held_as(caller, "write", "read")):
+            elif self._entry_kind == "read" and (outer := self._held_as(caller, "write", "read")):
                 caller.note_reentry(outer)
-                claim = self._keep(outer.grant, caller)
+                claim = self._keep_grant(outer.grant, caller)
             elif self._may_try(mine, caller, deadline_ns):
                 label = self._token_label or place_label(caller.name)
-                yield partial(self._call, partial(self._take, label, deadline_ns, waiter), waiter)
+                yield partial(
+                    self._call_blocking, partial(self._take_lock, label, deadline_ns, waiter), waiter
+                )
                 if waiter.granted is not None:
                     if self._max_hold is not None:
                         waiter.granted.hold_until_ns = now_ns() + int(self._max_hold * 1e9)
-                    claim = self._keep(waiter.granted, caller)
+                    claim = self._keep_grant(waiter.granted, caller)
             if events.observers:
                 events.report("refused" if claim is None else "acquired", self, began_ns)
             return claim is not None
@@ -94,7 +96,7 @@ class SessionLock(SessionBase):
     def _held_as(self, caller: Caller, *kinds: str) -> Claim | None:
         """The caller's claim of one of these kinds on this name, through any lock object."""
         for kind in kinds:
-            claim = _claims.get((self._identity, caller.owner, kind))
+            claim = _claims.get((self._lock_identity, caller.owner, kind))
             if claim is not None and claim.held and self._is_callers(claim, caller):
                 return claim
         return None
@@ -103,7 +105,7 @@ class SessionLock(SessionBase):
         """Whether to ask the servers. Raises `LockError` if the caller would wait for itself."""
         if mine is not None and deadline_ns is not None and deadline_ns <= now_ns():
             return False
-        if mine is None and deadline_ns is None and self._kind != "permit":
+        if mine is None and deadline_ns is None and self._entry_kind != "permit":
             mine = self._held_as(caller, "lock", "write", "read")
         if mine is not None and self._thread_local and caller.is_calling():
             raise LockError(
@@ -111,30 +113,31 @@ class SessionLock(SessionBase):
             )
         return True
 
-    def _keep(self, grant: Grant, caller: Caller) -> Claim:
-        claim = Claim(self._key, grant, caller.owner)
+    def _keep_grant(self, grant: Grant, caller: Caller) -> Claim:
+        claim = Claim(self._server_key, grant, caller.owner)
         store_lease(self, caller, claim)
         caller.note_request(claim)
-        if self._thread_local and self._held_as(caller, self._kind) is None:
-            _claims[self._identity, caller.owner, self._kind] = claim
+        if self._thread_local and self._held_as(caller, self._entry_kind) is None:
+            _claims[self._lock_identity, caller.owner, self._entry_kind] = claim
         if self._on_lost is not None or self._max_hold is not None:
             claim.supervise(self._on_lost and caller.listener(self._on_lost))
         return claim
 
     # ---- releasing ----
 
-    def _releasing(self, claim: Claim | None = None) -> Calls:
+    def _release_calls(self, claim: Claim | None = None) -> Calls:
         """Release one hold of a claim; by default of the caller's."""
-        claim = claim or self._mine()
+        claim = claim or self._own_claim()
         if claim is None or claim.ended or claim.grant.is_inherited:
             raise LockNotOwned(
-                f"cannot release lock {quoted(self.name)}: it is not held by this {self._calling().noun}"
+                f"cannot release lock {quoted(self.name)}: it is not held by this"
+                f" {self._current_caller().noun}"
             )
         grant = claim.grant
         try:
             _drop(self, claim)
             if not grant.claims and not grant.ended:
-                yield partial(self._call, partial(self._release_grant, grant))
+                yield partial(self._call_blocking, partial(self._release_grant, grant))
             elif grant.reason:
                 raise self._lost_error(grant.reason)
         except LockError as error:
@@ -155,27 +158,27 @@ class SessionLock(SessionBase):
 
     # ---- blocks ----
 
-    def _entering(self, anchor: object) -> Calls:
+    def _enter_calls(self, anchor: object) -> Calls:
         if not (yield self.acquire):
-            raise self._timeout((yield self.holder))
-        caller = self._calling()
+            raise self._timeout_error((yield self.holder))
+        caller = self._current_caller()
         begin_block(self, Block(anchor, caller), lease_of(self, caller))
         return self
 
-    def _exiting(self, anchor: object, error: BaseException | None) -> Calls:
-        caller = self._calling()
+    def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:
+        caller = self._current_caller()
         try:
-            yield from self._ending(find_block(self, anchor, caller, lease_of(self, caller) is not None))
+            yield from self._end_calls(find_block(self, anchor, caller, lease_of(self, caller) is not None))
         except LockError as problem:
             report_release_error(problem, error)
 
-    def _ending(self, block: Block | None) -> Calls:
+    def _end_calls(self, block: Block | None) -> Calls:
         """End a block, and release what it owns; without one, what the caller holds."""
 
         def release(claim: Claim | None) -> Any:
-            if claim is lease_of(self, self._calling()):
+            if claim is lease_of(self, self._current_caller()):
                 return self.release()  # a subclass may extend it
-            return self._run(self._releasing(claim or block.lease))  # type: ignore[union-attr]
+            return self._run_steps(self._release_calls(claim or block.lease))  # type: ignore[union-attr]
 
         if block is not None:
             forget_block(self, block)
@@ -187,7 +190,7 @@ class SessionLock(SessionBase):
 
 def _hold_count(lock: SessionLock) -> int:
     """How many times the caller holds the lock, according to the local clock; 0 if it does not."""
-    mine = lock._mine()
+    mine = lock._own_claim()
     return mine.count if mine is not None and mine.held else 0
 
 

@@ -26,11 +26,11 @@ class OnceLock(SessionLock):
     _succeeded = False
     _began_ms = _due_ms = _last_ms = 0
 
-    def _take(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+    def _take_lock(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
         until_ns = now_ns() + int(self.timeout * 1e9)
         while True:
             try:
-                super()._take(label, deadline_ns, waiter)
+                super()._take_lock(label, deadline_ns, waiter)
                 break
             except NodesUnavailable:
                 if now_ns() >= until_ns:

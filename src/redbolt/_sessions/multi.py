@@ -28,29 +28,31 @@ class MultiBase(MultiLockBase[L]):
 
     @staticmethod
     def _lock_id(lock: SessionLock) -> tuple[str, bytes]:
-        return lock._identity
+        return lock._lock_identity
 
-    def _acquiring(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
+    def _acquire_calls(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
         locks: tuple[Any, ...] = self.locks
         operations = Operations(
             lambda index, blocking, left: locks[index].acquire(blocking, left),
             lambda index: locks[index].release(),
             lambda index: locks[index].held,
         )
-        return acquire_all([tuple(range(len(locks)))], operations, self._limits(blocking, blocking_timeout))
+        return acquire_all(
+            [tuple(range(len(locks)))], operations, self._wait_limits(blocking, blocking_timeout)
+        )
 
-    def _releasing(self) -> Calls:
+    def _release_calls(self) -> Calls:
         locks: tuple[Any, ...] = self.locks
         return release_all([tuple(range(len(locks)))], None, lambda index: locks[index].release())
 
-    def _entering(self, anchor: object) -> Calls:
+    def _enter_calls(self, anchor: object) -> Calls:
         if not (yield self.acquire):
-            raise self._not_acquired([lock._key for lock in self.locks])
-        begin_blocks(anchor, self.locks, self.locks[0]._calling())
+            raise self._not_acquired([lock._server_key for lock in self.locks])
+        begin_blocks(anchor, self.locks, self.locks[0]._current_caller())
         return self
 
-    def _exiting(self, anchor: object, error: BaseException | None) -> Calls:
+    def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:
         def end(lock: SessionLock, block: Block | None) -> Any:
-            return lock._run(lock._ending(block))
+            return lock._run_steps(lock._end_calls(block))
 
-        return end_blocks(anchor, self.locks, self.locks[0]._calling(), error, self.release, end)
+        return end_blocks(anchor, self.locks, self.locks[0]._current_caller(), error, self.release, end)

@@ -117,19 +117,19 @@ class _Guard(BlockGuard[L]):
         self._anchor = object()
 
     def _holds(self) -> bool:
-        return self._lock._mine() is not None
+        return self._lock._own_claim() is not None
 
     async def _acquire(self) -> None:
-        await await_calls(self._lock._entering(self._anchor))
+        await await_calls(self._lock._enter_calls(self._anchor))
 
     def _held(self) -> tuple[L, Lost]:
         return self._lock, self._lock.lost
 
     async def _exit(self, error: BaseException | None) -> None:
-        await await_calls(self._lock._exiting(self._anchor, error))
+        await await_calls(self._lock._exit_calls(self._anchor, error))
 
     async def _release_lost(self) -> None:
-        if (grant := self._lock._grant()) is not None:
+        if (grant := self._lock._last_grant()) is not None:
             grant.abandon()
         with suppress(LockError):
             await self._exit(None)
@@ -141,11 +141,11 @@ class _Guard(BlockGuard[L]):
 class _WithBlocks:
     __slots__ = ()
 
-    _entering: Callable[..., Calls]
+    _enter_calls: Callable[..., Calls]
 
     @coroutine_function
     def __aenter__(self) -> Coroutine[Any, Any, Self]:
-        return for_caller(self._entering(anchor_of_block()))
+        return for_caller(self._enter_calls(anchor_of_block()))
 
     @coroutine_function
     def __aexit__(
@@ -154,55 +154,55 @@ class _WithBlocks:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> Coroutine[Any, Any, None]:
-        return for_caller(self._exiting(anchor_of_block(), error))
+        return for_caller(self._exit_calls(anchor_of_block(), error))
 
 
 class TaskLock(SessionLock, _WithBlocks):
     """A lock that belongs to the task that has acquired it."""
 
-    def _calling(self) -> Caller:
+    def _current_caller(self) -> Caller:
         task = _calling_task()
         if task is None and self._thread_local:
             raise RuntimeError(NO_TASK)
         return caller_of(task)
 
-    async def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+    async def _call_blocking(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
         result = await in_thread(call, waiter)
         while self._discard_lost_grant(waiter):
             result = await in_thread(call, waiter)
         return result
 
-    def _run(self, calls: Calls) -> Any:
+    def _run_steps(self, calls: Calls) -> Any:
         return await_calls(calls)
 
     @property
     def lost(self) -> Lost:
         """Whether the current lock was lost; see `Lost`."""
-        return Lost(self._grant())
+        return Lost(self._last_grant())
 
     @coroutine_function
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> Coroutine[Any, Any, bool]:
         """Acquire the lock, as its twin for threads does. A cancelled call does not leave it held."""
-        return for_caller(self._acquiring(blocking, blocking_timeout))
+        return for_caller(self._acquire_calls(blocking, blocking_timeout))
 
     @coroutine_function
     def release(self) -> Coroutine[Any, Any, None]:
         """Release the lock, as its twin for threads does."""
-        return for_caller(self._releasing())
+        return for_caller(self._release_calls())
 
     async def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire the lock would fail."""
-        return not await in_thread(self._backend.free)
+        return not await in_thread(self._session_backend.free)
 
     @coroutine_function
     def owned(self) -> Coroutine[Any, Any, bool]:
         """Ask the servers whether the caller still holds the lock."""
-        return for_caller(self._checking())
+        return for_caller(self._check_calls())
 
-    def _checking(self) -> Calls:
-        return (yield partial(in_thread, partial(self._is_owned, self._grant())))
+    def _check_calls(self) -> Calls:
+        return (yield partial(in_thread, partial(self._is_owned, self._last_grant())))
 
     async def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; None if it is free."""
@@ -226,12 +226,12 @@ class TaskMultiLock(MultiBase[L], _WithBlocks):
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> Coroutine[Any, Any, bool]:
         """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
-        return for_caller(self._acquiring(blocking, blocking_timeout))
+        return for_caller(self._acquire_calls(blocking, blocking_timeout))
 
     @coroutine_function
     def release(self) -> Coroutine[Any, Any, None]:
         """Release all locks. Raises the first error when all have been tried."""
-        return for_caller(self._releasing())
+        return for_caller(self._release_calls())
 
     async def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire all locks would fail."""

@@ -53,10 +53,10 @@ class Lost(Loss):
 class _WithBlocks:
     __slots__ = ()
 
-    _entering: Callable[..., Calls]
+    _enter_calls: Callable[..., Calls]
 
     def __enter__(self) -> Self:
-        make_calls(self._entering(anchor_of_block()))
+        make_calls(self._enter_calls(anchor_of_block()))
         return self
 
     def __exit__(
@@ -65,27 +65,27 @@ class _WithBlocks:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        make_calls(self._exiting(anchor_of_block(), error))
+        make_calls(self._exit_calls(anchor_of_block(), error))
 
 
 class ThreadLock(SessionLock, _WithBlocks):
     """A lock that belongs to the thread that has acquired it."""
 
-    _calling = staticmethod(calling_thread)
+    _current_caller = staticmethod(calling_thread)
 
-    def _call(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+    def _call_blocking(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
         result = call()
         while self._discard_lost_grant(waiter):
             result = call()
         return result
 
-    def _run(self, calls: Calls) -> Any:
+    def _run_steps(self, calls: Calls) -> Any:
         return make_calls(calls)
 
     @property
     def lost(self) -> Lost:
         """Whether the current lock was lost; see `Lost`."""
-        return Lost(self._grant())
+        return Lost(self._last_grant())
 
     def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
         """Acquire the lock.
@@ -101,7 +101,7 @@ class ThreadLock(SessionLock, _WithBlocks):
             NodesUnavailable: the servers did not answer in the waiting time, or for ``timeout``.
             SetupError: the servers refuse it.
         """
-        return bool(make_calls(self._acquiring(blocking, blocking_timeout)))
+        return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
 
     def release(self) -> None:
         """Release the lock.
@@ -111,7 +111,7 @@ class ThreadLock(SessionLock, _WithBlocks):
             LockLost: it was lost before.
             ReleaseUnconfirmed: the servers did not answer. The lock is released as soon as they do.
         """
-        make_calls(self._releasing())
+        make_calls(self._release_calls())
 
     def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire the lock would fail.
@@ -119,7 +119,7 @@ class ThreadLock(SessionLock, _WithBlocks):
         Raises:
             NodesUnavailable: they did not answer.
         """
-        return not self._backend.free()
+        return not self._session_backend.free()
 
     def owned(self) -> bool:
         """Ask the servers whether the caller still holds the lock.
@@ -127,7 +127,7 @@ class ThreadLock(SessionLock, _WithBlocks):
         Raises:
             NodesUnavailable: they did not answer.
         """
-        return self._is_owned(self._grant())
+        return self._is_owned(self._last_grant())
 
     def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; None if it is free.
@@ -145,11 +145,11 @@ class ThreadMultiLock(MultiBase[L], _WithBlocks):
 
     def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
         """Acquire all locks; see `Lock.acquire`. Returns False if that was not possible in time."""
-        return bool(make_calls(self._acquiring(blocking, blocking_timeout)))
+        return bool(make_calls(self._acquire_calls(blocking, blocking_timeout)))
 
     def release(self) -> None:
         """Release all locks. Raises the first error when all have been tried."""
-        make_calls(self._releasing())
+        make_calls(self._release_calls())
 
     def locked(self) -> bool:
         """Ask the servers whether an attempt to acquire all locks would fail."""

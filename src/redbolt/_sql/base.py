@@ -31,7 +31,7 @@ _UNSEEN: Final = "the transaction does not see it: begin that inside the lock, a
 class SqlBase(SessionLock):
     """A lock on PostgreSQL or MySQL. Its fence is the server's time in microseconds, or the last one + 1."""
 
-    _lifetime = (
+    _lifetime_hint = (
         "a lock on a database is renewed until its release, so it has no {what}: max_hold sets a limit"
     )
 
@@ -45,24 +45,24 @@ class SqlBase(SessionLock):
         **options: Unpack[SessionKeywords],
     ) -> None:
         self._address = read_address(one_server(database))
-        self._hosts, self._product = self._address.shown, self._address.dialect.PRODUCT
+        self._hosts, self._product_name = self._address.shown, self._address.dialect.PRODUCT
         options["prefix"] = prefix_for(database, options.get("prefix", ""))
         super().__init__(name, _LEASE if timeout is None else lease_ms(timeout, 0.01) / 1000, **options)
 
     @property
-    def _backend(self) -> Row:
-        return Row(database_at(self._address), self._key, self.timeout)
+    def _session_backend(self) -> Row:
+        return Row(database_at(self._address), self._server_key, self.timeout)
 
     @property
-    def _identity(self) -> tuple[str, bytes]:
-        return self._address.table, self._key
+    def _lock_identity(self) -> tuple[str, bytes]:
+        return self._address.table, self._server_key
 
-    def _verifying(self, connection: Any, finish: Callable[[Callable[[], Any]], Any]) -> Calls:
+    def _verify_calls(self, connection: Any, finish: Callable[[Callable[[], Any]], Any]) -> Calls:
         """``finish(call)`` makes a call of the user's driver, which may return something to await."""
-        grant, row = self._grant(), self._backend
+        grant, row = self._last_grant(), self._session_backend
         if grant is None:
             raise LockNotOwned(
-                f"cannot verify lock {quoted(self.name)}: the caller does not hold it", self._key
+                f"cannot verify lock {quoted(self.name)}: the caller does not hold it", self._server_key
             )
         found, failure = None, None
         if grant.held:
@@ -75,11 +75,13 @@ class SqlBase(SessionLock):
                 failure = error
         if found is None:
             with suppress(NodesUnavailable):
-                yield partial(self._call, partial(self._is_owned, grant))
+                yield partial(self._call_blocking, partial(self._is_owned, grant))
             if failure is not None and grant.held:
                 raise failure
             reason = grant.reason or _UNSEEN
-            raise LockLost(f"lock {quoted(self.name)} cannot be verified: {reason}", self._key) from failure
+            raise LockLost(
+                f"lock {quoted(self.name)} cannot be verified: {reason}", self._server_key
+            ) from failure
         if not _is_in_transaction(driver):
             raise LockError("verify() protects nothing in autocommit mode: call it inside a transaction")
 

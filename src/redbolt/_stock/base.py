@@ -40,12 +40,12 @@ class StockBase(ScriptBase):
         # The prefix goes into the lock's name, so that the stocks of many events share one profile of locks.
         name = prefix + "*" if type(prefix) is str else _encoded(prefix, "prefix") + b"*"
         if options and not _OPTION_NAMES.issuperset(options):
-            raise self._unexpected(options, _OPTION_NAMES)
+            raise self._check_keywords(options, _OPTION_NAMES)
         self._lock = own = self._lock_type(client, name, 30, **options)
 
         arguments = prefix, keep, log, lock
         try:
-            self._stock_profile = own._profile.stocks[arguments]
+            self._stock_profile = own._lock_profile.stocks[arguments]
         except (KeyError, TypeError):  # the checks name an argument that has no hash
             self._stock_profile = new_profile(own, prefix_for(client, ""), arguments)
 
@@ -71,11 +71,11 @@ class StockBase(ScriptBase):
         settings = StockSettings(prefix, int(keep_ms), None if log == holds else log, lock)
         return StockProfile(self._lock, settings)
 
-    def _locks(self, names: tuple[bytes, ...]) -> list[Any]:
+    def _article_locks(self, names: tuple[bytes, ...]) -> list[Any]:
         """The locks of some articles. The scripts know their tokens by the label, and pass them."""
         own = self._lock
-        options = {name: own._profile.given[name] for name in ("node_timeout", "engine")}
-        locks = [self._lock_type(own._profile.nodes[0], name, **options) for name in names]
+        options = {name: own._lock_profile.given[name] for name in ("node_timeout", "engine")}
+        locks = [self._lock_type(own._lock_profile.nodes[0], name, **options) for name in names]
         for lock in locks:
             lock._token_label = place_label("redbolt.Stock")
         return locks

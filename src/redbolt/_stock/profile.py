@@ -59,8 +59,8 @@ class StockProfile:
 
     def __init__(self, lock: LockBase, settings: StockSettings) -> None:
         self.settings = settings
-        self.spec = lock._profile.spec
-        self.name = lock._key
+        self.spec = lock._lock_profile.spec
+        self.name = lock._server_key
 
         own = related_key("redbolt_stock", settings.prefix)
         self.receipts = own + b":receipt:"
@@ -68,7 +68,7 @@ class StockProfile:
         self.states = own + b":articles"
         self.holds = own + b":holds"
         self.bought = own + b":bought"
-        self.absent = [own + b":absent"] if is_of_slot(lock._engine) else []
+        self.absent = [own + b":absent"] if is_of_slot(lock._lock_engine) else []
 
         self.inspect_ns = 0
         self.is_usual = False
@@ -98,15 +98,15 @@ def new_profile(own: LockBase, common: str | bytes, arguments: Arguments) -> Sto
     _, keep, log, lock = arguments
     start = _encoded(common, "prefix")
     settings = StockSettings(
-        prefix=own._key[:-1],
+        prefix=own._server_key[:-1],
         keep_ms=milliseconds(keep, "keep"),
         log=None if log is None else start + checked_name(log, "log"),
         lock=None if lock is None else start + checked_name(lock, "lock"),
     )
-    _check_names(settings, is_of_slot(own._engine))
+    _check_names(settings, is_of_slot(own._lock_engine))
 
     profile = StockProfile(own, settings)
-    known = own._profile.stocks
+    known = own._lock_profile.stocks
     if len(known) >= _MOST_PROFILES:
         known.clear()
     if isinstance(keep, Hashable) and not redirects:  # the server of a test may be of another kind

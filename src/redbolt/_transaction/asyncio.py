@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 async def _perform(call: Call, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
-    of_loop = loop_engine(call.locks[0]._engine)
+    of_loop = loop_engine(call.locks[0]._lock_engine)
     return await run_async(steps(of_loop), of_loop)
 
 
@@ -73,9 +73,9 @@ class AsyncTransaction(BlockTransaction[Text_co]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if _get_running_loop() is None or kind is GeneratorExit:  # the task is being destroyed
-            self._abort(self._locks.lock._engine)
+            self._abort(self._locks.lock._lock_engine)
             return
-        engine = loop_engine(self._locks.lock._engine)
+        engine = loop_engine(self._locks.lock._lock_engine)
         try:
             steps = self._end(engine, error)
             await run_async(self._release_report().after(steps) if events.observers else steps, engine)

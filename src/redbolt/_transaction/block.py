@@ -78,7 +78,7 @@ class BlockTransaction(Transaction[Text_co]):
             if error is None and changes.size:
                 changes.check_size()
                 self._expect_unchanged(data or {})
-                commit = self._commit = Commit(locks.lease.key, locks.lock._profile.spec)
+                commit = self._commit = Commit(locks.lease.key, locks.lock._lock_profile.spec)
                 yield from locks.commit(engine, commit, changes)
                 if self._asked:
                     self._take_results(commit.replies())

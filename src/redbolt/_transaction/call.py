@@ -28,7 +28,7 @@ _READS_COMPRESSED: Final = (
 
 
 _STRINGS = frozenset((str, bytes))
-_key, _key_form = attrgetter("_key"), attrgetter("_profile.key_form")
+_key, _key_form = attrgetter("_server_key"), attrgetter("_lock_profile.key_form")
 
 
 class Call:
@@ -65,19 +65,23 @@ class Call:
             ((source,), None) if several is None else several(source, blocking, blocking_timeout)
         )
         self.locks, self.acquire_all, lock = locks, acquire_all, locks[0]
-        if not lock._profile.has_transactions:
+        if not lock._lock_profile.has_transactions:
             lock._check_transactions()
         self.options: AcquireOptions | None = None
         if several is None and (blocking is not None or blocking_timeout is not None):
             self.options = lock._acquire_options(None, blocking, blocking_timeout)
-        listed = lock._profile.table.queues.get((lock._key, lock._engine)) if acquire_all is None else None
+        listed = (
+            lock._lock_profile.table.queues.get((lock._server_key, lock._lock_engine))
+            if acquire_all is None
+            else None
+        )
         queue = None if listed is None else listed()
         last = None if queue is None else queue.last_read
         forms = list(map(_key_form, locks))
         if last is not None and last[0] == keys and last[1] == forms:
             _, _, self.keys, self.items, self.commands = last
         else:
-            self.keys = DataKeys(lock._engine, list(map(_key, locks)), forms)
+            self.keys = DataKeys(lock._lock_engine, list(map(_key, locks)), forms)
             self.items = self.keys.items(keys)
             self.commands = pack_command(*self.items)
             # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.

@@ -74,9 +74,9 @@ class HeldLocks:
             lease = lock._lock_steps.new_lease(lock, caller, True)
             if lease._before is not None and is_held_by(caller, lease._before):
                 raise lock._lock_errors.LockError(
-                    f"lock {lock._key!r} is held by this caller already: a transaction acquires it itself,"
-                    " and cannot be inside another block of the lock",
-                    lock._key,
+                    f"lock {lock._server_key!r} is held by this caller already: a transaction acquires it"
+                    " itself, and cannot be inside another block of the lock",
+                    lock._server_key,
                 )
             lease.in_transaction = True
             self.leases.append(lease)
@@ -103,9 +103,9 @@ class HeldLocks:
             return {}
         lock, lease, key = self.lock, self.lease, self.lease.key
         votes = reader.votes if reader is not None and reader.token == lease.value else None
-        if votes is None or (lock._engine.slot is not None and redirection(votes)):
+        if votes is None or (lock._lock_engine.slot is not None and redirection(votes)):
             reads, spec = partial(engine.votes, reading(items), len(items)), lock._lock_spec
-            votes = yield from ask_until_served(engine, spec, lock._layout.is_owner(lease), reads)
+            votes = yield from ask_until_served(engine, spec, lock._lock_layout.is_owner(lease), reads)
             if votes.verdict == REFUSED:
                 lease.lose()
             elif votes.verdict != GRANTED:
@@ -158,13 +158,18 @@ class HeldLocks:
             next_holder: Words = b"", b""
             lease._is_busy, lease.release_unknown = True, is_held  # one that is lost stays so
             lock._lock_steps.forget(lock, lease)
-            if is_held and queue and queue.waiters and queue.handoffs < lock._profile.options.max_handoffs:
+            if (
+                is_held
+                and queue
+                and queue.waiters
+                and queue.handoffs < lock._lock_profile.options.max_handoffs
+            ):
                 self.heirs[lease] = Heir(queue)
                 next_holder = self.heirs[lease].reserve(engine)
             elif queue and queue.waiters:  # the first one must not try before the turn is counted
                 queue.handed_off_ns = now_ns()
             keys.append(lease.key)
-            holders += lease.value, lock._layout.channel, *next_holder
+            holders += lease.value, lock._lock_layout.channel, *next_holder
         receipt_key = related_key("redbolt_commit", keys[0]) + self._receipt_name
         try:
             commit.script = Script(changes, self._commits, (*keys[1:], receipt_key), tuple(holders))

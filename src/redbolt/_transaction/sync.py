@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 def _perform(call: Call, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
-    engine = call.locks[0]._engine
+    engine = call.locks[0]._lock_engine
     return run(steps(engine), engine)
 
 
@@ -55,7 +55,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
             self._prepare(self._call.locks[0]._lock_steps.calling_thread()),
             QueueEntry(self._call),
         )
-        engine = locks.lock._engine
+        engine = locks.lock._lock_engine
         try:
             if call.acquire_all is not None:
                 call.acquire_all()
@@ -71,7 +71,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        engine = self._call.locks[0]._engine
+        engine = self._call.locks[0]._lock_engine
         try:
             steps = self._end(engine, error)
             run(self._release_report().after(steps) if events.observers else steps, engine)
@@ -82,7 +82,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
 
 def update(function: Callable[[Transaction], T], call: Call) -> T:
     """Run a function under the lock, and return its result; see `redbolt.Lock.update`."""
-    pending, engine = Update(function, call, _perform), call.locks[0]._engine
+    pending, engine = Update(function, call, _perform), call.locks[0]._lock_engine
     locks = pending.begin(call.locks[0]._lock_steps.calling_thread())
     try:
         if call.acquire_all is not None:

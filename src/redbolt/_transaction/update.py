@@ -203,7 +203,7 @@ class Update:
         entry = reader = self.entry
         assert entry is not None
         for runs in range(1, MAX_RUNS + 1):
-            commit = self._commit = Commit(locks.lease.key, locks.lock._profile.spec)
+            commit = self._commit = Commit(locks.lease.key, locks.lock._lock_profile.spec)
             data = yield from locks.read(engine, self.call.items, reader)
             run = entry.run = Run(self, commit)
             run._execute(data)
@@ -287,7 +287,7 @@ class Update:
         """The updates at the front of the queue that may join the batch, and all that they read. They are in
         the same event loop, or in threads, and their locks have the same options.
         """
-        options = self.call.locks[0]._profile.options
+        options = self.call.locks[0]._lock_profile.options
         items: dict[Item, None] = {}
         found: list[tuple[Waiter, QueueEntry]] = []
         latest = None
@@ -296,7 +296,7 @@ class Update:
             entry = waiter.reader
             if not isinstance(entry, QueueEntry) or entry.update is None or entry.update.is_alone:
                 break
-            theirs = entry.call.locks[0]._profile.options
+            theirs = entry.call.locks[0]._lock_profile.options
             if waiter.engine is not engine or (theirs is not options and theirs != options):
                 break
             if entry.call.items is not latest and not entry.call.items.keys() <= items.keys():

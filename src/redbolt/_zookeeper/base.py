@@ -38,14 +38,14 @@ def _check_path(path: str) -> str:
 class ZooKeeperBase(SessionBase):
     """A lock on ZooKeeper. Its fence is the ID of the transaction that created its node."""
 
-    _product, _own_options = "ZooKeeper", "path, "
-    _lifetime = (
+    _product_name, _own_options = "ZooKeeper", "path, "
+    _lifetime_hint = (
         "a lock on ZooKeeper lasts as long as the session of its process, so it has no {what}: timeout is the"
         " length of the session"
     )
     _rule: Rule = Rule("lock", frozenset({"lock"}))
     # Pickles of earlier versions lack these.
-    _settings: Settings = ()
+    _session_settings: Settings = ()
     _keeps_folder = False
 
     @lists_options(SessionBase)
@@ -58,7 +58,7 @@ class ZooKeeperBase(SessionBase):
         **options: Unpack[ZooKeeperKeywords],
     ) -> None:
         prefix, path = prefix_for(servers, options.get("prefix", "")), options.get("path")
-        self._hosts, above, self._login, self._settings, default = read_address(one_server(servers))
+        self._hosts, above, self._login, self._session_settings, default = read_address(one_server(servers))
         folder = folder_of(ROOT, key_bytes(prefix, name)) if path is None else _check_path(path)
         self._folder, self._keeps_folder = above + folder, path is not None
         others: dict[str, Any] = {**options, "prefix": prefix}
@@ -66,22 +66,27 @@ class ZooKeeperBase(SessionBase):
         super().__init__(name, default if timeout is None else timeout, **others)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__({"_key": unquote_to_bytes(state["_folder"].rpartition("/")[2]), **state})
+        if "_server_key" in state or isinstance(state.get("_key"), bytes):
+            super().__setstate__(state)
+        else:  # the oldest pickles have no key, so a `_key` or `_settings` in them belongs to a subclass
+            super().__setstate__(
+                {"_server_key": unquote_to_bytes(state["_folder"].rpartition("/")[2]), **state}
+            )
 
     @property
-    def _session(self) -> Session:
-        return session_for(self._hosts, self.timeout, self._login, self._settings)
+    def _shared_session(self) -> Session:
+        return session_for(self._hosts, self.timeout, self._login, self._session_settings)
 
     @property
-    def _backend(self) -> Folder:
-        return Folder(self._session, self._folder, self._rule, self._keeps_folder)
+    def _session_backend(self) -> Folder:
+        return Folder(self._shared_session, self._folder, self._rule, self._keeps_folder)
 
     @property
-    def _identity(self) -> tuple[str, bytes]:
+    def _lock_identity(self) -> tuple[str, bytes]:
         return self._hosts, self._folder.encode()
 
     @property
-    def _kind(self) -> str:
+    def _entry_kind(self) -> str:
         return self._rule.kind
 
 
@@ -114,7 +119,7 @@ class ReadWriteBase(Generic[L]):
         read, write: the two sides.
     """
 
-    _side: type[L]
+    _side_type: type[L]
 
     @lists_options(ZooKeeperBase)
     @constructor_of("ReadWriteLock")
@@ -125,7 +130,7 @@ class ReadWriteBase(Generic[L]):
         timeout: Seconds | None = None,
         **options: Unpack[ZooKeeperKeywords],
     ) -> None:
-        self.read = self._side(servers, name, timeout, **options)
-        self.write = self._side(servers, name, timeout, **options)
+        self.read = self._side_type(servers, name, timeout, **options)
+        self.write = self._side_type(servers, name, timeout, **options)
         self.read._rule = Rule("read", frozenset({"write"}))
         self.write._rule = Rule("write", frozenset({"read", "write"}))

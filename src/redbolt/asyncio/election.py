@@ -119,7 +119,7 @@ class Leader(LeaderBase):
             with suppress(TimeoutError, CancelledError):
                 asyncio.run_coroutine_threadsafe(self.close(), loop).result(HAND_OVER)
         elif self._lease is not None and self._backend.is_redis:  # its tasks will not run again
-            undo(self.lock, self._lease, self.lock._engine)
+            undo(self.lock, self._lease, self.lock._lock_engine)
 
     # ---- in the task ----
 

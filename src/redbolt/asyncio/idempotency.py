@@ -18,5 +18,5 @@ async def forget_result(client: Server, name: str | bytes, **options: Unpack[Ide
     """Delete the result of an idempotent function; see `redbolt.forget_result`."""
     lock = lock_maker(client, options, for_tasks=True)(name)
     async with lock.transaction(decode=False) as tx:
-        tx.run("DEL", record_key(lock._key))
+        tx.run("DEL", record_key(lock._server_key))
     return bool(tx.results[0])

@@ -39,7 +39,7 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
-        lock, engine = self._lock, loop_engine(self._lock._engine)
+        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         return await run_async(set_count(lock, engine, count), engine)
 
     async def count_down(self) -> int:
@@ -49,7 +49,7 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type. It is not
                 known whether the count was decremented.
         """
-        lock, engine = self._lock, loop_engine(self._lock._engine)
+        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         return await run_async(count_down(lock, engine), engine)
 
     async def count(self) -> int:
@@ -58,7 +58,7 @@ class CountDownLatch(CounterBase):
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
-        lock, engine = self._lock, loop_engine(self._lock._engine)
+        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         return await run_async(read_count(lock, engine), engine)
 
     async def wait(self, timeout: Seconds | None = None) -> bool:
@@ -74,6 +74,6 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: as for `Lock.acquire`.
             ValueError, TypeError: the timeout is invalid; nothing was sent.
         """
-        lock, engine = self._lock, loop_engine(self._lock._engine)
+        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         options = lock._acquire_options(None, None, timeout, None, {})
         return await run_async(wait_until_open(lock, engine, options), engine)

@@ -67,8 +67,13 @@ class RedLock(QuorumLock, Lock):
             NodesUnavailable, SetupError: the last attempt reached no quorum of nodes.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        spec, engine = self._by_key.spec_for(resource, self._ttl(ttl_ms)), loop_engine(self._engine)
-        return grant(await run_async(take(self._engine, engine, spec, self._manager_retry, None, []), engine))
+        spec, engine = (
+            self._by_key.spec_for(resource, self._checked_ttl(ttl_ms)),
+            loop_engine(self._lock_engine),
+        )
+        return grant(
+            await run_async(take(self._lock_engine, engine, spec, self._manager_retry, None, []), engine)
+        )
 
     async def unlock(self, resource: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a resource.
@@ -84,7 +89,7 @@ class RedLock(QuorumLock, Lock):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time; it is safe to call again.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine = loop_engine(self._engine)
+        engine = loop_engine(self._lock_engine)
         return await run_async(self._by_key.release(engine, resource, token), engine)
 
     @overload
@@ -115,5 +120,5 @@ class RedLock(QuorumLock, Lock):
         return super().extend(*args, **kwargs)
 
     async def _extend_by_token(self, resource: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
-        engine = loop_engine(self._engine)
+        engine = loop_engine(self._lock_engine)
         return await run_async(self._extend_resource(engine, resource, token, ttl_ms), engine)

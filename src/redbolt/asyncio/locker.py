@@ -53,8 +53,8 @@ class Locker(Keys):
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
         spec, retry, limit = self._acquire_arguments(key, timeout, retry_times, retry_delay, blocking_timeout)
-        engine = loop_engine(self._engine)
-        return token_of(await run_async(take(self._engine, engine, spec, retry, limit, []), engine))
+        engine = loop_engine(self._lock_engine)
+        return token_of(await run_async(take(self._lock_engine, engine, spec, retry, limit, []), engine))
 
     async def release(self, key: str | bytes, token: str | bytes) -> bool:
         """Release the lock on a key.
@@ -70,7 +70,7 @@ class Locker(Keys):
             ReleaseUnconfirmed: no quorum of nodes confirmed the release in time; it is safe to call again.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine = loop_engine(self._engine)
+        engine = loop_engine(self._lock_engine)
         return await run_async(self._by_key.release(engine, key, token), engine)
 
     async def extend(self, key: str | bytes, token: str | bytes, seconds: Seconds) -> bool:
@@ -88,5 +88,5 @@ class Locker(Keys):
             NodesUnavailable, SetupError: too few nodes answered.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine, length_ms = loop_engine(self._engine), lease_ms(seconds, DRIFT_FACTOR, "seconds")
+        engine, length_ms = loop_engine(self._lock_engine), lease_ms(seconds, DRIFT_FACTOR, "seconds")
         return await run_async(self._by_key.extend(engine, key, token, length_ms), engine)

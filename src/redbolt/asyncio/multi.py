@@ -37,8 +37,8 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
 
     __slots__ = ()
 
-    _of = AsyncLock
-    _run = staticmethod(run_async)
+    _member_type = AsyncLock
+    _run_steps = staticmethod(run_async)
 
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -54,16 +54,20 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
         Raises:
             LockError, NodesUnavailable, SetupError: as by `Lock.acquire`. Nothing is held then.
         """
-        return self._acquire(*awaiting(self.locks[0]), self._limits(blocking, blocking_timeout))
+        return self._acquire_in_task(*awaiting(self.locks[0]), self._wait_limits(blocking, blocking_timeout))
 
-    async def _acquire(self, caller: Caller, engine: LoopEngine, limits: tuple[bool, float | None]) -> bool:
+    async def _acquire_in_task(
+        self, caller: Caller, engine: LoopEngine, limits: tuple[bool, float | None]
+    ) -> bool:
         locks, task = self.locks, caller.source()
         return await run_async(take_at_once(locks, engine, caller), engine) or await await_calls(
-            self._acquiring(
+            self._acquire_calls(
                 caller,
                 limits,
-                acquire=lambda index, blocking, left: locks[index]._acquire(task, None, blocking, left),
-                release=lambda index: locks[index]._released(task),
+                acquire=lambda index, blocking, left: locks[index]._acquire_in_task(
+                    task, None, blocking, left
+                ),
+                release=lambda index: locks[index]._release_in_task(task),
             )
         )
 
@@ -74,12 +78,12 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
             LockNotOwned, LockLost, ReleaseUnconfirmed: as by `Lock.release`, for the first lock with a
                 problem. The others are released.
         """
-        return self._released(*awaiting(self.locks[0]))
+        return self._release_in_task(*awaiting(self.locks[0]))
 
-    async def _released(self, caller: Caller, engine: LoopEngine) -> None:
+    async def _release_in_task(self, caller: Caller, engine: LoopEngine) -> None:
         locks, task = self.locks, caller.source()
         if not await run_async(release_at_once(locks, engine, caller), engine):
-            await await_calls(self._releasing(caller, lambda index: locks[index]._released(task)))
+            await await_calls(self._release_calls(caller, lambda index: locks[index]._release_in_task(task)))
 
     async def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease of each lock; see `Lock.extend`.
@@ -101,12 +105,12 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
 
     async def _acquire_or_raise(self, *limits: Any) -> None:
         if not await self.acquire(*limits):
-            raise self._timeout()
+            raise self._timeout_error()
 
     async def __aenter__(self) -> Self:
         anchor = anchor_of_block()
         await self._acquire_or_raise()
-        begin_blocks(anchor, self.locks, self.locks[0]._calling())
+        begin_blocks(anchor, self.locks, self.locks[0]._current_caller())
         return self
 
     async def __aexit__(
@@ -115,7 +119,7 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
         anchor = anchor_of_block()
         if running_task() is None:  # the task is being destroyed: each lock only stops its renewal
             for lock in self.locks:
-                await lock._exit(anchor, error)
+                await lock._exit_block(anchor, error)
             return
-        caller = self.locks[0]._calling()
-        await await_calls(end_blocks(anchor, self.locks, caller, error, self.release, AsyncLock._end))
+        caller = self.locks[0]._current_caller()
+        await await_calls(end_blocks(anchor, self.locks, caller, error, self.release, AsyncLock._end_block))

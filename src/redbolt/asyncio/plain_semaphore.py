@@ -43,7 +43,7 @@ class PlainSemaphore(CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
-        lock, engine = self._lock, loop_engine(self._lock._engine)
+        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         return await run_async(set_permits(lock, engine, permits), engine)
 
     async def acquire(
@@ -60,7 +60,7 @@ class PlainSemaphore(CounterBase):
                 as soon as the node can be reached, if that is within 30 seconds.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        lock, engine = self._lock, loop_engine(self._lock._engine)
+        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
         return await run_async(take_permits(lock, engine, options, count), engine)
 
@@ -72,7 +72,7 @@ class PlainSemaphore(CounterBase):
                 known whether the permits were returned.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
-        lock, engine = self._lock, loop_engine(self._lock._engine)
+        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         return await run_async(add_permits(lock, engine, count), engine)
 
     async def available(self) -> int:
@@ -81,14 +81,14 @@ class PlainSemaphore(CounterBase):
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
-        lock, engine = self._lock, loop_engine(self._lock._engine)
+        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
         return await run_async(read_permits(lock, engine), engine)
 
     async def __aenter__(self) -> Self:
         if not await self.acquire():
             lock = self._lock
             raise lock._lock_errors.LockTimeout(
-                f"no permit of {self!r} was free in the time given", lock._key
+                f"no permit of {self!r} was free in the time given", lock._server_key
             )
         return self
 

@@ -25,12 +25,12 @@ class RateLimiter(_Limiter):
         self, weight: int = 1, blocking: bool | None = None, blocking_timeout: Seconds | None = None
     ) -> Admission:
         """As `redbolt.RateLimiter.acquire`."""
-        engine = loop_engine(self._lock._engine)
-        return await run_async(self._steps(engine, weight, blocking, blocking_timeout), engine)
+        engine = loop_engine(self._lock._lock_engine)
+        return await run_async(self._acquire_steps(engine, weight, blocking, blocking_timeout), engine)
 
     async def __aenter__(self) -> Self:
-        engine = loop_engine(self._lock._engine)
-        await run_async(self._entering(engine), engine)
+        engine = loop_engine(self._lock._lock_engine)
+        await run_async(self._enter_calls(engine), engine)
         return self
 
     async def __aexit__(self, *error: object) -> None:

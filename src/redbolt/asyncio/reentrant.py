@@ -46,7 +46,7 @@ class ReentrantLock(AsyncLock):
         Raises:
             NodesUnavailable, SetupError: the node did not answer.
         """
-        return self._do(force_unlock)
+        return self._run_operation(force_unlock)
 
 
 class FencedLock(ReentrantLock):

@@ -38,7 +38,7 @@ class Semaphore(PermitLock, AsyncLock):
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
-        return self._do(count_permits)
+        return self._run_operation(count_permits)
 
     def set_permits(self, permits: int) -> Coroutine[Any, Any, int]:
         """Change the number of permits; to be awaited. Current holders keep theirs.
@@ -50,4 +50,4 @@ class Semaphore(PermitLock, AsyncLock):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
-        return self._do(count_permits, permits)
+        return self._run_operation(count_permits, permits)

@@ -24,7 +24,7 @@ class Lock(SqlBase, TaskLock):
     @coroutine_function
     def verify(self, connection: Any) -> Coroutine[Any, Any, None]:
         """See `redbolt.sql.Lock.verify`. The connection may also be one for asyncio."""
-        return for_caller(self._verifying(connection, call_and_await))
+        return for_caller(self._verify_calls(connection, call_and_await))
 
 
 class ReentrantLock(Lock):
@@ -39,7 +39,7 @@ class MultiLock(TaskMultiLock[Lock]):
 
     __slots__ = ()
 
-    _of = Lock
+    _member_type = Lock
 
     async def verify(self, connection: Any) -> None:
         """Call `Lock.verify` for each lock."""

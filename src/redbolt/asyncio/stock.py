@@ -37,7 +37,7 @@ class Stock(StockBase):
 
     async def add(self, cart: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
         """As `redbolt.Stock.add`."""
-        return await self._run("add", changes.add, cart, id)
+        return await self._run_steps("add", changes.add, cart, id)
 
     async def take(
         self,
@@ -48,7 +48,7 @@ class Stock(StockBase):
         limit: int | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.take`."""
-        return await self._run("take", sales.sell, cart, id, customer, limit)
+        return await self._run_steps("take", sales.sell, cart, id, customer, limit)
 
     async def reserve(
         self,
@@ -60,59 +60,59 @@ class Stock(StockBase):
         limit: int | None = None,
     ) -> dict[Article, int]:
         """As `redbolt.Stock.reserve`."""
-        return await self._run("reserve", sales.reserve, cart, id, customer, limit, ttl)
+        return await self._run_steps("reserve", sales.reserve, cart, id, customer, limit, ttl)
 
     async def confirm(self, id: Name) -> None:
         """As `redbolt.Stock.confirm`."""
-        await self._run("confirm", changes.confirm, id)
+        await self._run_steps("confirm", changes.confirm, id)
 
     async def extend(self, id: Name, ttl: Seconds) -> None:
         """As `redbolt.Stock.extend`."""
-        await self._run("extend", changes.extend, id, ttl)
+        await self._run_steps("extend", changes.extend, id, ttl)
 
     async def change(self, id: Name, cart: Mapping[Article, int]) -> dict[Article, int]:
         """As `redbolt.Stock.change`."""
-        return await self._run("change", changes.change, id, cart)
+        return await self._run_steps("change", changes.change, id, cart)
 
     async def release(self, id: Name) -> bool:
         """As `redbolt.Stock.release`."""
-        return await self._run("release", changes.release, id)
+        return await self._run_steps("release", changes.release, id)
 
     async def cancel(self, id: Name) -> bool:
         """As `redbolt.Stock.cancel`."""
-        return await self._run("cancel", changes.cancel, id)
+        return await self._run_steps("cancel", changes.cancel, id)
 
     async def refund(
         self, order: Name, cart: Mapping[Article, int], *, id: Name | None = None
     ) -> dict[Article, int]:
         """As `redbolt.Stock.refund`."""
-        return await self._run("refund", changes.refund, order, cart, id)
+        return await self._run_steps("refund", changes.refund, order, cart, id)
 
     async def set(self, counts: Mapping[Article, int], *, id: Name | None = None) -> dict[Article, int]:
         """As `redbolt.Stock.set`."""
-        return await self._run("set", changes.set_counts, counts, id)
+        return await self._run_steps("set", changes.set_counts, counts, id)
 
     async def reset_limits(self) -> None:
         """As `redbolt.Stock.reset_limits`."""
-        await self._run("reset_limits", changes.reset_limits)
+        await self._run_steps("reset_limits", changes.reset_limits)
 
     async def available(self, article: Name) -> int:
         """As `redbolt.Stock.available`."""
-        return await self._run("available", reads.available, article)
+        return await self._run_steps("available", reads.available, article)
 
     async def counts(self, articles: Iterable[Article]) -> dict[Article, Count]:
         """As `redbolt.Stock.counts`."""
-        return await self._run("counts", reads.counts, articles)
+        return await self._run_steps("counts", reads.counts, articles)
 
     async def order(self, id: Name) -> Order | None:
         """As `redbolt.Stock.order`."""
-        return await self._run("order", reads.order, id)
+        return await self._run_steps("order", reads.order, id)
 
     async def reservations(self, article: Name) -> list[Order]:
         """As `redbolt.Stock.reservations`."""
-        return await self._run("reservations", reads.reservations, article)
+        return await self._run_steps("reservations", reads.reservations, article)
 
-    async def _run(
+    async def _run_steps(
         self,
         method: str | None,
         steps: Callable[[Sender, StockProfile, *_Arguments], Generator[Step, Any, _Result]],
@@ -121,15 +121,15 @@ class Stock(StockBase):
         """Make a call, which observers see as ``method``. None: it is a part of one that they see."""
         if events.has_observers and method:
             with CallReport(self, method):
-                return await self._run(None, steps, *arguments)
+                return await self._run_steps(None, steps, *arguments)
 
-        engine = loop_engine(self._lock._engine)
+        engine = loop_engine(self._lock._lock_engine)
         try:
             return await run_async(steps(engine, self._stock_profile, *arguments), engine)
         except Locked as locked:
-            locks = MultiLock(*self._locks(locked.args), blocking_timeout=self._lock.blocking_timeout)
+            locks = MultiLock(*self._article_locks(locked.args), blocking_timeout=self._lock.blocking_timeout)
 
         with suppress(LockLost, ReleaseUnconfirmed):  # the call has been made by then
             async with locks:
-                result = await self._run(None, steps, *arguments)
+                result = await self._run_steps(None, steps, *arguments)
         return result

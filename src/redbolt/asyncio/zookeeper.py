@@ -36,13 +36,13 @@ class Semaphore(PermitsBase, Lock):
 
     async def available(self) -> int:
         """Ask the servers how many permits are free."""
-        return await in_thread(self._backend.free)
+        return await in_thread(self._session_backend.free)
 
 
 class ReadWriteLock(ReadWriteBase[Lock]):
     """A lock that many readers or one writer may hold; see `redbolt.zookeeper.ReadWriteLock`."""
 
-    _side = Lock
+    _side_type = Lock
 
 
 class MultiLock(TaskMultiLock[Lock]):
@@ -50,7 +50,7 @@ class MultiLock(TaskMultiLock[Lock]):
 
     __slots__ = ()
 
-    _of = Lock
+    _member_type = Lock
 
 
 class Servers(ThreadServers[Lock, ReentrantLock, ReadWriteLock, Semaphore, MultiLock]):

@@ -98,7 +98,7 @@ def test_a_guard_in_a_dropped_loop(make, hold):
 
 def test_the_key_of_a_destroyed_task_is_left_to_expire(make, valkey, clock):
     holder = Holder(make(), in_a_guard, sleep)
-    witness = redbolt.Lock(valkey.url, "witness", LEASE, renew=True, engine=holder.lock._engine.kind)
+    witness = redbolt.Lock(valkey.url, "witness", LEASE, renew=True, engine=holder.lock._lock_engine.kind)
     holder.loop.close()
     holder.assert_gone()
 
@@ -123,7 +123,7 @@ def test_a_holder_that_waits_for_another_lock(make, valkey, loop_kind):
     holder = Holder(make(), in_a_block, other.acquire, loop_kind)
 
     async def until_it_waits():
-        while not other._queue.waiters:
+        while not other._wait_queue.waiters:
             await asyncio.sleep(0.001)
 
     holder.loop.run_until_complete(asyncio.wait_for(until_it_waits(), 5 * SLACK))

@@ -74,7 +74,7 @@ async def waiting(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
     for url in urls:
         raw(url, "SET", "name", "somebody else's", "PX", 60_000)
     tasks = [asyncio.create_task(take_and_release(urls, engine_kind)) for _ in range(2)]
-    queue = lock_at(urls, engine_kind)._queue
+    queue = lock_at(urls, engine_kind)._wait_queue
     await soon(lambda: len(queue.waiters) == 2)
     await asyncio.sleep(random.choice((0, 0, 0.01)))
     return tasks
@@ -261,18 +261,18 @@ def test_an_abandoned_waiting_acquire_leaves_the_queue(
             call = other.acquire(blocking_timeout=LIMIT)
             awaited = call.send(None)
             deadline = time.monotonic() + LIMIT
-            while not other._queue.waiters:  # drives the call as a task would
+            while not other._wait_queue.waiters:  # drives the call as a task would
                 assert time.monotonic() < deadline
                 await asyncio.wait([awaited], timeout=LIMIT)
                 awaited._asyncio_future_blocking = False
                 awaited = call.send(None)
             behind = asyncio.create_task(take_and_release(urls, engine_kind))
-            await soon(lambda: len(other._queue.waiters) == 2)
+            await soon(lambda: len(other._wait_queue.waiters) == 2)
             if how == "closed":
                 call.close()
             del call, awaited
             gc.collect()
-            assert len(other._queue.waiters) == 1
+            assert len(other._wait_queue.waiters) == 1
         await asyncio.wait_for(behind, LIMIT)
 
     run(use(), loop_kind)

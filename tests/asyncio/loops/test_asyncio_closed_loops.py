@@ -123,11 +123,11 @@ def test_a_loop_that_is_closed_while_tasks_wait(
     async def state() -> None:
         for _ in range(waiters):
             await started(lock_at(urls, engine_kind).acquire(), 1)
-        await soon(lambda: len(lock._queue.waiters) == waiters)
+        await soon(lambda: len(lock._wait_queue.waiters) == waiters)
         await asyncio.sleep(0.02)
 
     closed_in(state, loop_kind)
-    assert not lock._queue.waiters
+    assert not lock._wait_queue.waiters
     for url in urls:
         assert raw(url, "GET", "name") == b"somebody else's"
         raw(url, "DEL", "name")
@@ -150,7 +150,7 @@ def test_a_loop_that_is_closed_between_a_holder_and_a_waiter_of_another_one(
 
     async def state() -> None:
         await started(lock_at(urls, engine_kind).acquire(), 1)
-        await soon(lambda: len(holder._queue.waiters) == 1)
+        await soon(lambda: len(holder._wait_queue.waiters) == 1)
 
     async def take() -> None:
         async with lock_at(urls, engine_kind):
@@ -166,10 +166,10 @@ def test_a_loop_that_is_closed_between_a_holder_and_a_waiter_of_another_one(
 
     def others(loop: AbstractEventLoop) -> None:
         in_line.set()
-        eventually(lambda: len(holder._queue.waiters) == 2)
+        eventually(lambda: len(holder._wait_queue.waiters) == 2)
 
     closed_in(state, loop_kind, others)
-    eventually(lambda: len(holder._queue.waiters) == 1)
+    eventually(lambda: len(holder._wait_queue.waiters) == 1)
     run(holder.release(), loop_kind)
     waits.result()
     no_key_is_left(urls)

@@ -95,7 +95,7 @@ def test_many_loops_one_after_another_leave_nothing(
     async def use() -> None:
         async with lock:
             waiting = asyncio.create_task(lock_at(urls, engine_kind).acquire())
-            while not lock._queue.waiters:
+            while not lock._wait_queue.waiters:
                 await asyncio.sleep(0)
             waiting.cancel()
 

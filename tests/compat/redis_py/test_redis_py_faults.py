@@ -269,7 +269,7 @@ def test_a_release_whose_reply_is_lost(ours: Make, connect: Connect, valkey: Loc
             lock.release()
         assert lock.local.token is not None  # so the release can be repeated
         proxy.heal()
-        eventually(lambda: not lock._engine.unavailable(), what="the reset connection is replaced")
+        eventually(lambda: not lock._lock_engine.unavailable(), what="the reset connection is replaced")
         with check_of_time():
             assert not raw(valkey, "EXISTS", "name")
         with pytest.raises(redis.exceptions.LockNotOwnedError):
@@ -356,7 +356,7 @@ def test_an_interrupt_spares_an_earlier_hold_with_the_same_token(
     with pytest.raises(Interrupted):
         Late(client, "name", engine=engine_kind).acquire(token="own")
     client.set("marker", "token")
-    holder._engine.undo(b"marker", b"token")  # is queued after any undo of the interrupted acquire
+    holder._lock_engine.undo(b"marker", b"token")  # is queued after any undo of the interrupted acquire
     eventually(lambda: not client.exists("marker"), 5, "the queue was worked off")
     assert holder.owned()
     holder.release()
@@ -382,7 +382,7 @@ def test_another_thread_waits_for_the_answer_of_the_same_token(
 
         first = threading.Thread(target=extend)
         first.start()
-        eventually(lambda: lock._engine.pending(token), 5, "the extend is under way")
+        eventually(lambda: lock._lock_engine.pending(token), 5, "the extend is under way")
         second: list[object] = []
 
         def other() -> None:

@@ -241,7 +241,7 @@ def test_node_timeout_is_by_default_that_of_lock_and_redlock(
 
 def test_the_engine_argument_selects_the_engine(engine_kind: str, valkey: LocalNode) -> None:
     locker = Locker(valkey.url, engine=engine_kind)
-    assert locker._engine.kind == engine_kind
+    assert locker._lock_engine.kind == engine_kind
 
 
 def test_the_timeout_argument_is_the_ttl_in_seconds(engine_kind: str) -> None:

@@ -24,9 +24,9 @@ class Unsent:
     """The engine of a lock, which does not send the commands posted to it."""
 
     def __init__(self, lock: ReentrantLock) -> None:
-        self._engine = lock._engine
+        self._engine = lock._lock_engine
         self.posted: list[tuple[Any, ...]] = []
-        lock._engine = self
+        lock._lock_engine = self
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._engine, name)

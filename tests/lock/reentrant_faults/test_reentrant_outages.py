@@ -423,4 +423,4 @@ def test_engines_that_were_closed_while_it_was_held(spot: Spot) -> None:
     lock.release()
     lock.release()
     assert spot.locks() == []
-    lock._engine.close()  # `redbolt.close` does not know this engine
+    lock._lock_engine.close()  # `redbolt.close` does not know this engine

@@ -210,7 +210,7 @@ class Cell:
 
     async def _main(self, count: int) -> None:
         probe = self.lock("probe")
-        engine = event_loop.loop_engine(probe._engine)
+        engine = event_loop.loop_engine(probe._lock_engine)
         engine.votes = self._remember(engine.votes)
         self._set_delays()
         async with _Bystanders(self):

@@ -45,7 +45,7 @@ async def acquire_taken(trial: Trial) -> None:
         await freed.wait()
         await trial.witness()
     else:
-        assert not lock._queue.waiters
+        assert not lock._wait_queue.waiters
         cell.kept.append(trial.name)
 
 

@@ -97,7 +97,7 @@ class Trial:
 
     async def in_line(self, count: int) -> None:
         """Wait until the queue has ``count`` waiters."""
-        queue = self.lock()._queue
+        queue = self.lock()._wait_queue
         deadline = time.monotonic() + BOUND
         while len(queue.waiters) < count:
             with check_of_time():
@@ -119,7 +119,7 @@ class Trial:
         """
         cell = self.cell
         started = time.monotonic()
-        queue = self.lock()._queue
+        queue = self.lock()._wait_queue
         turns = 0
         while missing := cell.take(self.name):
             took = time.monotonic() - started

@@ -241,7 +241,7 @@ def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(deployment: Deplo
     def make() -> AnyLock:
         return renewed(deployment) if longest == "renewed" else deployment.lock()
 
-    queue = make()._queue
+    queue = make()._wait_queue
 
     def passed_on(at: Any) -> tuple[bool, AnyLock, list[Any]]:
         """Acquire the lock while another thread holds it, which releases it as soon as the caller waits."""

@@ -91,7 +91,7 @@ def test_different_names_have_different_lines(deployment: Deployment, line: Wait
     line.join(0)
     other = deployment.lock("other")
     assert other.acquire(blocking=False)
-    assert other._queue is not line.queue
+    assert other._wait_queue is not line.queue
     other.release()
     deployment.free()
 
@@ -101,9 +101,9 @@ def test_plain_and_reentrant_locks_have_separate_queues(engine_kind: str, valkey
     plain, reentrant = (
         lock_type(valkey.url, NAME, engine=engine_kind) for lock_type in (redbolt.Lock, redbolt.ReentrantLock)
     )
-    assert plain._queue is not reentrant._queue
-    assert plain._queue is redbolt.Lock(valkey.url, NAME, 1, engine=engine_kind)._queue
-    assert reentrant._queue is redbolt.ReentrantLock(valkey.url, NAME, 1, engine=engine_kind)._queue
+    assert plain._wait_queue is not reentrant._wait_queue
+    assert plain._wait_queue is redbolt.Lock(valkey.url, NAME, 1, engine=engine_kind)._wait_queue
+    assert reentrant._wait_queue is redbolt.ReentrantLock(valkey.url, NAME, 1, engine=engine_kind)._wait_queue
 
 
 # ---- waiters that leave ----
@@ -358,7 +358,7 @@ def test_no_update_is_lost_and_everybody_is_served(deployment: Deployment, renew
         last[number] = at
     assert max(gaps) <= 3 * threads
     assert max(gaps) <= 4 * median(gaps)
-    assert deployment.lock()._queue.lease is None
+    assert deployment.lock()._wait_queue.lease is None
     nothing_left(deployment.servers)
 
 

@@ -34,7 +34,7 @@ class Steps:
     def __init__(self, valkey: LocalNode, engine_kind: str) -> None:
         self.taken_back: list[bytes] = []
         node = redbolt.Node.from_url(valkey.url)
-        gate = redbolt.Lock(valkey.url, NAME, engine=engine_kind)._engine.wake_event
+        gate = redbolt.Lock(valkey.url, NAME, engine=engine_kind)._lock_engine.wake_event
         self.engine: Any = Stub(nodes=(node,), wake_event=gate, undo=self._undo)
         self.queue = Queue(self.engine, b"name", Table(frozenset(), RELEASE))
         self.spec = LockSpec(b"name", 10_000, 1, 0, 1_000_000_000)

@@ -67,7 +67,7 @@ class AsyncLock(Common[Redis]):
     _for_asyncio = True
 
     @classmethod
-    def _ours(cls) -> type:
+    def _redbolt_class(cls) -> type:
         return AsyncLock
 
     async def acquire(
@@ -90,7 +90,7 @@ class AsyncLock(Common[Redis]):
         """
         if sleep is None:
             sleep = self.sleep
-        value = random_token() if token is None else self._encode(token)
+        value = random_token() if token is None else self._encode_value(token)
         if blocking is None:
             blocking = self.blocking
         if blocking_timeout is None:
@@ -98,11 +98,11 @@ class AsyncLock(Common[Redis]):
         stop_at = None
         if blocking_timeout is not None:
             stop_at = asyncio.get_running_loop().time() + blocking_timeout
-        engine = loop_engine(self._engine)  # now: a discarded coroutine may end outside its loop
+        engine = loop_engine(self._lock_engine)  # now: a discarded coroutine may end outside its loop
         maybe = token is None
         if not maybe:
-            self._rejected = None
-            await run_async(self._conclude(value, engine), engine)
+            self._rejected_error = None
+            await run_async(self._settle_writes(value, engine), engine)
         try:
             while not await self.do_acquire(value):
                 maybe = False
@@ -118,8 +118,8 @@ class AsyncLock(Common[Redis]):
         except BaseException as error:
             # A subclass's `do_acquire` may be cancelled after the server's reply, or the thread may be
             # interrupted. Undo the acquire, because the key may never expire.
-            if maybe and not isinstance(error, self._fault):
-                engine.undo(self._key(), value)
+            if maybe and not isinstance(error, self._fault_type):
+                engine.undo(self._server_key(), value)
                 if getattr(self.local, "token", None) is value:
                     self.local.token = None
             raise
@@ -133,8 +133,8 @@ class AsyncLock(Common[Redis]):
         Returns:
             Whether it was set.
         """
-        engine = loop_engine(self._engine)
-        arguments = self._arguments(token)
+        engine = loop_engine(self._lock_engine)
+        arguments = self._attempt_arguments(token)
         votes = engine.votes()
         try:
             await engine.attempt(votes, *arguments)
@@ -144,7 +144,9 @@ class AsyncLock(Common[Redis]):
                 engine.undo(arguments[0], token)
             raise
         if votes.verdict == UNDECIDED:
-            return await self._insist(self._error(votes), partial(self._try, token, engine), engine)
+            return await self._retry_after(
+                self._error_of(votes), partial(self._attempt_again, token, engine), engine
+            )
         return votes.verdict == GRANTED
 
     async def release(self) -> None:
@@ -156,17 +158,17 @@ class AsyncLock(Common[Redis]):
             LockError: there is no token.
             LockNotOwnedError: the key holds another token, or does not exist.
         """
-        token, library = self.local.token, self._library
+        token, library = self.local.token, self._client_library
         if token is None:
-            raise self._refusal(LockError, library.release_unlocked)
+            raise self._lock_error(LockError, library.release_unlocked)
         if library.is_older:
             self.local.token = None
         try:
             await self.do_release(token)
         except library.exceptions.LockNotOwnedError:
-            self._forget(token)
+            self._forget_token(token)
             raise
-        self._forget(token)
+        self._forget_token(token)
 
     async def do_release(self, expected_token: bytes) -> None:
         """Delete the key if it holds ``expected_token``.
@@ -174,15 +176,15 @@ class AsyncLock(Common[Redis]):
         Raises:
             LockNotOwnedError: the key does not hold it.
         """
-        if (script := self._other("lua_release")) is not None:
+        if (script := self._replaced_script("lua_release")) is not None:
             done = await script(keys=[self.name], args=[expected_token], client=self.redis)
         else:
-            token = self._encode(expected_token)
-            votes = await self._put((RELEASE, (token,)))
-            done = votes is None or votes.deleted or token == self._rejected
-            done = done or await await_calls(self._foreign())
+            token = self._encode_value(expected_token)
+            votes = await self._send_question((RELEASE, (token,)))
+            done = votes is None or votes.deleted or token == self._rejected_error
+            done = done or await await_calls(self._check_key_type())
         if not done:
-            raise self._refusal(LockNotOwnedError, "Cannot release a lock that's no longer owned")
+            raise self._lock_error(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> Awaitable[Literal[True]]:
         """Extend the TTL of the key.
@@ -198,12 +200,12 @@ class AsyncLock(Common[Redis]):
             LockError: there is no token, or the lock has no timeout; raised by the call itself.
             LockNotOwnedError: the key holds another token, does not exist, or never expires.
         """
-        self._check("extend")
+        self._check_extendable("extend")
         return self.do_extend(additional_time, replace_ttl)
 
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """Send the command of `extend`."""
-        return await await_calls(self._extending(additional_time, replace_ttl))
+        return await await_calls(self._extend_plan(additional_time, replace_ttl))
 
     def reacquire(self) -> Awaitable[Literal[True]]:
         """Reset the TTL of the key to ``timeout``.
@@ -215,12 +217,12 @@ class AsyncLock(Common[Redis]):
             LockError: there is no token, or the lock has no timeout; raised by the call itself.
             LockNotOwnedError: the key holds another token, or does not exist.
         """
-        self._check("reacquire")
+        self._check_extendable("reacquire")
         return self.do_reacquire()
 
     async def do_reacquire(self) -> Literal[True]:
         """Send the command of `reacquire`."""
-        return await await_calls(self._reacquiring())
+        return await await_calls(self._reacquire_plan())
 
     async def locked(self) -> bool:
         """Whether the key exists on the server, with any token."""
@@ -233,25 +235,25 @@ class AsyncLock(Common[Redis]):
     async def __aenter__(self) -> Self:
         if await self.acquire():
             return self
-        raise self._refusal(LockError, "Unable to acquire lock within the time specified")
+        raise self._lock_error(LockError, "Unable to acquire lock within the time specified")
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
             await self.release()
-        except self._library.exceptions.LockError:
+        except self._client_library.exceptions.LockError:
             if self.raise_on_release_error:
                 raise
             _log.warning("Lock was unlocked or no longer owned when exiting context manager.")
 
     # ---- sending commands ----
 
-    async def _put(self, question: Question) -> Votes | None:
-        """Send a question. Returns the votes with the reply, or None as `_ask` does."""
-        engine = loop_engine(self._engine)
+    async def _send_question(self, question: Question) -> Votes | None:
+        """Send a question. Returns the votes with the reply, or None as `_ask_server` does."""
+        engine = loop_engine(self._lock_engine)
         votes = engine.votes()
-        key = self._key()
+        key = self._server_key()
         try:
             await engine.round(votes, question[0], key, question[1], 1, self._limit_ns)
         except BaseException:
@@ -260,16 +262,16 @@ class AsyncLock(Common[Redis]):
         if votes.verdict != UNDECIDED:
             return votes
         try:
-            return await run_async(self._ask(question, engine, votes), engine)
-        except self._fault as error:
+            return await run_async(self._ask_server(question, engine, votes), engine)
+        except self._fault_type as error:
             first = error
-        return await self._insist(first, lambda after: self._ask(question, engine), engine)
+        return await self._retry_after(first, lambda after: self._ask_server(question, engine), engine)
 
-    async def _insist(
+    async def _retry_after(
         self, error: Exception, again: Callable[[Exception], Steps[T]], engine: LoopEngine
     ) -> T:
         """Retry after an error, as often as the client's `Retry` says, or raise the error."""
-        retry, steps = self._retries(error, again)
+        retry, steps = self._retry_steps(error, again)
         result: T = await retry.call_with_retry(lambda: run_async(steps(), engine), _go_on)
         return result
 

@@ -99,8 +99,10 @@ class Common(ABC, Generic[C]):
 
     _client_name: ClassVar[str]
     _for_asyncio: ClassVar[bool]
-    _put: Callable[[Question], Any]
-    _rejected: bytes | None = None  # the token of a rejected release, which the engine may have repeated
+    _send_question: Callable[[Question], Any]
+    _rejected_error: bytes | None = (
+        None  # the token of a rejected release, which the engine may have repeated
+    )
 
     def __init__(
         self,
@@ -123,7 +125,7 @@ class Common(ABC, Generic[C]):
             hand_to_own_lock(
                 self,
                 library,
-                self._ours(),
+                self._redbolt_class(),
                 redis,
                 name=name,
                 timeout=timeout,
@@ -135,9 +137,9 @@ class Common(ABC, Generic[C]):
             )
             redirect(self)
             return
-        library, self._engine, self.engine_choice, self._limit_ns, _ = route
-        self._library = library
-        self._fault: Any = library.fault
+        library, self._lock_engine, self.engine_choice, self._limit_ns, _ = route
+        self._client_library = library
+        self._fault_type: Any = library.fault
         self.redis: Any = redis
         if library is not REDIS:
             self.valkey = redis
@@ -157,7 +159,7 @@ class Common(ABC, Generic[C]):
 
     @classmethod
     @abstractmethod
-    def _ours(cls) -> type:
+    def _redbolt_class(cls) -> type:
         """`Lock` or `AsyncLock`: this class or its base class."""
 
     def register_scripts(self) -> None:
@@ -170,13 +172,13 @@ class Common(ABC, Generic[C]):
             # A subclass may have its own text although the script of the base class is already registered.
             if script is None or (text != ours and getattr(script, "script", None) == ours):
                 setattr(cls, name, self.redis.register_script(text))
-            elif (module := type(script).__module__) in SCRIPTS and module != self._library.scripts:
+            elif (module := type(script).__module__) in SCRIPTS and module != self._client_library.scripts:
                 # A script loads itself only after the NoScriptError of its own library.
                 setattr(self, name, self.redis.register_script(script.script))
 
     # ---- names and tokens ----
 
-    def _encode(self, value: Any) -> bytes:
+    def _encode_value(self, value: Any) -> bytes:
         if type(value) is bytes:
             return value
         source = self.redis.connection_pool if self._for_asyncio else self.redis
@@ -188,53 +190,53 @@ class Common(ABC, Generic[C]):
         encoded = source.get_encoder().encode(value)
         return encoded if type(encoded) is bytes else bytes(encoded)
 
-    def _key(self) -> bytes:
+    def _server_key(self) -> bytes:
         last = self._last_key
         if last[0] is not self.name:
-            self._last_key = last = (self.name, self._encode(self.name))
+            self._last_key = last = (self.name, self._encode_value(self.name))
         return last[1]
 
-    def _forget(self, token: Any) -> None:
+    def _forget_token(self, token: Any) -> None:
         """Clear a token that was released, unless another acquire has set its own by now."""
         if self.local.token == token:
             self.local.token = None
 
     # ---- errors ----
 
-    def _check(self, what: str) -> None:
+    def _check_extendable(self, what: str) -> None:
         if self.local.token is None:
-            raise self._refusal(LockError, f"Cannot {what} an unlocked lock")
+            raise self._lock_error(LockError, f"Cannot {what} an unlocked lock")
         if self.timeout is None:
-            raise self._refusal(LockError, f"Cannot {what} a lock with no timeout")
+            raise self._lock_error(LockError, f"Cannot {what} a lock with no timeout")
 
-    def _refusal(self, kind: type[LockError], message: str) -> LockError:
-        error: LockError = getattr(self._library.exceptions, kind.__name__)(message)
-        is_named = not (self._for_asyncio and self._library.is_older)
+    def _lock_error(self, kind: type[LockError], message: str) -> LockError:
+        error: LockError = getattr(self._client_library.exceptions, kind.__name__)(message)
+        is_named = not (self._for_asyncio and self._client_library.is_older)
         error.message, error.lock_name = message, self.name if is_named else None
         return error
 
     # ---- replaced scripts ----
 
-    def _other(self, name: str) -> Any:
+    def _replaced_script(self, name: str) -> Any:
         """The script or callable that replaces the one of this class. None if it was not replaced."""
         script = getattr(self, name)
         return None if script is None or getattr(script, "script", None) == _OURS[name] else script
 
     # ---- attempts and questions ----
 
-    def _arguments(self, token: bytes) -> Arguments:
+    def _attempt_arguments(self, token: bytes) -> Arguments:
         """The arguments of an attempt, after its votes."""
         command = ACQUIRE_FOREVER
         extra: tuple[bytes, ...] = ()
         if self.timeout:
             command, extra = ACQUIRE, (b"%d" % int(self.timeout * 1000),)
-        return self._key(), token, _settings(self._limit_ns, command), extra
+        return self._server_key(), token, _settings(self._limit_ns, command), extra
 
-    def _try(self, token: bytes, engine: Sender, after: Exception) -> Steps[bool]:
+    def _attempt_again(self, token: bytes, engine: Sender, after: Exception) -> Steps[bool]:
         """Try to set the key again ``after`` an error. An interrupted attempt is undone."""
-        arguments = self._arguments(token)
-        if isinstance(after, self._library.exceptions.TimeoutError):
-            yield from self._conclude(token, engine)
+        arguments = self._attempt_arguments(token)
+        if isinstance(after, self._client_library.exceptions.TimeoutError):
+            yield from self._settle_writes(token, engine)
         else:  # the connection is closed; the next one sends pending undos first
             yield from self._wait_while(engine.unavailable, _MOMENT_NS)
         votes = engine.votes()
@@ -245,10 +247,12 @@ class Common(ABC, Generic[C]):
                 engine.undo(arguments[0], token)
             raise
         if votes.verdict == UNDECIDED:
-            raise self._error(votes)
+            raise self._error_of(votes)
         return votes.verdict == GRANTED
 
-    def _ask(self, question: Question, engine: Sender, votes: Votes | None = None) -> Steps[Votes | None]:
+    def _ask_server(
+        self, question: Question, engine: Sender, votes: Votes | None = None
+    ) -> Steps[Votes | None]:
         """Send a question. If ``votes`` of an undecided request are given, only handle these.
 
         Returns:
@@ -258,20 +262,20 @@ class Common(ABC, Generic[C]):
         command, args = question
         if votes is None:
             votes = engine.votes()
-            yield Round(votes, command, self._key(), args, 1, self._limit_ns)
+            yield Round(votes, command, self._server_key(), args, 1, self._limit_ns)
             if votes.verdict != UNDECIDED:
                 return votes
         if scripted := after_hang_up(question, votes):
-            yield from self._ask(scripted, engine)
+            yield from self._ask_server(scripted, engine)
             return None  # the engine's own undo may have deleted the token first
         cause = votes.outcomes()[0][1]
-        if command.writes and cause.startswith(BEHIND) and (yield from self._conclude(args[0], engine)):
+        if command.writes and cause.startswith(BEHIND) and (yield from self._settle_writes(args[0], engine)):
             return None
         if command is RELEASE and rejects(cause.encode()):
-            self._rejected = args[0]
-        raise self._error(votes)
+            self._rejected_error = args[0]
+        raise self._error_of(votes)
 
-    def _retries(
+    def _retry_steps(
         self, error: Exception, again: Callable[[Exception], Steps[T]]
     ) -> tuple[Any, Callable[[], Steps[T]]]:
         """The client's `Retry`, and the steps for each of its tries. The first has failed with ``error``,
@@ -288,14 +292,14 @@ class Common(ABC, Generic[C]):
                 raise error
             try:
                 return (yield from again(error))
-            except self._fault as another:
+            except self._fault_type as another:
                 error = another
                 raise
 
         # A copy, because a back-off may have state that other callers must not share.
         return copy.deepcopy(retry), once_more
 
-    def _conclude(self, token: bytes, engine: Sender) -> Steps[bool]:
+    def _settle_writes(self, token: bytes, engine: Sender) -> Steps[bool]:
         """Wait until every earlier write of this token has a reply. False after the node timeout."""
         return self._wait_while(partial(engine.pending, token), self._limit_ns)
 
@@ -307,66 +311,72 @@ class Common(ABC, Generic[C]):
             yield Sleep(now_ns() + _PAUSE_NS)
         return True
 
-    def _error(self, votes: Votes) -> Exception:
-        error = error_of(votes.outcomes()[0][1], self._engine.nodes[0])
-        if self._library is REDIS:
+    def _error_of(self, votes: Votes) -> Exception:
+        error = error_of(votes.outcomes()[0][1], self._lock_engine.nodes[0])
+        if self._client_library is REDIS:
             return error
-        theirs: Exception = getattr(self._library.exceptions, type(error).__name__)(*error.args)
+        theirs: Exception = getattr(self._client_library.exceptions, type(error).__name__)(*error.args)
         return theirs
 
     # ---- plans ----
 
-    def _extending(self, additional_time: float, replace_ttl: bool) -> Plan[Literal[True]]:
+    def _extend_plan(self, additional_time: float, replace_ttl: bool) -> Plan[Literal[True]]:
         token, ms, replace = self.local.token, int(additional_time * 1000), "1" if replace_ttl else "0"
-        if (script := self._other("lua_extend")) is not None:
+        if (script := self._replaced_script("lua_extend")) is not None:
             done = yield partial(script, keys=[self.name], args=[token, ms, replace], client=self.redis)
         else:
-            args = b"%d" % ms, replace.encode(), b"%d" % self._library.is_older
-            done = yield from self._renew(ADD_TIME, self._encode(token), *args)
+            args = b"%d" % ms, replace.encode(), b"%d" % self._client_library.is_older
+            done = yield from self._renew_plan(ADD_TIME, self._encode_value(token), *args)
         if not done:
-            raise self._refusal(LockNotOwnedError, "Cannot extend a lock that's no longer owned")
+            raise self._lock_error(LockNotOwnedError, "Cannot extend a lock that's no longer owned")
         return True
 
-    def _reacquiring(self) -> Plan[Literal[True]]:
+    def _reacquire_plan(self) -> Plan[Literal[True]]:
         token, ms = self.local.token, int(self.timeout * 1000)
-        if (script := self._other("lua_reacquire")) is not None:
+        if (script := self._replaced_script("lua_reacquire")) is not None:
             done = yield partial(script, keys=[self.name], args=[token, ms], client=self.redis)
-        elif ms <= 0 and not self._library.is_older:  # the key stays as it is
-            done = (yield from self._has(self._encode(token))) or (yield from self._foreign())
+        elif ms <= 0 and not self._client_library.is_older:  # the key stays as it is
+            done = (yield from self._has_token(self._encode_value(token))) or (
+                yield from self._check_key_type()
+            )
         else:
-            done = yield from self._renew(SET_TIME, self._encode(token), b"%d" % ms)
+            done = yield from self._renew_plan(SET_TIME, self._encode_value(token), b"%d" % ms)
         if not done:
-            raise self._refusal(LockNotOwnedError, "Cannot reacquire a lock that's no longer owned")
+            raise self._lock_error(LockNotOwnedError, "Cannot reacquire a lock that's no longer owned")
         return True
 
-    def _renew(self, command: Command, token: bytes, *args: bytes) -> Plan[bool]:
-        votes = yield partial(self._put, (command, (token, *args)))
+    def _renew_plan(self, command: Command, token: bytes, *args: bytes) -> Plan[bool]:
+        votes = yield partial(self._send_question, (command, (token, *args)))
         if votes is None:
-            return (yield from self._has(token))
-        return votes.verdict == GRANTED or (yield from self._foreign())
+            return (yield from self._has_token(token))
+        return votes.verdict == GRANTED or (yield from self._check_key_type())
 
     def _is_there(self) -> Plan[bool]:
-        return (yield from self._type()) != "none"
+        return (yield from self._key_type()) != "none"
 
     def _is_ours(self, token: Any) -> Plan[bool]:
         if not isinstance(token, bytes) or not token:
-            return (yield from self._type()) == "string" and token == b"" and (yield from self._has(token))
-        return (yield from self._has(token)) or (yield from self._foreign())
+            return (
+                (yield from self._key_type()) == "string"
+                and token == b""
+                and (yield from self._has_token(token))
+            )
+        return (yield from self._has_token(token)) or (yield from self._check_key_type())
 
-    def _has(self, token: bytes) -> Plan[bool]:
-        votes = yield partial(self._put, (IS_OWNER, (token, b"%d" % len(token))))
+    def _has_token(self, token: bytes) -> Plan[bool]:
+        votes = yield partial(self._send_question, (IS_OWNER, (token, b"%d" % len(token))))
         return votes is not None and bool(votes.verdict == GRANTED)
 
-    def _type(self) -> Plan[str]:
+    def _key_type(self) -> Plan[str]:
         """The type of the key, "string" or "none". For other types, raise the server's error."""
-        votes = yield partial(self._put, (TYPE, ()))
+        votes = yield partial(self._send_question, (TYPE, ()))
         assert votes is not None  # it writes nothing
         found: str = votes.outcomes()[0][1]
         if found not in ("string", "none"):
-            raise self._library.exceptions.ResponseError(_WRONGTYPE)
+            raise self._client_library.exceptions.ResponseError(_WRONGTYPE)
         return found
 
-    def _foreign(self) -> Plan[Literal[False]]:
+    def _check_key_type(self) -> Plan[Literal[False]]:
         """Raise the server's error if the key has another type. A request only counts it as a "no" vote."""
-        yield from self._type()
+        yield from self._key_type()
         return False

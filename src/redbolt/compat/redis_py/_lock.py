@@ -66,7 +66,7 @@ class Lock(Common[Redis]):
     _for_asyncio = False
 
     @classmethod
-    def _ours(cls) -> type:
+    def _redbolt_class(cls) -> type:
         return Lock
 
     def acquire(
@@ -88,15 +88,15 @@ class Lock(Common[Redis]):
         """
         if sleep is None:
             sleep = self.sleep
-        value = random_token() if token is None else self._encode(token)
+        value = random_token() if token is None else self._encode_value(token)
         if blocking is None:
             blocking = self.blocking
         if blocking_timeout is None:
             blocking_timeout = self.blocking_timeout
         stop_at = None if blocking_timeout is None else mod_time.monotonic() + blocking_timeout
         if token is not None:
-            self._rejected = None
-            run(self._conclude(value, self._engine), self._engine)
+            self._rejected_error = None
+            run(self._settle_writes(value, self._lock_engine), self._lock_engine)
         try:
             while not self.do_acquire(value):
                 if not blocking:
@@ -108,8 +108,8 @@ class Lock(Common[Redis]):
             return True
         except BaseException as error:
             # An interrupt may come after the server's reply. Undo the acquire: the key may never expire.
-            if token is None and not isinstance(error, self._fault):
-                self._engine.undo(self._key(), value)
+            if token is None and not isinstance(error, self._fault_type):
+                self._lock_engine.undo(self._server_key(), value)
                 if getattr(self.local, "token", None) is value:
                     self.local.token = None
             raise
@@ -123,8 +123,8 @@ class Lock(Common[Redis]):
         Returns:
             Whether it was set.
         """
-        engine = self._engine
-        arguments = self._arguments(token)
+        engine = self._lock_engine
+        arguments = self._attempt_arguments(token)
         votes = engine.votes()
         try:
             engine.attempt(votes, *arguments)
@@ -133,7 +133,7 @@ class Lock(Common[Redis]):
                 engine.undo(arguments[0], token)
             raise
         if votes.verdict == UNDECIDED:
-            return self._insist(self._error(votes), partial(self._try, token, engine))
+            return self._retry_after(self._error_of(votes), partial(self._attempt_again, token, engine))
         return votes.verdict == GRANTED
 
     def release(self) -> None:
@@ -144,17 +144,17 @@ class Lock(Common[Redis]):
             LockError: there is no token.
             LockNotOwnedError: the key holds another token, or does not exist.
         """
-        token, library = self.local.token, self._library
+        token, library = self.local.token, self._client_library
         if token is None:
-            raise self._refusal(LockError, library.release_unlocked)
+            raise self._lock_error(LockError, library.release_unlocked)
         if library.is_older:
             self.local.token = None
         try:
             self.do_release(token)
         except library.exceptions.LockNotOwnedError:
-            self._forget(token)
+            self._forget_token(token)
             raise
-        self._forget(token)
+        self._forget_token(token)
 
     def do_release(self, expected_token: bytes) -> None:
         """Delete the key if it holds ``expected_token``.
@@ -162,14 +162,19 @@ class Lock(Common[Redis]):
         Raises:
             LockNotOwnedError: the key does not hold it.
         """
-        if (script := self._other("lua_release")) is not None:
+        if (script := self._replaced_script("lua_release")) is not None:
             done = script(keys=[self.name], args=[expected_token], client=self.redis)
         else:
-            token = self._encode(expected_token)
-            votes = self._put((RELEASE, (token,)))
-            done = votes is None or votes.deleted or token == self._rejected or make_calls(self._foreign())
+            token = self._encode_value(expected_token)
+            votes = self._send_question((RELEASE, (token,)))
+            done = (
+                votes is None
+                or votes.deleted
+                or token == self._rejected_error
+                or make_calls(self._check_key_type())
+            )
         if not done:
-            raise self._refusal(LockNotOwnedError, "Cannot release a lock that's no longer owned")
+            raise self._lock_error(LockNotOwnedError, "Cannot release a lock that's no longer owned")
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> Literal[True]:
         """Extend the TTL of the key.
@@ -182,12 +187,12 @@ class Lock(Common[Redis]):
             LockError: there is no token, or the lock has no timeout.
             LockNotOwnedError: the key holds another token, does not exist, or never expires.
         """
-        self._check("extend")
+        self._check_extendable("extend")
         return self.do_extend(additional_time, replace_ttl)
 
     def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """Send the command of `extend`."""
-        return make_calls(self._extending(additional_time, replace_ttl))
+        return make_calls(self._extend_plan(additional_time, replace_ttl))
 
     def reacquire(self) -> Literal[True]:
         """Reset the TTL of the key to ``timeout``.
@@ -196,12 +201,12 @@ class Lock(Common[Redis]):
             LockError: there is no token, or the lock has no timeout.
             LockNotOwnedError: the key holds another token, or does not exist.
         """
-        self._check("reacquire")
+        self._check_extendable("reacquire")
         return self.do_reacquire()
 
     def do_reacquire(self) -> Literal[True]:
         """Send the command of `reacquire`."""
-        return make_calls(self._reacquiring())
+        return make_calls(self._reacquire_plan())
 
     def locked(self) -> bool:
         """Whether the key exists on the server, with any token."""
@@ -214,35 +219,35 @@ class Lock(Common[Redis]):
     def __enter__(self) -> Self:
         if self.acquire():
             return self
-        raise self._refusal(LockError, "Unable to acquire lock within the time specified")
+        raise self._lock_error(LockError, "Unable to acquire lock within the time specified")
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
             self.release()
-        except self._library.exceptions.LockError:
+        except self._client_library.exceptions.LockError:
             if self.raise_on_release_error:
                 raise
             _log.warning("Lock was unlocked or no longer owned when exiting context manager.")
 
     # ---- sending commands ----
 
-    def _put(self, question: Question) -> Votes | None:
-        """Send a question. Returns what `_ask` does."""
-        engine = self._engine
+    def _send_question(self, question: Question) -> Votes | None:
+        """Send a question. Returns what `_ask_server` does."""
+        engine = self._lock_engine
         votes = engine.votes()
-        engine.round(votes, question[0], self._key(), question[1], 1, self._limit_ns)
+        engine.round(votes, question[0], self._server_key(), question[1], 1, self._limit_ns)
         if votes.verdict != UNDECIDED:
             return votes
         try:
-            return run(self._ask(question, engine, votes), engine)
-        except self._fault as error:
+            return run(self._ask_server(question, engine, votes), engine)
+        except self._fault_type as error:
             first = error
-        return self._insist(first, lambda after: self._ask(question, engine))
+        return self._retry_after(first, lambda after: self._ask_server(question, engine))
 
-    def _insist(self, error: Exception, again: Callable[[Exception], Steps[T]]) -> T:
+    def _retry_after(self, error: Exception, again: Callable[[Exception], Steps[T]]) -> T:
         """Retry after an error, as often as the client's `Retry` says, or raise the error."""
-        retry, steps = self._retries(error, again)
-        result: T = retry.call_with_retry(lambda: run(steps(), self._engine), lambda error: None)
+        retry, steps = self._retry_steps(error, again)
+        result: T = retry.call_with_retry(lambda: run(steps(), self._lock_engine), lambda error: None)
         return result

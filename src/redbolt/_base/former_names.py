@@ -1,0 +1,32 @@
+"""Pickles of objects whose attributes were renamed, so that old and new processes can exchange them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+__all__ = ["with_former_names", "without_former_names"]
+
+_ADDED: Final = "_added_former_names"
+
+
+def with_former_names(owner: object, state: dict[str, Any], former: Mapping[str, str]) -> dict[str, Any]:
+    """The state with each renamed attribute under its former name too, unless a subclass uses that name.
+
+    Args:
+        owner: the object that is pickled.
+        state: its attributes.
+        former: the former names, by the current ones.
+    """
+    added = {old: state[new] for new, old in former.items() if new in state and not hasattr(owner, old)}
+    return {**state, **added, _ADDED: tuple(added)}
+
+
+def without_former_names(state: dict[str, Any], former: Mapping[str, str]) -> dict[str, Any]:
+    """The attributes, by their current names, of a state that this version or an earlier one has pickled."""
+    if former.keys().isdisjoint(state):
+        current = {old: new for new, old in former.items()}
+        return {current.get(name, name): value for name, value in state.items()}
+
+    added = {_ADDED, *state.get(_ADDED, ())}
+    return {name: value for name, value in state.items() if name not in added}
