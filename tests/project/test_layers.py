@@ -1,7 +1,6 @@
 """Modules import only from their own layer and from lower ones, and there are no import cycles.
 
-Imports inside functions and under ``TYPE_CHECKING`` count. The one exception: the parts of the pure engine
-may name one another in annotations.
+Imports inside functions count. Those under ``TYPE_CHECKING`` serve only annotations, and may point anywhere.
 """
 
 from __future__ import annotations
@@ -56,11 +55,9 @@ def imports(node: ast.AST, package: str) -> Iterator[str]:
         module = resolve_name("." * node.level + (node.module or ""), package)
         inner = (f"{module}.{alias.name}" for alias in node.names)
         yield from (name if name in MODULES else module for name in inner)
-    exempt = package == PURE and isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-    for child in ast.iter_child_nodes(node):
-        for name in imports(child, package):
-            if not (exempt and child in node.body and name.startswith(PURE)):
-                yield name
+    is_for_annotations = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+    for child in node.orelse if is_for_annotations else ast.iter_child_nodes(node):
+        yield from imports(child, package)
 
 
 GRAPH = {
@@ -97,9 +94,8 @@ def test_there_is_no_import_cycle() -> None:
     [
         ("redbolt", "def f():\n    import redbolt.lock", ["redbolt.lock"]),
         ("redbolt", "from . import lock", ["redbolt.lock"]),
-        ("redbolt", "if TYPE_CHECKING:\n    from redbolt._pure import pool", ["redbolt._pure.pool"]),
-        (PURE, "if TYPE_CHECKING:\n    from redbolt._pure import pool", []),
-        (PURE, "if TYPE_CHECKING:\n    from redbolt.lock import Lock", ["redbolt.lock"]),
+        ("redbolt", "if TYPE_CHECKING:\n    from redbolt._pure import pool", []),
+        ("redbolt", "if TYPE_CHECKING:\n    pass\nelse:\n    import redbolt.lock", ["redbolt.lock"]),
         (PURE, "def f():\n    from redbolt._pure import pool", ["redbolt._pure.pool"]),
     ],
 )

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 import redbolt.asyncio
-from redbolt._operations import acquire
+from redbolt._operations import acquire, by_key
+from redbolt._operations.late_grants import is_late
 from tests.support.clients import PATIENT, eventually, raw
 
 BEYOND_A_LEASE = 31  # seconds
@@ -123,3 +124,36 @@ def test_a_lease_that_expires_during_the_second_round_of_a_fence_is_replaced(
             assert lock.lease.fence > numbers[0]
 
     run(story())
+
+
+def test_a_thread_that_was_stopped_after_its_first_attempt_does_not_take_the_grant(
+    engine_kind, valkey, clock
+):
+    lock = redbolt.Lock(valkey.url, "name", engine=engine_kind)
+    steps = lock._lock_steps
+    lease = steps.new_lease(lock)
+    assert lock._lock_engine.attempt(*steps.first_attempt(lock, lease, lock._lock_engine))
+
+    clock(BEYOND_A_LEASE)
+
+    assert not steps.after_attempt(lock, lease)
+    assert lock.lease is None
+    raw(valkey, "DEL", "name")
+
+
+def test_a_locker_acquires_again_if_its_grant_has_expired(engine_kind, valkey, clock, monkeypatch):
+    grants = []
+
+    def stop_after_the_first(votes):
+        grants.append(votes.token)
+        if len(grants) == 1:
+            clock(BEYOND_A_LEASE)
+        return is_late(votes)
+
+    monkeypatch.setattr(by_key, "is_late", stop_after_the_first)
+    locker = redbolt.Locker(valkey.url, engine=engine_kind)
+
+    token = locker.acquire("name", 30)
+
+    assert len(grants) == 2
+    assert token.encode() == grants[1] == raw(valkey, "GETDEL", "name")

@@ -147,9 +147,9 @@ def _acquire(
             return True
     label = lease._label or leases.label_of(lock, caller)
     new_token = partial(lock._lock_steps.new_token, label) if label else None
-    if first is None and beside is None and queue is not None and not _may_join(options):
-        if not (yield from _yield_briefly(lock, engine, queue, spec, options, started_ns)):
-            return False
+    may_yield = first is None and beside is None and not _may_join(options)
+    if may_yield and not (yield from _yield_briefly(lock, engine, queue, spec, options, started_ns)):
+        return False
     if first is None and (beside is not None or _may_try_at_once(lease, queue, engine, options, started_ns)):
         reads = reader or Reader(b"", 0)
         first = lease._votes = spec.votes(engine, reads.commands, reads.count)
@@ -215,10 +215,15 @@ def _may_join(options: AcquireOptions) -> bool:
 
 
 def _yield_briefly(
-    lock: RedisLock, engine: Sender, queue: Queue, spec: LockSpec, options: AcquireOptions, started_ns: int
+    lock: RedisLock,
+    engine: Sender,
+    queue: Queue | None,
+    spec: LockSpec,
+    options: AcquireOptions,
+    started_ns: int,
 ) -> Generator[Step, Any, bool]:
-    """After a run of turns, let others go before a caller that joins no queue. Returns whether it may go on."""
-    if queue.waiters or not has_yielded(queue, started_ns):
+    """After a run of turns, let others go before a caller that joins no queue. False if it has to give up."""
+    if queue is None or queue.waiters or not has_yielded(queue, started_ns):
         return True
     if not (yield from let_others_go_first(engine, queue, spec, lock._lock_profile.options.waiting)):
         return True

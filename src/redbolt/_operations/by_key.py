@@ -11,6 +11,7 @@ from redbolt._engine import Engine, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step, run
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.unanswered_release import Finding, Outcome
+from redbolt._operations.late_grants import is_late
 from redbolt._operations.release import in_doubt, is_only_queued, judge_delete, repeat_delete
 from redbolt._redis.commands import EXTEND, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
@@ -92,27 +93,42 @@ def take(
     """Acquire a lock, and return the votes of the granted attempt, or None. Those of each attempt that may
     have been granted are added to ``mine``, and undone after an exception.
     """
-    votes = sender.votes()
-    mine.append(votes)
+    until_ns = None if limit is None else now_ns() + int(limit * 1e9)
+    late_grants = 0
     try:
-        if (yield Attempt(votes, spec.arguments(None))):
-            return votes
-        waiter, started_ns = Waiter(spec, sender, accepts_handoff=False), votes.started_ns
-        until_ns = None if limit is None else started_ns + int(limit * 1e9)
-        turn = Turn(
-            sender,
-            Queue(engine),
-            waiter,
-            retry,
-            mine.append,
-            started_ns=started_ns,
-            deadline_ns=until_ns,
-            waiting="polling",
-        )
-        return mine[-1] if (yield from turn.wait(votes)) else None
+        while (votes := (yield from _get_grant(engine, sender, spec, retry, until_ns, mine))) is not None:
+            if not is_late(votes):
+                return votes
+            _undo(sender, spec, mine)
+            late_grants += 1
+            if late_grants == retry.count or (until_ns is not None and now_ns() >= until_ns):
+                break
+        return None
     except BaseException:
         _undo(sender, spec, mine)
         raise
+
+
+def _get_grant(
+    engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, until_ns: int | None, mine: list[Any]
+) -> Generator[Step, Any, Votes | None]:
+    """Try until an attempt is granted, although its validity may have ended when the caller goes on."""
+    votes = sender.votes()
+    mine.append(votes)
+    if (yield Attempt(votes, spec.arguments(None))):
+        return votes
+
+    turn = Turn(
+        sender,
+        Queue(engine),
+        Waiter(spec, sender, accepts_handoff=False),
+        retry,
+        mine.append,
+        started_ns=votes.started_ns,
+        deadline_ns=until_ns,
+        waiting="polling",
+    )
+    return mine[-1] if (yield from turn.wait(votes)) else None
 
 
 def take_in_thread(

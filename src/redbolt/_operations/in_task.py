@@ -8,7 +8,6 @@ from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import LoopEngine
 from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
 from redbolt._operations.acquire import acquire
-from redbolt._operations.late_grants import is_late
 from redbolt._operations.leases import (
     interrupt_release,
 )
@@ -32,7 +31,7 @@ async def try_first(lock: RedisLock, engine: LoopEngine, lease: Lease, reader: R
     except BaseException:
         engine.cancel(arguments[0])
         raise
-    return not is_late(arguments[0]) and bool(lock._lock_steps.after_attempt(lock, lease, reader))
+    return bool(lock._lock_steps.after_attempt(lock, lease, reader))
 
 
 async def take(

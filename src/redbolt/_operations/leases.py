@@ -122,6 +122,8 @@ def after_attempt(lock: RedisLock, lease: Lease, reader: Reader | None = None) -
         if lease._is_busy:
             _end_wait_for(lease)
         return False
+    if now_ns() >= votes.valid_until_ns:  # see `redbolt._operations.late_grants`
+        return False
     hold(lock, lease, votes)
     lease._is_busy = False
     if reader is not None:

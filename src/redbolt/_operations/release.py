@@ -183,10 +183,9 @@ def release(
                 engine, lock._lock_spec, call, lease.maybe_written, votes, begun_ns
             )
 
-        finding = finding._replace(
-            was_there=finding.was_there or votes.deleted > 0,
-            is_overdue=votes.started_ns >= lease.valid_until_ns,
-        )
+        is_overdue = votes.started_ns >= lease.valid_until_ns
+        was_there = votes.deleted > 0 or (finding.was_there and not is_overdue)
+        finding = finding._replace(was_there=was_there, is_overdue=is_overdue)
         if is_repeat or lost:  # after a stall, a free key says too little: a holder may have come and gone
             outcome = judge_release(finding)
         else:

@@ -23,7 +23,6 @@ from redbolt._holders.blocks import Block, forget_block
 from redbolt._holders.callers import calling_thread, lease_of
 from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
 from redbolt._operations.acquire import acquire
-from redbolt._operations.late_grants import is_late
 from redbolt._operations.leases import (
     after_attempt,
     after_release,
@@ -104,7 +103,7 @@ def try_first(lock: RedisLock, lease: Lease, reader: Reader | None = None) -> bo
     if arguments is None:
         return False
     lock._lock_engine.attempt(*arguments)
-    return not is_late(arguments[0]) and after_attempt(lock, lease, reader)
+    return after_attempt(lock, lease, reader)
 
 
 def go_on_taking(

@@ -1,7 +1,7 @@
 """How a caller yields that does not join the queue on the server, because it waits briefly or not at all.
 
-After a run of turns, a caller that waits leaves the lock free for a moment, and then joins the queue behind the
-others. One that does not wait makes the same pause, and then asks the queue whether others wait.
+After a run of turns, a caller that waits leaves the lock free for a moment, and then joins the queue behind
+the others. One that does not wait makes the same pause, and then asks the queue whether others wait.
 """
 
 from __future__ import annotations
