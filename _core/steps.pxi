@@ -17,8 +17,8 @@ cdef object Lease, Block, Caller, new_one, enclosing, orphan, partial
 cdef struct LeaseSlots:
     Py_ssize_t key, value, owner, generation, count, blocks, holds, fence_agreed, acquired_ns, first_written
     Py_ssize_t max_validity_ns, renewal, renewal_terms, on_lost, receipt_key, in_transaction, release_unknown
-    Py_ssize_t name_entry, _length_ms, _started_ns, _valid_until_ns, _lock, _engine, _place, _caller, _slot, _votes
-    Py_ssize_t _before, _holds_before, _label, _is_of_block, _is_busy, _guards, _lost, _abandoned, _awaited
+    Py_ssize_t _table, _length_ms, _started_ns, _valid_until_ns, _lock, _engine, _queue_key, _caller, _holder_key, _votes
+    Py_ssize_t _previous, _previous_holds, _label, _is_of_block, _is_busy, _guards, _loss_code, _abandoned, _awaited
 
 cdef enum:
     FEW = 16  # as in `redbolt._holders.blocks`
@@ -143,14 +143,14 @@ cdef class Steps:
         put(lease, L._caller, caller)
         put(lease, L._lock, PyWeakref_NewRef(lock, None))
         put(lease, L._engine, engine)
-        put(lease, L.name_entry, self.table)
+        put(lease, L._table, self.table)
         put(lease, L._is_of_block, is_of_block)
         if self.has_queue:
-            put(lease, L._place, (key, engine))
+            put(lease, L._queue_key, (key, engine))
         before = self.lease_of(lock, caller)
         if before is not None:
-            put(lease, L._before, before)
-            put(lease, L._holds_before, before.holds)
+            put(lease, L._previous, before)
+            put(lease, L._previous_holds, before.holds)
         return lease
 
     cpdef tuple new_block(self, lock, caller=None):
@@ -165,12 +165,12 @@ cdef class Steps:
         return fresh_token(label)
 
     cpdef queue_of(self, lease):
-        if get(checked(lease, Lease), L.name_entry) is not self.table:
+        if get(checked(lease, Lease), L._table) is not self.table:
             return python.queue_of(lease)
-        listed = self.queues.get(get(lease, L._place)) if self.queues else None
+        listed = self.queues.get(get(lease, L._queue_key)) if self.queues else None
         return None if listed is None else listed()
 
-    cdef object first_token(self, lock, lease, sender, reader):
+    cdef object first_token(self, lock, lease, sender, piggyback):
         """As `first_attempt`, which has the votes in the lease and returns only the token; False for no attempt."""
         cdef dict attributes = vars_of(lock)
         queue, key = self.queue_of(lease), get(lease, L.key)
@@ -178,44 +178,44 @@ cdef class Steps:
         if layout is None or layout.labels_tokens:
             label = attributes.get("_token_label") or place_label(get(caller, SOURCE)(), type(caller) is Caller)
             put(lease, L._label, label)
-        if get(lease, L._before) is not None or not key:
+        if get(lease, L._previous) is not None or not key:
             return False
         if queue is not None and (queue.waiters or queue.hot_until_ns):
             return False
         if layout is not None and not layout.is_ready:
             return False
-        if reader is not None and key not in self.leases:
+        if piggyback is not None and key not in self.leases:
             put(lease, L.generation, of_process["generation"])
             put(lease, L._is_busy, True)
             self.leases[key] = PyWeakref_NewRef(lease, None)
-        elif reader is not None and python.is_busy(lease):
+        elif piggyback is not None and python.is_busy(lease):
             return False
         if self.has_options or (layout is not None and layout.reads):
-            put(lease, L._votes, python.votes_for(lock, sender, reader))
-        elif reader is not None or delegate is not None:
-            put(lease, L._votes, sender.votes() if reader is None else sender.votes(reader.commands, reader.count))
+            put(lease, L._votes, python.votes_for(lock, sender, piggyback))
+        elif piggyback is not None or delegate is not None:
+            put(lease, L._votes, sender.votes() if piggyback is None else sender.votes(piggyback.commands, piggyback.count))
         else:
             put(lease, L._votes, Votes.__new__(Votes))
         if get(lease, L._label):
             return fresh_token(get(lease, L._label))
         return layout.new_token() if layout.makes_tokens else None
 
-    def first_attempt(self, lock, lease, sender, reader=None):
-        token = self.first_token(lock, lease, sender, reader)
+    def first_attempt(self, lock, lease, sender, piggyback=None):
+        token = self.first_token(lock, lease, sender, piggyback)
         if token is False:
             return None
         extra = () if self.is_plain else lock._lock_layout.extra
         return get(lease, L._votes), get(lease, L.key), token, self.settings, extra
 
-    cpdef take(self, lock, lease, options=None, reader=None):
+    cpdef take(self, lock, lease, options=None, piggyback=None):
         if of_events["observers"] or (options is not None and options.token is not None):
-            return steps.take(lock, lease, options, reader)
-        return self.try_first(lock, lease, reader) or steps.go_on_taking(lock, lease, options, reader)
+            return steps.take(lock, lease, options, piggyback)
+        return self.try_first(lock, lease, piggyback) or steps.go_on_taking(lock, lease, options, piggyback)
 
-    cpdef bint try_first(self, lock, lease, reader=None) except -1:
+    cpdef bint try_first(self, lock, lease, piggyback=None) except -1:
         cdef Request r
         engine = get(checked(lease, Lease), L._engine)
-        token = self.first_token(lock, lease, engine, reader)
+        token = self.first_token(lock, lease, engine, piggyback)
         if token is False:
             return False
         votes, key, extra = get(lease, L._votes), get(lease, L.key), () if self.is_plain else lock._lock_layout.extra
@@ -225,18 +225,18 @@ cdef class Steps:
             run_try(&r, <Votes?>votes, key, token, self.limits, extra)
         else:
             engine.attempt(votes, key, token, self.settings, extra)
-        return self.after_attempt(lock, lease, reader)
+        return self.after_attempt(lock, lease, piggyback)
 
-    cpdef bint after_attempt(self, lock, lease, reader=None) except -1:
+    cpdef bint after_attempt(self, lock, lease, piggyback=None) except -1:
         votes = get(checked(lease, Lease), L._votes)
-        if type(votes) is not Votes or (reader is not None and (<Votes>votes).verdict != GRANTED):
-            return python.after_attempt(lock, lease, reader)
+        if type(votes) is not Votes or (piggyback is not None and (<Votes>votes).verdict != GRANTED):
+            return python.after_attempt(lock, lease, piggyback)
         if (<Votes>votes).verdict != GRANTED or rb_now_ns() >= (<Votes>votes).valid_until_ns:
             return False  # see `redbolt._operations.late_grants`
         self.hold(lock, lease, votes)
-        if reader is not None:
+        if piggyback is not None:
             put(lease, L._is_busy, False)
-            reader.token, reader.votes = (<Votes>votes).token, votes
+            piggyback.token, piggyback.votes = (<Votes>votes).token, votes
         return get(lease, L.fence_agreed)
 
     cpdef hold(self, lock, lease, grant):
@@ -254,8 +254,8 @@ cdef class Steps:
         put(lease, L.acquired_ns, started_ns)
         put(lease, L._valid_until_ns, votes.valid_until_ns)
         put(lease, L.value, votes.token)
-        put(lease, L._before, None)
-        put(lease, L._holds_before, None)
+        put(lease, L._previous, None)
+        put(lease, L._previous_holds, None)
         if self.is_renewed or has_listener:
             if self.generation != rb_generation:
                 self.wake_event, self.generation = python.losses_of(engine).wake_event, rb_generation
@@ -278,8 +278,8 @@ cdef class Steps:
         if not self.is_per_caller or (self.is_reentrant and get(lease, L._is_of_block) is False):
             python.record(lock, lease)
             return 0
-        put(lease, L._slot, self.slot_of(lock, caller))
-        self.leases_of(lock, caller)[get(lease, L._slot)] = lease
+        put(lease, L._holder_key, self.slot_of(lock, caller))
+        self.leases_of(lock, caller)[get(lease, L._holder_key)] = lease
         if not self.is_shared:
             self.leases[get(lease, L.key)] = PyWeakref_NewRef(lease, None)
             if len(self.leases) > 1 and len(self.leases) > self.table.room:
@@ -371,7 +371,7 @@ cdef class Steps:
             return False
         if get(lease, L._engine) is not vars_of(lock)["_lock_engine"]:
             return False
-        cdef bint is_simple = get(lease, L.count) == 1 and not get(lease, L.in_transaction) and not get(lease, L._lost)
+        cdef bint is_simple = get(lease, L.count) == 1 and not get(lease, L.in_transaction) and not get(lease, L._loss_code)
         if not (is_simple and is_as_granted(renewal) and self.is_held(lease)):
             if not lease.begin_release():
                 return False
@@ -448,7 +448,7 @@ cdef class Steps:
         queue = self.queue_of(lease)
         if queue is not None and queue.ticket is not None:
             return queue.note_release()
-        if (queue is not None and (queue.waiters or queue.handoffs)) or get(lease, L.name_entry) is not self.table:
+        if (queue is not None and (queue.waiters or queue.handoffs)) or get(lease, L._table) is not self.table:
             return python.note_release(lease)
         key, began_ns = get(lease, L.key), get(lease, L.acquired_ns)
         turns, held_ns, ended_ns = self.runs.get(key, (0, 0, 0))
@@ -470,10 +470,10 @@ cdef class Steps:
             put(lease, L._abandoned, True)
 
     cpdef forget(self, lock, lease):
-        if get(checked(lease, Lease), L.name_entry) is not self.table:
+        if get(checked(lease, Lease), L._table) is not self.table:
             return python.forget(lock, lease)
         cdef dict leases = self.leases_of(lock, get(lease, L._caller))
-        at, key = get(lease, L._slot), get(lease, L.key)
+        at, key = get(lease, L._holder_key), get(lease, L.key)
         if leases.get(at) is lease:
             del leases[at]
         put(lease, L._guards, None)

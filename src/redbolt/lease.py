@@ -8,15 +8,21 @@ from collections.abc import Callable, Iterator
 from copy import copy
 from enum import Enum
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, as_seconds
 from redbolt._base.clock import NEVER, now_ns, sleep_until, wake_sleepers
-from redbolt._engine import Renewal
+from redbolt._engine import Engine, Renewal, Votes
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._engine.settings import Grant
 from redbolt.errors import LockError
+
+if TYPE_CHECKING:
+    from redbolt._holders.callers import Caller, Name
+    from redbolt._holders.requests import Request
+    from redbolt._operations.lock_object import RedisLock
+    from redbolt._waiting.table import QueueKey, Table
 
 __all__ = ["NEVER", "Anchor", "Hold", "Lease", "Loss", "Lost", "RenewalGuard", "State", "Terms"]
 
@@ -30,6 +36,7 @@ _REASONS = {
 _CHECK_NS = 100_000_000
 _LEAST_CHECK_NS = 1_000_000
 _CHECKS = 16  # a thread that waits for a loss looks again after this part of the remaining validity
+_UNSET: Any = None  # in a field that `Lease._prepare` sets
 _INHERITED = "it belongs to the parent of this process"
 
 
@@ -77,7 +84,7 @@ class Hold(NamedTuple):
         return cls(terms, NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns)
 
 
-class Granted(Grant, Protocol):
+class TokenGrant(Grant, Protocol):
     """What a lease takes from the request that has written its token; see `redbolt._engine.Votes`."""
 
     @property
@@ -99,70 +106,154 @@ class Lease:
     """
 
     __slots__ = (
-        "__weakref__", "_abandoned", "_awaited", "_before", "_caller", "_engine", "_guards", "_handed",
-        "_holds_before", "_is_busy", "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock",
-        "_lost", "_place", "_request", "_slot", "_started_ns", "_valid_until_ns", "_votes", "acquired_ns",
-        "blocks", "count", "fence", "fence_agreed", "first_written", "generation", "holds", "in_transaction",
-        "key", "max_validity_ns", "name_entry", "on_lost", "owner", "receipt_key", "release_unknown",
-        "renewal", "renewal_terms", "token_exposed", "value",
+        "__weakref__", "_abandoned", "_awaited", "_caller", "_engine", "_guards", "_holder_key", "_is_busy",
+        "_is_handed_off", "_is_of_block", "_label", "_length_ms", "_lock", "_loss_code", "_offers",
+        "_previous", "_previous_holds", "_queue_key", "_request", "_started_ns", "_table", "_valid_until_ns",
+        "_votes", "acquired_ns", "blocks", "count", "fence", "fence_agreed", "first_written", "generation",
+        "holds", "in_transaction", "key", "max_validity_ns", "on_lost", "owner", "receipt_key",
+        "release_unknown", "renewal", "renewal_terms", "token_exposed", "value",
     )  # fmt: skip
 
     def __init__(
-        self, key: bytes = b"", length_ms: int = 0, votes: Granted | None = None, owner: int = 0,
-        lock: weakref.ref[Any] | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        key: bytes = b"",
+        length_ms: int = 0,
+        votes: TokenGrant | None = None,
+        owner: int = 0,
+        lock: weakref.ref[RedisLock] | None = None,
+    ) -> None:
         self.key = key
         self.value = b""  # the token, for internal use; empty while its acquire is under way
+        self.token_exposed = False  # whether `token` was read
+        self.fence: int | None = None
+        self.fence_agreed = True  # whether a quorum has the number
+
+        # Who holds it.
         self.owner = owner  # the number of a thread or task; 0 during a handover
         self.generation = 0  # of the process that acquired it
         self.count = 1
         self.blocks = 0  # open ``with`` blocks that began with this lease
         self.holds: list[Hold] | None = None  # one for each count; None if the lock is not reentrant
-        self.fence: int | None = None
-        self.fence_agreed = True  # whether a quorum has the number
+        self.in_transaction = False  # whether a transaction releases it at its end
+        self._lock = lock  # the lock object that the lease belongs to
+        self._caller: Caller = _UNSET
+        self._is_of_block = False  # whether a block or a transaction has acquired it, and so will end it
+        self._request: Request | None = None  # what the thread was working on, for a reentrant lock
+        self._offers: list[object] | None = None  # what `offer` was given; the next owner pops it
+
+        # Where the process finds it.
+        self._engine: Engine = _UNSET  # the one that has acquired it
+        self._table: Table = _UNSET  # lists it under its key
+        self._queue_key: QueueKey | None = None  # of the queue that its release serves, in that table
+        self._holder_key: int | Name = 0  # see `redbolt._holders.callers.store_lease`
+
+        # While its acquire is under way.
+        self._label = b""  # for the tokens of further attempts
+        self._votes: Votes | None = None  # of its first attempt
+        self._previous: Lease | None = None  # the caller's lease when the acquire began
+        self._previous_holds: list[Hold] | None = None  # the holds of that lease at that time
+        self._is_busy = False  # whether a transaction awaits the reply to its first attempt or its commit
+
+        # How long it is valid. While there is a `renewal`, that has the current times.
         self.acquired_ns = 0  # for observers
         self.first_written = 0  # of the acquire; see `maybe_written`
         self.max_validity_ns: int | None = None  # of any later renewal; see `note_unanswered`
         self.renewal: Renewal | None = None  # the agent renews or monitors the lease
         self.renewal_terms: Terms | None = None
+        self._length_ms = 0
+        self._started_ns = 0
+        self._valid_until_ns = 0
+        self._guards: object = None  # weak references whose callbacks stop the renewal
+        self._abandoned = False  # the renewal has been stopped
+
+        # How it ends.
         self.on_lost: Callable[[Lease, str], object] | None = None  # gets the lease and the reason
         self.receipt_key = b""  # where the server stores the reply to the release, if it does
-        self.token_exposed = False  # whether `token` was read
-        self.in_transaction = False  # whether a transaction releases it at its end
         self.release_unknown = False  # a release has begun, and its result is unknown
-        self.name_entry: Any = None  # the `redbolt._waiting.table.Table` that lists it
-        self._length_ms = self._started_ns = self._valid_until_ns = 0
-        self._lock = lock  # the lock object that the lease belongs to
-        self._engine: Any = None  # the one that has acquired it
-        self._place: object = None  # of the queue that its release serves, in the table
-        self._caller: Any = None  # see `redbolt._holders.callers`, also for `_slot`
-        self._slot: Any = 0
-        self._label = b""  # for the tokens of further attempts
-        self._votes: Any = None  # of its first attempt
-        self._before: Any = None  # the caller's lease when the acquire began, and its holds
-        self._holds_before: list[Hold] | None = None
-        self._is_of_block = False  # whether a block or a transaction has acquired it, and so will end it
-        self._is_busy = False  # whether a transaction awaits the reply to its first attempt or its commit
-        self._guards: object = None  # weak references whose callbacks stop the renewal
-        self._request: object = None  # see `redbolt._holders.requests`
-        self._lost = 0  # the reason of a known loss
-        self._handed: list[object] | None = None  # place of a handover; popped by the next owner
+        self._loss_code = 0  # the reason of a known loss; see `redbolt._engine.Renewal.lost`
         self._is_handed_off = False
-        self._abandoned = False  # renewal has been stopped
         self._awaited = False  # a thread waits for the loss, and the agent does not notify it
-        if votes is not None:
-            self._begin(votes, length_ms)
 
-    def _begin(self, grant: Granted, length_ms: int) -> None:
+        if votes is not None:
+            self._note_grant(votes, length_ms)
+
+    def __repr__(self) -> str:
+        return f"<Lease of {self.key!r}, {self.left():.3f} s left>"
+
+    # ---- its acquire ----
+
+    def _prepare(self, lock: RedisLock, caller: Caller, previous: Lease | None, is_of_block: bool) -> None:
+        """Record who begins to acquire it. ``previous`` is the lease that the caller has now."""
+        self._caller = caller
+        self._is_of_block = is_of_block
+        self._engine = lock._lock_engine
+        self._table = lock._lock_profile.table
+        if lock._lock_profile.options.local_queue:
+            self._queue_key = self.key, self._engine
+        if previous is not None:
+            self._previous = previous
+            self._previous_holds = previous.holds
+
+    def _pop_votes(self) -> Votes | None:
+        """Return the votes of its first attempt, and forget them. None if none was sent."""
+        votes = self._votes
+        self._votes = None
+        return votes
+
+    def _forget_previous(self) -> None:
+        """Its acquire has succeeded. Without this, leases that are never released would form a chain."""
+        self._previous = None
+        self._previous_holds = None
+
+    def _undo_reentry(self) -> None:
+        """Its acquire has failed: take back the hold that it may have added to the caller's lease."""
+        previous = self._previous
+        holds = self._previous_holds
+        if previous is not None and holds and previous.count > len(holds):
+            previous.count = len(holds)
+            previous.holds = holds
+
+    def _forget_grant(self) -> None:
+        """Its grant has expired before the caller has seen it. Make the lease ready for another one."""
+        self._votes = None
+        self.renewal = None
+        self.renewal_terms = None
+        self.max_validity_ns = None
+        self.holds = None
+        self.on_lost = None
+        self.fence = None
+        self.fence_agreed = True
+        self._abandoned = False
+        self._loss_code = 0
+        self.value = b""
+
+    def _note_grant(self, grant: TokenGrant, length_ms: int) -> None:
         """Record that the servers have written its token with this TTL."""
-        self.generation, self._length_ms = process.generation, length_ms
+        self.generation = process.generation
+        self._length_ms = length_ms
         self.first_written = grant.maybe_written
         self._started_ns = self.acquired_ns = grant.started_ns
         self._valid_until_ns = grant.valid_until_ns
         self.value = grant.token
 
-    def __repr__(self) -> str:
-        return f"<Lease of {self.key!r}, {self.left():.3f} s left>"
+    # ---- in a transaction ----
+
+    def _begin_reading(self) -> None:
+        """Its first attempt also reads data. Until the reply, others of the process wait to join its batch."""
+        self.generation = process.generation
+        self._is_busy = True
+
+    def _begin_commit(self, is_held: bool) -> None:
+        """The commit that releases it is being sent. A lease that is lost stays so."""
+        self._is_busy = True
+        self.release_unknown = is_held
+
+    def _cancel_commit(self) -> None:
+        """The commit was refused, and the lock is still held."""
+        self.release_unknown = False
+        self._is_busy = False
+
+    # ---- what it is ----
 
     @property
     def token(self) -> bytes:
@@ -180,7 +271,7 @@ class Lease:
             return State.HANDED_OFF if self._is_handed_off else State.RELEASED
         if self.release_unknown:
             return State.RELEASING
-        return State.OFFERED if self._handed else State.HELD
+        return State.OFFERED if self._offers else State.HELD
 
     # ---- how long it is valid ----
 
@@ -294,7 +385,7 @@ class Lease:
         if the lease is held more than once, was lost or inherited, has an unfinished release, belongs to a
         transaction, or is just being renewed.
         """
-        if self.count > 1 or self.release_unknown or self.in_transaction or self._lost:
+        if self.count > 1 or self.release_unknown or self.in_transaction or self._loss_code:
             return False
         renewal = self.renewal
         if self.generation != process.generation or (
@@ -330,8 +421,8 @@ class Lease:
         renewal = self.renewal
         if renewal is not None:
             renewal.lose(reason)
-        if not self._lost:
-            self._lost = reason
+        if not self._loss_code:
+            self._loss_code = reason
         self.end()
 
     def abandon(self) -> None:
@@ -354,7 +445,7 @@ class Lease:
         self.first_written |= renewal.maybe_written
         renewal.stop()
         if renewal.lost:
-            self._lost = self._lost or renewal.lost
+            self._loss_code = self._loss_code or renewal.lost
             self._valid_until_ns = 0
         self.renewal = self.renewal_terms = None
 
@@ -365,7 +456,7 @@ class Lease:
         reason = 0 if renewal is None else renewal.lost
         if reason == GONE and self.in_transaction and self.release_unknown:
             reason = 0  # the commit may have deleted the token; its reply tells
-        reason = reason or self._lost
+        reason = reason or self._loss_code
         return _REASONS[reason] if reason else ""
 
     @property
@@ -394,37 +485,52 @@ class Lease:
     # ---- change of owner ----
 
     @property
-    def lock(self) -> Any:
+    def lock(self) -> RedisLock | None:
         """The lock object that the lease belongs to; None if it no longer exists."""
         return None if self._lock is None else self._lock()
 
-    def is_of(self, lock: weakref.ref[Any]) -> bool:
+    def is_of(self, lock: weakref.ref[RedisLock]) -> bool:
         """Whether the lease belongs to the given lock object."""
         return self._lock is lock
 
-    def belong(self, lock: weakref.ref[Any]) -> None:
+    def belong(self, lock: weakref.ref[RedisLock]) -> None:
         """Assign the lease to the given lock object."""
         self._lock = lock
 
     def offer(self, place: object) -> None:
         """Remove the owner, so that another thread or task can take the lease over at the same place."""
         self.owner = 0
-        self._handed = [place]
+        self._offers = [place]
 
     @property
     def offered(self) -> object:
         """The place at which the lease can be taken over; None if it cannot be taken over."""
-        return self._handed[0] if self._handed and not self.inherited else None
+        return self._offers[0] if self._offers and not self.inherited else None
 
     def take_over(self, owner: int) -> bool:
         """Make ``owner`` the owner. Return False if another thread or task took the lease over first."""
         try:
-            (self._handed or []).pop()
+            (self._offers or []).pop()
         except IndexError:
             return False
         self.owner = owner
         self.blocks = 0  # the ``with`` block in which it was acquired no longer owns it
         return True
+
+    def _assign(self, caller: Caller, holder_key: int | Name) -> None:
+        """Record whose current lease it is, and under which key it is stored."""
+        self._caller = caller
+        self._holder_key = holder_key
+
+    def _adopt(self, lock: RedisLock, caller: Caller) -> None:
+        """After `take_over`: belong to this lock and caller, and forget the listeners of the last holder."""
+        self._lock = weakref.ref(lock)
+        self._caller = caller
+        self._is_of_block = False
+        self._queue_key = (self.key, lock._lock_engine) if lock._lock_profile.options.local_queue else None
+        self.on_lost = None
+        if self.holds:
+            self.holds = [hold._replace(on_lost=None) for hold in self.holds]
 
     def pass_on(self) -> None:
         """End this lease, and leave its renewal to its `successor`."""
@@ -463,7 +569,16 @@ class Lease:
     def is_troubled(self) -> bool:
         """Whether the lease was found lost, or belongs to another process."""
         renewal = self.renewal
-        return self._lost != 0 or (renewal is not None and renewal.lost != 0) or self.inherited
+        return self._loss_code != 0 or (renewal is not None and renewal.lost != 0) or self.inherited
+
+    @property
+    def name_entry(self) -> Table:
+        """What the process holds or awaits on the servers of the lease."""
+        return self._table
+
+    @name_entry.setter
+    def name_entry(self, table: Table) -> None:
+        self._table = table
 
     doubt, disengage = note_unanswered, stop_renewal
     engaged = _alias("renewal_terms")

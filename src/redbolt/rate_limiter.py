@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache, wraps
 from typing import Any, Final, Self, TypeAlias, TypeVar, Unpack, cast
@@ -13,7 +13,7 @@ from redbolt._base import events
 from redbolt._base.arguments import Seconds, milliseconds, seconds_text, whole
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import constructor_of, lists_options
-from redbolt._engine.drivers import Sender, Sleep, Step, run, run_async
+from redbolt._engine.drivers import Operation, Sender, Sleep, run, run_async
 from redbolt._lock.call_reports import CallReport
 from redbolt._lock.script_base import ScriptBase
 from redbolt._lock.script_calls import ScriptCall, ask
@@ -89,7 +89,7 @@ class _Limiter(ScriptBase):
         blocking: bool | None,
         blocking_timeout: Seconds | None,
         is_reported: bool = False,
-    ) -> Generator[Step, Any, Admission]:
+    ) -> Operation[Admission]:
         """Book a time, and sleep until then. After a lost reply it books again, which wastes a booking."""
         if events.has_observers and not is_reported:
             with CallReport(self, "acquire") as report:
@@ -115,7 +115,7 @@ class _Limiter(ScriptBase):
             yield Sleep(now_ns() + 1000 * int(wait_us))
         return Admission()
 
-    def _enter_calls(self, engine: Sender) -> Generator[Step, Any, None]:
+    def _enter_calls(self, engine: Sender) -> Operation[None]:
         """As `_acquire_steps`, for ``with`` and the decorator."""
         if not (admission := (yield from self._acquire_steps(engine, 1, None, None))):
             key, wait = self._lock._server_key, seconds_text(admission.retry_after)

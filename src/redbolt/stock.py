@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar, TypeVarTuple
+from typing import TypeVar, TypeVarTuple
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import Sender, Step, run
+from redbolt._engine.drivers import Operation, Sender, run
 from redbolt._lock.call_reports import CallReport
 from redbolt._stock import changes, reads, sales
 from redbolt._stock.answers import Locked
@@ -208,7 +208,7 @@ class Stock(StockBase):
     def _run_steps(
         self,
         method: str | None,
-        steps: Callable[[Sender, StockProfile, *_Arguments], Generator[Step, Any, _Result]],
+        steps: Callable[[Sender, StockProfile, *_Arguments], Operation[_Result]],
         *arguments: *_Arguments,
     ) -> _Result:
         """Make a call, which observers see as ``method``. None: it is a part of one that they see."""

@@ -1,4 +1,4 @@
-"""Steps, and the two drivers that run them, for threads and for event loops. An algorithm yields steps; the
+"""Steps, and the two drivers that run them, for threads and for event loops. An operation yields steps; the
 driver performs each one and sends back its result.
 """
 
@@ -19,6 +19,7 @@ __all__ = [
     "SLICE_NS",
     "Attempt",
     "LockSpec",
+    "Operation",
     "Round",
     "Sender",
     "Sleep",
@@ -176,22 +177,24 @@ class Sleep(NamedTuple):
 
 
 class Through(NamedTuple):
-    """Run other steps to their end with another sender; the result is theirs."""
+    """Run another operation to its end with another sender; the result is its result."""
 
     sender: Any
-    steps: Generator[Step, Any, Any]
+    operation: Operation[Any]
 
 
 Step: TypeAlias = Attempt | Round | Wait | Sleep | Through
+Operation: TypeAlias = Generator[Step, Any, T]
+"""An algorithm without I/O, and its result. What it gets back for a step depends on the kind of step."""
 
 
-def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
-    """Run ``steps`` to their end in this thread.
+def run(operation: Operation[T], engine: Engine) -> T:
+    """Run an operation to its end in this thread.
 
     An exception that interrupts a step is thrown into the algorithm, so that it can undo what was sent.
     """
     try:
-        step = next(steps)
+        step = next(operation)
         while True:
             try:
                 outcome: object = None
@@ -211,28 +214,28 @@ def run(steps: Generator[Step, Any, T], engine: Engine) -> T:
                 elif isinstance(step, Wait):
                     step.wake_event.wait(step.until_ns)
                 elif isinstance(step, Through):
-                    outcome = run(step.steps, step.sender)
+                    outcome = run(step.operation, step.sender)
                 else:
                     sleep_until(step.until_ns)
             except BaseException as error:
-                step = steps.throw(error)
+                step = operation.throw(error)
             else:
-                step = steps.send(outcome)
+                step = operation.send(outcome)
     except StopIteration as end:
         result: T = end.value
         return result
     except BaseException:
-        steps.close()
+        operation.close()
         raise
 
 
-async def run_async(steps: Generator[Step, Any, T], engine: AsyncSender) -> T:
-    """Run ``steps`` to their end in the running task.
+async def run_async(operation: Operation[T], engine: AsyncSender) -> T:
+    """Run an operation to its end in the running task.
 
     A cancellation is thrown into the algorithm, as `run` does with an interrupt.
     """
     try:
-        step = next(steps)
+        step = next(operation)
         while True:
             outcome: object = None
             try:
@@ -243,18 +246,18 @@ async def run_async(steps: Generator[Step, Any, T], engine: AsyncSender) -> T:
                 elif isinstance(step, Wait):
                     await step.wake_event.wait(step.until_ns)
                 elif isinstance(step, Through):
-                    outcome = await run_async(step.steps, step.sender)
+                    outcome = await run_async(step.operation, step.sender)
                 else:
                     await engine.sleep_until(step.until_ns)
             except BaseException as error:
                 if isinstance(step, Round | Attempt):
                     engine.cancel(step.votes)
-                step = steps.throw(error)
+                step = operation.throw(error)
             else:
-                step = steps.send(outcome)
+                step = operation.send(outcome)
     except StopIteration as end:
         result: T = end.value
         return result
     except BaseException:
-        steps.close()
+        operation.close()
         raise

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Generator
-from typing import Any, Final
+from typing import Final
 
 from redbolt._engine.contract import Votes
-from redbolt._engine.drivers import LockSpec, Round, Sender, Step
+from redbolt._engine.drivers import LockSpec, Operation, Round, Sender
 from redbolt._redis.commands import TYPE
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import FAULT, YES
@@ -59,7 +58,7 @@ _KINDS: Final = {
 }
 
 
-def foreign_key(engine: Sender, spec: LockSpec, expires: bool) -> Generator[Step, Any, str]:
+def foreign_key(engine: Sender, spec: LockSpec, expires: bool) -> Operation[str]:
     """Say what the key of a lock holds, if no lock of this kind has put it there; else an empty string.
     ``expires``: whether their keys have a time to live.
     """

@@ -7,12 +7,12 @@ repeated under the lock until one server has all of their keys, at the latest wh
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Generator
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED
 from redbolt._redis.server_errors import MOVE_NS, REDIRECTION
@@ -33,7 +33,7 @@ def redirection(votes: Votes) -> str:
 
 def ask_until_served(
     engine: Sender, spec: LockSpec, call: tuple[Command, tuple[bytes, ...]], new_votes: Callable[[], Votes]
-) -> Generator[Step, Any, Votes]:
+) -> Operation[Votes]:
     """Send a command that only reads, with the further commands of ``new_votes``, until none is redirected.
 
     Raises:

@@ -141,16 +141,16 @@ def store_lease(lock: Owned, caller: Caller, lease: Any) -> None:
     """Make a lease the current one of a caller."""
     lease._caller, name = caller, lock._reentry_name
     if name is None:
-        lease._slot = slot = caller.owner if lock._is_per_caller else ANYBODY
+        lease._holder_key = slot = caller.owner if lock._is_per_caller else ANYBODY
         lock._own_leases[slot] = lease
     else:
-        lease._slot = name
+        lease._holder_key = name
         caller.reentrant[name] = lease
 
 
 def remove_lease(lock: Owned, lease: Any) -> None:
     """Undo `store_lease`, unless another lease has taken its place."""
-    slot = lease._slot
+    slot = lease._holder_key
     leases = lock._own_leases if type(slot) is int else lease._caller.reentrant
     if leases.get(slot) is lease:
         leases.pop(slot, None)

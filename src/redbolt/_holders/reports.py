@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from typing import Any, TypeVar
 
 from redbolt._base.clock import now_ns
 from redbolt._base.events import Source, What, report
 from redbolt._engine import Renewal
-from redbolt._engine.drivers import Step
+from redbolt._engine.drivers import Operation
 from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, SetupError, TransactionError
 from redbolt.lease import Lease
 
@@ -50,7 +50,7 @@ class ReleaseReport:
                 "lost" if is_lost else what, lock, began_ns, 0 if renewal is None else renewal.renewed, causes
             )
 
-    def after(self, steps: Generator[Step, Any, T]) -> Generator[Step, Any, T]:
+    def after(self, steps: Operation[T]) -> Operation[T]:
         """Run the steps that release, and report their outcome."""
         try:
             result = yield from steps

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from redbolt._backends import Backend, backend_of
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Round, Sender, Step, run, run_async
+from redbolt._engine.drivers import Operation, Round, Sender, run, run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._idempotent.records import record_key
 from redbolt._jobs.decorated import ServerSource
@@ -48,7 +48,7 @@ def lock_maker(
     return ServerSource(client).bind(prepare)
 
 
-def _reading(lock: SyncLock | AsyncLock, engine: Sender) -> Generator[Step, Any, bytes | None]:
+def _reading(lock: SyncLock | AsyncLock, engine: Sender) -> Operation[bytes | None]:
     """The record, in one round trip and without acquiring the lock. None also after a fault or a redirection:
     the transaction that follows waits for the server, or reports the cause.
     """

@@ -6,7 +6,7 @@ A method acts for the task that calls it, even if another task awaits the result
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from inspect import isawaitable
@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar, Unpack
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import NoOptions
-from redbolt._engine.drivers import Step, run_async
+from redbolt._engine.drivers import Operation, run_async
 from redbolt._engine.event_loop import loop_engine, task_and_engine
 from redbolt._holders.blocks import (
     Block,
@@ -160,15 +160,11 @@ class AsyncLock(LockBase, AsyncTransactions):
         caller, engine = awaiting(self, task)
         await give(self, engine, lease_of_caller(self, caller))
 
-    def _run_operation(
-        self, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any
-    ) -> Coroutine[Any, Any, T]:
+    def _run_operation(self, steps: Callable[..., Operation[T]], *arguments: Any) -> Coroutine[Any, Any, T]:
         """Run an operation for the calling task."""
         return self._await_operation(running_task(), steps, *arguments)
 
-    async def _await_operation(
-        self, task: object, steps: Callable[..., Generator[Step, Any, T]], *arguments: Any
-    ) -> T:
+    async def _await_operation(self, task: object, steps: Callable[..., Operation[T]], *arguments: Any) -> T:
         caller, engine = awaiting(self, task)
         return await run_async(steps(self, engine, caller, *arguments), engine)
 

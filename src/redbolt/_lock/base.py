@@ -23,6 +23,7 @@ from redbolt._lock.attributes import reduced, set_attribute, unexpected
 from redbolt._operations import steps
 from redbolt._operations.fence import counting
 from redbolt._operations.leases import guard_remaining
+from redbolt._operations.lock_steps import LockSteps
 from redbolt._operations.ownership import lease_of_caller, lease_of_others
 from redbolt._operations.transfer import hand_over
 from redbolt._profile import native
@@ -85,7 +86,7 @@ class LockBase(ABC):
     _server_key: bytes
     _lock_engine: Engine
     _lock_layout: Layout
-    _lock_steps: Any
+    _lock_steps: LockSteps
     _lock_errors: Errors
     _lease_terms: Terms
     _is_per_caller: bool

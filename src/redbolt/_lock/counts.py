@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from typing import Any
 
 from redbolt._base.arguments import Seconds, whole
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import constructor_of
-from redbolt._engine.drivers import Sender, Step
+from redbolt._engine.drivers import Operation, Sender
 from redbolt._lock.base import LockBase
 from redbolt._lock.permits import check_permits
 from redbolt._operations.acquire import acquire
@@ -69,7 +68,7 @@ def _passing_lease(lock: LockBase) -> Lease:
     return new_lease(lock, type(caller)(caller.source, caller.life), True)
 
 
-def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) -> Generator[Step, Any, bool]:
+def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) -> Operation[bool]:
     """Wait until the count is zero. Returns whether it is."""
     lease = _passing_lease(latch)
     try:
@@ -78,7 +77,7 @@ def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) ->
         forget(latch, lease)
 
 
-def set_count(latch: LockBase, engine: Sender, count: int) -> Generator[Step, Any, bool]:
+def set_count(latch: LockBase, engine: Sender, count: int) -> Operation[bool]:
     """Set the count if there is none. Returns whether it was set."""
     count = whole(count, "count")
     if not 0 < count < 1 << 63:
@@ -86,19 +85,17 @@ def set_count(latch: LockBase, engine: Sender, count: int) -> Generator[Step, An
     return bool((yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"set", b"%d" % count)))
 
 
-def count_down(latch: LockBase, engine: Sender) -> Generator[Step, Any, int]:
+def count_down(latch: LockBase, engine: Sender) -> Operation[int]:
     """Lower the count by one. Returns what is left."""
     return (yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"down", b""))
 
 
-def read_count(latch: LockBase, engine: Sender) -> Generator[Step, Any, int]:
+def read_count(latch: LockBase, engine: Sender) -> Operation[int]:
     """The count."""
     return (yield from ask_number(engine, latch._lock_spec, LATCH_COUNT, b"get", b""))
 
 
-def take_permits(
-    semaphore: LockBase, engine: Sender, options: AcquireOptions, count: int
-) -> Generator[Step, Any, bool]:
+def take_permits(semaphore: LockBase, engine: Sender, options: AcquireOptions, count: int) -> Operation[bool]:
     """Take some permits, and wait until there are so many. Returns whether the caller has them."""
     spec, lease = semaphore._lock_spec, _passing_lease(semaphore)
     if count != 1:  # in the queue on the server it would hold up those for whom there are enough
@@ -114,13 +111,13 @@ def take_permits(
     return acquired
 
 
-def set_permits(semaphore: LockBase, engine: Sender, permits: int) -> Generator[Step, Any, bool]:
+def set_permits(semaphore: LockBase, engine: Sender, permits: int) -> Operation[bool]:
     """Set the number of permits if there is none. Returns whether it was set."""
     number = b"%d" % check_permits(permits)
     return bool((yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"set", number)))
 
 
-def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Generator[Step, Any, int]:
+def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[int]:
     """Give permits back, or add new ones. Returns how many are free."""
     number = b"%d" % check_permits(count)
     free = yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"add", number)
@@ -130,6 +127,6 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Generator[St
     return free
 
 
-def read_permits(semaphore: LockBase, engine: Sender) -> Generator[Step, Any, int]:
+def read_permits(semaphore: LockBase, engine: Sender) -> Operation[int]:
     """How many permits are free."""
     return (yield from ask_number(engine, semaphore._lock_spec, COUNT_CHANGE, b"get", b""))

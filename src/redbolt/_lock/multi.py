@@ -8,7 +8,7 @@ two callers never wait for each other.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -21,7 +21,7 @@ from redbolt._base.signatures import constructor_of
 from redbolt._base.tokens import new_token
 from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine import Engine, Settings
-from redbolt._engine.drivers import Attempt, Round, Sender, Step
+from redbolt._engine.drivers import Attempt, Operation, Round, Sender
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Group, Operations, acquire_all, release_all
@@ -151,7 +151,7 @@ def _is_kept(lock: LockBase, caller: Caller) -> bool:
     return lock.thread_local if lease is None else is_held_by(caller, lease)
 
 
-def _refresh(lock: LockBase, engine: Sender, caller: Caller, age_ns: int) -> Generator[Step, Any, bool]:
+def _refresh(lock: LockBase, engine: Sender, caller: Caller, age_ns: int) -> Operation[bool]:
     """Have the servers confirm a lock that was granted ``age_ns`` ago, and restart its lease, unless the
     grant is fresh. Return whether the caller still holds it.
     """
@@ -174,7 +174,7 @@ def _others(leases: Sequence[Lease]) -> tuple[bytes, ...]:
 
 def take_at_once(
     locks: Sequence[LockBase], engine: Sender, caller: Caller, leases: Sequence[Lease] = ()
-) -> Generator[Step, Any, bool]:
+) -> Operation[bool]:
     """Acquire plain locks with one engine by one command, if all of them are free and nobody waits for them.
     ``leases`` are new ones for the caller, if it has made them.
 
@@ -198,7 +198,7 @@ def take_at_once(
             or own.confirmation != spec.confirmation
             or lock._lock_profile.options.fence
             or (queue is not None and (queue.waiters or queue.is_hot(now_ns())))
-            or lease._before is not None
+            or lease._previous is not None
         ):
             return False
         if first.slot is None and lease is not leases[0]:
@@ -238,7 +238,7 @@ def take_at_once(
         raise
 
 
-def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Generator[Step, Any, bool]:
+def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
     """Release locks that `take_at_once` has acquired by one command. False: each has to be released alone.
 
     Raises:
@@ -296,7 +296,7 @@ def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -
     return True
 
 
-def _release_again(pairs: Sequence[tuple[LockBase, Lease]], engine: Sender) -> Generator[Step, Any, None]:
+def _release_again(pairs: Sequence[tuple[LockBase, Lease]], engine: Sender) -> Operation[None]:
     """Release each lock alone after the command for all has failed, and raise the first error."""
     problems: list[LockError] = []
     for lock, lease in reversed(pairs):

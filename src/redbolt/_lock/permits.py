@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Generator
 from functools import lru_cache
 from typing import Any, Unpack
 
 from redbolt._base.arguments import Seconds, check_bool, whole
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Sender, Step
+from redbolt._engine.drivers import Operation, Sender
 from redbolt._holders.callers import Caller
 from redbolt._lock.base import LockBase
 from redbolt._operations.queries import ask_number
@@ -114,7 +113,7 @@ class PermitLock(LockBase):
 
 def count_permits(
     lock: LockBase, engine: Sender, caller: Caller, permits: int | None = None
-) -> Generator[Step, Any, int]:
+) -> Operation[int]:
     """How many permits are free; with a number, after there are so many in all."""
     wanted = b"" if permits is None else b"%d" % check_permits(permits)
     return (yield from ask_number(engine, lock._lock_spec, PERMIT_COUNT, wanted, *lock._lock_layout.extra))

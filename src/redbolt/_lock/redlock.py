@@ -4,7 +4,7 @@ the lock.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from typing import Any, NoReturn, Unpack
 
 from redbolt._base.arguments import Seconds, check_tries, key_bytes, lease_ms, seconds, whole
@@ -12,7 +12,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected
 from redbolt._base.signatures import NoOptions, constructor_of
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Sender, Step
+from redbolt._engine.drivers import LockSpec, Operation, Sender
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._lock.attributes import unexpected
 from redbolt._lock.base import OPTIONS, LockBase, with_prefix_of
@@ -141,7 +141,7 @@ class QuorumLock(LockBase):
 
     def _extend_resource(
         self, sender: Sender, resource: str | bytes, token: str | bytes, ttl_ms: int
-    ) -> Generator[Step, Any, bool]:
+    ) -> Operation[bool]:
         return self._by_key.extend(sender, resource, token, self._checked_ttl(ttl_ms))
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Generator, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._engine.outcomes import causes, unavailable_error
 from redbolt._redis.commands import Command
 from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
@@ -59,7 +59,7 @@ class ScriptCall(NamedTuple):
 
 def ask(
     engine: Sender, spec: LockSpec, name: bytes, call: ScriptCall, first: Votes | None = None
-) -> Generator[Step, Any, str]:
+) -> Operation[str]:
     """Return the answer of a script.
 
     Args:

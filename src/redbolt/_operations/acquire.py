@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from functools import partial
-from typing import Any, NoReturn, cast
+from typing import NoReturn, cast
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._clients.sameness import addresses_of, other_spellings, spellings
 from redbolt._engine import is_of_slot
-from redbolt._engine.drivers import Attempt, LockSpec, Sender, Sleep, Step
+from redbolt._engine.drivers import Attempt, LockSpec, Operation, Sender, Sleep
 from redbolt._engine.outcomes import foreign_key, unavailable_error
 from redbolt._holders.callers import Caller
 from redbolt._operations import leases
@@ -25,7 +24,7 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.turn import Turn
-from redbolt._waiting.waiter import Reader, Waiter
+from redbolt._waiting.waiter import Piggyback, Waiter
 from redbolt._waiting.yielding import has_yielded, let_others_go_first
 from redbolt.errors import LockError
 from redbolt.lease import Lease
@@ -41,11 +40,11 @@ def acquire(
     engine: Sender,
     lease: Lease,
     options: AcquireOptions | None = None,
-    reader: Reader | None = None,
+    piggyback: Piggyback | None = None,
     *,
     started_ns: int = 0,
     spec: LockSpec | None = None,
-) -> Generator[Step, Any, bool]:
+) -> Operation[bool]:
     """Go on with an acquire whose first attempt was not granted, or was not sent: enter the lock again, or
     wait in the queue. A quorum also agrees on the fence. The lease is valid when this returns True.
 
@@ -54,7 +53,7 @@ def acquire(
         engine: sends the commands: an engine, or that of an event loop.
         lease: the lease that the caller gets; see `redbolt._operations.leases.new_lease`.
         options: the options of this acquire. Default: those of the lock.
-        reader: what a transaction reads in the request that gives it the lock.
+        piggyback: what a transaction reads in the request that gives it the lock.
         started_ns: when the caller began to wait. Default: with the first attempt.
         spec: the arguments of the attempts. Default: those of the lock.
 
@@ -62,7 +61,7 @@ def acquire(
         True if the lock was acquired, False if another client still holds it.
     """
     once = partial(
-        _until_valid, lock, engine, lease, options or lock._acquire_options(), reader, started_ns, spec
+        _until_valid, lock, engine, lease, options or lock._acquire_options(), piggyback, started_ns, spec
     )
     if isinstance(lock._lock_layout, OnceLayout):
         return acquire_run(lock, lock._lock_layout, engine, once)
@@ -74,10 +73,10 @@ def _until_valid(
     engine: Sender,
     lease: Lease,
     options: AcquireOptions,
-    reader: Reader | None,
+    piggyback: Piggyback | None,
     started_ns: int,
     spec: LockSpec | None,
-) -> Generator[Step, Any, bool]:
+) -> Operation[bool]:
     """Acquire the lock, and do so again while there is time if the lease has expired before it is used."""
     first, layout = lease._votes, lock._lock_layout
     started_ns = started_ns or (now_ns() if first is None else first.started_ns)
@@ -87,7 +86,7 @@ def _until_valid(
     may_repeat_run = True
     while True:
         if not lease.value and not (
-            yield from _acquire(lock, engine, lease, options, reader, started_ns, spec)
+            yield from _acquire(lock, engine, lease, options, piggyback, started_ns, spec)
         ):
             return False
         if not lease.value:  # it has entered again, with the lease that it had
@@ -101,7 +100,7 @@ def _until_valid(
         if isinstance(layout, OnceLayout) and may_repeat_run:  # other hosts have left the run to this one
             may_repeat_run = False
             layout.began_ns = now_ns()
-        elif not _has_time(options, started_ns) or (reader is not None and reader.run is not None):
+        elif not _has_time(options, started_ns) or (piggyback is not None and piggyback.run is not None):
             return False
 
 
@@ -112,7 +111,7 @@ def _has_time(options: AcquireOptions, started_ns: int) -> bool:
     return options.timeout is None or now_ns() < started_ns + int(options.timeout * 1e9)
 
 
-def _agree_on_fence(lock: RedisLock, engine: Sender, lease: Lease) -> Generator[Step, Any, None]:
+def _agree_on_fence(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[None]:
     if is_of_slot(lock._lock_engine):
         yield from count_again(engine, lock._lock_spec, lease, lock._lock_layout.is_owner(lease))
     if not lease.fence_agreed and lease.held:
@@ -124,10 +123,10 @@ def _acquire(
     engine: Sender,
     lease: Lease,
     options: AcquireOptions,
-    reader: Reader | None,
+    piggyback: Piggyback | None,
     started_ns: int,
     spec: LockSpec | None,
-) -> Generator[Step, Any, bool]:
+) -> Operation[bool]:
     caller, layout, take = lease._caller, lock._lock_layout, partial(hold_if_valid, lock, lease)
     first, lease._votes = lease._votes, None
     retry, blocking, timeout, token = options
@@ -151,7 +150,7 @@ def _acquire(
     if may_yield and not (yield from _yield_briefly(lock, engine, queue, spec, options, started_ns)):
         return False
     if first is None and (beside is not None or _may_try_at_once(lease, queue, engine, options, started_ns)):
-        reads = reader or Reader(b"", 0)
+        reads = piggyback or Piggyback(b"", 0)
         first = lease._votes = spec.votes(engine, reads.commands, reads.count)
         if (yield Attempt(first, spec.arguments(new_token() if new_token and token is None else token))):
             take(first)
@@ -165,7 +164,7 @@ def _acquire(
             return False
         raise unavailable_error(engine, first, spec, "cannot acquire")
     as_reentrant = lock._lock_profile.servers, lock._server_key, b""
-    may_hold = spellings or lock._server_key in lease.name_entry.leases or as_reentrant in caller.reentrant
+    may_hold = spellings or lock._server_key in lease._table.leases or as_reentrant in caller.reentrant
     if timeout is None and retry.count is None and may_hold:
         _refuse_wait_for_itself(lock, caller)
     deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
@@ -188,7 +187,7 @@ def _acquire(
     else:
         queue = vars(lock)["_own_queue"] = queue or lock._wait_queue
     while True:
-        waiter = Waiter(spec, engine, accepts_handoff, reader, new_token)
+        waiter = Waiter(spec, engine, accepts_handoff, piggyback, new_token)
         if caller.may_wait is not None and not caller.may_wait(waiter):
             return False
         turn = Turn(
@@ -203,7 +202,7 @@ def _acquire(
             waiting=settings.waiting,
         )
         acquired = yield from turn.wait(first)
-        if acquired or not waiter.dismissed or (reader is not None and reader.run is not None):
+        if acquired or not waiter.dismissed or (piggyback is not None and piggyback.run is not None):
             return acquired
         first = None
 
@@ -221,7 +220,7 @@ def _yield_briefly(
     spec: LockSpec,
     options: AcquireOptions,
     started_ns: int,
-) -> Generator[Step, Any, bool]:
+) -> Operation[bool]:
     """After a run of turns, let others go before a caller that joins no queue. False if it has to give up."""
     if queue is None or queue.waiters or not has_yielded(queue, started_ns):
         return True
@@ -249,7 +248,7 @@ def _may_try_at_once(
     return token is None or not engine.pending(token)
 
 
-def raise_timeout(lock: RedisLock, engine: Sender) -> Generator[Step, Any, NoReturn]:
+def raise_timeout(lock: RedisLock, engine: Sender) -> Operation[NoReturn]:
     """Raise the LockTimeout of a ``with`` statement that did not acquire the lock, with the reason."""
     found = yield from foreign_key(engine, lock._lock_spec, not lock._lock_layout.is_shared)
     why = found or "somebody else holds it"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from redbolt._base.arguments import key_bytes, token_bytes
 from redbolt._base.clock import now_ns
 from redbolt._engine import Engine, Votes
-from redbolt._engine.drivers import Attempt, LockSpec, Round, Sender, Step, run
+from redbolt._engine.drivers import Attempt, LockSpec, Operation, Round, Sender, run
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.unanswered_release import Finding, Outcome
 from redbolt._operations.late_grants import is_late
@@ -47,7 +47,7 @@ class ByKey(NamedTuple):
         check_key(self.odd_nodes, name, key)
         return self.spec._replace(key=key, lease_ms=lease_ms, drift_ns=drift_ns(lease_ms, self.drift_factor))
 
-    def release(self, sender: Sender, name: str | bytes, given: str | bytes) -> Generator[Step, Any, bool]:
+    def release(self, sender: Sender, name: str | bytes, given: str | bytes) -> Operation[bool]:
         """Release a lock; False if no node had its token.
 
         Raises:
@@ -69,7 +69,7 @@ class ByKey(NamedTuple):
 
     def extend(
         self, sender: Sender, name: str | bytes, given: str | bytes, length_ms: int
-    ) -> Generator[Step, Any, bool]:
+    ) -> Operation[bool]:
         """Set the TTL of a lock, starting now; False if the token does not hold the lock any more.
 
         Raises:
@@ -89,7 +89,7 @@ class ByKey(NamedTuple):
 
 def take(
     engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, limit: float | None, mine: list[Any]
-) -> Generator[Step, Any, Votes | None]:
+) -> Operation[Votes | None]:
     """Acquire a lock, and return the votes of the granted attempt, or None. Those of each attempt that may
     have been granted are added to ``mine``, and undone after an exception.
     """
@@ -111,7 +111,7 @@ def take(
 
 def _get_grant(
     engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, until_ns: int | None, mine: list[Any]
-) -> Generator[Step, Any, Votes | None]:
+) -> Operation[Votes | None]:
     """Try until an attempt is granted, although its validity may have ended when the caller goes on."""
     votes = sender.votes()
     mine.append(votes)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from typing import Any
+from collections.abc import Callable
 
 from redbolt._base.arguments import Seconds, check_bool, milliseconds
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Round, Sender, Step
+from redbolt._engine.drivers import Operation, Round, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.callers import Caller
 from redbolt._operations.lock_object import RedisLock
@@ -22,7 +21,7 @@ __all__ = ["extend", "reacquire"]
 
 def extend(
     lock: RedisLock, engine: Sender, caller: Caller, additional_time: Seconds, replace_ttl: bool
-) -> Generator[Step, Any, bool]:
+) -> Operation[bool]:
     """Add to the remaining time of the caller's lease, or replace it."""
     length_ms = milliseconds(additional_time, "additional_time")
     check_bool(replace_ttl, "replace_ttl")
@@ -41,7 +40,7 @@ def extend(
     return done
 
 
-def reacquire(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step, Any, bool]:
+def reacquire(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]:
     """Reset the caller's lease to its full length."""
     lease = required(lock, lease_of_caller(lock, caller), "reacquire")
     length_ms = lock._lease_terms.lease_ms
@@ -50,7 +49,7 @@ def reacquire(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step
 
 def _without_renewals(
     lock: RedisLock, engine: Sender, lease: Lease, what: str, length: Callable[[int], int]
-) -> Generator[Step, Any, bool]:
+) -> Operation[bool]:
     """Set the TTL of the key while renewal by the agent is paused."""
     if is_foreign(lock, lease, engine):
         return (yield from through_engine_of(lock, lease, _without_renewals, what, length))
@@ -70,9 +69,7 @@ def _without_renewals(
             renewal.resume()
 
 
-def _set_ttl(
-    lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now: int
-) -> Generator[Step, Any, bool]:
+def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now: int) -> Operation[bool]:
     options = lock._lock_profile.options
     drift = drift_ns(length_ms, options.drift_factor)
     if validity_end_ns(0, length_ms, drift) <= 0:

@@ -11,15 +11,15 @@ queue on the server and of the line here, so that both keep the same order.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import Engine, Votes
 from redbolt._engine.contract import MAX_KEY
-from redbolt._engine.drivers import SLICE_NS, Attempt, LockSpec, Round, Sender, Step, Wait
+from redbolt._engine.drivers import SLICE_NS, Attempt, LockSpec, Operation, Round, Sender, Wait
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import FAIR_KEEP
@@ -76,7 +76,7 @@ class _Crowd:
         self.has_lost = False
         self._generation = process.generation
 
-    def arrive(self, waiter: Waiter, until_ns: int) -> Generator[Step, Any, None]:
+    def arrive(self, waiter: Waiter, until_ns: int) -> Operation[None]:
         """Wait until earlier threads have their places."""
         self.arriving.waiters.append(waiter)
         until_ns = min(until_ns, now_ns() + _ARRIVAL_NS)
@@ -85,7 +85,7 @@ class _Crowd:
 
     def sleep(
         self, engine: Sender, waiter: Waiter, token: bytes, tries: _Tries, until_ns: int
-    ) -> Generator[Step, Any, bool | None]:
+    ) -> Operation[bool | None]:
         """Sleep until few are ahead, the time is over, or no try is left. Returns whether it has slept, or
         None if it has lost its place.
         """
@@ -115,7 +115,7 @@ class _Crowd:
             has_slept = True
         return has_slept
 
-    def _keep_all(self, engine: Sender, spec: LockSpec, until_ns: int) -> Generator[Step, Any, list[str]]:
+    def _keep_all(self, engine: Sender, spec: LockSpec, until_ns: int) -> Operation[list[str]]:
         """Confirm the places of all sleepers. Returns the words of the replies."""
         tokens = list(self.tokens)
         at_once = min(_MOST_KEPT, MAX_KEY // (max(map(len, tokens)) + 1))
@@ -129,7 +129,7 @@ class _Crowd:
         self.kept_ns, self.has_lost = now_ns(), "lost" in found
         return found
 
-    def _keep(self, engine: Sender, spec: LockSpec, tokens: list[bytes]) -> Generator[Step, Any, list[str]]:
+    def _keep(self, engine: Sender, spec: LockSpec, tokens: list[bytes]) -> Operation[list[str]]:
         """Confirm some places. Returns the words of the reply; see ``fair_keep.lua``."""
         votes = engine.votes()
         yield Round(votes, FAIR_KEEP, spec.key, (b"\n".join(tokens), *spec.extra), 1, spec.node_timeout_ns)
@@ -160,7 +160,7 @@ def wait_in_server_queue(
     started_ns: int,
     deadline_ns: int | None,
     got: Callable[[Votes | Lease], None],
-) -> Generator[Step, Any, bool]:
+) -> Operation[bool]:
     """Wait where the server keeps the order, after a ``first`` attempt that was not granted. Each waiter asks
     for itself, always with the same token, and has a channel of its own on which it is told of its turn.
     """

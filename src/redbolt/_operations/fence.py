@@ -16,13 +16,12 @@ counter begins with the client's time.
 from __future__ import annotations
 
 import time
-from collections.abc import Generator
 from functools import partial
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from redbolt._base.log import warn_once
 from redbolt._engine import Votes
-from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Round, Sender, Step
+from redbolt._engine.drivers import FENCE_COMMANDS, LockSpec, Operation, Round, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served
 from redbolt._redis.command import script
@@ -73,7 +72,7 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
 
 def count_again(
     engine: Sender, spec: LockSpec, lease: Lease, is_owner: tuple[Command, tuple[bytes, ...]]
-) -> Generator[Step, Any, None]:
+) -> Operation[None]:
     """Give a lease in a cluster its fence, after the counter was on another server than the lock. A lease
     that has expired meanwhile gets none.
 
@@ -90,7 +89,7 @@ def count_again(
     lease.fence, lease.fence_agreed = number_of(votes, 1)
 
 
-def agree(engine: Sender, spec: LockSpec, number: int) -> Generator[Step, Any, None]:
+def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
     """Write a number back, so that a quorum has at least this one.
 
     Raises:

@@ -7,12 +7,11 @@ of full length. If that succeeds, no other client can acquire the lock in betwee
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from typing import Any, Final
+from typing import Final
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Settings, Votes
-from redbolt._engine.drivers import Attempt, LockSpec, Sender, Step
+from redbolt._engine.drivers import Attempt, LockSpec, Operation, Sender
 from redbolt._operations.wait_for_renewal import wait_for_renewal
 from redbolt._redis.quorum import GRANTED, NO, OPEN, YES
 from redbolt._redis.timeouts import longest_ns, shortened_ns
@@ -26,9 +25,7 @@ _OFTEN: Final = 4
 _SETTLE_NS: Final = 5_000_000
 
 
-def hand_off(
-    engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease
-) -> Generator[Step, Any, bool | Votes]:
+def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) -> Operation[bool | Votes]:
     """Hand a valid lease to the first waiter of the queue.
 
     Args:
@@ -51,8 +48,8 @@ def hand_off(
         waiter.note_holder(engine)
         lease.abandon()
         yield from wait_for_renewal(lease, now_ns() + _SETTLE_NS)
-        spec, reader = waiter.spec, waiter.reader
-        votes = engine.votes() if reader is None else engine.votes(reader.commands, reader.count)
+        spec, piggyback = waiter.spec, waiter.piggyback
+        votes = engine.votes() if piggyback is None else engine.votes(piggyback.commands, piggyback.count)
         assert spec.hand_off is not None  # or there is no hand-off
         quorum = max(spec.quorum, holder_spec.quorum)
         exchange = Settings(spec.lease_ms, quorum, spec.drift_ns, holder_spec.node_timeout_ns, spec.hand_off)
@@ -62,8 +59,8 @@ def hand_off(
             meant.clear()
             return votes
         successor = _successor(votes, waiter, lease)
-        if reader is not None:
-            reader.receive(votes.token, votes)
+        if piggyback is not None:
+            piggyback.receive(votes.token, votes)
         if votes.yes < len(engine.nodes):
             yield from _restore(engine, queue, spec, holder_spec, votes, old=lease, successor=successor)
         queue.give(waiter, successor)
@@ -95,7 +92,7 @@ def _restore(
     *,
     old: Lease,
     successor: Lease,
-) -> Generator[Step, Any, None]:
+) -> Operation[None]:
     """Restore the key on nodes that have lost it; otherwise the quorum has no margin any more.
 
     Nodes that are slower than the quorum are not waited for. Such a node may still refuse later, so after

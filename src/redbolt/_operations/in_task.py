@@ -14,16 +14,18 @@ from redbolt._operations.leases import (
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.release import release
 from redbolt._profile.options import AcquireOptions
-from redbolt._waiting.waiter import Reader
+from redbolt._waiting.waiter import Piggyback
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
 __all__ = ["give", "take", "try_first"]
 
 
-async def try_first(lock: RedisLock, engine: LoopEngine, lease: Lease, reader: Reader | None = None) -> bool:
+async def try_first(
+    lock: RedisLock, engine: LoopEngine, lease: Lease, piggyback: Piggyback | None = None
+) -> bool:
     """Acquire a lock that is free. False if `redbolt._operations.acquire` has to go on."""
-    arguments = lock._lock_steps.first_attempt(lock, lease, engine, reader)
+    arguments = lock._lock_steps.first_attempt(lock, lease, engine, piggyback)
     if arguments is None:
         return False
     try:
@@ -31,7 +33,7 @@ async def try_first(lock: RedisLock, engine: LoopEngine, lease: Lease, reader: R
     except BaseException:
         engine.cancel(arguments[0])
         raise
-    return bool(lock._lock_steps.after_attempt(lock, lease, reader))
+    return bool(lock._lock_steps.after_attempt(lock, lease, piggyback))
 
 
 async def take(
@@ -39,13 +41,15 @@ async def take(
     engine: LoopEngine,
     lease: Lease,
     options: AcquireOptions | None = None,
-    reader: Reader | None = None,
+    piggyback: Piggyback | None = None,
 ) -> bool:
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
-        acquired = (options is None or options.token is None) and await try_first(lock, engine, lease, reader)
-        acquired = acquired or await run_async(acquire(lock, engine, lease, options, reader), engine)
+        acquired = (options is None or options.token is None) and await try_first(
+            lock, engine, lease, piggyback
+        )
+        acquired = acquired or await run_async(acquire(lock, engine, lease, options, piggyback), engine)
     except LockError as error:
         if began_ns:
             report_failure(lock, error, began_ns)

@@ -29,7 +29,7 @@ def hold_if_valid(lock: RedisLock, lease: Lease, grant: Any) -> None:
     if now_ns() < grant.valid_until_ns:
         lock._lock_steps.hold(lock, lease, grant)
     else:
-        lease._begin(grant, lock._lease_terms.lease_ms)
+        lease._note_grant(grant, lock._lease_terms.lease_ms)
 
 
 def give_up(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None) -> None:
@@ -41,5 +41,5 @@ def give_up(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None
     lease.holds = lease.on_lost = lease.fence = None
     lease.fence_agreed = True
     lease._abandoned = False
-    lease._lost = 0
+    lease._loss_code = 0
     lease.value = b""

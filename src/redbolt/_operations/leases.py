@@ -23,7 +23,7 @@ from redbolt._redis.commands import DELETE_RECEIPT
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.table import RUN_NS, RUN_TURNS
-from redbolt._waiting.waiter import Reader
+from redbolt._waiting.waiter import Piggyback
 from redbolt.lease import Hold, Lease, RenewalGuard
 
 __all__ = [
@@ -45,13 +45,13 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool =
     """
     profile, caller = lock._lock_profile, caller or calling_thread()
     lease = Lease(lock._server_key, 0, None, caller.owner, weakref.ref(lock))
-    lease._caller, lease._engine, lease.name_entry = caller, lock._lock_engine, profile.table
+    lease._caller, lease._engine, lease._table = caller, lock._lock_engine, profile.table
     lease._is_of_block = is_of_block
     if profile.options.local_queue:
-        lease._place = lock._server_key, lock._lock_engine
+        lease._queue_key = lock._server_key, lock._lock_engine
     before = lease_of(lock, caller)
     if before is not None:
-        lease._before, lease._holds_before = before, before.holds
+        lease._previous, lease._previous_holds = before, before.holds
     return lease
 
 
@@ -63,29 +63,29 @@ def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block, Lea
 
 def queue_of(lease: Lease) -> Queue | None:
     """The waiters that the release of a lease serves; None if nobody has waited."""
-    listed = lease.name_entry.queues.get(lease._place)
+    listed = lease._table.queues.get(lease._queue_key)
     return None if listed is None else listed()
 
 
-def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, reader: Reader | None = None) -> Any:
+def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, piggyback: Piggyback | None = None) -> Any:
     """The arguments of an attempt, which also reads the data of a transaction. None if the caller may hold
     the lock already, or if others of this process go first.
     """
     key, profile, layout = lease.key, lock._lock_profile, lock._lock_layout
     queue = queue_of(lease) if profile.table.queues else None
     lease._label = label_of(lock, lease._caller)  # here, since few frames are in between
-    if lease._before is not None or not key or not layout.is_ready:
+    if lease._previous is not None or not key or not layout.is_ready:
         return None
     if queue is not None and (queue.waiters or queue.hot_until_ns):
         return None
-    if reader is not None:
+    if piggyback is not None:
         if key not in profile.table.leases:  # the next ones wait for the reply, and can join its batch
             lease.generation, lease._is_busy = process.generation, True
             profile.table.leases[key] = weakref.ref(lease)
         elif is_busy(lease):
             return None
-    has_more = reader is not None or profile.has_options
-    lease._votes, token = votes_for(lock, sender, reader) if has_more else sender.votes(), None
+    has_more = piggyback is not None or profile.has_options
+    lease._votes, token = votes_for(lock, sender, piggyback) if has_more else sender.votes(), None
     if lease._label:
         token = new_token(lease._label)
     elif layout.makes_tokens:
@@ -98,24 +98,28 @@ def label_of(lock: RedisLock, caller: Caller) -> bytes:
     return lock._token_label or place_label(caller.name) if lock._lock_layout.labels_tokens else b""
 
 
-def votes_for(lock: RedisLock, sender: Sender, reader: Reader | None) -> Votes:
+def votes_for(lock: RedisLock, sender: Sender, piggyback: Piggyback | None) -> Votes:
     """The votes of an attempt that sends further commands along."""
     spec = (
         lock._lock_spec
         if lock._lock_profile.options.fence or lock._lock_layout.reads
         else lock._lock_profile.spec
     )
-    return spec.votes(sender) if reader is None else spec.votes(sender, reader.commands, reader.count)
+    return (
+        spec.votes(sender) if piggyback is None else spec.votes(sender, piggyback.commands, piggyback.count)
+    )
 
 
 def is_busy(lease: Lease) -> bool:
     """Whether another transaction of the process awaits a reply, and will wake the waiters afterwards."""
-    listed = lease.name_entry.leases.get(lease.key)
-    other = None if listed is None or lease._place is None else listed()
-    return other is not None and other._is_busy and other._place == lease._place and not other.inherited
+    listed = lease._table.leases.get(lease.key)
+    other = None if listed is None or lease._queue_key is None else listed()
+    return (
+        other is not None and other._is_busy and other._queue_key == lease._queue_key and not other.inherited
+    )
 
 
-def after_attempt(lock: RedisLock, lease: Lease, reader: Reader | None = None) -> bool:
+def after_attempt(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = None) -> bool:
     """Take the result of `first_attempt`. False if `redbolt._operations.acquire` has to go on."""
     votes = lease._votes
     if votes.verdict != GRANTED:
@@ -126,8 +130,8 @@ def after_attempt(lock: RedisLock, lease: Lease, reader: Reader | None = None) -
         return False
     hold(lock, lease, votes)
     lease._is_busy = False
-    if reader is not None:
-        reader.receive(votes.token, votes)
+    if piggyback is not None:
+        piggyback.receive(votes.token, votes)
     return lease.fence_agreed
 
 
@@ -144,8 +148,8 @@ def hold(lock: RedisLock, lease: Lease, grant: Any) -> None:
     lease that a holder has handed off.
     """
     terms = lock._lease_terms
-    lease._begin(grant, terms.lease_ms)
-    lease._before = lease._holds_before = None  # or leases that are never released would form a chain
+    lease._note_grant(grant, terms.lease_ms)
+    lease._previous = lease._previous_holds = None  # or leases that are never released would form a chain
     until_ns = NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns
     if terms.renewed or lock._on_lost is not None:
         renew(lease, lock._lock_profile.settings, grant, until_ns)
@@ -180,7 +184,7 @@ def renew(lease: Lease, settings: Settings, grant: Any, until_ns: int) -> Renewa
 
 def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
     """Enter a lease where its caller finds it, and if it ``is_latest`` where other lock objects do."""
-    caller, table, layout = lease._caller, lease.name_entry, lock._lock_layout
+    caller, table, layout = lease._caller, lease._table, lock._lock_layout
     if not lock._is_per_caller:
         _keep_expired(lock, lock._own_leases.get(ANYBODY), lease.owner)
     store_lease(lock, caller, lease)
@@ -209,7 +213,7 @@ def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
         return
     if len(leases) > _MOST_EXPIRED_HOLDERS:
         leases.pop(next(filter(None, leases.copy())), None)
-    before._slot = before.owner
+    before._holder_key = before.owner
     leases[before.owner] = before
 
 
@@ -266,13 +270,13 @@ def _notify(lease: Lease, reason: str) -> None:
 def acquired_since(lock: RedisLock, lease: Lease) -> Lease:
     """The lease that the caller of this one has acquired by another call since it began, or else this one."""
     current: Lease | None = lease_of(lock, lease._caller)
-    return lease if current is None or current is lease._before or current.owner != lease.owner else current
+    return lease if current is None or current is lease._previous or current.owner != lease.owner else current
 
 
 def undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None = None) -> None:
     """Give up what an acquire has obtained, after an error or an interrupt at any point."""
     spec = spec or lock._lock_spec
-    before, holds, votes = lease._before, lease._holds_before, lease._votes
+    before, holds, votes = lease._previous, lease._previous_holds, lease._votes
     if holds and before.count > len(holds):
         before.count, before.holds = len(holds), holds
     lease.end()  # first, so that it is not renewed during the undo
@@ -316,7 +320,7 @@ def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> Any:
     """Take a lease from its holder, and return the arguments of the round that deletes its token. None, and
     nothing is changed, if there is more to do: for waiters, another engine, or see `Lease.begin_release`.
     """
-    queue = queue_of(lease) if lease.name_entry.queues else None
+    queue = queue_of(lease) if lease._table.queues else None
     if queue is not None and queue.waiters:
         return None
     if lease._engine is not lock._lock_engine or not lease.begin_release():
@@ -348,7 +352,7 @@ def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Any) -> 
 
 def note_release(lease: Lease) -> None:
     """Count the turn, and tell the waiters, if there are any, that the lock was released to the servers."""
-    queue = queue_of(lease) if lease.name_entry.queues else None
+    queue = queue_of(lease) if lease._table.queues else None
     if queue is None or queue.ticket is None:  # else the queue on the server sees to the turns of others
         count_turns(lease.lock, 1 if queue is None else 1 + queue.handoffs, lease.acquired_ns)
     if queue is not None and (queue.waiters or queue.ticket or queue.handoffs):
@@ -400,7 +404,7 @@ def forget(lock: RedisLock, lease: Lease) -> None:
 
 
 def _unlist(lease: Lease) -> None:
-    leases = lease.name_entry.leases
+    leases = lease._table.leases
     listed = leases.get(lease.key)
     if listed is not None and listed() is lease:
         leases.pop(lease.key, None)

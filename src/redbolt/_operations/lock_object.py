@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Protocol
 
 from redbolt._base.arguments import Seconds
 from redbolt._clients.valkey_errors import Errors
@@ -10,11 +10,12 @@ from redbolt._engine import Engine
 from redbolt._engine.drivers import LockSpec
 from redbolt._holders.callers import Caller, Owned
 from redbolt._holders.loss_notifier import OnLost
+from redbolt._operations.lock_steps import LockSteps
 from redbolt._profile.layout import Layout
 from redbolt._profile.options import AcquireOptions
 from redbolt._profile.profile import Profile
 from redbolt._waiting.queue import Queue
-from redbolt.lease import Lease, Terms
+from redbolt.lease import Lease, Loss, Terms
 
 __all__ = ["RedisLock"]
 
@@ -36,6 +37,9 @@ class RedisLock(Owned, Protocol):
     _lease_terms: Terms
     _on_lost: OnLost | None
     _token_label: bytes
+    _lock_steps: LockSteps
+    _own_leases: dict[int, Lease]
+    thread_local: bool
 
     @property
     def _lock_spec(self) -> LockSpec: ...
@@ -49,4 +53,6 @@ class RedisLock(Owned, Protocol):
     ) -> AcquireOptions: ...
     def _check_transactions(self) -> None: ...
     def _node_faults(self) -> dict[str, str]: ...
-    def _new_queue(self) -> Any: ...
+    def _new_queue(self) -> Queue: ...
+    def _hand_over(self, lease: Lease) -> None: ...
+    def _loss_of(self, lease: Lease | None) -> Loss: ...

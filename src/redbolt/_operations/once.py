@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Generator
-from typing import Any, Final, NamedTuple, Protocol
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Round, Sender, Sleep, Step
+from redbolt._engine.drivers import Operation, Round, Sender, Sleep
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.layout import CommandCall, StringLayout, related_key
@@ -104,7 +104,7 @@ class OnceLayout(StringLayout):
         return ONCE_RELEASE, (lease.value, self._memory, *(b"%d" % number for number in numbers))
 
 
-def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Generator[Step, Any, None]:
+def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operation[None]:
     """Find the scheduled time that this call belongs to, by the median of the servers' clocks."""
     votes, spec = engine.votes(), lock._lock_spec
     yield Round(votes, SERVER_TIME, spec.key, (), spec.quorum, spec.node_timeout_ns)
@@ -117,8 +117,8 @@ def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Generato
 
 
 def acquire_run(
-    lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Generator[Step, Any, bool]]
-) -> Generator[Step, Any, bool]:
+    lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Operation[bool]]
+) -> Operation[bool]:
     """Acquire the lock for one run. It waits for no holder, but for one lease length for the servers."""
     spec, is_chosen, has_failed = lock._lock_spec, layout.is_ready, False
     deadline_ns = now_ns() + spec.lease_ms * 1_000_000
@@ -140,8 +140,8 @@ def acquire_run(
 
 
 def _contend(
-    lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Generator[Step, Any, bool]]
-) -> Generator[Step, Any, bool]:
+    lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Operation[bool]]
+) -> Operation[bool]:
     """Try a few times, unless a quorum remembers a run. A refusal may come from a token that is about to be
     undone: its host got only some of the servers, or got no answer in time.
     """

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
-from redbolt._engine.drivers import Sender, Step, Through
+from redbolt._engine.drivers import Operation, Sender, Through
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._operations.lock_object import RedisLock
 from redbolt.lease import Lease
@@ -91,8 +91,8 @@ def is_foreign(lock: RedisLock, lease: Lease, sender: Sender) -> bool:
 
 
 def through_engine_of(
-    lock: RedisLock, lease: Lease, operation: Callable[..., Generator[Step, Any, T]], *arguments: object
-) -> Generator[Step, Any, T]:
+    lock: RedisLock, lease: Lease, operation: Callable[..., Operation[T]], *arguments: object
+) -> Operation[T]:
     """Run ``operation(lock, sender, lease, *arguments)`` with the engine of a foreign lease. Only one engine
     keeps the commands for a token in order, and the bits of a lease follow its order of nodes.
     """

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Generator
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
 
 from redbolt._base.tokens import read_label
-from redbolt._engine.drivers import LockSpec, Round, Sender, Step
+from redbolt._engine.drivers import LockSpec, Operation, Round, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served
 from redbolt._holders.callers import Caller
@@ -26,9 +24,7 @@ __all__ = ["ask_number", "find_holder", "is_locked", "is_owner"]
 _NO_KEY = -2  # the reply of PTTL
 
 
-def ask_number(
-    engine: Sender, spec: LockSpec, command: Command, *arguments: bytes
-) -> Generator[Step, Any, int]:
+def ask_number(engine: Sender, spec: LockSpec, command: Command, *arguments: bytes) -> Operation[int]:
     """Send a command to the one node of a lock, and return the number that it replies.
 
     Raises:
@@ -47,7 +43,7 @@ def ask_number(
         ) from None
 
 
-def is_locked(lock: RedisLock, engine: Sender) -> Generator[Step, Any, bool]:
+def is_locked(lock: RedisLock, engine: Sender) -> Operation[bool]:
     """Query the nodes whether the lock is held by any client."""
     votes = engine.votes()
     enough = len(engine.nodes) - lock._lock_profile.options.quorum + 1
@@ -58,7 +54,7 @@ def is_locked(lock: RedisLock, engine: Sender) -> Generator[Step, Any, bool]:
     raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
 
 
-def is_owner(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step, Any, bool]:
+def is_owner(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]:
     """Query the nodes whether a quorum has the token of the caller's lease."""
     lease = lease_of_caller(lock, caller)
     if lease is None or not lease.held:
@@ -78,7 +74,7 @@ def is_owner(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step,
     raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
 
 
-def find_holder(lock: RedisLock, engine: Sender) -> Generator[Step, Any, Holder | None]:
+def find_holder(lock: RedisLock, engine: Sender) -> Operation[Holder | None]:
     """Ask the servers who holds a lock.
 
     Returns:

@@ -6,13 +6,12 @@ earlier command was lost or executed twice.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from operator import itemgetter
-from typing import Any
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._operations import leases
@@ -32,7 +31,7 @@ __all__ = ["acquire_again", "force_unlock", "hold_count", "release_once", "renew
 
 def _set_count(
     lock: RedisLock, engine: Sender, spec: LockSpec, lease: Lease, start_renewal: Callable[[], object]
-) -> Generator[Step, None, Votes]:
+) -> Operation[Votes]:
     """Set the hold count and the TTL on the server to the count of the lease and the lease length of
     ``spec``. The TTL is not set shorter than a remaining hold has extended it to. Then ``start_renewal``
     has the agent renew the lease accordingly.
@@ -75,7 +74,7 @@ def _reenter(
     retry: Retry,
     deadline_ns: int | None,
     start_renewal: Callable[[], object],
-) -> Generator[Step, None, bool]:
+) -> Operation[bool]:
     """Add one hold. If that fails, the caller restores the count.
 
     Returns:
@@ -113,9 +112,7 @@ def _hold_count(lock: RedisLock) -> int:
 hold_count = property(_hold_count)
 
 
-def acquire_again(
-    lock: RedisLock, engine: Sender, lease: Lease, options: AcquireOptions
-) -> Generator[Step, Any, bool]:
+def acquire_again(lock: RedisLock, engine: Sender, lease: Lease, options: AcquireOptions) -> Operation[bool]:
     """The holder acquires the lock again. False means that the lock was not held any more."""
     if is_foreign(lock, lease, engine):
         return (yield from through_engine_of(lock, lease, acquire_again, options))
@@ -155,7 +152,7 @@ def _hold(lock: RedisLock, lease: Lease) -> Hold:
     return hold._replace(on_lost=lease._caller.listener(on_lost))
 
 
-def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Generator[Step, Any, None]:
+def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[None]:
     """Release one of several holds: the one that was acquired on the terms of this lock.
 
     The server receives the total count, not a decrement, so it does not matter if this command is lost.
@@ -177,7 +174,7 @@ def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Generator[Ste
     )
 
 
-def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Generator[Step, Any, bool]:
+def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]:
     """Release the lock, whoever holds it. Returns whether it was held."""
     spec, lease = lock._lock_spec, lease_of(lock, caller)
     votes = engine.votes()

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from typing import Any
-
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._engine.outcomes import causes
 from redbolt._holders.callers import ANYBODY
 from redbolt._holders.unanswered_release import IN_DOUBT, Finding, Outcome, judge_release
@@ -47,9 +44,7 @@ def is_only_queued(engine: Sender, votes: Votes) -> bool:
     return bool(reasons) and all(text.startswith(_BEHIND) for text in reasons)
 
 
-def judge_delete(
-    engine: Sender, spec: LockSpec, finding: Finding, started_ns: int
-) -> Generator[Step, Any, Outcome]:
+def judge_delete(engine: Sender, spec: LockSpec, finding: Finding, started_ns: int) -> Operation[Outcome]:
     """`judge_release`. Where it leaves a doubt, the nodes are asked whether somebody else has the key, within
     the node timeout of the release that began at ``started_ns``.
     """
@@ -75,7 +70,7 @@ def repeat_delete(
     maybe_written: int,
     votes: Votes,
     started_ns: int,
-) -> Generator[Step, None, Votes]:
+) -> Operation[Votes]:
     """Continue after a delete that no quorum confirmed.
 
     Only nodes whose reply another thread will read are asked again at once: that reply arrives in a moment.
@@ -121,7 +116,7 @@ def repeat_delete(
 
 def release(
     lock: RedisLock, engine: Sender, given: Lease | None, votes: Votes | None = None, is_repeat: bool = False
-) -> Generator[Step, Any, None]:
+) -> Operation[None]:
     """Release a lease: hand it off to the next waiter of this process, or delete its token. The lease is
     no longer claimed as soon as the release begins.
 
@@ -140,7 +135,7 @@ def release(
     if lease.ended and lease.found_lost:
         if queue is not None and queue.ticket and queue.lease is lease:
             queue.ticket.leave(queue)
-        if not lock._is_per_caller and lease._slot != ANYBODY:
+        if not lock._is_per_caller and lease._holder_key != ANYBODY:
             leases.forget(lock, lease)
         raise _lost(lock, lease.found_lost)
     if lease.count > 1:

@@ -42,7 +42,7 @@ from redbolt._operations.leases import (
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.release import release
 from redbolt._profile.options import AcquireOptions
-from redbolt._waiting.waiter import Reader
+from redbolt._waiting.waiter import Piggyback
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
@@ -79,15 +79,15 @@ def leave(lock: Any, original: object) -> bool:
 
 
 def take(
-    lock: RedisLock, lease: Lease, options: AcquireOptions | None = None, reader: Reader | None = None
+    lock: RedisLock, lease: Lease, options: AcquireOptions | None = None, piggyback: Piggyback | None = None
 ) -> bool:
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
         acquired = (options is None or options.token is None) and lock._lock_steps.try_first(
-            lock, lease, reader
+            lock, lease, piggyback
         )
-        acquired = acquired or go_on_taking(lock, lease, options, reader)
+        acquired = acquired or go_on_taking(lock, lease, options, piggyback)
     except LockError as error:
         if began_ns:
             report_failure(lock, error, began_ns)
@@ -97,20 +97,20 @@ def take(
     return acquired
 
 
-def try_first(lock: RedisLock, lease: Lease, reader: Reader | None = None) -> bool:
+def try_first(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = None) -> bool:
     """Acquire a lock that is free. False if `acquire` has to go on."""
-    arguments = first_attempt(lock, lease, lock._lock_engine, reader)
+    arguments = first_attempt(lock, lease, lock._lock_engine, piggyback)
     if arguments is None:
         return False
     lock._lock_engine.attempt(*arguments)
-    return after_attempt(lock, lease, reader)
+    return after_attempt(lock, lease, piggyback)
 
 
 def go_on_taking(
-    lock: RedisLock, lease: Lease, options: AcquireOptions | None, reader: Reader | None
+    lock: RedisLock, lease: Lease, options: AcquireOptions | None, piggyback: Piggyback | None
 ) -> bool:
     """The rest of `take`."""
-    return run(acquire(lock, lock._lock_engine, lease, options, reader), lock._lock_engine)
+    return run(acquire(lock, lock._lock_engine, lease, options, piggyback), lock._lock_engine)
 
 
 def give(lock: RedisLock, lease: Lease | None) -> None:

@@ -53,7 +53,7 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
         lease.belong(weakref.ref(lock))
         losses_of(lock._lock_engine).forget(lease)  # from now on a loss is reported to this lock
         lease._caller, lease._is_of_block, lease.on_lost = caller, False, None
-        lease._place = (key, lock._lock_engine) if lock._lock_profile.options.local_queue else None
+        lease._queue_key = (key, lock._lock_engine) if lock._lock_profile.options.local_queue else None
         if lease.holds:
             lease.holds = [hold._replace(on_lost=None) for hold in lease.holds]
         if lease.held:

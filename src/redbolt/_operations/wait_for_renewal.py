@@ -5,11 +5,10 @@ Otherwise the holder's write would be queued behind the renewal, and the agent w
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Sleep, Step
+from redbolt._engine.drivers import Operation, Sleep
 from redbolt.lease import Lease
 
 __all__ = ["wait_for_renewal"]
@@ -17,7 +16,7 @@ __all__ = ["wait_for_renewal"]
 _PAUSE_NS: Final = 100_000
 
 
-def wait_for_renewal(lease: Lease, until_ns: int) -> Generator[Step, None, None]:
+def wait_for_renewal(lease: Lease, until_ns: int) -> Operation[None]:
     """Wait until no renewal of the lease is under way that a quorum has still to answer, but not beyond
     ``until_ns``. The caller has stopped or paused renewal before.
     """

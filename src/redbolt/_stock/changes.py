@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Generator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Sender, Step
+from redbolt._engine.drivers import Operation, Sender
 from redbolt._redis.commands import (
     STOCK_ADD,
     STOCK_CANCEL,
@@ -40,7 +40,7 @@ __all__ = ["add", "cancel", "change", "confirm", "extend", "refund", "release", 
 
 def add(
     engine: Sender, profile: StockProfile, cart: Mapping[Any, int], id: Name | None
-) -> Generator[Step, Any, dict[Any, int]]:
+) -> Operation[dict[Any, int]]:
     request = pack_request(profile, checked_cart(cart), {})
     details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
     return counts_in(details, request)
@@ -48,13 +48,13 @@ def add(
 
 def set_counts(
     engine: Sender, profile: StockProfile, counts: Mapping[Any, int], id: Name | None
-) -> Generator[Step, Any, dict[Any, int]]:
+) -> Operation[dict[Any, int]]:
     request = pack_request(profile, checked_cart(counts, least=0), {"sets": True})
     details = yield from _make(engine, profile, STOCK_ADD, request, _optional_id(id))
     return counts_in(details, request)
 
 
-def confirm(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, Any, None]:
+def confirm(engine: Sender, profile: StockProfile, id: Name) -> Operation[None]:
     order = checked_name(id, "id")
     request = request_without_cart(profile, is_usual=False)
     usual = None
@@ -65,31 +65,31 @@ def confirm(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, 
     _details_of(answer, profile, request, order)
 
 
-def extend(engine: Sender, profile: StockProfile, id: Name, ttl: Seconds) -> Generator[Step, Any, None]:
+def extend(engine: Sender, profile: StockProfile, id: Name, ttl: Seconds) -> Operation[None]:
     request = pack_request(profile, NO_CART, {}, ttl_ms=milliseconds(ttl, "ttl"))
     yield from _make(engine, profile, STOCK_CONFIRM, request, checked_name(id, "id"))
 
 
-def cancel(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, Any, bool]:
+def cancel(engine: Sender, profile: StockProfile, id: Name) -> Operation[bool]:
     details, _ = yield from _change_order(engine, profile, STOCK_CANCEL, id, NO_CART, {})
     return details == "1"
 
 
-def release(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, Any, bool]:
+def release(engine: Sender, profile: StockProfile, id: Name) -> Operation[bool]:
     details, _ = yield from _change_order(engine, profile, STOCK_CANCEL, id, NO_CART, {"spares_sales": True})
     return details == "1"
 
 
 def change(
     engine: Sender, profile: StockProfile, id: Name, cart: Mapping[Any, int]
-) -> Generator[Step, Any, dict[Any, int]]:
+) -> Operation[dict[Any, int]]:
     details, request = yield from _change_order(engine, profile, STOCK_CHANGE, id, checked_cart(cart), {})
     return counts_in(details, request)
 
 
 def refund(
     engine: Sender, profile: StockProfile, order: Name, cart: Mapping[Any, int], id: Name | None
-) -> Generator[Step, Any, dict[Any, int]]:
+) -> Operation[dict[Any, int]]:
     sale = checked_name(order, "order")
     refund_id = _optional_id(id)
     options = {"order": sale.decode()}
@@ -104,7 +104,7 @@ def refund(
     return counts_in(_details_of(answer, profile, request, sale), request)
 
 
-def reset_limits(engine: Sender, profile: StockProfile) -> Generator[Step, Any, None]:
+def reset_limits(engine: Sender, profile: StockProfile) -> Operation[None]:
     yield from _make(engine, profile, STOCK_RESET_LIMITS, pack_request(profile, NO_CART, {}), b"")
 
 
@@ -122,14 +122,14 @@ def _details_of(answer: str, profile: StockProfile, request: Request, id: bytes)
 
 def _make(
     engine: Sender, profile: StockProfile, command: Command, request: Request, id: bytes
-) -> Generator[Step, Any, str]:
+) -> Operation[str]:
     answer = yield from send_change(engine, profile, command, request, id)
     return _details_of(answer, profile, request, id)
 
 
 def _change_order(
     engine: Sender, profile: StockProfile, command: Command, id: Name, cart: Cart, options: Options
-) -> Generator[Step, Any, tuple[str, Request]]:
+) -> Operation[tuple[str, Request]]:
     """Make a call that needs the keys of what an order holds. The script names the articles that it lacks."""
     order = checked_name(id, "id")
     request = pack_request(profile, cart, options)

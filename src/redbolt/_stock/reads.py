@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final
 
-from redbolt._engine.drivers import Sender, Step
+from redbolt._engine.drivers import Operation, Sender
 from redbolt._lock.script_calls import ScriptCall, ask
 from redbolt._redis.command import source_of
 from redbolt._redis.commands import STOCK_AVAILABLE, STOCK_CARRIER
@@ -38,7 +38,7 @@ _STATES: Final[dict[str, OrderState]] = {
 _source_of: Final = cache(source_of)
 
 
-def available(engine: Sender, profile: StockProfile, article: Name) -> Generator[Step, Any, int]:
+def available(engine: Sender, profile: StockProfile, article: Name) -> Operation[int]:
     request = _request(profile, [_line(article, "an article")], {})
     arguments = profile.records, request.key_count, _packed(request)
     call = ScriptCall(STOCK_AVAILABLE, profile.receipts, arguments)
@@ -46,9 +46,7 @@ def available(engine: Sender, profile: StockProfile, article: Name) -> Generator
     return int(_details_of(answer, profile, request))
 
 
-def counts(
-    engine: Sender, profile: StockProfile, articles: Iterable[Any]
-) -> Generator[Step, Any, dict[Any, Count]]:
+def counts(engine: Sender, profile: StockProfile, articles: Iterable[Any]) -> Operation[dict[Any, Count]]:
     if isinstance(articles, str | bytes) or not isinstance(articles, Iterable):
         raise TypeError(f"articles must be a list such as ['chair'], not {type(articles).__name__}")
     lines = [_line(article, "an article") for article in articles]
@@ -64,12 +62,12 @@ def counts(
     return found
 
 
-def order(engine: Sender, profile: StockProfile, id: Name) -> Generator[Step, Any, Order | None]:
+def order(engine: Sender, profile: StockProfile, id: Name) -> Operation[Order | None]:
     found = yield from _orders(engine, profile, [_line(id, "id")])
     return found[0] if found else None
 
 
-def reservations(engine: Sender, profile: StockProfile, article: Name) -> Generator[Step, Any, list[Order]]:
+def reservations(engine: Sender, profile: StockProfile, article: Name) -> Operation[list[Order]]:
     line = _line(article, "an article")
     ends = yield from _holders(engine, profile, line)
     ids = [Line(id, id, 0) for id in sorted(ends, key=ends.__getitem__)]
@@ -79,7 +77,7 @@ def reservations(engine: Sender, profile: StockProfile, article: Name) -> Genera
     return [one for one in found if one.state == "reserved" and name in one.cart]
 
 
-def _holders(engine: Sender, profile: StockProfile, line: Line) -> Generator[Step, Any, dict[bytes, int]]:
+def _holders(engine: Sender, profile: StockProfile, line: Line) -> Operation[dict[bytes, int]]:
     """The ids of the open holds of an article, and when each ends."""
     ends = {}
     power = 0
@@ -100,7 +98,7 @@ def _holders(engine: Sender, profile: StockProfile, line: Line) -> Generator[Ste
             return ends
 
 
-def _orders(engine: Sender, profile: StockProfile, ids: Sequence[Line]) -> Generator[Step, Any, list[Order]]:
+def _orders(engine: Sender, profile: StockProfile, ids: Sequence[Line]) -> Operation[list[Order]]:
     """The orders of those ids that are known."""
     found = []
     for page in _pages(ids, profile.records, _MOST_RECORDS):
@@ -167,7 +165,7 @@ def _details_of(answer: str, profile: StockProfile, request: Request) -> str:
     return details
 
 
-def _read(engine: Sender, profile: StockProfile, what: str, request: Request) -> Generator[Step, Any, str]:
+def _read(engine: Sender, profile: StockProfile, what: str, request: Request) -> Operation[str]:
     """Run ``read_{what}.lua``, whose answer is too long for a vote, as a further command."""
     first_words = (
         b"EVAL",

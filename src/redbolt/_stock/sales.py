@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Generator, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
-from redbolt._engine.drivers import Round, Sender, Step
+from redbolt._engine.drivers import Operation, Round, Sender
 from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_AS_USUAL
 from redbolt._redis.quorum import GRANTED
 from redbolt._stock.answers import counts_in, error_for
@@ -43,7 +43,7 @@ def sell(
     customer: Name | None,
     limit: int | None,
     ttl: Seconds | None = None,
-) -> Generator[Step, Any, dict[Any, int]]:
+) -> Operation[dict[Any, int]]:
     """Take a cart, or with ``ttl`` reserve it. Returns what is left of its articles.
 
     The first copy of a usual sale is sent here, for the rows "take" of the meter. Whatever is unusual goes on
@@ -111,7 +111,7 @@ def reserve(
     customer: Name | None,
     limit: int | None,
     ttl: Seconds,
-) -> Generator[Step, Any, dict[Any, int]]:
+) -> Operation[dict[Any, int]]:
     """As `sell`, for which a missing id or time would mean another call."""
     if id is None:
         checked_name(id, "id")
@@ -129,7 +129,7 @@ def _sell(
     limit: int | None,
     ttl: Seconds | None,
     first: FirstCopy | None = None,
-) -> Generator[Step, Any, dict[Any, int]]:
+) -> Operation[dict[Any, int]]:
     inspects = now_ns() >= profile.inspect_ns
     request = sale_request(profile, cart, (ttl, limit, bool(buyer)), {"inspects": True} if inspects else {})
     if buyer:
@@ -152,7 +152,7 @@ def _sell(
     return counts_in(details, request)
 
 
-def _settle(engine: Sender, profile: StockProfile) -> Generator[Step, Any, None]:
+def _settle(engine: Sender, profile: StockProfile) -> Operation[None]:
     """Put back the expired goods of some articles that nobody asks for, so that their holds are deleted."""
     articles = profile.abandoned or []
     profile.abandoned = None

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Generator
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from redbolt._base import process
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import Votes
-from redbolt._engine.drivers import Round, Sender, Step
+from redbolt._engine.drivers import Operation, Round, Sender
 from redbolt._lock.script_calls import ScriptCall, ask
 from redbolt._redis.commands import Command
 from redbolt._redis.packing import pack_command
@@ -51,7 +50,7 @@ def send_change(
     matters: bool = True,
     usual: tuple[Command, Request] | None = None,
     first: FirstCopy | None = None,
-) -> Generator[Step, Any, str]:
+) -> Operation[str]:
     """Send a change until the server answers, and return the answer.
 
     Args:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from asyncio import _get_running_loop, sleep
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
 from redbolt._base import events
-from redbolt._engine.drivers import Sender, Step, run_async
+from redbolt._engine.drivers import Operation, Sender, run_async
 from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.tasks import awaiting
 from redbolt._operations.acquire import raise_timeout
@@ -25,7 +25,7 @@ __all__ = ["AsyncTransaction", "Call", "update"]
 T = TypeVar("T")
 
 
-async def _perform(call: Call, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
+async def _perform(call: Call, steps: Callable[[Sender], Operation[T]]) -> T:
     of_loop = loop_engine(call.locks[0]._lock_engine)
     return await run_async(steps(of_loop), of_loop)
 
@@ -56,14 +56,14 @@ class AsyncTransaction(BlockTransaction[Text_co]):
 
     async def __aenter__(self) -> Self:
         caller, engine = awaiting(self._call.locks[0])
-        call, locks, reader = self._call, self._prepare(caller), QueueEntry(self._call)
+        call, locks, piggyback = self._call, self._prepare(caller), QueueEntry(self._call)
         try:
             if call.acquire_all is not None:
                 await call.acquire_all()
                 locks.take_over()
-            elif not await take(locks.lock, engine, locks.lease, call.options, reader):
+            elif not await take(locks.lock, engine, locks.lease, call.options, piggyback):
                 await run_async(raise_timeout(locks.lock, engine), engine)
-            await run_async(self._begin(engine, reader), engine)
+            await run_async(self._begin(engine, piggyback), engine)
             return self
         except BaseException:
             self._abort(engine)

@@ -7,7 +7,7 @@ function that does not fit into that runs alone.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from contextvars import Context
 from dis import opmap
 from types import CoroutineType
@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn, Protocol
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._base.interrupts import is_interrupt
-from redbolt._engine.drivers import Sender, Step
+from redbolt._engine.drivers import Operation, Sender
 from redbolt._transaction.call import Call
 from redbolt._transaction.changes import UNCHANGED, Changes
 from redbolt._transaction.commands import (
@@ -54,7 +54,7 @@ class Caller(Protocol):
     context: Context
     perform: Callable[..., Any]
 
-    def was_written(self, engine: Sender) -> Generator[Step, Any, bool]: ...
+    def was_written(self, engine: Sender) -> Operation[bool]: ...
 
 
 class Run(Transaction):

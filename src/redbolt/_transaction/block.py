@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from redbolt._base import events
-from redbolt._engine.drivers import Sender, Step
+from redbolt._engine.drivers import Operation, Sender
 from redbolt._holders.blocks import Block
 from redbolt._holders.callers import Caller
 from redbolt._holders.reports import ReleaseReport
@@ -15,7 +15,7 @@ from redbolt._transaction.commit import Commit
 from redbolt._transaction.keys import Key
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Text_co, Transaction
-from redbolt._waiting.waiter import Reader
+from redbolt._waiting.waiter import Piggyback
 from redbolt.errors import LockError
 from redbolt.lease import Lease
 
@@ -40,11 +40,11 @@ class BlockTransaction(Transaction[Text_co]):
         self._locks, self._blocks = HeldLocks(self._call, caller), []
         return self._locks
 
-    def _begin(self, engine: Sender, reader: Reader) -> Generator[Step, Any, None]:
+    def _begin(self, engine: Sender, piggyback: Piggyback) -> Operation[None]:
         """Take the data. From now on the block owns the leases, in whatever thread or task it goes on."""
         locks = self._locks
         try:
-            self._data = yield from locks.read(engine, self._named, reader)
+            self._data = yield from locks.read(engine, self._named, piggyback)
         except (LockError, ValueError) as error:
             ending = self._release_report() if events.observers else None
             yield from locks.release(engine, error)
@@ -56,7 +56,7 @@ class BlockTransaction(Transaction[Text_co]):
             blocks.append((lock, Block(locks, lease._caller)))
             lock._lock_steps.begin_block(*blocks[-1], lease)
 
-    def _fetch(self, engine: Sender, key: Key, more: Sequence[Key]) -> Generator[Step, Any, Any]:
+    def _fetch(self, engine: Sender, key: Key, more: Sequence[Key]) -> Operation[Any]:
         """Read further keys. Returns the value of the only one, or a list."""
         data = self._running()
         items = {item: None for item in self._keys.items([(key, *more)]) if item not in data}
@@ -67,7 +67,7 @@ class BlockTransaction(Transaction[Text_co]):
     def _release_report(self) -> ReleaseReport:
         return ReleaseReport(zip(self._locks.locks, self._locks.leases, strict=True))
 
-    def _end(self, engine: Sender, error: BaseException | None) -> Generator[Step, Any, None]:
+    def _end(self, engine: Sender, error: BaseException | None) -> Operation[None]:
         """End the block, which has raised ``error`` or nothing."""
         locks, changes, data, self._data = self._locks, self._changes, self._data, None
         for lock, block in self._blocks or ():
@@ -97,5 +97,5 @@ class BlockTransaction(Transaction[Text_co]):
             lock._lock_steps.forget_block(lock, block)
         self._locks.abort(engine)
 
-    def _was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
+    def _was_written(self, engine: Sender) -> Operation[bool]:
         return self._commit is not None and (yield from self._commit.was_written(engine))

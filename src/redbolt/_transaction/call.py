@@ -13,7 +13,7 @@ from redbolt._profile.options import AcquireOptions
 from redbolt._redis.packing import pack_command
 from redbolt._transaction.commands import Item
 from redbolt._transaction.keys import DataKeys
-from redbolt._waiting.waiter import Reader
+from redbolt._waiting.waiter import Piggyback
 
 __all__ = ["Call", "QueueEntry"]
 
@@ -95,7 +95,7 @@ class Call:
                 warn_once(_READS_COMPRESSED)
 
 
-class QueueEntry(Reader):
+class QueueEntry(Piggyback):
     """A transaction in the queue of its lock. ``update`` is its `Update`; None for a ``with`` block."""
 
     def __init__(self, call: Call, update: Any = None) -> None:

@@ -7,21 +7,21 @@ its sender after a lost reply, or any caller whose writes it carries after the s
 from __future__ import annotations
 
 import threading
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from copy import copy
-from typing import Any, Final
+from typing import Final
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.contract import TOO_LONG
-from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._engine.outcomes import causes
 from redbolt._redis.packing import MAX_PACKED, pack_command
 from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
 from redbolt._redis.server_errors import is_refusal, is_setup_fault
 from redbolt._transaction.replies import Reply, results_of
 from redbolt._transaction.script import Script
-from redbolt._waiting.waiter import Reader
+from redbolt._waiting.waiter import Piggyback
 from redbolt.errors import (
     LockError,
     ReleaseUnconfirmed,
@@ -79,13 +79,13 @@ class Commit:
         written: whether the server has written the data; None while that is not known.
         error: why it has not, why that is not known, or that too few replicas have confirmed it.
         copies: the votes of each time that it was sent.
-        reader: the one whose commands went along with the first copy, if there was room.
+        piggyback: the one whose commands went along with the first copy, if there was room.
     """
 
     written: bool | None = None
     error: LockError | None = None
     script: Script | None = None
-    reader: Reader | None = None
+    piggyback: Piggyback | None = None
     _receipt: bytes | int | str | None = None
 
     def __init__(self, key: bytes, spec: LockSpec) -> None:
@@ -99,7 +99,7 @@ class Commit:
         if self.script is None and self.written is None:
             self.written = False
 
-    def resolve(self, engine: Sender, successor: Reader | None = None) -> Generator[Step, Any, Votes | None]:
+    def resolve(self, engine: Sender, successor: Piggyback | None = None) -> Operation[Votes | None]:
         """Send the commit until its outcome is known, or the server has been silent for too long.
 
         Args:
@@ -122,7 +122,7 @@ class Commit:
                 and len(script.arguments[2]) + len(script.receipt_key) + len(successor.commands) < MAX_PACKED
             ):
                 commands, count = commands + successor.commands, count + successor.count
-                self.reader = successor
+                self.piggyback = successor
             successor = None
             waits = spec.confirmation and not shortfall
             votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
@@ -153,7 +153,7 @@ class Commit:
                 pause_ns = min(2 * pause_ns, _LONGEST_PAUSE_NS)
         return None
 
-    def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
+    def was_written(self, engine: Sender) -> Operation[bool]:
         """Find out whether the data was written.
 
         Raises:

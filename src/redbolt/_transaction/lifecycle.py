@@ -6,9 +6,8 @@ data, hands the lock to the next waiter of the process, and reads the data of th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
@@ -16,7 +15,7 @@ from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Votes
 from redbolt._engine.contract import TOO_LONG
-from redbolt._engine.drivers import Sender, Step
+from redbolt._engine.drivers import Operation, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served, redirection
 from redbolt._holders.callers import Caller, store_lease
@@ -38,7 +37,7 @@ from redbolt._transaction.commit import Commit
 from redbolt._transaction.heir import Heir
 from redbolt._transaction.keys import described, reading
 from redbolt._transaction.script import Script
-from redbolt._waiting.waiter import Reader
+from redbolt._waiting.waiter import Piggyback
 from redbolt.errors import LockError, LockLost, quoted
 from redbolt.lease import Lease
 
@@ -72,7 +71,7 @@ class HeldLocks:
         self._over: list[Lease] = []
         for lock in locks:
             lease = lock._lock_steps.new_lease(lock, caller, True)
-            if lease._before is not None and is_held_by(caller, lease._before):
+            if lease._previous is not None and is_held_by(caller, lease._previous):
                 raise lock._lock_errors.LockError(
                     f"lock {lock._server_key!r} is held by this caller already: a transaction acquires it"
                     " itself, and cannot be inside another block of the lock",
@@ -91,9 +90,9 @@ class HeldLocks:
             lease.in_transaction = True
 
     def read(
-        self, engine: Sender, items: Collection[Item], reader: Reader | None = None
-    ) -> Generator[Step, Any, Data]:
-        """Read items under the lock, unless they came to ``reader`` together with it.
+        self, engine: Sender, items: Collection[Item], piggyback: Piggyback | None = None
+    ) -> Operation[Data]:
+        """Read items under the lock, unless they came to ``piggyback`` together with it.
 
         Raises:
             TransactionError, ValueError: a key has another type, or the data is too large.
@@ -102,7 +101,7 @@ class HeldLocks:
         if not items:
             return {}
         lock, lease, key = self.lock, self.lease, self.lease.key
-        votes = reader.votes if reader is not None and reader.token == lease.value else None
+        votes = piggyback.votes if piggyback is not None and piggyback.token == lease.value else None
         if votes is None or (lock._lock_engine.slot is not None and redirection(votes)):
             reads, spec = partial(engine.votes, reading(items), len(items)), lock._lock_spec
             votes = yield from ask_until_served(engine, spec, lock._lock_layout.is_owner(lease), reads)
@@ -136,7 +135,7 @@ class HeldLocks:
         commit: Commit,
         changes: Changes,
         on_written: Callable[[], None] | None = None,
-    ) -> Generator[Step, Any, None]:
+    ) -> Operation[None]:
         """Write the changes and pass the locks on. If the server refuses the data, the locks stay held.
 
         The leases are renewed until the commit is written, since the server may refuse or delay that.
@@ -180,19 +179,19 @@ class HeldLocks:
         waiter = None if heir is None else heir.waiter
         ticket = queue.ticket if queue and waiter is None and len(keys) == 1 else None
         # The request also reads the data of the next holder, or serves the next process on the server.
-        reader = waiter.reader if waiter is not None else ticket
-        votes = yield from commit.resolve(engine, reader)
+        piggyback = waiter.piggyback if waiter is not None else ticket
+        votes = yield from commit.resolve(engine, piggyback)
         if len(commit.copies) > 1:
             votes = None
-        if reader is ticket and commit.reader is not None and commit.written:
-            commit.reader.votes = votes
+        if piggyback is ticket and commit.piggyback is not None and commit.written:
+            commit.piggyback.votes = votes
         if commit.written:
             _receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
             if on_written is not None:
                 on_written()
             for lock, lease in zip(self.locks, self.leases, strict=True):
                 heir = self.heirs.get(lease)
-                (self._finish if heir is None or heir.confirm(votes, commit.reader) else self._abort)(
+                (self._finish if heir is None or heir.confirm(votes, commit.piggyback) else self._abort)(
                     engine, lock, lease
                 )
         elif commit.written is None or isinstance(commit.error, LockLost):
@@ -215,7 +214,7 @@ class HeldLocks:
                 self.heirs[lease].settle()
                 del self.heirs[lease]
 
-    def release(self, engine: Sender, error: BaseException | None = None) -> Generator[Step, Any, None]:
+    def release(self, engine: Sender, error: BaseException | None = None) -> Operation[None]:
         """Release the locks that are still held as a plain block does, and write nothing. A problem is
         raised, or added to the ``error`` that has ended the transaction.
         """

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
 from redbolt._base import events
-from redbolt._engine.drivers import Sender, Step, run
+from redbolt._engine.drivers import Operation, Sender, run
 from redbolt._operations.acquire import raise_timeout
 from redbolt._transaction.block import BlockTransaction
 from redbolt._transaction.call import Call, QueueEntry
@@ -20,7 +20,7 @@ __all__ = ["Call", "SyncTransaction", "update"]
 T = TypeVar("T")
 
 
-def _perform(call: Call, steps: Callable[[Sender], Generator[Step, Any, T]]) -> T:
+def _perform(call: Call, steps: Callable[[Sender], Operation[T]]) -> T:
     engine = call.locks[0]._lock_engine
     return run(steps(engine), engine)
 
@@ -50,7 +50,7 @@ class SyncTransaction(BlockTransaction[Text_co]):
         return _perform(self._call, self._was_written)
 
     def __enter__(self) -> Self:
-        call, locks, reader = (
+        call, locks, piggyback = (
             self._call,
             self._prepare(self._call.locks[0]._lock_steps.calling_thread()),
             QueueEntry(self._call),
@@ -60,9 +60,9 @@ class SyncTransaction(BlockTransaction[Text_co]):
             if call.acquire_all is not None:
                 call.acquire_all()
                 locks.take_over()
-            elif not locks.lock._lock_steps.take(locks.lock, locks.lease, call.options, reader):
+            elif not locks.lock._lock_steps.take(locks.lock, locks.lease, call.options, piggyback):
                 run(raise_timeout(locks.lock, engine), engine)
-            run(self._begin(engine, reader), engine)
+            run(self._begin(engine, piggyback), engine)
             return self
         except BaseException:
             self._abort(engine)

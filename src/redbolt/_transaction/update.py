@@ -17,14 +17,14 @@ These rules hold:
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Sender, Step
+from redbolt._engine.drivers import Operation, Sender
 from redbolt._holders.callers import Caller
 from redbolt._holders.reports import ReleaseReport, outcome_of_release, report_acquire, report_failure
 from redbolt._operations.acquire import acquire, raise_timeout
@@ -98,7 +98,7 @@ class Update:
         )
         return self.locks
 
-    def steps(self, engine: Sender, is_held: bool) -> Generator[Step, Any, None]:
+    def steps(self, engine: Sender, is_held: bool) -> Operation[None]:
         """Wait until the function has run and the server has confirmed that. ``is_held``: whether the caller
         has acquired the locks already.
         """
@@ -123,7 +123,7 @@ class Update:
             self.begin(locks.lease._caller)
             yield from self.steps(engine, False)
 
-    def _wait(self, engine: Sender) -> Generator[Step, Any, bool]:
+    def _wait(self, engine: Sender) -> Operation[bool]:
         """Wait until the caller has the lock (True), or a holder has written its function or may have."""
         locks, first = self.locks, self.locks.lease._votes
         started_ns = self._started_ns = self._started_ns or (now_ns() if first is None else first.started_ns)
@@ -180,7 +180,7 @@ class Update:
             raise run._error
         return run._result
 
-    def was_written(self, engine: Sender) -> Generator[Step, Any, bool]:
+    def was_written(self, engine: Sender) -> Operation[bool]:
         """Find out whether the last run of the function was written."""
         entry = self.entry
         run = None if entry is None else entry.run
@@ -196,19 +196,19 @@ class Update:
 
     # ---- the holder ----
 
-    def _lead(self, engine: Sender, locks: HeldLocks) -> Generator[Step, Any, bool]:
+    def _lead(self, engine: Sender, locks: HeldLocks) -> Operation[bool]:
         """Run and commit a batch that begins with the own function. False if the functions of others have
         used up the lease: the caller has to acquire the lock again.
         """
-        entry = reader = self.entry
+        entry = piggyback = self.entry
         assert entry is not None
         for runs in range(1, MAX_RUNS + 1):
             commit = self._commit = Commit(locks.lease.key, locks.lock._lock_profile.spec)
-            data = yield from locks.read(engine, self.call.items, reader)
+            data = yield from locks.read(engine, self.call.items, piggyback)
             run = entry.run = Run(self, commit)
             run._execute(data)
             run._expect_unchanged(data)
-            run._is_in_batch, reader, changes = True, None, run._changes
+            run._is_in_batch, piggyback, changes = True, None, run._changes
             queue = locks.lock._lock_steps.queue_of(locks.lease)
             if queue is not None and not run._asked and not self.is_alone and locks.lease.held:
                 batch = yield from self._serve_waiters(engine, queue, run)
@@ -238,7 +238,7 @@ class Update:
         yield from locks.release(engine, run._error)
         return True
 
-    def _serve_waiters(self, engine: Sender, queue: Queue, first: Run) -> Generator[Step, Any, Batch | None]:
+    def _serve_waiters(self, engine: Sender, queue: Queue, first: Run) -> Operation[Batch | None]:
         """Read the data of the updates at the front of the queue, and run them behind the holder's run. None
         if there were none to run.
         """
@@ -293,7 +293,7 @@ class Update:
         latest = None
         readers = 2 * queue.last_batch + 2  # with keys of their own: little is read in vain if it ends early
         for waiter in queue.front(0 if options.fence else MAX_BATCH - 1):  # each holder has its own fence
-            entry = waiter.reader
+            entry = waiter.piggyback
             if not isinstance(entry, QueueEntry) or entry.update is None or entry.update.is_alone:
                 break
             theirs = entry.call.locks[0]._lock_profile.options
@@ -312,8 +312,8 @@ class Update:
         """Nothing of the batch was written: each of its functions runs again, alone."""
         self.is_alone = True
         for waiter in self._served:
-            assert isinstance(waiter.reader, QueueEntry)
-            waiter.reader.update.is_alone = True
+            assert isinstance(waiter.piggyback, QueueEntry)
+            waiter.piggyback.update.is_alone = True
         self._dismiss()
 
     def _dismiss(self) -> None:

@@ -54,7 +54,7 @@ class Queue:
     Attributes:
         engine: the engine for the lock's nodes.
         table: lists this queue and the lease of its key; None for a queue that nobody else finds.
-        place: its key and its engine, under which the table lists it.
+        table_key: its key and its engine, under which the table lists it.
         last_read: what the last transaction on the key has read; see `redbolt._transaction.call`.
         waiters: in order of arrival. The first one asks the servers.
         ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
@@ -82,7 +82,7 @@ class Queue:
     is_shared = False  # whether several may hold the lock at once
 
     def __init__(self, engine: Engine, key: bytes = b"", table: Any = None) -> None:
-        self.engine, self.table, self.place = engine, table, (key, engine)
+        self.engine, self.table, self.table_key = engine, table, (key, engine)
         self.last_read: Any = None
         self._order: tuple[int, ...] = ()
         self.method = _NOT_WAITED
@@ -140,15 +140,15 @@ class Queue:
     @property
     def lease(self) -> Lease | None:
         """The lease in this process whose release serves this queue, as far as is known."""
-        listed = None if self.table is None else self.table.leases.get(self.place[0])
+        listed = None if self.table is None else self.table.leases.get(self.table_key[0])
         lease: Lease | None = listed and listed()
-        return lease if lease is not None and lease._place == self.place else None
+        return lease if lease is not None and lease._queue_key == self.table_key else None
 
     def has_holder(self) -> bool:
         """Whether the lock is held here, or a transaction waits for the reply to its first attempt or its
         commit. It wakes the first waiter afterwards, so others need not ask the servers meanwhile.
         """
-        lease = self.lease if self.table is not None and self.place[0] in self.table.leases else None
+        lease = self.lease if self.table is not None and self.table_key[0] in self.table.leases else None
         return lease is not None and ((lease._is_busy and not lease.inherited) or lease.held)
 
     def is_held_here(self) -> bool:
@@ -298,8 +298,8 @@ class Queue:
         self.handoffs += 1
         self.handed_off_ns = now_ns()
         if not waiter.accepted and self.table is not None:
-            lease._place = self.place
-            self.table.leases[self.place[0]] = weakref.ref(lease)
+            lease._queue_key = self.table_key
+            self.table.leases[self.table_key[0]] = weakref.ref(lease)
         if self.stall_checker is waiter:
             self.stall_checker = None
         if not waiter.handed and not waiter.accepted:

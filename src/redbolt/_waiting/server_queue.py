@@ -24,7 +24,7 @@ from redbolt._redis.keys import has_stray_braces, related_key
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import Reader, Waiter
+from redbolt._waiting.waiter import Piggyback, Waiter
 
 __all__ = ["BEHIND_MS", "Ticket", "keys_of_queue", "refuse_queue", "why_no_queue"]
 
@@ -63,9 +63,9 @@ def refuse_queue(engine: Engine, index: int, reason: str) -> None:
     _refusals[engine] = f"{engine.nodes[index].address}: {reason}", now_ns() + _REFUSED_NS
 
 
-class Ticket(Reader):
+class Ticket(Piggyback):
     """The place of a process in the queue on the server, from its first waiter's wait to its release. As a
-    `Reader` it is the command that gives up the place, and the votes of the release that has sent it along.
+    `Piggyback` it is the command that gives up the place, and the votes of the release that has sent it along.
 
     Attributes:
         value: its name in the queue, and the value of the key while that is reserved for it.

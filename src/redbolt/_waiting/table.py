@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from typing import Final
+from typing import Final, TypeAlias
 
 from redbolt._base import process
 from redbolt._clients.sameness import Servers, addresses_of, other_spellings, spellings
@@ -13,7 +13,10 @@ from redbolt._redis.commands import Command
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease
 
-__all__ = ["MOST_RUNS", "RUN_NS", "RUN_TURNS", "Table", "table_for"]
+__all__ = ["MOST_RUNS", "RUN_NS", "RUN_TURNS", "QueueKey", "Table", "table_for"]
+
+QueueKey: TypeAlias = tuple[bytes, Engine]
+"""What a table lists a queue under: the key of the lock, and its engine."""
 
 RUN_TURNS: Final = 16  # a process yields when it has held a lock so often,
 RUN_NS: Final = 16_000_000  # and for so long

@@ -9,14 +9,14 @@ processes (`redbolt._waiting.server_queue`) there is only the last try, just bef
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import Settings, Votes
 from redbolt._engine.contract import MESSAGE
-from redbolt._engine.drivers import SLICE_NS, Attempt, Sender, Step, Wait
+from redbolt._engine.drivers import SLICE_NS, Attempt, Operation, Sender, Wait
 from redbolt._engine.outcomes import causes, foreign_key, unavailable_error
 from redbolt._redis.commands import HAND_OFF
 from redbolt._redis.quorum import GRANTED, NO, REFUSED, YES
@@ -95,7 +95,7 @@ class Turn:
             queue.yields_until_ns = half_ns  # a yield must not use up the time of any waiter
             queue.wake_first()
 
-    def wait(self, first: Votes | None = None) -> Generator[Step, Any, bool]:
+    def wait(self, first: Votes | None = None) -> Operation[bool]:
         """Wait for the lock. ``first`` are the votes of the first try; None if there was none.
 
         Returns:
@@ -200,7 +200,7 @@ class Turn:
             until_ns = min(until_ns, self._pause_end_ns)
         return Wait(waiter.wake_event, min(until_ns, queue.check_for_stall(waiter, now)))
 
-    def _as_first(self, now: int) -> Wait | Generator[Step, Any, bool] | None:
+    def _as_first(self, now: int) -> Wait | Operation[bool] | None:
         """Wait, or talk to the servers. Those steps return whether the lock was acquired."""
         queue, waiter, count = self._queue, self._waiter, self._retry.count
         if queue.known_first is not waiter:
@@ -242,9 +242,7 @@ class Turn:
             self._latest_ns = self._next_latest_ns(now, True)
         return None
 
-    def _try_or_listen(
-        self, ticket: Ticket | None, watch: Watch, now: int
-    ) -> Wait | Generator[Step, Any, bool]:
+    def _try_or_listen(self, ticket: Ticket | None, watch: Watch, now: int) -> Wait | Operation[bool]:
         """Apply the rule."""
         queue, waiter, try_ns = self._queue, self._waiter, self._last_try_ns
         if ticket is None or ticket.word != b"behind":
@@ -270,7 +268,7 @@ class Turn:
             elif self._ticket is not None and len(words := value.split(b" ")) > 2:
                 self._hear(self._ticket, words[1], words[2], now)
 
-    def _mention_key(self, now: int) -> Generator[Step, Any, bool]:
+    def _mention_key(self, now: int) -> Operation[bool]:
         """Log it if the key is none that a lock of this kind makes, at most once a minute."""
         queue, self._mention_ns = self._queue, now + 60 * _SECOND
         if now >= queue.mention_ns:
@@ -281,7 +279,7 @@ class Turn:
 
     # ---- the queue on the server ----
 
-    def _confirm(self, ticket: Ticket, watch: Watch, now: int) -> Generator[Step, Any, bool]:
+    def _confirm(self, ticket: Ticket, watch: Watch, now: int) -> Operation[bool]:
         """Join the queue, or confirm the place, and wait for a message if others are ahead."""
         board, is_refused, was_listed = watch.open(ticket).board, self._votes is not None, ticket.is_listed
         step = ticket.join(self._engine, board.mailbox, board.heard_ns[ticket.node] != 0, is_refused, now)
@@ -328,7 +326,7 @@ class Turn:
 
     # ---- a try ----
 
-    def _try(self, now: int) -> Generator[Step, Any, bool]:
+    def _try(self, now: int) -> Operation[bool]:
         """Try to acquire the lock, or exchange a reservation for a full lease. True if that was granted."""
         engine, queue, waiter, ticket = self._engine, self._queue, self._waiter, self._ticket
         spec = queue.for_attempt(self._spec) if queue.registers else self._spec
@@ -346,15 +344,19 @@ class Turn:
             exchange = Settings(spec.lease_ms, spec.quorum, spec.drift_ns, spec.node_timeout_ns, HAND_OFF)
             arguments = spec.key, token, exchange, (ticket.value,)
             ticket.word, ticket.confirm_ns = b"behind", 0  # if the reservation has expired
-        reader = waiter.reader if word in (b"reserved", b"first") else None  # others are often refused
-        votes = spec.votes(engine) if reader is None else spec.votes(engine, reader.commands, reader.count)
+        piggyback = waiter.piggyback if word in (b"reserved", b"first") else None  # others are often refused
+        votes = (
+            spec.votes(engine)
+            if piggyback is None
+            else spec.votes(engine, piggyback.commands, piggyback.count)
+        )
         counts = now >= self._pause_end_ns or self._retry.count is None
         self._tries += counts
         queue.tries += 1
         try:
             if (yield Attempt(votes, arguments)):
-                if reader is not None:
-                    reader.token, reader.votes = token, votes
+                if piggyback is not None:
+                    piggyback.token, piggyback.votes = token, votes
                 self._granted(votes)
                 if queue.registers:
                     queue.note_grant()

@@ -13,12 +13,12 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Sender, WakeEvent
 from redbolt.lease import Lease
 
-__all__ = ["Reader", "Waiter"]
+__all__ = ["Piggyback", "Waiter"]
 
 _RECONNECT_NS: Final = 500_000_000  # reconnecting to a node that was unreachable may take this much longer
 
 
-class Reader:
+class Piggyback:
     """What a waiting transaction reads in the request that gives it the lock.
 
     Attributes:
@@ -48,7 +48,7 @@ class Waiter:
         generation: the process generation in which it waits.
         wake_event: where it waits.
         accepts_handoff: whether it accepts a lease that is handed off; False if the caller gave a token.
-        reader: what it reads with the lock, if it is a transaction.
+        piggyback: what it reads with the lock, if it is a transaction.
         new_token: returns a token for one attempt or hand-off.
         dismissed: whether it has to leave the queue, although its time is not over.
         handed: the lease that was handed to it, if any.
@@ -66,7 +66,7 @@ class Waiter:
         spec: LockSpec,
         engine: Sender,
         accepts_handoff: bool = True,
-        reader: Reader | None = None,
+        piggyback: Piggyback | None = None,
         new_token: Callable[[], bytes] | None = None,
     ) -> None:
         self.spec = spec
@@ -74,7 +74,7 @@ class Waiter:
         self.generation = process.generation
         self.wake_event: WakeEvent = engine.wake_event()
         self.accepts_handoff = accepts_handoff
-        self.reader = reader
+        self.piggyback = piggyback
         self.new_token = new_token or spec.new_token or fresh_token
         self.dismissed = False
         self.handed: list[Lease] = []

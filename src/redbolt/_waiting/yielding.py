@@ -6,12 +6,9 @@ the others. One that does not wait makes the same pause, and then asks the queue
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from typing import Any
-
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine.drivers import LockSpec, Round, Sender, Sleep, Step
+from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._redis.commands import QUEUE_LEAVE
 from redbolt._waiting.queue import HOT_NS, Queue
 from redbolt._waiting.server_queue import keys_of_queue, why_no_queue
@@ -24,9 +21,7 @@ def has_yielded(queue: Queue, now: int) -> bool:
     return queue.yields_until_ns != 0 and now < queue.yields_until_ns + HOT_NS and queue.is_hot(now)
 
 
-def let_others_go_first(
-    engine: Sender, queue: Queue, spec: LockSpec, waiting: str | None
-) -> Generator[Step, Any, bool]:
+def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: str | None) -> Operation[bool]:
     """Pause for the rest of the yield, then have the queue on the server serve its first waiter.
 
     Returns:
@@ -42,7 +37,7 @@ def let_others_go_first(
     return False
 
 
-def _do_others_wait(engine: Sender, queue: Queue, spec: LockSpec) -> Generator[Step, Any, bool]:
+def _do_others_wait(engine: Sender, queue: Queue, spec: LockSpec) -> Operation[bool]:
     """Leave the queue with a ticket that was never in it. The reply counts as a deletion if others wait."""
     away = engine.unavailable()
     node = next((index for index in queue.order if not away >> index & 1), None)

@@ -22,7 +22,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import Settings, Votes
-from redbolt._engine.drivers import Attempt, Round, Sender, Sleep, Step
+from redbolt._engine.drivers import Attempt, Operation, Round, Sender, Sleep
 from redbolt._operations.release import after_hang_up
 from redbolt._redis.commands import (
     ACQUIRE,
@@ -44,7 +44,7 @@ __all__ = ["Common", "Question", "Steps", "random_token"]
 
 C = TypeVar("C")
 T = TypeVar("T")
-Steps: TypeAlias = Generator[Step, Any, T]
+Steps: TypeAlias = Operation[T]
 Arguments: TypeAlias = tuple[bytes, bytes, Settings, tuple[bytes, ...]]
 Question: TypeAlias = tuple[Command, tuple[bytes, ...]]
 """A command, and its arguments after the key."""
