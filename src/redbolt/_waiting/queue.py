@@ -228,6 +228,10 @@ class Queue:
     def note_grant(self) -> None:
         """Note that a waiter acquired the lock from the servers."""
 
+    def note_passing_on(self) -> None:
+        """Note that a holder begins to hand the lock off, or to release it. The first waiter holds back."""
+        self.handed_off_ns = now_ns()
+
     def note_release(self) -> None:
         """Note that the lock was released to the servers."""
         if (ticket := self.ticket) is not None:
