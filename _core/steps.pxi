@@ -1,5 +1,12 @@
 # The twin of `redbolt._operations.steps`, which has the rules. It fills the same `Lease` and `Block`, for every type
-# of lock and every option; what only some of them need is left to the Python functions.
+# of lock and every option; what only some of them need is left to the Python functions. It exists because a `with`
+# takes twice as long without it (the row "Lock" of the meter).
+#
+# `Lease`, `Block` and `Caller` are Python classes with `__slots__`, which both twins share. Compiled code would look up
+# each attribute by name, and a `with` touches about a hundred. So `load_steps` asks the classes for the offsets of their
+# slots, and `get` and `put` use those; see slots.pxi. A slot that is renamed in Python fails there, at the first lock.
+#
+# tests/steps/test_twins.py holds the two together: the same methods, and the same fields in a lease after each of them.
 
 from cpython.contextvars cimport PyContextVar_Set, get_value
 from cpython.weakref cimport PyWeakref_NewRef

@@ -92,6 +92,7 @@ class TokenGrant(Grant, Protocol):
 
 
 def _alias(name: str) -> Any:
+    """A property that stands for another attribute."""
     return property(lambda lease: getattr(lease, name), lambda lease, value: setattr(lease, name, value))
 
 
@@ -239,7 +240,7 @@ class Lease:
     # ---- in a transaction ----
 
     def _begin_reading(self) -> None:
-        """Its first attempt also reads data. Until the reply, others of the process wait to join its batch."""
+        """Its first attempt also reads data. Others of the process wait for the reply, to join its batch."""
         self.generation = process.generation
         self._is_busy = True
 
@@ -253,7 +254,7 @@ class Lease:
         self.release_unknown = False
         self._is_busy = False
 
-    # ---- what it is ----
+    # ---- its token and state ----
 
     @property
     def token(self) -> bytes:
@@ -278,13 +279,15 @@ class Lease:
     @property
     def valid_until_ns(self) -> int:
         """The end of validity in nanoseconds of the library's clock; 0 after the lease has ended."""
-        renewal, until_ns = self.renewal, self._valid_until_ns  # another thread may hand it off concurrently
+        renewal = self.renewal  # read once: another thread may hand the lease off
+        until_ns = self._valid_until_ns
         return until_ns if renewal is None or until_ns == 0 else renewal.valid_until_ns
 
     @property
     def held(self) -> bool:
         """Whether the lease is valid: not released, lost or expired, and not inherited through a fork."""
-        renewal, until_ns = self.renewal, self._valid_until_ns
+        renewal = self.renewal
+        until_ns = self._valid_until_ns
         if renewal is not None and until_ns:
             until_ns = renewal.valid_until_ns
         return now_ns() < until_ns and not self.release_unknown and not self.inherited
@@ -360,10 +363,10 @@ class Lease:
         """Record that a renewal was not answered. A server may still execute it at any time, even after a
         later and longer renewal, and the key then has the TTL of the unanswered one.
         """
-        renewal, max_validity_ns = self.renewal, valid_until_ns - started_ns
-        self.max_validity_ns = (
-            max_validity_ns if self.max_validity_ns is None else min(max_validity_ns, self.max_validity_ns)
-        )
+        renewal = self.renewal
+        max_validity_ns = valid_until_ns - started_ns
+        if self.max_validity_ns is None or max_validity_ns < self.max_validity_ns:
+            self.max_validity_ns = max_validity_ns
         if renewal is not None:
             renewal.note_unanswered(max_validity_ns)
 
@@ -388,10 +391,11 @@ class Lease:
         if self.count > 1 or self.release_unknown or self.in_transaction or self._loss_code:
             return False
         renewal = self.renewal
-        if self.generation != process.generation or (
-            renewal is not None and (renewal.awaits_quorum or renewal.lost)
-        ):
+        if self.generation != process.generation:
             return False
+        if renewal is not None and (renewal.awaits_quorum or renewal.lost):
+            return False
+
         self.release_unknown = True  # until the result is known
         if renewal is not None and not self._abandoned:
             renewal.stop()
@@ -440,14 +444,17 @@ class Lease:
         renewal = self.renewal
         if renewal is None:
             return
-        self._started_ns, self._length_ms = renewal.started_ns, renewal.length_ms
+
+        self._started_ns = renewal.started_ns
+        self._length_ms = renewal.length_ms
         self._valid_until_ns = renewal.valid_until_ns
         self.first_written |= renewal.maybe_written
         renewal.stop()
         if renewal.lost:
             self._loss_code = self._loss_code or renewal.lost
             self._valid_until_ns = 0
-        self.renewal = self.renewal_terms = None
+        self.renewal = None
+        self.renewal_terms = None
 
     @property
     def found_lost(self) -> str:
@@ -464,7 +471,8 @@ class Lease:
         """The reason why the lease was lost; empty if it was not lost."""
         if self.inherited:
             return _INHERITED
-        renewal, until_ns = self.renewal, self._valid_until_ns
+        renewal = self.renewal
+        until_ns = self._valid_until_ns
         is_claimed = until_ns and not self.release_unknown
         has_run_out = is_claimed and now_ns() >= (until_ns if renewal is None else renewal.valid_until_ns)
         return self.found_lost or (_REASONS[RAN_OUT] if has_run_out else "")  # last: the agent may know more
@@ -478,8 +486,12 @@ class Lease:
     def successor(self, owner: int) -> Lease:
         """Return a lease for the same acquisition with another owner. The caller must `pass_on` this one."""
         successor = copy(self)
-        successor.owner, successor.count, successor.blocks = owner, 1, 0
-        successor.holds = successor.on_lost = successor._lock = None
+        successor.owner = owner
+        successor.count = 1
+        successor.blocks = 0
+        successor.holds = None
+        successor.on_lost = None
+        successor._lock = None
         return successor
 
     # ---- change of owner ----
@@ -580,10 +592,13 @@ class Lease:
     def name_entry(self, table: Table) -> None:
         self._table = table
 
-    doubt, disengage = note_unanswered, stop_renewal
+    doubt = note_unanswered
+    disengage = stop_renewal
     engaged = _alias("renewal_terms")
-    special = property(lambda lease: True, lambda lease, value: None)  # each release now makes all checks
-    latch, surely_ns, was_read = _alias("receipt_key"), _alias("max_validity_ns"), _alias("token_exposed")
+    latch = _alias("receipt_key")
+    surely_ns = _alias("max_validity_ns")
+    was_read = _alias("token_exposed")
+    special = property(lambda lease: True, lambda lease, value: None)  # each release makes all checks
 
 
 class Loss:

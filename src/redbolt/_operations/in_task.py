@@ -8,9 +8,7 @@ from redbolt._engine.drivers import run_async
 from redbolt._engine.event_loop import LoopEngine
 from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
 from redbolt._operations.acquire import acquire
-from redbolt._operations.leases import (
-    interrupt_release,
-)
+from redbolt._operations.leases import interrupt_release
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.release import release
 from redbolt._profile.options import AcquireOptions
@@ -33,7 +31,7 @@ async def try_first(
     except BaseException:
         engine.cancel(arguments[0])
         raise
-    return bool(lock._lock_steps.after_attempt(lock, lease, piggyback))
+    return lock._lock_steps.after_attempt(lock, lease, piggyback)
 
 
 async def take(
@@ -46,10 +44,10 @@ async def take(
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
-        acquired = (options is None or options.token is None) and await try_first(
-            lock, engine, lease, piggyback
-        )
-        acquired = acquired or await run_async(acquire(lock, engine, lease, options, piggyback), engine)
+        has_own_token = options is not None and options.token is not None
+        acquired = not has_own_token and await try_first(lock, engine, lease, piggyback)
+        if not acquired:
+            acquired = await run_async(acquire(lock, engine, lease, options, piggyback), engine)
     except LockError as error:
         if began_ns:
             report_failure(lock, error, began_ns)
@@ -64,11 +62,12 @@ async def give(lock: RedisLock, engine: LoopEngine, lease: Lease | None) -> None
     votes = None
     report = ReleaseReport([(lock, lease)]) if events.observers else None
     try:
-        arguments = None if lease is None else lock._lock_steps.begin_release(lock, lease, engine)
-        if lease is not None and arguments is not None:
+        is_released = False
+        if lease is not None and (arguments := lock._lock_steps.begin_release(lock, lease, engine)):
             votes = arguments[0]
             await engine.round(*arguments)
-        if lease is None or votes is None or not lock._lock_steps.after_release(lock, lease, engine, votes):
+            is_released = lock._lock_steps.after_release(lock, lease, engine, votes)
+        if not is_released:
             await run_async(release(lock, engine, lease, votes), engine)
     except LockError as error:
         if report is not None:

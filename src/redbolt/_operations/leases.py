@@ -5,13 +5,12 @@ from __future__ import annotations
 import weakref
 from contextlib import ExitStack
 from functools import partial
-from typing import Any
 
-from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine import Engine, Renewal, Settings, Votes
+from redbolt._engine import Renewal, Settings, Votes
 from redbolt._engine.drivers import LockSpec, Sender
+from redbolt._engine.settings import Grant
 from redbolt._holders import blocks
 from redbolt._holders.blocks import Block, anchor_of_block, forget_block
 from redbolt._holders.callers import ANYBODY, Caller, calling_thread, lease_of, remove_lease, store_lease
@@ -19,6 +18,7 @@ from redbolt._holders.labels import place_label
 from redbolt._holders.loss_notifier import OnLost, losses_of
 from redbolt._operations.fence import number_of
 from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.lock_steps import AttemptArguments, RoundArguments
 from redbolt._redis.commands import DELETE_RECEIPT
 from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
@@ -43,15 +43,9 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, is_of_block: bool =
     """The lease of an acquire that begins, by default for the calling thread. After any error or interrupt
     from here on, `undo` has to follow.
     """
-    profile, caller = lock._lock_profile, caller or calling_thread()
+    caller = caller or calling_thread()
     lease = Lease(lock._server_key, 0, None, caller.owner, weakref.ref(lock))
-    lease._caller, lease._engine, lease._table = caller, lock._lock_engine, profile.table
-    lease._is_of_block = is_of_block
-    if profile.options.local_queue:
-        lease._queue_key = lock._server_key, lock._lock_engine
-    before = lease_of(lock, caller)
-    if before is not None:
-        lease._previous, lease._previous_holds = before, before.holds
+    lease._prepare(lock, caller, lease_of(lock, caller), is_of_block)
     return lease
 
 
@@ -67,67 +61,75 @@ def queue_of(lease: Lease) -> Queue | None:
     return None if listed is None else listed()
 
 
-def first_attempt(lock: RedisLock, lease: Lease, sender: Sender, piggyback: Piggyback | None = None) -> Any:
+def first_attempt(
+    lock: RedisLock, lease: Lease, sender: Sender, piggyback: Piggyback | None = None
+) -> AttemptArguments | None:
     """The arguments of an attempt, which also reads the data of a transaction. None if the caller may hold
     the lock already, or if others of this process go first.
     """
-    key, profile, layout = lease.key, lock._lock_profile, lock._lock_layout
-    queue = queue_of(lease) if profile.table.queues else None
+    key = lease.key
+    profile = lock._lock_profile
+    layout = lock._lock_layout
     lease._label = label_of(lock, lease._caller)  # here, since few frames are in between
     if lease._previous is not None or not key or not layout.is_ready:
         return None
+
+    queue = queue_of(lease) if profile.table.queues else None
     if queue is not None and (queue.waiters or queue.hot_until_ns):
         return None
-    if piggyback is not None:
-        if key not in profile.table.leases:  # the next ones wait for the reply, and can join its batch
-            lease.generation, lease._is_busy = process.generation, True
-            profile.table.leases[key] = weakref.ref(lease)
-        elif is_busy(lease):
-            return None
+    if piggyback is not None and key not in profile.table.leases:
+        lease._begin_reading()
+        profile.table.leases[key] = weakref.ref(lease)
+    elif piggyback is not None and is_busy(lease):
+        return None
+
     has_more = piggyback is not None or profile.has_options
-    lease._votes, token = votes_for(lock, sender, piggyback) if has_more else sender.votes(), None
+    votes = lease._votes = votes_for(lock, sender, piggyback) if has_more else sender.votes()
+    token = None
     if lease._label:
         token = new_token(lease._label)
     elif layout.makes_tokens:
         token = layout.new_token()
-    return lease._votes, key, token, profile.settings, layout.extra
+    return votes, key, token, profile.settings, layout.extra
 
 
 def label_of(lock: RedisLock, caller: Caller) -> bytes:
     """The label for the tokens of a caller; empty if they have none."""
-    return lock._token_label or place_label(caller.name) if lock._lock_layout.labels_tokens else b""
+    if not lock._lock_layout.labels_tokens:
+        return b""
+    return lock._token_label or place_label(caller.name)
 
 
 def votes_for(lock: RedisLock, sender: Sender, piggyback: Piggyback | None) -> Votes:
     """The votes of an attempt that sends further commands along."""
-    spec = (
-        lock._lock_spec
-        if lock._lock_profile.options.fence or lock._lock_layout.reads
-        else lock._lock_profile.spec
-    )
-    return (
-        spec.votes(sender) if piggyback is None else spec.votes(sender, piggyback.commands, piggyback.count)
-    )
+    profile = lock._lock_profile
+    depends_on_name = profile.options.fence or lock._lock_layout.reads
+    spec = lock._lock_spec if depends_on_name else profile.spec
+    if piggyback is None:
+        return spec.votes(sender)
+    return spec.votes(sender, piggyback.commands, piggyback.count)
 
 
 def is_busy(lease: Lease) -> bool:
     """Whether another transaction of the process awaits a reply, and will wake the waiters afterwards."""
     listed = lease._table.leases.get(lease.key)
-    other = None if listed is None or lease._queue_key is None else listed()
-    return (
-        other is not None and other._is_busy and other._queue_key == lease._queue_key and not other.inherited
-    )
+    other = None if listed is None else listed()
+    if other is None or lease._queue_key is None:
+        return False
+    return other._is_busy and other._queue_key == lease._queue_key and not other.inherited
 
 
 def after_attempt(lock: RedisLock, lease: Lease, piggyback: Piggyback | None = None) -> bool:
     """Take the result of `first_attempt`. False if `redbolt._operations.acquire` has to go on."""
     votes = lease._votes
+    assert votes is not None
     if votes.verdict != GRANTED:
         if lease._is_busy:
             _end_wait_for(lease)
         return False
     if now_ns() >= votes.valid_until_ns:  # see `redbolt._operations.late_grants`
         return False
+
     hold(lock, lease, votes)
     lease._is_busy = False
     if piggyback is not None:
@@ -143,40 +145,46 @@ def _end_wait_for(lease: Lease) -> None:
         queue.wake_first()
 
 
-def hold(lock: RedisLock, lease: Lease, grant: Any) -> None:
+def hold(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
     """Make a lease its caller's, with the options of the lock. ``grant`` are the votes of its attempt, or the
     lease that a holder has handed off.
     """
     terms = lock._lease_terms
     lease._note_grant(grant, terms.lease_ms)
-    lease._previous = lease._previous_holds = None  # or leases that are never released would form a chain
+    lease._forget_previous()
+
     until_ns = NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns
     if terms.renewed or lock._on_lost is not None:
         renew(lease, lock._lock_profile.settings, grant, until_ns)
         lease.renewal_terms = terms
+
     record(lock, lease)
     if lock._lock_profile.has_options or lock._on_lost is not None:
         apply_options(lock, lease, grant, until_ns)
 
 
-def apply_options(lock: RedisLock, lease: Lease, grant: Any, until_ns: int) -> None:
+def apply_options(lock: RedisLock, lease: Lease, grant: Votes | Lease, until_ns: int) -> None:
     """The part of `hold` that only some types of locks and some options need."""
-    layout, options, terms = lock._lock_layout, lock._lock_profile.options, lock._lease_terms
+    layout = lock._lock_layout
+    options = lock._lock_profile.options
+    terms = lock._lease_terms
     if layout.is_reentrant:
         lease.holds = [Hold(terms, until_ns)]
     if options.fence:
+        assert not isinstance(grant, Lease)  # such a lock is never handed off
         lease.fence, lease.fence_agreed = number_of(grant, options.quorum)
     if options.replicas and terms.renewed:  # the last renewal may not have reached the replicas yet
         lease.note_unanswered(0, terms.lease_ms * 1_000_000 * 2 // 3 - terms.drift_ns)
     if layout.note_grant is not None:
+        assert not isinstance(grant, Lease)
         layout.note_grant(lease, grant)
     if lock._on_lost is not None:
         listen(lease, lock._on_lost)
 
 
-def renew(lease: Lease, settings: Settings, grant: Any, until_ns: int) -> Renewal:
+def renew(lease: Lease, settings: Settings, grant: Grant, until_ns: int) -> Renewal:
     """Let the agent renew a lease, or only monitor it."""
-    engine: Engine = lease._engine
+    engine = lease._engine
     wake_event = losses_of(engine).wake_event  # the next holder may have an on_lost callback
     lease.renewal = engine.renew(lease.key, lease.value, settings, grant, until_ns, wake_event)
     return lease.renewal
@@ -184,14 +192,18 @@ def renew(lease: Lease, settings: Settings, grant: Any, until_ns: int) -> Renewa
 
 def record(lock: RedisLock, lease: Lease, is_latest: bool = True) -> None:
     """Enter a lease where its caller finds it, and if it ``is_latest`` where other lock objects do."""
-    caller, table, layout = lease._caller, lease._table, lock._lock_layout
+    caller = lease._caller
+    layout = lock._lock_layout
     if not lock._is_per_caller:
         _keep_expired(lock, lock._own_leases.get(ANYBODY), lease.owner)
     store_lease(lock, caller, lease)
+
     if is_latest and not layout.is_shared:
+        table = lease._table
         table.leases[lease.key] = weakref.ref(lease)
         if len(table.leases) > table.room:
             table.sweep()
+
     if not lease._is_of_block:
         guard(lock, lease)
         if layout.is_reentrant:
@@ -204,15 +216,14 @@ def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
     """
     leases = lock._own_leases
     leases.pop(owner, None)
-    if (
-        before is None
-        or before.owner == owner
-        or before.inherited
-        or (before.ended and not before.found_lost)
-    ):
+    if before is None or before.owner == owner or before.inherited:
         return
+    if before.ended and not before.found_lost:
+        return
+
     if len(leases) > _MOST_EXPIRED_HOLDERS:
-        leases.pop(next(filter(None, leases.copy())), None)
+        oldest = next(other for other in leases.copy() if other != ANYBODY)
+        leases.pop(oldest, None)
     before._holder_key = before.owner
     leases[before.owner] = before
 
@@ -220,12 +231,16 @@ def _keep_expired(lock: RedisLock, before: Lease | None, owner: int) -> None:
 def guard(lock: RedisLock, lease: Lease) -> None:
     """Have the renewal of a lease end when its lock object or its caller is gone."""
     callback = partial(orphan, weakref.ref(lease))
-    of_lock = of_caller = None
+    of_lock = None
+    of_caller = None
     if lock._reentry_name is None:
         of_lock = weakref.ref(lock, callback)
     if lock._is_per_caller:
         life = lease._caller.life()
-        of_caller = callback() if life is None else weakref.ref(life, callback)
+        if life is None:
+            callback()
+        else:
+            of_caller = weakref.ref(life, callback)
     lease._guards = of_lock, of_caller
 
 
@@ -242,10 +257,16 @@ def orphan(known: weakref.ref[Lease], gone: object = None) -> None:
     if lease is None or lease.blocks or RenewalGuard.over:  # a block may go on in a generator
         return
     lease.abandon()
-    leases = getattr(lease.lock, "_own_leases", {})
-    for other in leases.copy().values() if len(leases) > _MOST_EXPIRED_HOLDERS else ():
-        if other._caller.life() is None and not other.blocks and now_ns() >= other.valid_until_ns:
-            remove_lease(lease.lock, other)
+
+    lock = lease.lock
+    if lock is not None and len(lock._own_leases) > _MOST_EXPIRED_HOLDERS:
+        _drop_expired_orphans(lock)
+
+
+def _drop_expired_orphans(lock: RedisLock) -> None:
+    for lease in lock._own_leases.copy().values():
+        if lease._caller.life() is None and not lease.blocks and now_ns() >= lease.valid_until_ns:
+            remove_lease(lock, lease)
 
 
 def listen(lease: Lease, on_lost: OnLost) -> None:
@@ -270,18 +291,20 @@ def _notify(lease: Lease, reason: str) -> None:
 def acquired_since(lock: RedisLock, lease: Lease) -> Lease:
     """The lease that the caller of this one has acquired by another call since it began, or else this one."""
     current: Lease | None = lease_of(lock, lease._caller)
-    return lease if current is None or current is lease._previous or current.owner != lease.owner else current
+    if current is None or current is lease._previous or current.owner != lease.owner:
+        return lease
+    return current
 
 
 def undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None = None) -> None:
     """Give up what an acquire has obtained, after an error or an interrupt at any point."""
     spec = spec or lock._lock_spec
-    before, holds, votes = lease._previous, lease._previous_holds, lease._votes
-    if holds and before.count > len(holds):
-        before.count, before.holds = len(holds), holds
+    votes = lease._votes
+    lease._undo_reentry()
     lease.end()  # first, so that it is not renewed during the undo
     if lease._is_busy:
         _end_wait_for(lease)
+
     if lease.value:
         spec.undo(sender, lease.value, lease.maybe_written)
         forget(lock, lease)
@@ -295,7 +318,9 @@ def undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None = 
 
 def begin_block(lock: RedisLock, block: Block, lease: Lease | None) -> None:
     """Begin a block with its lease, or with the caller's if another call has acquired that."""
-    blocks.begin_block(lock, block, lease if lease is None or lease.value else lease_of(lock, block.caller))
+    if lease is not None and not lease.value:
+        lease = lease_of(lock, block.caller)
+    blocks.begin_block(lock, block, lease)
 
 
 def end_usual_block(lock: RedisLock, caller: Caller | None = None) -> Block | None:
@@ -303,20 +328,25 @@ def end_usual_block(lock: RedisLock, caller: Caller | None = None) -> Block | No
     and nothing is changed, if the block has to be found by its anchor, or has more to release or to report.
     The caller is by default the calling thread.
     """
-    found, caller = lock._open_blocks[:2], caller or calling_thread()
-    lease = found[0].lease if len(found) == 1 and found[0].caller is caller else None
-    if lease is None or lease is not lease_of(lock, caller) or lease.owner != caller.owner:
+    found = lock._open_blocks[:2]  # a copy, since other threads begin and end blocks meanwhile
+    caller = caller or calling_thread()
+    if len(found) != 1 or found[0].caller is not caller:
+        return None
+
+    block = found[0]
+    lease: Lease | None = lease_of(lock, caller)
+    if lease is None or lease is not block.lease or lease.owner != caller.owner:
         return None
     if lease.release_unknown or now_ns() >= lease.valid_until_ns:
         return None
-    forget_block(lock, found[0])
-    return found[0]
+    forget_block(lock, block)
+    return block
 
 
 # ---- giving back ----
 
 
-def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> Any:
+def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RoundArguments | None:
     """Take a lease from its holder, and return the arguments of the round that deletes its token. None, and
     nothing is changed, if there is more to do: for waiters, another engine, or see `Lease.begin_release`.
     """
@@ -326,9 +356,11 @@ def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> Any:
     if lease._engine is not lock._lock_engine or not lease.begin_release():
         return None
     forget(lock, lease)
+
     command, arguments = lock._lock_layout.release(lease)
     settings = lock._lock_profile.settings
-    votes, written = votes_of_release(queue, sender), lease.maybe_written
+    votes = votes_of_release(queue, sender)
+    written = lease.maybe_written
     return votes, command, lease.key, arguments, settings.quorum, settings.node_timeout_ns, written
 
 
@@ -341,7 +373,7 @@ def votes_of_release(queue: Queue | None, sender: Sender) -> Votes:
     return votes
 
 
-def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Any) -> bool:
+def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Votes) -> bool:
     """Take the result of that round. False if `redbolt._operations.release` has to go on."""
     if votes.verdict != GRANTED or not votes.deleted:
         return False
@@ -359,17 +391,20 @@ def note_release(lease: Lease) -> None:
         queue.note_release()
 
 
-def count_turns(lock: Any, turns: int, began_ns: int) -> None:
+def count_turns(lock: RedisLock | None, turns: int, began_ns: int) -> None:
     """Add to the run of this process on a lock; the last of these turns began then. After a long run it
     yields. Turns that overlap, as those of a semaphore may, are no run.
     """
     if lock is None:
         return
-    table, now = lock._lock_profile.table, now_ns()
-    before, held_ns, ended_ns = table.runs.pop(lock._server_key, (0, 0, 0))
-    if began_ns < ended_ns:
-        before = held_ns = 0
-    turns, held_ns = before + turns, held_ns + turns * (now - began_ns)
+    table = lock._lock_profile.table
+    now = now_ns()
+    earlier_turns, earlier_ns, ended_ns = table.runs.pop(lock._server_key, (0, 0, 0))
+    held_ns = turns * (now - began_ns)
+    if began_ns >= ended_ns:
+        turns += earlier_turns
+        held_ns += earlier_ns
+
     if turns < RUN_TURNS or held_ns < RUN_NS:
         table.note_run(lock._server_key, (turns, held_ns, now))
     elif lock._lock_layout.has_queue:  # others are shared, or have an order of their own

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 from redbolt._base.arguments import Seconds
@@ -17,7 +18,7 @@ from redbolt._profile.profile import Profile
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease, Loss, Terms
 
-__all__ = ["RedisLock"]
+__all__ = ["RedisLock", "ThreadLock"]
 
 
 class RedisLock(Owned, Protocol):
@@ -56,3 +57,12 @@ class RedisLock(Owned, Protocol):
     def _new_queue(self) -> Queue: ...
     def _hand_over(self, lease: Lease) -> None: ...
     def _loss_of(self, lease: Lease | None) -> Loss: ...
+
+
+class ThreadLock(RedisLock, Protocol):
+    """A lock for threads. A derived class or a test may have replaced these methods."""
+
+    @property
+    def acquire(self) -> Callable[[], object]: ...
+    @property
+    def release(self) -> Callable[[], object]: ...

@@ -4,14 +4,12 @@ The first attempt and the delete are sent inline. Whatever follows a refusal or 
 `acquire` and `release`, which go on with the same lease and the same votes. `redbolt._operations.in_task` has
 the same for tasks.
 
-A lock calls what this module exports through its ``_lock_steps``: this module, or on the native engine its
-twin, ``_core/steps.pxi``. Both work on the same objects, so any function may follow one of the other.
+A lock calls these functions through its ``_lock_steps``: this module, or on the native engine its twin,
+``_core/steps.pxi``. Both fulfil `redbolt._operations.lock_steps.LockSteps` and work on the same objects, so a
+function of one may follow a function of the other.
 """
 
 from __future__ import annotations
-
-from operator import attrgetter
-from typing import Any
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
@@ -39,7 +37,7 @@ from redbolt._operations.leases import (
     note_release,
     queue_of,
 )  # fmt: skip
-from redbolt._operations.lock_object import RedisLock
+from redbolt._operations.lock_object import RedisLock, ThreadLock
 from redbolt._operations.release import release
 from redbolt._profile.options import AcquireOptions
 from redbolt._waiting.waiter import Piggyback
@@ -53,29 +51,37 @@ __all__ = [
     "queue_of", "take", "try_first",
 ]  # fmt: skip
 
-is_held = attrgetter("held")
+
+def is_held(lease: Lease) -> bool:
+    """As `Lease.held`; the twin answers without a Python call."""
+    return lease.held
 
 
-def enter(lock: Any, begun: list[tuple[Block, Lease]], original: object) -> bool:
+def enter(lock: ThreadLock, begun: list[tuple[Block, Lease]], original: object) -> bool:
     """Acquire a lock for a ``with`` block, by its ``acquire`` if that is not the ``original`` method. The
     block and its lease are added to ``begun`` before anything is sent, so that an interrupt can undo them.
     """
     block, lease = new_block(lock)
     begun.append((block, lease))
-    if not (take(lock, lease) if getattr(lock.acquire, "__func__", None) is original else lock.acquire()):
+    is_original = getattr(lock.acquire, "__func__", None) is original
+    acquired = take(lock, lease) if is_original else lock.acquire()
+    if not acquired:
         return False
     begin_block(lock, block, lease)
     return True
 
 
-def leave(lock: Any, original: object) -> bool:
+def leave(lock: ThreadLock, original: object) -> bool:
     """End a ``with`` block and release its lease. False, and nothing is changed, if the lock has to do that:
     its ``release`` is not the ``original`` method, or see `end_usual_block`.
     """
-    block = end_usual_block(lock) if getattr(lock.release, "__func__", None) is original else None
-    if block is not None:
-        give(lock, block.lease)
-    return block is not None
+    if getattr(lock.release, "__func__", None) is not original:
+        return False
+    block = end_usual_block(lock)
+    if block is None:
+        return False
+    give(lock, block.lease)
+    return True
 
 
 def take(
@@ -84,10 +90,10 @@ def take(
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
-        acquired = (options is None or options.token is None) and lock._lock_steps.try_first(
-            lock, lease, piggyback
-        )
-        acquired = acquired or go_on_taking(lock, lease, options, piggyback)
+        has_own_token = options is not None and options.token is not None
+        acquired = not has_own_token and lock._lock_steps.try_first(lock, lease, piggyback)
+        if not acquired:
+            acquired = go_on_taking(lock, lease, options, piggyback)
     except LockError as error:
         if began_ns:
             report_failure(lock, error, began_ns)
@@ -134,10 +140,13 @@ def delete(lock: RedisLock, lease: Lease) -> None:
     engine = lock._lock_engine
     try:
         arguments = lock._lock_steps.begin_release(lock, lease, engine)
-        if arguments is not None:
-            engine.round(*arguments)
-        if arguments is None or not lock._lock_steps.after_release(lock, lease, engine, arguments[0]):
-            go_on_giving(lock, lease, arguments and arguments[0])
+        if arguments is None:
+            go_on_giving(lock, lease, None)
+            return
+        votes = arguments[0]
+        engine.round(*arguments)
+        if not lock._lock_steps.after_release(lock, lease, engine, votes):
+            go_on_giving(lock, lease, votes)
     except BaseException:
         interrupt_release(lock, lease)
         raise

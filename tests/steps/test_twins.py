@@ -1,0 +1,67 @@
+"""The native steps have the methods of the Python ones, and leave a lease in the same state."""
+
+import inspect
+
+import pytest
+
+import redbolt
+from redbolt._operations import steps as python_steps
+from redbolt._operations.lock_steps import LockSteps
+from redbolt.lease import Lease
+
+pytestmark = pytest.mark.parametrize("engine_kind", ["native"])
+
+METHODS = [name for name in vars(LockSteps) if not name.startswith("_")]
+LOCKS = {
+    "Lock": lambda url: redbolt.Lock(url, "name"),
+    "fixed lease": lambda url: redbolt.Lock(url, "name", 10),
+    "fence": lambda url: redbolt.Lock(url, "name", fence=True),
+    "max_hold": lambda url: redbolt.Lock(url, "name", max_hold=600),
+    "for any thread": lambda url: redbolt.Lock(url, "name", thread_local=False),
+    "ReentrantLock": lambda url: redbolt.ReentrantLock(url, "name"),
+    "read lock": lambda url: redbolt.ReadWriteLock(url, "name").read,
+    "Semaphore": lambda url: redbolt.Semaphore(url, "name", 2),
+}
+VARYING = {
+    "value", "fence", "receipt_key", "acquired_ns", "renewal", "_started_ns", "_valid_until_ns", "_votes",
+    "_label", "_guards", "_request",
+}  # fmt: skip
+"""Fields that differ from lease to lease. Only their types and truth are compared."""
+
+
+def defaults(function):
+    return [one.default for one in inspect.signature(function).parameters.values()]
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_the_native_steps_fulfil_the_protocol(valkey, method):
+    native = redbolt.Lock(valkey.url, "name")._lock_steps
+
+    assert native is not python_steps
+    assert defaults(getattr(native, method)) == defaults(getattr(LockSteps, method))[1:]
+
+
+def fields(lease):
+    values = {name: getattr(lease, name) for name in Lease.__slots__ if name != "__weakref__"}
+    return {name: (type(value), bool(value)) if name in VARYING else value for name, value in values.items()}
+
+
+def states(steps, lock, is_of_block):
+    """The fields of a lease after each step."""
+    vars(lock)["_lock_steps"] = steps
+    lease = steps.new_lease(lock, None, is_of_block)
+    yield fields(lease)
+    assert steps.take(lock, lease)
+    yield fields(lease)
+    steps.give(lock, lease)
+    yield fields(lease)
+
+
+@pytest.mark.parametrize("is_of_block", [False, True])
+@pytest.mark.parametrize("kind", LOCKS)
+def test_both_twins_leave_the_same_fields_in_a_lease(valkey, kind, is_of_block):
+    lock = LOCKS[kind](valkey.url)
+
+    native = list(states(lock._lock_steps, lock, is_of_block))
+
+    assert native == list(states(python_steps, lock, is_of_block))
