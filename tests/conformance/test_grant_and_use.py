@@ -10,7 +10,7 @@ from itertools import count
 
 from redbolt import LockLost
 from redbolt._operations import acquire
-from redbolt._sessions.backend import Waiter
+from redbolt._sessions.backend import PendingAcquire
 from tests.conformance.cases import rule
 from tests.conformance.scene import LIMIT, inside
 from tests.conformance.ways import STATEMENT, async_statement
@@ -112,7 +112,7 @@ def test_a_thread_that_is_stopped_when_its_turn_comes_begins_with_a_valid_lease(
         return stop_and_receive
 
     monkeypatch.setattr(acquire, "hold_if_valid", after_a_stop(acquire.hold_if_valid))
-    monkeypatch.setattr(Waiter, "grant", after_a_stop(Waiter.grant))
+    monkeypatch.setattr(PendingAcquire, "grant", after_a_stop(PendingAcquire.grant))
 
     visit_with(scene, stall, STATEMENT, has_to_wait=True)
     assert stall.has_happened

@@ -12,12 +12,12 @@ from typing import Any, Generic, Protocol, TypeVar
 from redbolt._holders.tasks import running_task
 from redbolt.errors import LockLost
 
-__all__ = ["BlockGuard", "Loss"]
+__all__ = ["AwaitableLoss", "BlockGuard"]
 
 T = TypeVar("T")
 
 
-class Loss(Protocol):
+class AwaitableLoss(Protocol):
     """Whether a lock was lost, and why; tasks can wait for it."""
 
     @property
@@ -26,7 +26,7 @@ class Loss(Protocol):
     async def wait(self) -> bool: ...
 
 
-async def _watch(lost: Loss, task: Task[Any]) -> Task[Any] | None:
+async def _watch(lost: AwaitableLoss, task: Task[Any]) -> Task[Any] | None:
     """Keep a task alive until its lock is released or lost. Returns it if it has to be cancelled."""
     return task if await lost.wait() else None
 
@@ -43,7 +43,7 @@ class BlockGuard(ABC, Generic[T]):
         self._used = False
         self._takes = False  # the guard acquired the lock, and releases it
         self._task: weakref.ref[Task[Any]]
-        self._lost: Loss
+        self._lost: AwaitableLoss
         self._cancelling = 0
         self._watching: weakref.ref[Task[Task[Any] | None]] | None = None
         self._was_cancelled = False  # the guard has cancelled the task
@@ -57,7 +57,7 @@ class BlockGuard(ABC, Generic[T]):
         """Acquire the lock as a ``with`` statement does."""
 
     @abstractmethod
-    def _held(self) -> tuple[T, Loss]:
+    def _held(self) -> tuple[T, AwaitableLoss]:
         """What the block gets, and the loss of the lock that the task holds."""
 
     @abstractmethod

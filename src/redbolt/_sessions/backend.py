@@ -11,7 +11,7 @@ from redbolt._base.clock import now_ns
 from redbolt._holders.unanswered_release import IN_DOUBT, Finding, Outcome, judge_release
 from redbolt.errors import LockLost, ReleaseUnconfirmed, quoted
 
-__all__ = ["Entry", "Grant", "SessionBackend", "Unavailable", "Waiter"]
+__all__ = ["Entry", "PendingAcquire", "SessionBackend", "SessionGrant", "Unavailable"]
 
 
 class Unavailable(Exception):
@@ -43,7 +43,7 @@ class SessionBackend(Protocol):
     def fault(self) -> str:
         """Why the servers are known to be unavailable; otherwise empty. Sends nothing."""
 
-    def acquire(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
         """Set ``waiter.granted``, unless the lock stays taken. A deadline in the past allows one attempt."""
 
     def free(self) -> int:
@@ -66,7 +66,7 @@ class SessionBackend(Protocol):
 
 
 @dataclass(eq=False, kw_only=True)
-class Grant:
+class SessionGrant:
     """An acquired lock. A backend adds the calls to its servers.
 
     Attributes:
@@ -172,15 +172,15 @@ class Grant:
         self.over.set()
 
 
-class Waiter:
+class PendingAcquire:
     """One acquire, which another thread may cancel. ``granted`` is its result."""
 
     def __init__(self) -> None:
-        self.granted: Grant | None = None
+        self.granted: SessionGrant | None = None
         self.cancelled = False
         self.wake = threading.Event()
 
-    def grant(self, granted: Grant) -> None:
+    def grant(self, granted: SessionGrant) -> None:
         """Set the result, or give it up if the acquire was cancelled meanwhile."""
         self.granted = granted
         if self.cancelled:

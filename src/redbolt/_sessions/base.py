@@ -14,7 +14,7 @@ from redbolt._holders.blocks import Block
 from redbolt._holders.callers import Caller, Name, lease_of
 from redbolt._holders.labels import Holder
 from redbolt._holders.multi_base import waiting_limits
-from redbolt._sessions.backend import Grant, SessionBackend, Waiter
+from redbolt._sessions.backend import PendingAcquire, SessionBackend, SessionGrant
 from redbolt._sessions.claims import Claim
 from redbolt.errors import LockTimeout, quoted
 
@@ -132,7 +132,7 @@ class SessionBase:
         claim: Claim | None = lease_of(self, self._current_caller())
         return None if claim is None or claim.grant.is_inherited else claim
 
-    def _last_grant(self) -> Grant | None:
+    def _last_grant(self) -> SessionGrant | None:
         mine = self._own_claim()
         return None if mine is None else mine.grant
 
@@ -189,7 +189,7 @@ class SessionBase:
         return None if limit is None else now_ns() + int(limit * 1e9)
 
     @staticmethod
-    def _discard_lost_grant(waiter: Waiter | None) -> bool:
+    def _discard_lost_grant(waiter: PendingAcquire | None) -> bool:
         """Give up a grant that was lost before its caller could go on. Returns whether to ask again."""
         if waiter is None or waiter.granted is None or waiter.granted.held:
             return False
@@ -225,5 +225,5 @@ class SessionBase:
         )
 
     @staticmethod
-    def _is_owned(mine: Grant | None) -> bool:
+    def _is_owned(mine: SessionGrant | None) -> bool:
         return mine is not None and mine.held and mine.is_there() and mine.held

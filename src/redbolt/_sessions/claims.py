@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from redbolt._base.clock import now_ns
-from redbolt._sessions.backend import Grant
+from redbolt._sessions.backend import SessionGrant
 from redbolt.errors import quoted
 
 __all__ = ["Claim"]
@@ -32,7 +32,7 @@ class Claim:
     _request: object = None  # see `redbolt._holders.requests`
     release_unknown = False  # the backend repeats such a release by itself
 
-    def __init__(self, key: bytes, grant: Grant, owner: int) -> None:
+    def __init__(self, key: bytes, grant: SessionGrant, owner: int) -> None:
         self.key, self.grant, self.owner = key, grant, owner
         self.count, self.blocks = 1, 0
         self.found_lost = False

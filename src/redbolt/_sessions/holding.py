@@ -16,7 +16,7 @@ from redbolt._holders.calls import Calls
 from redbolt._holders.labels import place_label
 from redbolt._holders.released_at_end import report_release_error
 from redbolt._holders.reports import outcome_of_release
-from redbolt._sessions.backend import Grant, Waiter
+from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
 from redbolt._sessions.claims import Claim
 from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError, quoted
@@ -34,7 +34,7 @@ class SessionLock(SessionBase):
     release: Callable[..., Any]
     holder: Callable[..., Any]
 
-    def _call_blocking(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+    def _call_blocking(self, call: Callable[[], Any], waiter: PendingAcquire | None = None) -> Any:
         """Make a call that blocks."""
         return call()
 
@@ -42,10 +42,10 @@ class SessionLock(SessionBase):
         """Run an algorithm for the caller."""
         raise NotImplementedError
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+    def _take_lock(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
         self._session_backend.acquire(label, deadline_ns, waiter)
 
-    def _release_grant(self, grant: Grant) -> None:
+    def _release_grant(self, grant: SessionGrant) -> None:
         grant.release()
 
     # ---- acquiring ----
@@ -61,7 +61,7 @@ class SessionLock(SessionBase):
             mine = None
         if mine is not None and not self._is_callers(mine, caller):
             mine = None
-        waiter, claim = Waiter(), None
+        waiter, claim = PendingAcquire(), None
         try:
             if mine is not None and (self._is_reentrant or self._entry_kind == "read"):
                 caller.note_reentry(mine)
@@ -113,7 +113,7 @@ class SessionLock(SessionBase):
             )
         return True
 
-    def _keep_grant(self, grant: Grant, caller: Caller) -> Claim:
+    def _keep_grant(self, grant: SessionGrant, caller: Caller) -> Claim:
         claim = Claim(self._server_key, grant, caller.owner)
         store_lease(self, caller, claim)
         caller.note_request(claim)

@@ -7,7 +7,7 @@ from typing import ClassVar, Final
 
 from redbolt._base.clock import now_ns
 from redbolt._operations.once import Period, Schedule
-from redbolt._sessions.backend import Grant, Waiter
+from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.holding import SessionLock
 from redbolt.errors import NodesUnavailable
 
@@ -26,7 +26,7 @@ class OnceLock(SessionLock):
     _succeeded = False
     _began_ms = _due_ms = _last_ms = 0
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+    def _take_lock(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
         until_ns = now_ns() + int(self.timeout * 1e9)
         while True:
             try:
@@ -53,7 +53,7 @@ class OnceLock(SessionLock):
     def _note_success(self) -> None:
         self._succeeded = True
 
-    def _release_grant(self, grant: Grant) -> None:
+    def _release_grant(self, grant: SessionGrant) -> None:
         period, began_ms, due_ms = self._period, self._began_ms, self._due_ms
         free_ms = began_ms + period.least
         if self._succeeded and period.due:

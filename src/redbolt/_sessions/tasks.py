@@ -19,7 +19,7 @@ from redbolt._holders.calls import Calls, await_calls
 from redbolt._holders.guard import BlockGuard
 from redbolt._holders.labels import Holder
 from redbolt._holders.tasks import NO_TASK, caller_of, running_task
-from redbolt._sessions.backend import Waiter
+from redbolt._sessions.backend import PendingAcquire
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.multi import MultiBase
 from redbolt._sessions.threads import Lost as ThreadLost
@@ -67,7 +67,7 @@ def for_caller(calls: Calls) -> Coroutine[Any, Any, Any]:
     return run()
 
 
-async def in_thread(call: Callable[[], T], waiter: Waiter | None = None) -> T:
+async def in_thread(call: Callable[[], T], waiter: PendingAcquire | None = None) -> T:
     """Run a call in a thread. If the task is cancelled, so is the waiter, and the call is waited for."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
@@ -166,7 +166,7 @@ class TaskLock(SessionLock, _WithBlocks):
             raise RuntimeError(NO_TASK)
         return caller_of(task)
 
-    async def _call_blocking(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+    async def _call_blocking(self, call: Callable[[], Any], waiter: PendingAcquire | None = None) -> Any:
         result = await in_thread(call, waiter)
         while self._discard_lost_grant(waiter):
             result = await in_thread(call, waiter)

@@ -12,7 +12,7 @@ from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import calling_thread
 from redbolt._holders.calls import Calls, make_calls
 from redbolt._holders.labels import Holder
-from redbolt._sessions.backend import Grant, Waiter
+from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.holding import SessionLock
 from redbolt._sessions.multi import MultiBase
 from redbolt.lease import Loss
@@ -25,7 +25,7 @@ L = TypeVar("L", bound="ThreadLock")
 class Lost(Loss):
     """Whether a lock was lost, and why; see `redbolt.Lock.lost`."""
 
-    def __init__(self, contender: Grant | None) -> None:
+    def __init__(self, contender: SessionGrant | None) -> None:
         self._grant = contender
 
     @property
@@ -73,7 +73,7 @@ class ThreadLock(SessionLock, _WithBlocks):
 
     _current_caller = staticmethod(calling_thread)
 
-    def _call_blocking(self, call: Callable[[], Any], waiter: Waiter | None = None) -> Any:
+    def _call_blocking(self, call: Callable[[], Any], waiter: PendingAcquire | None = None) -> Any:
         result = call()
         while self._discard_lost_grant(waiter):
             result = call()
