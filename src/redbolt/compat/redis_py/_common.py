@@ -23,18 +23,20 @@ from redbolt._base.redirects import redirect, redirects
 from redbolt._base.tokens import fresh_token
 from redbolt._engine import Settings, Votes
 from redbolt._engine.drivers import Attempt, Operation, Round, Sender, Sleep
+from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
 from redbolt._operations.release import after_hang_up
 from redbolt._redis.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,
     ADD_TIME,
+    EXISTS,
     IS_OWNER,
     RELEASE,
     SET_TIME,
     TYPE,
     Command,
 )
-from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt._redis.server_errors import rejects
 from redbolt.compat.redis_py._errors import BEHIND, error_of
 from redbolt.compat.redis_py._library import REDIS, SCRIPTS, hand_to_own_lock, library_for
@@ -257,7 +259,7 @@ class Common(ABC, Generic[C]):
 
         Returns:
             The votes with the reply. None if another thread reads the reply, because the command was queued
-            behind an unanswered write of the same token.
+            behind an unanswered write of the same token. Also None if a repeated release counts as done.
         """
         command, args = question
         if votes is None:
@@ -266,14 +268,29 @@ class Common(ABC, Generic[C]):
             if votes.verdict != UNDECIDED:
                 return votes
         if scripted := after_hang_up(question, votes):
-            yield from self._ask_server(scripted, engine)
-            return None  # the engine's own undo may have deleted the token first
+            return (yield from self._repeat_release(scripted, engine, votes))
         cause = votes.outcomes()[0][1]
         if command.writes and cause.startswith(BEHIND) and (yield from self._settle_writes(args[0], engine)):
             return None
         if command is RELEASE and rejects(cause.encode()):
             self._rejected_error = args[0]
         raise self._error_of(votes)
+
+    def _repeat_release(self, scripted: Question, engine: Sender, hung_up: Votes) -> Steps[Votes | None]:
+        """Send a release again as a script, after the server has hung up on it. Returns as `_ask_server`.
+
+        If the token is gone, the first request or the engine's undo may have deleted it, or the lock had been
+        lost. Where `judge_release` leaves that open, the hang-up is raised, as redis-py would raise it.
+        """
+        votes = yield from self._ask_server(scripted, engine)
+        if votes is not None and votes.deleted:
+            return votes
+
+        exists = yield from self._ask_server((EXISTS, ()), engine)
+        is_free = exists is not None and exists.verdict == REFUSED
+        if judge_release(Finding(False, is_repeat=True, is_undisputed=is_free)) is not Outcome.RELEASED:
+            raise self._error_of(hung_up)
+        return None
 
     def _retry_steps(
         self, error: Exception, again: Callable[[Exception], Steps[T]]
