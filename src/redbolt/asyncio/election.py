@@ -7,6 +7,7 @@ import atexit
 import inspect
 import logging
 import os
+import weakref
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import CancelledError
 from contextlib import suppress
@@ -30,6 +31,7 @@ __all__ = ["Leader", "leader"]
 
 _log = logging.getLogger("redbolt")
 _PAUSE: Final = 1.0  # seconds after a fault
+_CENTURY: Final = 100 * 365 * 86_400.0  # seconds
 
 
 class Leader(LeaderBase):
@@ -101,15 +103,37 @@ class Leader(LeaderBase):
     async def __aenter__(self) -> Self:
         if self._task is None:
             self._task = asyncio.create_task(self._work())
-            at_exit = partial(self._at_exit, self._task.get_loop())
-            atexit.register(at_exit)
-            self._task.add_done_callback(lambda _: atexit.unregister(at_exit))
+            self._resign_with_loop(self._task)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self.close()
+        task = self._task
+        if task is None or asyncio._get_running_loop() is task.get_loop():
+            await self.close()
+            return
+
+        # The block is being destroyed outside its loop, so nothing can be awaited.
+        self._abandon()
+        self._task = None
+        with suppress(RuntimeError):  # the loop is closed
+            task.get_loop().call_soon_threadsafe(task.cancel)
+
+    def _resign_with_loop(self, task: asyncio.Task[None]) -> None:
+        """Arrange to resign if the loop is closed, or the process exits, while ``task`` is pending."""
+        loop = task.get_loop()
+        at_exit = partial(self._at_exit, loop)
+        atexit.register(at_exit)
+
+        def after_close() -> None:
+            atexit.unregister(at_exit)
+            self._abandon()
+            self._task = None
+
+        stop_watching = _call_when_closed(loop, after_close)
+        task.add_done_callback(lambda _: atexit.unregister(at_exit))
+        task.add_done_callback(lambda _: stop_watching())
 
     def _at_exit(self, loop: asyncio.AbstractEventLoop) -> None:
         """Resign if nobody has cancelled the task, as `asyncio.run` does."""
@@ -118,13 +142,26 @@ class Leader(LeaderBase):
         if loop.is_running():  # in a daemon thread
             with suppress(TimeoutError, CancelledError):
                 asyncio.run_coroutine_threadsafe(self.close(), loop).result(HAND_OVER)
-        elif self._lease is not None and self._backend.is_redis:  # its tasks will not run again
-            undo(self.lock, self._lease, self.lock._lock_engine)
+        elif self._backend.is_redis:  # its tasks will not run again
+            self._abandon()
+
+    def _abandon(self) -> None:
+        """Stop leading without the loop: end the renewal, and have the lock removed in the background."""
+        self._lease = None
+        held = self.lock._own_leases.get(ANYBODY)
+        if held is None or self._pid != os.getpid():
+            return
+
+        if self._backend.is_redis:
+            undo(self.lock, held, self.lock._lock_engine)
+        else:
+            held.grant.abandon()
 
     # ---- in the task ----
 
     async def _work(self) -> None:
         await asyncio.sleep(0)  # an eager task starts before `_task` is set
+        loop = asyncio.get_running_loop()
         while self._task is not None:
             self._pause = 0.0
             if await self._stand():
@@ -132,9 +169,10 @@ class Leader(LeaderBase):
                 try:
                     await self._lead()
                 finally:
-                    await self._release_lease()
-                    self._ending = False
-                    self._released.set()
+                    if asyncio._get_running_loop() is loop:  # otherwise the task is being destroyed
+                        await self._release_lease()
+                        self._ending = False
+                        self._released.set()
             if self._task is not None:
                 await asyncio.sleep(self._pause)
 
@@ -155,7 +193,8 @@ class Leader(LeaderBase):
         """Lead until the lock is lost or given up, or until the task is cancelled."""
         self._lease = self.lock._own_leases.get(ANYBODY)
         self._wake_waiters()
-        returned: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        returned: asyncio.Future[None] = loop.create_future()
         self._term = term = asyncio.create_task(self._until_lost())
         self._watcher = watcher = asyncio.create_task(self._watch(term, returned))
         try:
@@ -165,11 +204,13 @@ class Leader(LeaderBase):
             if self._task is not None and self._lease is not None:  # it may have swallowed a cancellation
                 await asyncio.wait([term])
         finally:
-            self._lease, self._ending = None, True
-            returned.cancel()
-            term.cancel()
-            await asyncio.wait([watcher])
-            await self._notify(False)  # even if the watcher has: the callback may have started work since
+            if asyncio._get_running_loop() is loop:  # otherwise the task is being destroyed
+                self._lease = None
+                self._ending = True
+                returned.cancel()
+                term.cancel()
+                await asyncio.wait([watcher])
+                await self._notify(False)  # even if the watcher has: the callback may have started work since
 
     async def _until_lost(self) -> None:
         if await self.lock.lost.wait():
@@ -207,6 +248,23 @@ class Leader(LeaderBase):
             _log.exception("on_change of %r has failed", self)  # or something that it awaits was cancelled
             return False
         return True
+
+
+def _call_when_closed(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> Callable[[], None]:
+    """Call ``callback`` when the loop is closed. Returns a function that cancels this.
+
+    asyncio has no hook for that, but a loop drops its timers when it is closed. So this sets a timer that
+    only the loop refers to, and waits for it to be freed.
+    """
+    finalizer = weakref.finalize(loop.call_later(_CENTURY, lambda: None), callback)
+    finalizer.atexit = False
+
+    def cancel() -> None:
+        if detached := finalizer.detach():
+            timer = detached[0]
+            timer.cancel()
+
+    return cancel
 
 
 async def _wait_for_release(released: asyncio.Event) -> None:
