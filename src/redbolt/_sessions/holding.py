@@ -10,7 +10,14 @@ from typing import Any
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import now_ns
-from redbolt._holders.blocks import Block, begin_block, find_block, forget_block, release_block
+from redbolt._holders.blocks import (
+    Block,
+    begin_block,
+    block_of_destroyed_task,
+    find_block,
+    forget_block,
+    release_block,
+)
 from redbolt._holders.callers import Caller, lease_of, remove_lease, store_lease
 from redbolt._holders.calls import Calls
 from redbolt._holders.labels import place_label
@@ -41,6 +48,10 @@ class SessionLock(SessionBase):
     def _run_steps(self, calls: Calls) -> Any:
         """Run an algorithm for the caller."""
         raise NotImplementedError
+
+    def _is_caller_destroyed(self) -> bool:
+        """Whether a block ends because its task is being destroyed, so that nothing can be awaited."""
+        return False
 
     def _take_lock(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
         self._session_backend.acquire(label, deadline_ns, waiter)
@@ -166,11 +177,30 @@ class SessionLock(SessionBase):
         return self
 
     def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:
+        if self._is_caller_destroyed():
+            self._abandon_block(anchor)
+            return
+
         caller = self._current_caller()
         try:
             yield from self._end_calls(find_block(self, anchor, caller, lease_of(self, caller) is not None))
         except LockError as problem:
             report_release_error(problem, error)
+
+    def _abandon_block(self, anchor: object) -> None:
+        """End the block of a destroyed task, and give up its lock without waiting for the servers."""
+        block = block_of_destroyed_task(self, anchor)
+        if block is None:
+            return
+        forget_block(self, block)
+
+        claim = block.lease
+        if claim is None or claim.ended or claim.grant.is_inherited:
+            return
+        while not claim.ended:
+            _drop(self, claim)
+        if not claim.grant.ended:
+            claim.grant.abandon()
 
     def _end_calls(self, block: Block | None) -> Calls:
         """End a block, and release what it owns; without one, what the caller holds."""

@@ -55,4 +55,9 @@ class MultiBase(MultiLockBase[L]):
         def end(lock: SessionLock, block: Block | None) -> Any:
             return lock._run_steps(lock._end_calls(block))
 
-        return end_blocks(anchor, self.locks, self.locks[0]._current_caller(), error, self.release, end)
+        if self.locks[0]._is_caller_destroyed():
+            for lock in self.locks:
+                lock._abandon_block(anchor)
+            return
+
+        yield from end_blocks(anchor, self.locks, self.locks[0]._current_caller(), error, self.release, end)

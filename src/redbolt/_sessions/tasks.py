@@ -166,6 +166,9 @@ class TaskLock(SessionLock, _WithBlocks):
             raise RuntimeError(NO_TASK)
         return caller_of(task)
 
+    def _is_caller_destroyed(self) -> bool:
+        return running_task() is None
+
     async def _call_blocking(self, call: Callable[[], Any], waiter: PendingAcquire | None = None) -> Any:
         result = await in_thread(call, waiter)
         while self._discard_lost_grant(waiter):

@@ -1,0 +1,36 @@
+"""On ZooKeeper and SQL databases, a task that is destroyed inside its block gives up its lock."""
+
+import asyncio
+import gc
+import weakref
+
+from tests.conformance.cases import rule
+from tests.support.clients import eventually
+
+
+def destroy_a_task_inside(manager):
+    loop = asyncio.new_event_loop()
+    inside = asyncio.Event()
+
+    async def stay():
+        async with manager:
+            inside.set()
+            await asyncio.sleep(3600)
+
+    task = weakref.ref(loop.create_task(stay()))
+    loop.run_until_complete(inside.wait())
+    loop.close()
+
+    gc.collect()
+    gc.collect()  # for what the finalizers of the first pass have let go
+    assert task() is None
+
+
+@rule(
+    fits=lambda lock_type: lock_type.holders == 1, features={"max_hold"}, lacks={"renewal"}, callers=["tasks"]
+)
+def test_a_task_that_is_destroyed_inside_its_block_or_guard_gives_up_the_lock(scene):
+    lock = scene.kept_lock
+    for manager in (lock, lock.guard()) if hasattr(lock, "guard") else (lock,):
+        destroy_a_task_inside(manager)
+        eventually(scene.is_free)
