@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from inspect import isawaitable
+from inspect import CO_COROUTINE, isawaitable
+from traceback import walk_tb
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
@@ -26,7 +27,7 @@ from redbolt._holders.blocks import (
 )
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.calls import await_calls
-from redbolt._holders.guard import BlockGuard, Loss
+from redbolt._holders.guard import AwaitableLoss, BlockGuard
 from redbolt._holders.labels import Holder
 from redbolt._holders.tasks import Lost, awaiting, caller_of, running_task
 from redbolt._lock.attributes import UnsupportedMethod
@@ -274,7 +275,7 @@ class AsyncLock(LockBase, AsyncTransactions):
 
     async def _exit_block(self, anchor: object, error: BaseException | None) -> None:
         """End the block of this anchor."""
-        if running_task() is None:  # the task is being destroyed: nothing can be awaited
+        if self._is_task_destroyed(anchor, error):  # nothing can be awaited
             block = block_of_destroyed_task(self, anchor)
             if block is not None:
                 forget_block(self, block)
@@ -287,6 +288,18 @@ class AsyncLock(LockBase, AsyncTransactions):
         except LockError as problem:
             self._report_release_error(problem, error)
 
+    def _is_task_destroyed(self, anchor: object, error: BaseException | None) -> bool:
+        """Whether a block ends because its task is being destroyed. The garbage collector may do that while
+        any other task runs.
+        """
+        task = running_task()
+        if task is None:
+            return True
+        if not isinstance(error, GeneratorExit) or not _closes_coroutine(error):
+            return False
+        block = block_of_destroyed_task(self, anchor)
+        return block is None or block.caller is not caller_of(task)
+
     async def _end_block(self, block: Block | None) -> None:
         """See `_end_calls`."""
         give_lease = partial(give, self, loop_engine(self._lock_engine))
@@ -294,6 +307,14 @@ class AsyncLock(LockBase, AsyncTransactions):
 
 
 _ACQUIRE, _RELEASE = AsyncLock.acquire, AsyncLock.release
+
+
+def _closes_coroutine(error: GeneratorExit) -> bool:
+    """Whether the error began in a coroutine, which must not await any more. An asynchronous generator that
+    is closed by ``aclose()`` may still await.
+    """
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    return bool(frames and frames[-1].f_code.co_flags & CO_COROUTINE)
 
 
 async def _result(returned: Any) -> Any:
@@ -319,7 +340,7 @@ class Guard(BlockGuard[Lease]):
         assert block is not None
         block.anchor = self._anchor
 
-    def _held(self) -> tuple[Lease, Loss]:
+    def _held(self) -> tuple[Lease, AwaitableLoss]:
         lease = self._lock.lease
         assert lease is not None
         return lease, self._lock._loss_of(lease)

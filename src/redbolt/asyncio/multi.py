@@ -13,7 +13,7 @@ from redbolt._holders.blocks import anchor_of_block
 from redbolt._holders.callers import Caller
 from redbolt._holders.calls import await_calls
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
-from redbolt._holders.tasks import awaiting, running_task
+from redbolt._holders.tasks import awaiting
 from redbolt._lock.asyncio import AsyncLock
 from redbolt._lock.multi import MultiBase, release_at_once, take_at_once
 from redbolt._lock.transactions import AsyncTransactions
@@ -117,7 +117,7 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         anchor = anchor_of_block()
-        if running_task() is None:  # the task is being destroyed: each lock only stops its renewal
+        if self.locks[0]._is_task_destroyed(anchor, error):  # each lock only stops its renewal
             for lock in self.locks:
                 await lock._exit_block(anchor, error)
             return

@@ -3,7 +3,7 @@
 import asyncio
 import gc
 import weakref
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
@@ -35,6 +35,20 @@ async def on_an_exit_stack(lock, stay):
         await stack.enter_async_context(lock)
         await stack.enter_async_context(lock.guard())
         await stay()
+
+
+async def in_a_context_manager(lock, stay):
+    @asynccontextmanager
+    async def locked():
+        async with lock:
+            yield
+
+    async with locked():
+        await stay()
+
+
+async def in_a_multi_lock(lock, stay):
+    await in_a_block(redbolt.asyncio.MultiLock(lock), stay)
 
 
 class Holder:
@@ -94,6 +108,42 @@ def test_a_guard_in_a_dropped_loop(make, hold):
     holder = Holder(make(lock_type=redbolt.asyncio.ReentrantLock), hold, sleep)
     del holder.loop
     holder.assert_gone()
+
+
+@pytest.mark.parametrize(
+    "hold", [in_a_block, in_a_guard, on_an_exit_stack, in_a_context_manager, in_a_multi_lock]
+)
+def test_a_holder_that_is_collected_while_another_task_runs(make, hold, monkeypatch):
+    ignored = []
+    monkeypatch.setattr("sys.unraisablehook", lambda report: ignored.append(repr(report.exc_value)))
+    holder = Holder(make(), hold, sleep)
+
+    async def collect():
+        holder.loop.close()
+        holder.assert_gone()
+
+    asyncio.run(collect())
+    assert not ignored
+    assert not holder.lock._open_blocks
+
+
+def test_a_generator_that_is_closed_releases_although_its_first_task_is_gone(make, valkey):
+    async def holding(lock):
+        async with lock:
+            yield
+
+    async def begin(generator):
+        await anext(generator)
+
+    async def close_in_another_task():
+        generator = holding(make())
+        await asyncio.create_task(begin(generator))
+        await asyncio.sleep(0)  # the loop lets go of that task
+        assert raw(valkey, "EXISTS", "name")
+        await generator.aclose()
+
+    asyncio.run(close_in_another_task())
+    assert not raw(valkey, "EXISTS", "name")
 
 
 def test_the_key_of_a_destroyed_task_is_left_to_expire(make, valkey, clock):
