@@ -212,6 +212,24 @@ def worker_tables(args: argparse.Namespace, setup: Setup) -> list[workers.Worker
     )
 
 
+def usage_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Table]:
+    """Return the tables of typical uses that the arguments ask for."""
+    tables = [sales.Sales(setup)] if args.tables == "sales" else blocks.tables(setup)
+    if args.tables == "usage":  # on request only, since it installs its peers
+        tables = [*tables, rates.Rates(setup)]
+    return tables
+
+
+def lock_cycles(setup: Setup, nodes: LocalNodes | None) -> Iterator[Scenario]:
+    """Yield the default scenarios of acquiring and releasing, as far as these nodes allow them."""
+    yield OneNode(setup)
+    if len(setup.urls) > 1:
+        yield ManyNodes(setup)
+    if nodes:
+        yield OneStopped(setup, nodes)
+    yield ThreadsOnKeys(setup)
+
+
 def choose(
     args: argparse.Namespace, setup: Setup, nodes: LocalNodes | None, stack: ExitStack
 ) -> Iterator[Scenario]:
@@ -248,18 +266,10 @@ def choose(
     if args.tables == "workers":
         yield from worker_tables(args, setup)
         return
-    tables = [sales.Sales(setup)] if args.tables == "sales" else blocks.tables(setup)
-    if args.tables == "usage":  # on request only, since it installs its peers
-        tables = [*tables, rates.Rates(setup)]
-    yield from (table for table in map(closed, tables) if table.rows)
+    yield from (table for table in map(closed, usage_tables(args, setup)) if table.rows)
     if args.tables:
         return
-    yield closed(OneNode(setup))
-    if len(setup.urls) > 1:
-        yield closed(ManyNodes(setup))
-    if nodes:
-        yield closed(OneStopped(setup, nodes))
-    yield closed(ThreadsOnKeys(setup))
+    yield from map(closed, lock_cycles(setup, nodes))
     if not args.cycles:
         yield from worker_tables(args, setup)
     yield closed(Imports(setup))

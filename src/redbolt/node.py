@@ -82,27 +82,40 @@ class Node:
     discovery: Discovery | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
+        self._check_strings()
+        self._check_integers()
+        self._check_connection()
+        self._check_durations()
+
+    def _check_strings(self) -> None:
         for name in ("host", "path", "username", "password", "client_name"):
             value = getattr(self, name)
             if value is not None and not isinstance(value, str):
                 raise TypeError(f"{name} must be a str, not {type(value).__name__}")
+
+    def _check_integers(self) -> None:
         for name, least, most in (("port", 1, 65535), ("db", 0, 2**31 - 1)):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int):
                 raise TypeError(f"{name} must be an int, not {type(value).__name__}")
             if not least <= value <= most:
                 raise ValueError(f"{name} must be from {least} to {most}, not {value}")
+
+    def _check_connection(self) -> None:
         if self.path is None and not self.host:
             raise ValueError("a node needs a host or the path of a unix socket")
         if self.path is not None and WINDOWS:
             raise ValueError("unix sockets do not work on Windows: give a host and a port")
         if self.path is not None and not 0 < len(self.path.encode()) <= 107:
             raise ValueError("the path of a unix socket must have from 1 to 107 bytes")
+
         protocol = self.protocol
         if protocol is not None and (isinstance(protocol, bool) or protocol not in (2, 3)):
             raise ValueError(f"protocol must be 2, 3 or None, not {protocol!r}")
         if self.dialer is not None and not isinstance(self.dialer, Dialer):
             raise TypeError(f"dialer must come from Node.from_client; got {type(self.dialer).__name__}")
+
+    def _check_durations(self) -> None:
         for name in ("socket_timeout", "connect_timeout", "restart_grace"):
             timeout = getattr(self, name)
             if timeout is None:

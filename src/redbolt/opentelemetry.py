@@ -16,7 +16,7 @@ from redbolt._base.extras import missing_extra
 from redbolt.monitoring import BOUNDS, OUTCOMES, Call, Event, group_of, label_for, observe, observe_calls
 
 try:
-    from opentelemetry.metrics import MeterProvider, get_meter_provider
+    from opentelemetry.metrics import Meter, MeterProvider, get_meter_provider
 except ModuleNotFoundError as error:
     raise missing_extra(__name__, "opentelemetry", "opentelemetry-api") from error
 
@@ -43,6 +43,23 @@ def export(
     buckets: dict[str, Any] = {"explicit_bucket_boundaries_advisory": list(BOUNDS)}
     if not buckets.keys() <= signature(meter.create_histogram).parameters.keys():
         buckets = {}
+
+    note = _lock_observer(meter, buckets, group)
+    note_call = _call_observer(meter, buckets)
+    stop = observe(note)
+    stop_calls = observe_calls(note_call)
+
+    def end() -> None:
+        stop()
+        stop_calls()
+
+    return end
+
+
+def _lock_observer(
+    meter: Meter, buckets: dict[str, Any], group: Callable[[str], str]
+) -> Callable[[Event], None]:
+    """Create the instruments for locks, and return the function that records an event in them."""
     counters = {
         "refused": meter.create_counter(
             "redbolt.refused", "1", "Locks that somebody else had for as long as the caller has waited"
@@ -56,12 +73,7 @@ def export(
         "redbolt.wait", "s", "How long callers have waited for a lock that they got", **buckets
     )
     held = meter.create_histogram("redbolt.hold", "s", "How long locks were held", **buckets)
-    calls = meter.create_counter("redbolt.calls", "1", "Calls of stocks and rate limiters")
-    durations = meter.create_histogram(
-        "redbolt.call", "s", "How long calls of stocks and rate limiters took", **buckets
-    )
     seen: set[tuple[str, str]] = set()
-    seen_methods: set[tuple[str, str]] = set()
     label = label_for(group)
 
     def note(event: Event) -> None:
@@ -83,6 +95,17 @@ def export(
         for node in event.faults:
             faults.add(1, {"node": node})
 
+    return note
+
+
+def _call_observer(meter: Meter, buckets: dict[str, Any]) -> Callable[[Call], None]:
+    """Create the instruments for stocks and rate limiters, and return the function that records a call."""
+    calls = meter.create_counter("redbolt.calls", "1", "Calls of stocks and rate limiters")
+    durations = meter.create_histogram(
+        "redbolt.call", "s", "How long calls of stocks and rate limiters took", **buckets
+    )
+    seen_methods: set[tuple[str, str]] = set()
+
     def note_call(call: Call) -> None:
         values = {"type": call.type, "method": call.method}
         if (call.type, call.method) not in seen_methods:
@@ -93,11 +116,4 @@ def export(
         calls.add(1, values | {"outcome": call.outcome})
         durations.record(call.seconds, values)
 
-    stop = observe(note)
-    stop_calls = observe_calls(note_call)
-
-    def end() -> None:
-        stop()
-        stop_calls()
-
-    return end
+    return note_call

@@ -21,6 +21,8 @@ except ModuleNotFoundError as error:
 
 __all__ = ["export"]
 
+_LOCK_LABELS = ("lock", "type")
+
 
 def export(
     registry: CollectorRegistry = REGISTRY, group: Callable[[str], str] = group_of
@@ -36,25 +38,56 @@ def export(
     Returns:
         A function that stops the export and removes the metrics.
     """
-    labels = ("lock", "type")
+    metrics = _Metrics(registry)
+    note = _lock_observer(metrics, group)
+    note_call = _call_observer(metrics)
+    stop = observe(note)
+    stop_calls = observe_calls(note_call)
 
-    def counter(name: str, text: str, labels: tuple[str, ...] = labels) -> Counter:
-        return Counter(f"redbolt_{name}", text, labels, registry=registry)
+    def end() -> None:
+        stop()
+        stop_calls()
+        metrics.unregister()
 
-    def times(name: str, text: str, labels: tuple[str, ...] = labels) -> Histogram:
-        return Histogram(f"redbolt_{name}_seconds", text, labels, buckets=BOUNDS, registry=registry)
+    return end
 
+
+class _Metrics:
+    """Creates metrics in a registry, and remembers them so that they can be removed."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._registry = registry
+        self._created: list[Counter | Histogram] = []
+
+    def counter(self, name: str, text: str, labels: tuple[str, ...] = _LOCK_LABELS) -> Counter:
+        metric = Counter(f"redbolt_{name}", text, labels, registry=self._registry)
+        self._created.append(metric)
+        return metric
+
+    def times(self, name: str, text: str, labels: tuple[str, ...] = _LOCK_LABELS) -> Histogram:
+        metric = Histogram(f"redbolt_{name}_seconds", text, labels, buckets=BOUNDS, registry=self._registry)
+        self._created.append(metric)
+        return metric
+
+    def unregister(self) -> None:
+        for metric in self._created:
+            with suppress(KeyError):  # it was removed before
+                self._registry.unregister(metric)
+
+
+def _lock_observer(metrics: _Metrics, group: Callable[[str], str]) -> Callable[[Event], None]:
+    """Create the metrics of locks, and return the function that records an event in them."""
     counters = {
-        "refused": counter("refused", "Locks that somebody else had for as long as the caller has waited"),
-        "lost": counter("lost", "Locks that were lost while they were held"),
-        "failed": counter("failed", "Calls that found too few servers"),
+        "refused": metrics.counter(
+            "refused", "Locks that somebody else had for as long as the caller has waited"
+        ),
+        "lost": metrics.counter("lost", "Locks that were lost while they were held"),
+        "failed": metrics.counter("failed", "Calls that found too few servers"),
     }
-    renewed = counter("renewed", "Renewals of leases that have ended")
-    faults = counter("node_faults", "How often a server could not answer", ("node",))
-    waited = times("wait", "How long callers have waited for a lock that they got")
-    held = times("hold", "How long locks were held")
-    calls = counter("calls", "Calls of stocks and rate limiters", ("type", "method", "outcome"))
-    durations = times("call", "How long calls of stocks and rate limiters took", ("type", "method"))
+    renewed = metrics.counter("renewed", "Renewals of leases that have ended")
+    faults = metrics.counter("node_faults", "How often a server could not answer", ("node",))
+    waited = metrics.times("wait", "How long callers have waited for a lock that they got")
+    held = metrics.times("hold", "How long locks were held")
     label = label_for(group)
 
     @cache
@@ -79,6 +112,14 @@ def export(
         for node in nodes:
             faults.labels(node).inc()
 
+    return note
+
+
+def _call_observer(metrics: _Metrics) -> Callable[[Call], None]:
+    """Create the metrics of stocks and rate limiters, and return the function that records a call."""
+    calls = metrics.counter("calls", "Calls of stocks and rate limiters", ("type", "method", "outcome"))
+    durations = metrics.times("call", "How long calls of stocks and rate limiters took", ("type", "method"))
+
     @cache
     def call_series(kind: str, method: str) -> tuple[dict[str, Counter], Histogram]:
         # Each outcome begins at 0, as in `series`.
@@ -90,14 +131,4 @@ def export(
         outcomes[call.outcome].inc()
         seconds.observe(call.seconds)
 
-    stop = observe(note)
-    stop_calls = observe_calls(note_call)
-
-    def end() -> None:
-        stop()
-        stop_calls()
-        for metric in (*counters.values(), renewed, faults, waited, held, calls, durations):
-            with suppress(KeyError):  # it was removed before
-                registry.unregister(metric)
-
-    return end
+    return note_call

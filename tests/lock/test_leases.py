@@ -530,6 +530,15 @@ def late_writes(
     return late
 
 
+def keep_deleting(deployment: Deployment, stop: threading.Event) -> None:
+    """Delete the keys on a minority of the servers, so that they are restored."""
+    while not stop.is_set():
+        for server in deployment.servers[:2]:
+            for key in raw(server, "KEYS", "*"):
+                raw(server, "DEL", key)
+        time.sleep(0.01)
+
+
 @pytest.mark.timing
 @pytest.mark.slow
 def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> None:
@@ -558,25 +567,17 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
                 time.sleep(random.uniform(0, length * random.choice((0.3, 0.5, 1.2))))
                 renewals[number] += 0 if lease.renewal is None else lease.renewal.renewed
                 released[lease.token.decode()] = time.time()
-                with suppress(LockLost):  # by `delete`, or the machine stalled for longer than a lease
+                with suppress(LockLost):  # by `keep_deleting`, or a stall for longer than a lease
                     let_go(lock)
                 done[number] += 1
         except BaseException as error:
             wrong.append(error)
 
-    def delete() -> None:
-        """Delete the keys on a minority of the servers, so that they are restored."""
-        while not stop.is_set():
-            for server in deployment.servers[:2]:
-                for key in raw(server, "KEYS", "*"):
-                    raw(server, "DEL", key)
-            time.sleep(0.01)
-
     with deployment.lock(name="warm-up"):
         pass
     workers = [threading.Thread(target=use, args=(number,)) for number in range(threads)]
     if deployment.lock_type == "RedLock":
-        workers.append(threading.Thread(target=delete))
+        workers.append(threading.Thread(target=keep_deleting, args=(deployment, stop)))
     with ExitStack() as stack:
         monitors = [stack.enter_context(Monitor(server)) for server in deployment.servers]
         for worker in workers:

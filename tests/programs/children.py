@@ -217,6 +217,28 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
         assert lost == []
 
 
+def hold_until_lost(lock: redbolt.Lock, stop: threading.Event) -> int:
+    """Release a held lock when it is lost or ``stop`` is set. Returns how often it was renewed."""
+    lease = lock.lease
+    assert lease is not None
+    while not stop.is_set() and not lease.lost.wait(0.02):
+        pass
+    assert lease.renewal is not None
+    renewed = lease.renewal.renewed
+
+    with contextlib.suppress(redbolt.LockError):
+        lock.release()
+    return renewed
+
+
+def lock_in_the_child(urls: list[str], engine_kind: str) -> bool:
+    for some in (urls, urls[:1]):
+        with lock_on(some, engine_kind, f"child {os.getpid()}", node_timeout=2, renew=True) as lock:
+            assert lock.held
+    redbolt.close()
+    return True
+
+
 def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     """Fork while other threads send requests and while leases that are about to expire are renewed."""
     # Complete all imports before the first fork.
@@ -245,18 +267,8 @@ def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
         lock = lock_on(some, engine_kind, f"kept {number}", 0.09, renew=True, node_timeout=2)
         try:
             while not stop.is_set():
-                if not lock.acquire(blocking_timeout=1):
-                    continue
-                lease = lock.lease
-                assert lease is not None
-                while not stop.is_set() and not lease.lost.wait(0.02):
-                    pass
-                assert lease.renewal is not None
-                counts[number] += lease.renewal.renewed
-                try:
-                    lock.release()
-                except redbolt.LockError:
-                    pass
+                if lock.acquire(blocking_timeout=1):
+                    counts[number] += hold_until_lost(lock, stop)
         except BaseException:
             problems.append(traceback.format_exc())
 
@@ -264,13 +276,7 @@ def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     for thread in threads:
         thread.start()
 
-    def child() -> bool:
-        for some in (urls, urls[:1]):
-            with lock_on(some, engine_kind, f"child {os.getpid()}", node_timeout=2, renew=True) as lock:
-                assert lock.held
-        redbolt.close()
-        return True
-
+    child = functools.partial(lock_in_the_child, urls, engine_kind)
     for i in range(times):
         time.sleep(random.uniform(0, 0.005))
         end = os._exit if i % 10 else sys.exit  # os._exit is faster

@@ -6,6 +6,7 @@ import atexit
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 from tests.programs import main
@@ -30,6 +31,13 @@ def end(urls: list[str], engine_kind: str, how: str) -> None:
     assert held.acquire()
     print("held", flush=True)
     sys.stdin.readline()
+    finish(lock, how)
+
+
+def finish(lock: Callable[..., Any], how: str) -> None:
+    """Do the last thing that the program does. ``lock`` makes a lock of a given name."""
+    import redbolt
+
     if how == "by an atexit handler":
         atexit.register(held.release)
     elif how == "by sys.exit":
@@ -51,20 +59,24 @@ def end(urls: list[str], engine_kind: str, how: str) -> None:
             held.extend(1)
         except redbolt.NodesUnavailable:
             pass
-    elif how == "while daemon threads wait":
-        for i in range(3):
+    elif how.startswith("while daemon threads"):
+        start_daemons(lock, how)
+
+
+def start_daemons(lock: Callable[..., Any], how: str) -> None:
+    """Start threads that wait for the held lock, or that keep taking other locks."""
+
+    def work(name: str) -> None:
+        while True:
+            with lock(name):
+                pass
+
+    for i in range(3):
+        if how == "while daemon threads wait":
             threading.Thread(target=lock("name", 0.001 * i).acquire, daemon=True).start()
-        time.sleep(0.05)
-    elif how == "while daemon threads take locks":
-
-        def work(name: str) -> None:
-            while True:
-                with lock(name):
-                    pass
-
-        for i in range(3):
+        elif how == "while daemon threads take locks":
             threading.Thread(target=work, args=(f"name {i}",), daemon=True).start()
-        time.sleep(0.05)
+    time.sleep(0.05)
 
 
 if __name__ == "__main__":

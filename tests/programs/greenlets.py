@@ -151,6 +151,36 @@ def locks(urls: list[str], **settings: Any) -> dict[str, Callable[[], Any]]:
     }
 
 
+def take_turns(greenlets: Greenlets, first: Any, second: Any) -> list[str]:
+    """Hold ``first``, wait for ``second`` and run a third greenlet. Returns what happened, in order."""
+    said: list[str] = []
+
+    def hold() -> None:
+        with first:
+            said.append("held")
+            while said.count("ran") < 5:
+                time.sleep(0.001)
+            said.append("released")
+
+    def wait() -> None:
+        while not said:
+            time.sleep(0.001)
+        said.append("waits")
+        with second:
+            said.append("held")
+
+    def run() -> None:
+        while "waits" not in said:
+            time.sleep(0.001)
+        for _ in range(5):
+            said.append("ran")
+            time.sleep(0.001)
+
+    for greenlet in [greenlets.spawn(each) for each in (hold, wait, run)]:
+        greenlets.wait(greenlet)
+    return said
+
+
 def waits(library: str, when: str, urls: list[str], forced: str | None) -> dict[str, str]:
     """Two greenlets use one lock. The first one holds it until a third greenlet has run while the second one
     waits.
@@ -167,31 +197,7 @@ def waits(library: str, when: str, urls: list[str], forced: str | None) -> dict[
             greenlets.now(MADE)
         for name, shared in made.items():
             for other in (shared, makers[name]()):
-                said: list[str] = []
-
-                def hold(lock: Any = shared, said: list[str] = said) -> None:
-                    with lock:
-                        said.append("held")
-                        while said.count("ran") < 5:
-                            time.sleep(0.001)
-                        said.append("released")
-
-                def wait(lock: Any = other, said: list[str] = said) -> None:
-                    while not said:
-                        time.sleep(0.001)
-                    said.append("waits")
-                    with lock:
-                        said.append("held")
-
-                def run(said: list[str] = said) -> None:
-                    while "waits" not in said:
-                        time.sleep(0.001)
-                    for _ in range(5):
-                        said.append("ran")
-                        time.sleep(0.001)
-
-                for greenlet in [greenlets.spawn(each) for each in (hold, wait, run)]:
-                    greenlets.wait(greenlet)
+                said = take_turns(greenlets, shared, other)
                 told[f"{name}, {timeout}, {'one object' if other is shared else 'two'}"] = " ".join(said)
     return told
 

@@ -147,6 +147,19 @@ def at_rest() -> tuple[int, int]:
     return counts[-1]
 
 
+def check_tokens_and_release(servers: Servers, kept: list[Lock]) -> list[str]:
+    """Check that the servers have no tokens but those of ``kept``, then release these. Returns the errors."""
+    wrong = []
+    mine = {lock.name for lock in kept}
+    try:
+        eventually(lambda: servers.tokens() <= mine, 0.3)
+    except AssertionError:
+        wrong += [f"{name}: a token is left" for name in servers.tokens() - mine]
+    for lock in kept:
+        let_go(lock)
+    return wrong
+
+
 def interrupt_acquires(
     urls: list[str], engine_kind: str, times: int, span: float, contended: bool
 ) -> dict[str, Any]:
@@ -192,13 +205,8 @@ def interrupt_acquires(
                 wrong.append(f"{name}: it claims what the servers do not have")
         elif returned:
             wrong.append(f"{name}: acquire has returned, but the lock is not held")
-    mine = {lock.name for lock in kept}
-    try:
-        eventually(lambda: servers.tokens() <= mine, 0.3)
-    except AssertionError:
-        wrong += [f"{name}: a token is left" for name in servers.tokens() - mine]
-    for lock in kept:
-        let_go(lock)
+
+    wrong += check_tokens_and_release(servers, kept)
 
     def settled() -> bool:
         now = at_rest()

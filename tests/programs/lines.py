@@ -8,6 +8,7 @@ import random
 import signal
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 import redbolt
@@ -76,6 +77,74 @@ def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
     redbolt.close()
 
 
+class Rivals:
+    """Three threads that hand a lock off to each other until they are stopped."""
+
+    def __init__(self, make_lock: Callable[[], Lock | ReentrantLock]) -> None:
+        self.wrong: list[str] = []
+        self.served = [0] * 3
+        self._make_lock = make_lock
+        self._inside: list[int] = []
+        self._stop = threading.Event()
+        self._threads = [threading.Thread(target=self._use, args=(i,)) for i in range(len(self.served))]
+        for thread in self._threads:
+            thread.start()
+
+    def enter(self, number: int) -> None:
+        """Note that a thread holds the lock, and check that no other does."""
+        self._inside.append(number)
+        if self._inside != [number]:
+            self.wrong.append(f"{self._inside} at once")
+
+    def leave(self, number: int) -> None:
+        self._inside.remove(number)
+
+    def stop(self) -> None:
+        self._stop.set()
+        for thread in self._threads:
+            thread.join()
+
+    def _use(self, number: int) -> None:
+        mine = self._make_lock()
+        try:
+            while not self._stop.is_set():
+                if not mine.acquire(blocking_timeout=5 * SLACK):
+                    self.wrong.append(f"thread {number} was not served within {5 * SLACK} s")
+                    return
+                self.enter(number)
+                self.leave(number)
+                mine.release()
+                self.served[number] += 1
+        except BaseException as error:
+            self.wrong.append(f"thread {number}: {error!r}")
+
+
+def release_what_is_left(lock: Lock | ReentrantLock, call: str, count: int) -> list[str]:
+    """Release the lease that interrupt number ``count`` has left, if any. Returns the errors."""
+    if lock.lease is not None:
+        try:
+            lock.release()
+        except LockNotOwned as error:
+            if call == "acquire":
+                return [f"{count}: {error!r}"]
+    return []
+
+
+def check_nothing_is_left(lock: Lock | ReentrantLock, servers: Servers) -> list[str]:
+    """Check that the queue is empty and that the servers have no token. Returns the errors."""
+    wrong = []
+    queue = lock._wait_queue
+    if queue.waiters:
+        wrong.append(f"{len(queue.waiters)} are left in line")
+    if queue.is_held_here():
+        wrong.append("the line takes the lock for held")
+    try:
+        eventually(lambda: not servers.tokens(), 0.5)
+    except AssertionError:
+        wrong.append(f"left: {sorted(servers.tokens())}")
+    return wrong
+
+
 def interrupted(
     lock_type: str, urls: list[str], engine_kind: str, times: int, span: float, renewed: bool, call: str
 ) -> dict[str, Any]:
@@ -88,30 +157,8 @@ def interrupted(
     servers, bell, strikes = Servers(urls), Bell(), Strikes()
     with lock_on(urls, engine_kind, "warm-up"):
         pass
-    stop = threading.Event()
-    wrong: list[str] = []
-    inside: list[int] = []
-    served = [0] * 3
-
-    def use(number: int) -> None:
-        mine = a_lock(lock_type, urls, engine_kind, renew=renewed)
-        try:
-            while not stop.is_set():
-                if not mine.acquire(blocking_timeout=5 * SLACK):
-                    wrong.append(f"thread {number} was not served within {5 * SLACK} s")
-                    return
-                inside.append(number)
-                if inside != [number]:
-                    wrong.append(f"{inside} at once")
-                inside.remove(number)
-                mine.release()
-                served[number] += 1
-        except BaseException as error:
-            wrong.append(f"thread {number}: {error!r}")
-
-    threads = [threading.Thread(target=use, args=(number,)) for number in range(len(served))]
-    for thread in threads:
-        thread.start()
+    rivals = Rivals(lambda: a_lock(lock_type, urls, engine_kind, renew=renewed))
+    wrong = rivals.wrong
     shot = shots(bell)
     hit = kept = 0
     lock = a_lock(lock_type, urls, engine_kind, renew=renewed)
@@ -140,37 +187,21 @@ def interrupted(
         hit += not returned
         if lock.held:
             kept += 1
-            inside.append(-1)
-            if inside != [-1]:
-                wrong.append(f"{inside} at once")
+            rivals.enter(-1)
             if not lock.owned():
                 wrong.append(f"{count}: it claims what the servers do not have")
-            inside.remove(-1)
+            rivals.leave(-1)
         elif returned and call == "acquire":
             wrong.append(f"{count}: acquire has returned, but the lock is not held")
-        if lock.lease is not None:
-            try:
-                lock.release()
-            except LockNotOwned as error:
-                if call == "acquire":
-                    wrong.append(f"{count}: {error!r}")
+        wrong += release_what_is_left(lock, call, count)
+
     signal.setitimer(signal.ITIMER_REAL, 0)
-    stop.set()
-    for thread in threads:
-        thread.join()
-    queue = lock._wait_queue
-    if queue.waiters:
-        wrong.append(f"{len(queue.waiters)} are left in line")
-    if queue.is_held_here():
-        wrong.append("the line takes the lock for held")
-    try:
-        eventually(lambda: not servers.tokens(), 0.5)
-    except AssertionError:
-        wrong.append(f"left: {sorted(servers.tokens())}")
+    rivals.stop()
+    wrong += check_nothing_is_left(lock, servers)
     redbolt.close()
     bell.close()
     servers.close()
-    return {"hit": hit, "kept": kept, "served": served, "wrong": wrong}
+    return {"hit": hit, "kept": kept, "served": rivals.served, "wrong": wrong}
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import json
 import os
 import sys
 import threading
+from collections.abc import Coroutine
 from typing import Any
 
 import redbolt
@@ -35,6 +36,56 @@ def _new_loop(loop_kind: str) -> asyncio.AbstractEventLoop:
     return asyncio.new_event_loop()
 
 
+async def _leave(callback: bool = False) -> None:
+    if callback:
+        asyncio.get_running_loop().call_soon(sys.exit, 3)
+        await asyncio.sleep(60)
+    sys.exit(3)
+
+
+async def _finish(how: str) -> None:
+    """Do the last thing that the main task does."""
+    if how.startswith("by SIGINT"):
+        await asyncio.sleep(60)
+    elif how == "by sys.exit":
+        sys.exit(3)
+    elif how == "by sys.exit in another task":
+        await asyncio.create_task(_leave())
+    elif how == "by sys.exit in a callback":
+        await _leave(callback=True)
+    elif how == "by an exception":
+        raise KeyError("the program itself")
+    elif how == "by os._exit":
+        os._exit(3)
+    elif how == "after close":
+        await redbolt.asyncio.close()
+    elif how == "after close of all":
+        redbolt.close()
+    elif how == "by a cancellation":
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+        try:
+            await asyncio.sleep(60)
+        except asyncio.CancelledError:
+            task.uncancel()
+
+
+def _run_forever(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, None]) -> None:
+    """Run the loop until it is interrupted, then cancel its tasks and close it."""
+    task = loop.create_task(work)
+    try:
+        loop.run_forever()
+    finally:
+        tasks = {task, *asyncio.all_tasks(loop)}
+        for one in tasks:
+            one.cancel()
+        loop.run_until_complete(asyncio.wait(tasks))
+        for one in tasks:
+            one.cancelled() or one.exception()
+        loop.close()
+
+
 def end(urls: list[str], engine_kind: str, loop_kind: str, how: str) -> None:
     """Hold a lock in one task, wait for it in another, and end the program."""
 
@@ -44,12 +95,6 @@ def end(urls: list[str], engine_kind: str, loop_kind: str, how: str) -> None:
 
     async def wait() -> None:
         await lock(urls, engine_kind).acquire()
-
-    async def leave(callback: bool = False) -> None:
-        if callback:
-            asyncio.get_running_loop().call_soon(sys.exit, 3)
-            await asyncio.sleep(60)
-        sys.exit(3)
 
     async def work() -> None:
         asyncio.get_running_loop().slow_callback_duration = 3600.0  # the machine may be slow
@@ -62,49 +107,16 @@ def end(urls: list[str], engine_kind: str, loop_kind: str, how: str) -> None:
             await asyncio.sleep(0.001)
         await asyncio.sleep(0.01)
         _say("held")
-        if how.startswith("by SIGINT"):
-            await asyncio.sleep(60)
-        elif how == "by sys.exit":
-            sys.exit(3)
-        elif how == "by sys.exit in another task":
-            await asyncio.create_task(leave())
-        elif how == "by sys.exit in a callback":
-            await leave(callback=True)
-        elif how == "by an exception":
-            raise KeyError("the program itself")
-        elif how == "by os._exit":
-            os._exit(3)
-        elif how == "after close":
-            await redbolt.asyncio.close()
-        elif how == "after close of all":
-            redbolt.close()
-        elif how == "by a cancellation":
-            task = asyncio.current_task()
-            assert task is not None
-            task.cancel()
-            try:
-                await asyncio.sleep(60)
-            except asyncio.CancelledError:
-                task.uncancel()
-        elif how == "with tasks that are left":
+        if how == "with tasks that are left":
             for task in tasks:
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
             left.extend(tasks)
+        else:
+            await _finish(how)
 
     left: list[Any] = []
     if how == "by SIGINT in run_forever":
-        loop = _new_loop(loop_kind)
-        task = loop.create_task(work())
-        try:
-            loop.run_forever()
-        finally:
-            tasks = {task, *asyncio.all_tasks(loop)}
-            for one in tasks:
-                one.cancel()
-            loop.run_until_complete(asyncio.wait(tasks))
-            for one in tasks:
-                one.cancelled() or one.exception()
-            loop.close()
+        _run_forever(_new_loop(loop_kind), work())
     elif how == "with tasks that are left":
         loop = _new_loop(loop_kind)
         loop.run_until_complete(work())

@@ -52,6 +52,19 @@ def work(lock_type: str, urls: list[str], engine_kind: str, waiting: str | None 
     waiting.join()
 
 
+def check_next_acquire(lock: Lock, i: int) -> list[str]:
+    """Check that a free lock is acquired promptly after interrupt number ``i``. Returns the errors."""
+    wrong = []
+    started = time.monotonic()
+    if not lock.acquire(blocking_timeout=5 * SLACK):
+        wrong.append(f"{i}: the next acquire failed")
+    else:
+        if (took := time.monotonic() - started) > 1 * SLACK:
+            wrong.append(f"{i}: the next acquire took {took:.3f} s")
+        lock.release()
+    return wrong
+
+
 def interrupted(urls: list[str], engine_kind: str, times: int, span: float) -> dict[str, Any]:
     """Interrupt so many acquires while another client holds the lock and releases it at about that time."""
     faulthandler.dump_traceback_later(60 * SLACK, exit=True)
@@ -98,13 +111,7 @@ def interrupted(urls: list[str], engine_kind: str, times: int, span: float) -> d
         except AssertionError:
             wrong.append(f"{i}: a token is left")
         servers.free("name")
-        started = time.monotonic()
-        if not lock.acquire(blocking_timeout=5 * SLACK):
-            wrong.append(f"{i}: the next acquire failed")
-        else:
-            if (took := time.monotonic() - started) > 1 * SLACK:
-                wrong.append(f"{i}: the next acquire took {took:.3f} s")
-            lock.release()
+        wrong += check_next_acquire(lock, i)
     redbolt.close()
     bell.close()
     releaser.close()

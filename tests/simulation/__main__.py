@@ -11,9 +11,10 @@ import os
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from . import (
     MUTANTS,
@@ -41,25 +42,29 @@ class Result(NamedTuple):
     seen: Counter[str]
 
 
+def scenes_for(mutant: str | None) -> list[Callable[..., Any]]:
+    """Return the scene that can find the mutant, or all scenes if there is no mutant."""
+    if mutant is None:
+        return [play, play_late_undos, play_transactions, play_hot_lock, play_turns, play_blocked_loop]
+    if mutant in TURN_MUTANTS:
+        return [play_turns]
+    if mutant in BLOCKED_LOOP_MUTANTS:
+        return [play_blocked_loop]
+    if mutant in QUEUE_MUTANTS:
+        return [play_hot_lock]
+    if mutant in LATE_UNDO_MUTANTS:
+        return [play_late_undos]
+    return [play_transactions if mutant in TRANSACTION_MUTANTS else play]
+
+
 def one(seed: int, events: int, mutant: str | None) -> Result:
     """Play one seed: locks, late undos, transactions, a hot lock, turns, and a blocked loop. Only one can
     find a mutant.
     """
-    scenes = [play, play_late_undos, play_transactions, play_hot_lock, play_turns, play_blocked_loop]
-    if mutant in TURN_MUTANTS:
-        scenes = [play_turns]
-    elif mutant in BLOCKED_LOOP_MUTANTS:
-        scenes = [play_blocked_loop]
-    elif mutant in QUEUE_MUTANTS:
-        scenes = [play_hot_lock]
-    elif mutant in LATE_UNDO_MUTANTS:
-        scenes = [play_late_undos]
-    elif mutant is not None:
-        scenes = [play_transactions if mutant in TRANSACTION_MUTANTS else play]
     result = Result(seed, [], 0, Counter())
     if mutant in _found_mutants:  # what a failed run leaves behind would disturb further ones
         return result
-    for scene in scenes:
+    for scene in scenes_for(mutant):
         try:
             outcome = scene(seed, events, mutant)
         except Violation as violation:

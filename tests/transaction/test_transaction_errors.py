@@ -130,6 +130,20 @@ async def test_wrong_arguments(data: Data) -> None:
     assert data.ask("DBSIZE") <= 1
 
 
+def too_long(tx: Any) -> None:
+    tx["big"] = "z" * (MOST - 2)
+
+
+def too_many(tx: Any) -> None:
+    for i in range(1001):
+        tx[f"key {i}"] = 1
+
+
+def too_many_commands(tx: Any) -> None:
+    for _ in range(20_000):
+        tx.run("APPEND", "big", "z")
+
+
 @pytest.mark.slow
 @in_both
 async def test_the_limits(data: Data) -> None:
@@ -149,17 +163,6 @@ async def test_the_limits(data: Data) -> None:
         for _ in range(3):
             tx["big"] = "y" * (MOST - 3)  # counts once
     assert data.ask("GETRANGE", "big", 0, 0) == b"y"
-
-    def too_long(tx: Any) -> None:
-        tx["big"] = "z" * (MOST - 2)
-
-    def too_many(tx: Any) -> None:
-        for i in range(1001):
-            tx[f"key {i}"] = 1
-
-    def too_many_commands(tx: Any) -> None:
-        for _ in range(20_000):
-            tx.run("APPEND", "big", "z")
 
     cases: list[Callable[[Any], None]] = [too_long, too_many, too_many_commands]
     for case in cases:

@@ -113,6 +113,13 @@ def data_of(name: str) -> str:
     return f"{name}'s data"
 
 
+def places_once(use: Callable[[], None]) -> list[Instruction]:
+    """Run ``use`` once, and return the places where it can be interrupted."""
+    with Interrupt() as nowhere:
+        use()
+    return [place for place in nowhere.seen if "_pure" not in place[0].co_filename and not first(place)]
+
+
 @pytest.mark.slow
 def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> None:
     """One transaction is ahead of the interrupted one, and two are behind it."""
@@ -157,11 +164,6 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
         for other in together(name, traced):
             other.result()
         return seen
-
-    def places_once(use: Callable[[], None]) -> list[Instruction]:
-        with Interrupt() as nowhere:
-            use()
-        return [place for place in nowhere.seen if "_pure" not in place[0].co_filename and not first(place)]
 
     all_places("zero")
     stops = 0

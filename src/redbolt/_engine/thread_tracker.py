@@ -69,7 +69,9 @@ class ThreadTracker:
                 self._start()
             self._sound = False
             connections, dues, inbox = self._connections, self._dues, self._inbox
-            while True:
+
+            is_over = False
+            while not is_over:
                 now = clock._gettime_ns(clock._CLOCK_ID) + clock._offset_ns  # `now_ns` without a Python call
                 if dues and min(dues) <= now:
                     dues.clear()
@@ -90,13 +92,14 @@ class ThreadTracker:
                         connections.read(index)
                 if self._flush_is_due:
                     self._flush()
-                if inbox or self._woken or now >= until_ns:
-                    break
+                is_over = bool(inbox) or self._woken or now >= until_ns
+
             if self._woken and not ready:  # if the program has closed the pipe, only the slice has ended
                 self._open_pipe()
             found = inbox.copy()
             inbox.clear()
-            self._woken, self._sound = False, True
+            self._woken = False
+            self._sound = True
             return found
         finally:
             self._busy = False

@@ -87,16 +87,7 @@ def guarded(
         succeeded: called with the lock when the function has returned, or has ended the program without an
             error, before the lock is released.
     """
-    name_of = name_maker(name, function)
-
-    def lock_for(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        try:
-            named = name_of(args, kwargs)
-        except TypeError:
-            call_signature(function).bind(*args, **kwargs)
-            raise
-        warn_if_in_transaction()
-        return make_lock(named)
+    lock_for = _lock_maker(function, name, make_lock)
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -139,6 +130,24 @@ def guarded(
     if isinstance(function, staticmethod):
         return staticmethod(call)
     return call_async if inspect.iscoroutinefunction(function) else call  # type: ignore[return-value]
+
+
+def _lock_maker(
+    function: Callable[..., Any], name: LockName, make_lock: Callable[[str | bytes], T]
+) -> Callable[[tuple[Any, ...], dict[str, Any]], T]:
+    """Return a function that makes the lock for the arguments of one call."""
+    name_of = name_maker(name, function)
+
+    def lock_for(args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
+        try:
+            named = name_of(args, kwargs)
+        except TypeError:
+            call_signature(function).bind(*args, **kwargs)
+            raise
+        warn_if_in_transaction()
+        return make_lock(named)
+
+    return lock_for
 
 
 def run_plain(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -380,21 +380,30 @@ class Connection(Opening):
         Afterwards the state may be DEAD or BROKEN.
         """
         self.busy = True
-        self._receive(current)
-        self.busy = False
-
-    def _receive(self, current: Request | None) -> None:
         size = _LONG_READ if self.reader.skips or self.backlog > self.full_backlog else _READ
         try:
             data = self.sock.recv(size)  # type: ignore[union-attr]
         except (BlockingIOError, InterruptedError):
-            return
+            pass
         except OSError as error:
             self.end(reason(error))
-            return
-        if not data:
-            self.end("the server closed the connection")
-            return
+        else:
+            if not data:
+                self.end("the server closed the connection")
+            elif self._take_replies(data, current):
+                unanswered = self.unanswered
+                if not unanswered:
+                    self.backlog = 0  # another thread may have added to it at the same time
+                    if self.run is not None:
+                        self.run.seen_ns = max(self.run.seen_ns, self.fresh_until_ns - IDLE_NS)
+                if self.reader.fault is not None:
+                    self.end(self.reader.fault, BROKEN)
+                elif unanswered and isinstance(unanswered[0][0], Companion):
+                    self.reader.skip_long_value()
+        self.busy = False
+
+    def _take_replies(self, data: bytes, current: Request | None) -> bool:
+        """Match the replies in ``data`` with their commands. Return False if one has ended the connection."""
         node, unanswered = self.node, self.unanswered
         for reply in self.reader.feed(data):
             if reply[0] >= PUSH:
@@ -402,7 +411,8 @@ class Connection(Opening):
                 continue
             if not unanswered:  # a server without free connections sends an error before it closes
                 self.end(self._unasked(reply), BROKEN)
-                return
+                return False
+
             request, variant, size = unanswered[0]
             prepared = request.command
             answer = prepared.answers.get(reply) or self._rare(request, variant, reply, current)
@@ -414,37 +424,42 @@ class Connection(Opening):
                 if node.failed_undos and prepared.deletes and answer[0] == YES:
                     node.cancel_repeat(request.pending_undo())
                 if request is current or request.kept:
-                    if request.begun_ns < self.grants_ns and prepared.begins and answer[0] == YES:
-                        answer = _TOO_YOUNG
-                    request.count_vote(node.index, answer)
+                    too_young = request.begun_ns < self.grants_ns and prepared.begins and answer[0] == YES
+                    request.count_vote(node.index, _TOO_YOUNG if too_young else answer)
             elif self.state == BROKEN:
-                return
+                return False
+
             unanswered.popleft()
             self.backlog -= size
             if self.state == READY:
                 self.has_replied = True
-                if node.unresponsive:
-                    node.unresponsive = False
-                if node.unconfirmed:
-                    node.is_there()
-            elif not unanswered and self.state == HANDSHAKE:
-                node.is_there()
-                if self.wrong:
-                    self.end(self.cause, BROKEN)
-                    return
-                with self.lock:
-                    self._be_ready()
-                if self.wanted:
-                    self.wanted = False
-                    self.conn_set.notify(contract.NODE_READY, node.index)
-        if not unanswered:
-            self.backlog = 0  # another thread may have added to it at the same time
-            if self.run is not None:
-                self.run.seen_ns = max(self.run.seen_ns, self.fresh_until_ns - IDLE_NS)
-        if self.reader.fault is not None:
-            self.end(self.reader.fault, BROKEN)
-        elif unanswered and isinstance(unanswered[0][0], Companion):
-            self.reader.skip_long_value()
+                if node.unresponsive or node.unconfirmed:
+                    self._note_node_is_back()
+            elif not unanswered and self.state == HANDSHAKE and not self._finish_handshake():
+                return False
+        return True
+
+    def _note_node_is_back(self) -> None:
+        """A node that was in doubt has replied."""
+        node = self.node
+        if node.unresponsive:
+            node.unresponsive = False
+        if node.unconfirmed:
+            node.is_there()
+
+    def _finish_handshake(self) -> bool:
+        """Become ready after the handshake's last reply. Return False if it is the wrong server (BROKEN)."""
+        self.node.is_there()
+        if self.wrong:
+            self.end(self.cause, BROKEN)
+            return False
+
+        with self.lock:
+            self._be_ready()
+        if self.wanted:
+            self.wanted = False
+            self.conn_set.notify(contract.NODE_READY, self.node.index)
+        return True
 
     def _take_push(self, push: Reply) -> None:
         """Process a push: report a notification, or remove the pending reply of a subscription."""
@@ -483,27 +498,14 @@ class Connection(Opening):
             return None
         if handshake.take_reply(self, request, reply):
             return None
+
         kind, value = reply
         prepared = request.command
         if kind == ERROR:
             assert isinstance(value, bytes)
-            meaning = meaning_of(value)
-            if meaning == Meaning.OTHER_SERVER and self._is_wrong(request, value, current):
+            if not self._take_error(request, variant, value, current):
                 return None
-            if request is current or request.kept:
-                if rejects(value):
-                    request.rejected |= 1 << self.node.index
-                elif meaning in (Meaning.UNKNOWN, Meaning.PASSING):
-                    request.doubted |= 1 << self.node.index
-            answered = bool(prepared.proofs[variant] & self.node.proven)
-            if variant < prepared.last and wants_next_variant(meaning, answered):
-                self._fall_back(request, variant, meaning, current)
-                return None
-            if isinstance(request, Subscription) and passes(meaning):
-                self.end(text_of(value), BROKEN)
-                return None
-            if prepared.deletes:
-                self._after_failed_delete(request, value, current)
+
         answer = decode(prepared.decoder, reply, request.token)
         if answer is None or (isinstance(request, Subscription) and kind != ERROR):
             self.end("a reply that does not belong to the command", BROKEN)
@@ -511,6 +513,29 @@ class Connection(Opening):
         if isinstance(request, (TtlQuery, Subscription)):
             self._notify(request, reply)
         return answer
+
+    def _take_error(self, request: Request, variant: int, error: bytes, current: Request | None) -> bool:
+        """Act on an error reply. Return whether it counts as the command's answer."""
+        meaning = meaning_of(error)
+        if meaning == Meaning.OTHER_SERVER and self._is_wrong(request, error, current):
+            return False
+        if request is current or request.kept:
+            if rejects(error):
+                request.rejected |= 1 << self.node.index
+            elif meaning in (Meaning.UNKNOWN, Meaning.PASSING):
+                request.doubted |= 1 << self.node.index
+
+        prepared = request.command
+        answered = bool(prepared.proofs[variant] & self.node.proven)
+        if variant < prepared.last and wants_next_variant(meaning, answered):
+            self._fall_back(request, variant, meaning, current)
+            return False
+        if isinstance(request, Subscription) and passes(meaning):
+            self.end(text_of(error), BROKEN)
+            return False
+        if prepared.deletes:
+            self._after_failed_delete(request, error, current)
+        return True
 
     def _after_failed_delete(self, request: Request, error: bytes, current: Request | None) -> None:
         """Have the agent repeat a delete that was answered with an error, if it may succeed later."""

@@ -171,6 +171,23 @@ def run(scenario: str, **arguments: Any) -> Any:
     return json.loads(ran.stdout)
 
 
+def check_and_release(lock: ReentrantLock, before: int, number: int) -> list[str]:
+    """Release a lock that had ``before`` holds before an interrupted call. Returns the errors."""
+    wrong = []
+    count = lock.hold_count
+    if count > before + 1 or (count and not lock.owned()):
+        wrong.append(f"{number}: it claims {count} holds")
+    try:
+        for _ in range(max(1, count)):
+            lock.release()
+    except LockNotOwned as problem:
+        if type(problem) is not LockNotOwned or count:
+            wrong.append(f"{number}: {problem!r}")
+    if lock.held or lock.lease is not None:
+        wrong.append(f"{number}: still claimed")
+    return wrong
+
+
 def interrupt_anything(url: str, engine_kind: str, times: int, span: float) -> dict[str, Any]:
     """Interrupt calls at random moments. Returns the errors, and how many interrupts came during a call."""
 
@@ -205,17 +222,7 @@ def interrupt_anything(url: str, engine_kind: str, times: int, span: float) -> d
         except KeyboardInterrupt:
             signal.setitimer(signal.ITIMER_REAL, 0)
         inside += begun and not returned
-        count = lock.hold_count
-        if count > before + 1 or (count and not lock.owned()):
-            wrong.append(f"{number}: it claims {count} holds")
-        try:
-            for _ in range(max(1, count)):
-                lock.release()
-        except LockNotOwned as problem:
-            if type(problem) is not LockNotOwned or count:
-                wrong.append(f"{number}: {problem!r}")
-        if lock.held or lock.lease is not None:
-            wrong.append(f"{number}: still claimed")
+        wrong += check_and_release(lock, before, number)
     try:
         eventually(lambda: [key for key in raw(url, "KEYS", "*") if key.startswith(b"name")] == [], 2)
     except AssertionError as problem:
