@@ -80,6 +80,6 @@ class CountDownLatch(CounterBase):
             ValueError, TypeError: the timeout is not valid; nothing was sent.
         """
         lock = self._lock
-        engine, options = lock._lock_engine, lock._acquire_options(None, None, timeout, None, {})
-        steps = wait_until_open(lock, engine, options)
-        return run(steps, engine)
+        engine = lock._lock_engine
+        options = lock._acquire_options(None, None, timeout, None, {})
+        return run(wait_until_open(lock, engine, options), engine)

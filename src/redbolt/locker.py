@@ -40,6 +40,7 @@ _TRIES = _Default(3)
 
 
 def token_of(votes: Votes | None) -> str | None:
+    """The result of `Locker.acquire` for the votes that have granted the lock, or for None."""
     return None if votes is None else votes.token.decode()
 
 
@@ -59,10 +60,9 @@ class Keys:
         restart_grace: Seconds | None = None,
     ) -> None:
         if isinstance(client, Connected):
-            prefix, client = (
-                prefix_for(client, prefix),
-                client._nodes if client._nodes[1:] else client._nodes[0],
-            )
+            prefix = prefix_for(client, prefix)
+            client = client._nodes if len(client._nodes) > 1 else client._nodes[0]
+
         if (several := several_servers(client)) is not None:
             nodes = as_nodes(several, self._blocks_threads)
             limit: float = REDLOCK_LIMIT
@@ -70,11 +70,15 @@ class Keys:
             nodes = (as_node(cast(NodeLike, client), self._blocks_threads),)
             limit = node_limit(nodes[0])
         node_timeout_ns = check_node_timeout(limit if node_timeout is None else node_timeout, nodes)
+
+        # The arguments are kept for pickling.
         self._prefix = prefix
         self._given = nodes[0] if several is None else nodes, node_timeout, engine, restart_grace
-        key_bytes(prefix, "key")
+
+        key_bytes(prefix, "key")  # raises if the prefix is invalid
         spec = LockSpec(b"", 0, check_quorum(None, len(nodes)), 0, node_timeout_ns, errors=errors_for(nodes))
         self._by_key = ByKey(spec, DRIFT_FACTOR, prefix, with_own_names(nodes))
+
         if restart_grace is not None:
             nodes = with_grace(nodes, seconds(restart_grace, "restart_grace"))
         self._lock_engine, self.engine_choice = chosen(nodes, engine)
@@ -191,5 +195,6 @@ class Locker(Keys):
             NodesUnavailable, SetupError: no quorum of nodes replied.
             ValueError, TypeError: an argument is invalid; no command was sent.
         """
-        engine, length_ms = self._lock_engine, lease_ms(seconds, DRIFT_FACTOR, "seconds")
+        engine = self._lock_engine
+        length_ms = lease_ms(seconds, DRIFT_FACTOR, "seconds")
         return run(self._by_key.extend(engine, key, token, length_ms), engine)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self
 
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
-from redbolt._holders.blocks import anchor_of_block, forget_block
+from redbolt._holders.blocks import Block, anchor_of_block, forget_block
 from redbolt._holders.calls import make_calls
 from redbolt._holders.multi_blocks import end_blocks
 from redbolt._lock.multi import MultiBase, release_at_once, take_at_once
@@ -44,7 +45,7 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
     __slots__ = ()
 
     _member_type = SyncLock
-    _run_steps = staticmethod(run)
+    _drive_operation: Callable[..., Any] = staticmethod(run)
 
     def acquire(self, blocking: bool | None = None, blocking_timeout: Seconds | None = None) -> bool:
         """Acquire all locks, or none.
@@ -67,15 +68,21 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             raise
 
     def _take_lock(self, leases: list[Lease], limits: tuple[bool, float | None]) -> bool:
-        locks, engine = self.locks, self.locks[0]._lock_engine
-        return run(take_at_once(locks, engine, leases[0]._caller, leases), engine) or make_calls(
-            self._acquire_calls(
-                leases[0]._caller,
-                limits,
-                acquire=lambda index, blocking, left: locks[index].acquire(None, blocking, left),
-                release=lambda index: locks[index].release(),
-            )
+        """Acquire all locks by one command if that is possible, else one after the other."""
+        locks = self.locks
+        engine = locks[0]._lock_engine
+        caller = leases[0]._caller
+        if run(take_at_once(locks, engine, caller, leases), engine):
+            return True
+
+        calls = self._acquire_calls(
+            caller,
+            limits,
+            acquire=lambda index, blocking, left: locks[index].acquire(None, blocking, left),
+            release=lambda index: locks[index].release(),
         )
+        acquired: bool = make_calls(calls)
+        return acquired
 
     def _undo_acquire(self, leases: list[Lease]) -> None:
         """Give up what the caller has acquired since these leases were new, after an interrupt."""
@@ -89,7 +96,8 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             LockNotOwned, LockLost, ReleaseUnconfirmed: as by `Lock.release`, for the first lock with a
                 problem. The others are released.
         """
-        locks, engine = self.locks, self.locks[0]._lock_engine
+        locks = self.locks
+        engine = locks[0]._lock_engine
         caller = locks[0]._lock_steps.calling_thread()
         if not run(release_at_once(locks, engine, caller), engine):
             make_calls(self._release_calls(caller, lambda index: locks[index].release()))
@@ -112,24 +120,26 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
         """Ask the servers whether one of the locks is held, so that an attempt to acquire all would fail."""
         return any(lock.locked() for lock in self.locks)
 
-    def _acquire_or_raise(self, *limits: Any) -> None:
-        if not self.acquire(*limits):
+    def _acquire_or_raise(self, blocking: bool | None = None, timeout: float | None = None) -> None:
+        if not self.acquire(blocking, timeout):
             raise self._timeout_error()
 
     def __enter__(self) -> Self:
-        blocks, leases = [], []
+        blocks: list[Block[Lease]] = []
+        leases: list[Lease] = []
         for lock in self.locks:
             block, lease = lock._lock_steps.new_block(lock)
             blocks.append(block)
             leases.append(lease)
+
         try:
-            is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
-            if not (
-                self._take_lock(leases, (self.blocking, self.blocking_timeout))
-                if is_original
-                else self.acquire()
-            ):
+            if getattr(self.acquire, "__func__", None) is _ACQUIRE:
+                acquired = self._take_lock(leases, (self.blocking, self.blocking_timeout))
+            else:  # a subclass or a mock has replaced it
+                acquired = self.acquire()
+            if not acquired:
                 raise self._timeout_error()
+
             for lock, block, lease in zip(self.locks, blocks, leases, strict=True):
                 lock._lock_steps.begin_block(lock, block, lease)
             return self
@@ -142,16 +152,9 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        make_calls(
-            end_blocks(
-                anchor_of_block(),
-                self.locks,
-                self.locks[0]._lock_steps.calling_thread(),
-                error,
-                self.release,
-                SyncLock._end_block,
-            )
-        )
+        anchor = anchor_of_block()
+        caller = self.locks[0]._lock_steps.calling_thread()
+        make_calls(end_blocks(anchor, self.locks, caller, error, self.release, SyncLock._end_block))
 
 
 _ACQUIRE = MultiLock.acquire

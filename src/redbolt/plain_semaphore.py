@@ -42,7 +42,8 @@ class PlainSemaphore(CounterBase):
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
             ValueError, TypeError: ``permits`` must be at least 1; nothing was sent.
         """
-        lock, engine = self._lock, self._lock._lock_engine
+        lock = self._lock
+        engine = lock._lock_engine
         return run(set_permits(lock, engine, permits), engine)
 
     def acquire(
@@ -59,7 +60,8 @@ class PlainSemaphore(CounterBase):
                 as soon as the node can be reached, if that is within 30 seconds.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        lock, engine = self._lock, self._lock._lock_engine
+        lock = self._lock
+        engine = lock._lock_engine
         options = lock._acquire_options(None, blocking, blocking_timeout, None, {})
         return run(take_permits(lock, engine, options, count), engine)
 
@@ -71,7 +73,8 @@ class PlainSemaphore(CounterBase):
                 known whether the permits were returned.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
-        lock, engine = self._lock, self._lock._lock_engine
+        lock = self._lock
+        engine = lock._lock_engine
         return run(add_permits(lock, engine, count), engine)
 
     def available(self) -> int:
@@ -80,7 +83,8 @@ class PlainSemaphore(CounterBase):
         Raises:
             NodesUnavailable, SetupError: the node did not reply, or the key is of another type.
         """
-        lock, engine = self._lock, self._lock._lock_engine
+        lock = self._lock
+        engine = lock._lock_engine
         return run(read_permits(lock, engine), engine)
 
     def __enter__(self) -> Self:

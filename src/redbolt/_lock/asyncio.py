@@ -112,7 +112,8 @@ class AsyncLock(LockBase, AsyncTransactions):
         token: str | bytes | None = None,
         **unknown: Unpack[NoOptions],
     ) -> bool:
-        (caller, engine), options = awaiting(self, task), None
+        caller, engine = awaiting(self, task)
+        options = None
         if (
             blocking is not None
             or blocking_timeout is not None
@@ -121,6 +122,7 @@ class AsyncLock(LockBase, AsyncTransactions):
             or unknown
         ):
             options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
+
         lease = self._lock_steps.new_lease(self, caller)
         try:
             return await take(self, engine, lease, options)
@@ -161,13 +163,13 @@ class AsyncLock(LockBase, AsyncTransactions):
         caller, engine = awaiting(self, task)
         await give(self, engine, lease_of_caller(self, caller))
 
-    def _run_operation(self, steps: Callable[..., Operation[T]], *arguments: Any) -> Coroutine[Any, Any, T]:
+    def _run_operation(self, begin: Callable[..., Operation[T]], *arguments: Any) -> Coroutine[Any, Any, T]:
         """Run an operation for the calling task."""
-        return self._await_operation(running_task(), steps, *arguments)
+        return self._await_operation(running_task(), begin, *arguments)
 
-    async def _await_operation(self, task: object, steps: Callable[..., Operation[T]], *arguments: Any) -> T:
+    async def _await_operation(self, task: object, begin: Callable[..., Operation[T]], *arguments: Any) -> T:
         caller, engine = awaiting(self, task)
-        return await run_async(steps(self, engine, caller, *arguments), engine)
+        return await run_async(begin(self, engine, caller, *arguments), engine)
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> Coroutine[Any, Any, bool]:
         """Extend the lease; to be awaited.
@@ -248,8 +250,10 @@ class AsyncLock(LockBase, AsyncTransactions):
         caller, engine = awaiting(self)
         block, lease = self._lock_steps.new_block(self, caller)
         is_original = getattr(self.acquire, "__func__", None) is _ACQUIRE
+
         try:
-            if not await (take(self, engine, lease) if is_original else _result(self.acquire())):
+            acquiring = take(self, engine, lease) if is_original else _result(self.acquire())
+            if not await acquiring:
                 self._refused_by_mock(self.acquire)
                 await run_async(raise_timeout(self, engine), engine)
             self._lock_steps.begin_block(self, block, lease)
@@ -264,9 +268,10 @@ class AsyncLock(LockBase, AsyncTransactions):
     ) -> None:
         task, engine = task_and_engine(self._lock_engine)
         block = self._lock_steps.end_usual_block(self, caller_of(task))
-        if block is None:
+        if block is None:  # not the usual case of one block with a valid lease
             await self._exit_block(anchor_of_block(), error)
             return
+
         try:
             is_original = getattr(self.release, "__func__", None) is _RELEASE
             await (give(self, engine, block.lease) if is_original else self._end_block(block))
@@ -282,6 +287,7 @@ class AsyncLock(LockBase, AsyncTransactions):
                 if block.lease is not None:
                     block.lease.abandon()
             return
+
         caller = self._current_caller()
         try:
             await self._end_block(find_block(self, anchor, caller, lease_of(self, caller) is not None))
@@ -300,13 +306,15 @@ class AsyncLock(LockBase, AsyncTransactions):
         block = block_of_destroyed_task(self, anchor)
         return block is None or block.caller is not caller_of(task)
 
-    async def _end_block(self, block: Block | None) -> None:
-        """See `_end_calls`."""
+    async def _end_block(self, block: Block[Lease] | None) -> None:
+        """End a block and release its lease; see `_end_calls`."""
         give_lease = partial(give, self, loop_engine(self._lock_engine))
         await await_calls(self._end_calls(block, lambda: _result(self.release()), give_lease))
 
 
-_ACQUIRE, _RELEASE = AsyncLock.acquire, AsyncLock.release
+# An ``async with`` block calls these methods only if a subclass or a mock has replaced them.
+_ACQUIRE = AsyncLock.acquire
+_RELEASE = AsyncLock.release
 
 
 def _closes_coroutine(error: GeneratorExit) -> bool:

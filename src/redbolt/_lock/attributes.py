@@ -19,7 +19,7 @@ COMPAT: Final = "redbolt.compat.redis_py has locks that do as redis-py's in ever
 _LEASE: Final = "the length of the lease is timeout=, in seconds"
 _WAITING: Final = "how long it waits is blocking_timeout=, in seconds"
 _TRIES: Final = "tries are retry=redbolt.Retry(count=..., delay=...)"
-_ELSEWHERE: Final = {
+_HINTS: Final = {
     **dict.fromkeys(("ttl", "ttl_ms", "expire", "expires", "expiry", "expiration", "ex", "px"), _LEASE),
     **dict.fromkeys(("lease", "lease_time", "lock_timeout", "duration"), _LEASE),
     **dict.fromkeys(("wait", "wait_time", "wait_timeout", "acquire_timeout", "max_wait"), _WAITING),
@@ -40,7 +40,7 @@ _CHANGEABLE: Final = frozenset(("blocking", "blocking_timeout", "raise_on_releas
 def unexpected(call: str, names: Iterable[str]) -> TypeError:
     """The error for arguments that a function does not have."""
     name = next(iter(names))
-    hint = _ELSEWHERE.get(name)
+    hint = _HINTS.get(name)
     if call.endswith("acquire()"):
         if name == "timeout":
             hint = _WAITING
@@ -66,11 +66,13 @@ def set_attribute(lock: _Configurable, name: str, value: object) -> None:
     if name[:1] == "_":
         object.__setattr__(lock, name, value)
         return
+
     kind = type(lock)
     if name in ("lua_release", "lua_extend", "lua_reacquire") and kind.__module__.startswith("redbolt."):
         raise AttributeError(f"a {kind.__name__} has no attribute {name!r}, and would ignore it; {COMPAT}")
     if name in _FIXED and "_lock_engine" in vars(lock) and value != getattr(lock, name):
         raise AttributeError(f"{name} of a {kind.__name__} cannot be changed: create another lock")
+
     if name in _CHANGEABLE and hasattr(lock, "_lock_engine"):  # else a derived class prepares its arguments
         value = _checked(lock, name, value)
     object.__setattr__(lock, name, value)
@@ -112,6 +114,7 @@ def reduced(lock: _Configurable) -> tuple[Any, ...]:
     """
     if is_held_by_anybody(lock):
         raise TypeError(f"{lock!r} is held, and a copy would not be: release it first, or create a new lock")
+
     given = lock._init_arguments()
     ours = vars(remade(type(lock), given, {})).keys() | {"_own_queue"}
     changed = {name: value for name, value in vars(lock).items() if name not in ours or name in _CHANGEABLE}

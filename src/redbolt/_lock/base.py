@@ -65,6 +65,13 @@ def with_prefix_of(client: Connected, options: tuple[Any, ...]) -> tuple[Any, ..
     return *options[:_PREFIX], prefix_for(client, options[_PREFIX]), *options[_PREFIX + 1 :]
 
 
+def _steps_for(profile: Profile, layout: type[Layout]) -> LockSteps:
+    """The steps for the engine of a profile. Here mypy checks that the Python module fulfils the protocol."""
+    if profile.engine_kind == "native":
+        return native.steps_for(profile, layout)
+    return steps
+
+
 class LockBase(ABC):
     """A lock with a lease, on one server unless the constructor of a derived class accepts several."""
 
@@ -91,7 +98,7 @@ class LockBase(ABC):
     _lease_terms: Terms
     _is_per_caller: bool
     _own_leases: dict[int, Lease]
-    _open_blocks: list[Block]
+    _open_blocks: list[Block[Lease]]
     _reentry_name: Name | None = None
     _own_queue: Queue | None = None
     _on_lost: OnLost | None = None
@@ -133,12 +140,17 @@ class LockBase(ABC):
             max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
             replica_timeout, replica_fsync,
         )  # fmt: skip
+
+        # The native constructor sets up a lock whose nodes and options it has seen before.
         if engine == "pure" or not native.set_up_known(known, self, (client,), name, options):
             if isinstance(client, Connected):
-                client, options = one_server(client), with_prefix_of(client, options)
+                connected = client
+                client = one_server(connected)
+                options = with_prefix_of(connected, options)
             nodes = (as_node(client, self._blocks_threads),)  # only Python can read a cluster client
             if engine == "pure" or not native.set_up_known(known, self, nodes, name, options):
                 self._set_up(nodes, name, options)
+
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)
 
@@ -148,38 +160,43 @@ class LockBase(ABC):
         """Check the arguments of the constructor and set up the lock. Sends nothing."""
         key = self._key_of(options[_PREFIX], name)
         profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
+
         attributes = vars(self)
         if "_lock_profile" in attributes:  # the constructor runs again
             attributes.update(_own_queue=None, _on_lost=None)
         attributes.update(profile.attributes, _lock_profile=profile, name=name, _server_key=key)
         attributes.update(_own_leases={}, _open_blocks=[])
+
         if profile.needs_name:
             self._apply_name()
         if redirects:
             redirect(self)
 
     def _key_of(self, prefix: str | bytes, name: Any) -> bytes:
+        """The key on the servers. ``name`` is what the user has passed, and is checked here."""
         return key_bytes(prefix, name)
 
     @classmethod
     def _new_profile(cls, nodes: tuple[Node, ...], options: tuple[Any, ...], key: bytes) -> Profile:
         given = dict(zip(cls._option_names, options, strict=True))
         profile = Profile(cls._layout_type, nodes, given, key)
-        is_native = profile.engine_kind == "native"
-        profile.attributes["_lock_steps"] = (
-            native.steps_for(profile, cls._layout_type) if is_native else steps
-        )
+        profile.attributes["_lock_steps"] = _steps_for(profile, cls._layout_type)
         return profile
 
     def _apply_name(self) -> None:
         """Set up what a profile cannot share; see `Profile.needs_name`."""
-        profile, key, kind, attributes = self._lock_profile, self._server_key, self._layout_type, vars(self)
+        profile = self._lock_profile
+        key = self._server_key
+        kind = self._layout_type
+        attributes = vars(self)
+
         if profile.checks_names:
             if self.name is not None:
                 check_key(profile.nodes, self.name, key)
             attributes["_lock_engine"] = profile.engine_for(key)
             if is_of_slot(self._lock_engine) and (kind.has_related_keys or profile.options.fence):
                 check_braces(key)
+
         if kind is not StringLayout:
             attributes["_lock_layout"] = self._make_layout(key, self._lock_engine.nodes)
         if kind.is_reentrant:
@@ -209,7 +226,8 @@ class LockBase(ABC):
     @property
     def _lock_spec(self) -> LockSpec:
         """The arguments of its attempts, for the operations."""
-        layout, profile = self._lock_layout, self._lock_profile
+        layout = self._lock_layout
+        profile = self._lock_profile
         fence = related_key(layout.fence, self._server_key) if profile.options.fence else b""
         return profile.spec._replace(
             key=self._server_key,
@@ -231,12 +249,13 @@ class LockBase(ABC):
 
     def _new_queue(self, is_shared: bool = False) -> Queue:
         """The queue of its name, or one for a single waiter."""
-        layout, engine = self._lock_layout, self._lock_engine
+        layout = self._lock_layout
+        engine = self._lock_engine
         kinds = (WriterQueue, ReaderQueue) if layout.side else (Queue, SharedQueue)
         kind = kinds[layout.is_shared]
-        queue = (
-            self._lock_profile.table.queue_for(self._server_key, engine, kind) if is_shared else kind(engine)
-        )
+        table = self._lock_profile.table
+        queue = table.queue_for(self._server_key, engine, kind) if is_shared else kind(engine)
+
         if layout.patience_ms and self._lock_profile.options.waiting is None and queue.method == "tracking":
             queue.method = Waiting("channel", "not waited yet")
         return queue
@@ -326,6 +345,7 @@ class LockBase(ABC):
         return lease
 
     def _node_faults(self) -> dict[str, str]:
+        """The addresses of the nodes that do not answer, each with that as its cause."""
         away = self._lock_engine.unavailable()
         if not away:
             return {}
@@ -350,7 +370,9 @@ class LockBase(ABC):
             raise unexpected("acquire()", unknown)
         if not self._server_key:
             raise ValueError(_NAMELESS)
-        retry, timeout = self.retry, self.blocking_timeout
+
+        retry = self.retry
+        timeout = self.blocking_timeout
         if sleep is not None:
             retry = polling(seconds(sleep, "sleep", zero=True), retry.count)
         if blocking is not True and blocking is not False:
@@ -378,10 +400,17 @@ class LockBase(ABC):
             raise self._lock_errors.LockTimeout(f"lock {key!r} was not acquired in the time given", key)
 
     def _end_calls(
-        self, block: Block | None, release: Callable[[], Any], give: Callable[[Any], Any]
+        self,
+        block: Block[Lease] | None,
+        release: Callable[[], object],
+        give: Callable[[Lease | None], object],
     ) -> Calls:
-        """End a block, and release what it owns; without one, what the caller holds. A lease goes to ``give``
-        only if the method ``release``, which a derived class may extend, would not find it.
+        """End a block and release its lease. Without a block, release the caller's lease.
+
+        Args:
+            block: the block that ends.
+            release: the lock's method, which a derived class may extend. It releases the caller's lease.
+            give: releases any other lease, such as that of a block that began in another thread or task.
         """
         if block is not None:
             forget_block(self, block)
@@ -389,7 +418,7 @@ class LockBase(ABC):
             yield release
             return
 
-        def release_lease(lease: Lease | None) -> Any:
+        def release_lease(lease: Lease | None) -> object:
             return release() if lease is self.lease else give(lease)
 
         try:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from redbolt._base.arguments import Seconds, whole
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import constructor_of
@@ -27,7 +25,7 @@ __all__ = [
 ]  # fmt: skip
 
 _LEASE = 30.0
-"""Whoever has waited holds nothing, so this only says for how long a wait bears an outage of the server."""
+"""Nobody holds such a lock, so its lease only limits how long a wait outlasts an outage of the server."""
 
 
 class CounterBase:
@@ -47,7 +45,7 @@ class CounterBase:
         engine: EngineName | None = None,
         waiting: WaitingMethod | None = None,
     ) -> None:
-        self._lock: Any = self._lock_type(
+        self._lock = self._lock_type(
             client,
             name,
             _LEASE,
@@ -62,15 +60,15 @@ class CounterBase:
         return repr(self._lock).replace(type(self._lock).__name__, type(self).__name__, 1)
 
 
-def _passing_lease(lock: LockBase) -> Lease:
-    """A lease for one call alone, whose caller has no other: nobody holds anything afterwards."""
+def _temporary_lease(lock: LockBase) -> Lease:
+    """A lease for one call. It belongs to a copy of the caller, so the real one holds nothing afterwards."""
     caller = lock._current_caller()
     return new_lease(lock, type(caller)(caller.source, caller.life), True)
 
 
 def wait_until_open(latch: LockBase, engine: Sender, options: AcquireOptions) -> Operation[bool]:
     """Wait until the count is zero. Returns whether it is."""
-    lease = _passing_lease(latch)
+    lease = _temporary_lease(latch)
     try:
         return (yield from acquire(latch, engine, lease, options))
     finally:
@@ -97,15 +95,18 @@ def read_count(latch: LockBase, engine: Sender) -> Operation[int]:
 
 def take_permits(semaphore: LockBase, engine: Sender, options: AcquireOptions, count: int) -> Operation[bool]:
     """Take some permits, and wait until there are so many. Returns whether the caller has them."""
-    spec, lease = semaphore._lock_spec, _passing_lease(semaphore)
-    if count != 1:  # in the queue on the server it would hold up those for whom there are enough
+    spec = semaphore._lock_spec
+    lease = _temporary_lease(semaphore)
+    if count != 1:  # in the server's queue, it would block waiters that need fewer permits
         spec = spec._replace(extra=(b"%d" % check_permits(count),), has_queue=False)
+
     try:
         acquired = yield from acquire(semaphore, engine, lease, options, spec=spec)
     except BaseException:
         undo(semaphore, lease, engine, spec)
         raise
-    if acquired:  # nobody undoes it any more
+
+    if acquired:  # the receipt was only needed to undo the call
         forget(semaphore, lease)
         engine.post(DELETE_RECEIPT, related_key("redbolt_taken", spec.key) + b":" + lease.value, ())
     return acquired

@@ -27,19 +27,18 @@ from redbolt.node import Node, NodeLike
 
 __all__ = ["PermitLock", "check_permits", "count_permits"]
 
-_MOST = 1 << 31
-_TOTAL = b"return 'permits ' .. (redis.call('get', KEYS[1]) or 0) + redis.call('zcard', ARGV[1])"
-_ID = re.compile(
-    rb"\d[0-9a-f-]*"
-)  # one name is checked for all that differ only in an id: the rest stay fast
+_PERMITS_LIMIT = 1 << 31
+_TOTAL_SCRIPT = b"return 'permits ' .. (redis.call('get', KEYS[1]) or 0) + redis.call('zcard', ARGV[1])"
+# Names that differ only in an id are checked once for all, so that the others stay fast.
+_ID = re.compile(rb"\d[0-9a-f-]*")
 _log = logging.getLogger("redbolt")
 
 
 def check_permits(permits: int) -> int:
     """Check how many permits there are to be."""
     permits = whole(permits, "permits")
-    if not 1 <= permits < _MOST:
-        raise ValueError(f"permits must be from 1 to {_MOST - 1}, not {permits}")
+    if not 1 <= permits < _PERMITS_LIMIT:
+        raise ValueError(f"permits must be from 1 to {_PERMITS_LIMIT - 1}, not {permits}")
     return permits
 
 
@@ -54,20 +53,26 @@ class _CheckedLayout(PermitLayout):
 
     def __init__(self, key: bytes, nodes: tuple[Node, ...], permits: int, expire_idle: bool) -> None:
         super().__init__(key, nodes, permits)
-        self._key, self._permits, node = key, permits, nodes[0]
+        self._key = key
+        self._permits = permits
+
+        node = nodes[0]
         self._totals = _totals_seen(node.host, node.port, node.db, _ID.sub(b"0", key), permits)
         if not self._totals:
-            self.reads = pack_command((b"EVAL", DERIVES_KEYS + _TOTAL, b"1", key, tagged(key) + b":timeout"))
+            holders_key = tagged(key) + b":timeout"
+            self.reads = pack_command((b"EVAL", DERIVES_KEYS + _TOTAL_SCRIPT, b"1", key, holders_key))
         if expire_idle:
             self.after_release = PERMIT_COUNT, (b"idle", *self.extra)
 
     def note_grant(self, lease: Lease, votes: Votes) -> None:
-        if self.reads:
-            self.reads = b""
-            for replies in votes.replies():
-                for reply in replies:
-                    if isinstance(reply, bytes) and reply.startswith(b"permits "):
-                        self._compare(int(reply.split()[1]))
+        if not self.reads:
+            return
+
+        self.reads = b""
+        for replies in votes.replies():
+            for reply in replies:
+                if isinstance(reply, bytes) and reply.startswith(b"permits "):
+                    self._compare(int(reply.split()[1]))
 
     def _compare(self, total: int) -> None:
         if total != self._permits and total not in self._totals:
@@ -114,6 +119,6 @@ class PermitLock(LockBase):
 def count_permits(
     lock: LockBase, engine: Sender, caller: Caller, permits: int | None = None
 ) -> Operation[int]:
-    """How many permits are free; with a number, after there are so many in all."""
+    """Return how many permits are free. If ``permits`` is given, first set the total to that."""
     wanted = b"" if permits is None else b"%d" % check_permits(permits)
     return (yield from ask_number(engine, lock._lock_spec, PERMIT_COUNT, wanted, *lock._lock_layout.extra))

@@ -42,6 +42,7 @@ class Grant(dict[str, Any]):
 
 
 def grant(votes: Votes | None) -> Grant:
+    """The result of `RedLock.lock` for the votes that have granted the lock, or for None."""
     if votes is None:
         return Grant(validity=False, token=None, validity_ms=0, servers=0)
     left_ms = max(0, votes.valid_until_ns - now_ns()) // 1_000_000
@@ -95,10 +96,13 @@ class QuorumLock(LockBase):
             max_handoffs, local_queue, waiting, renew, max_hold, restart_grace, fence, replicas,
             replica_timeout, replica_fsync, quorum, retry_count, retry_delay, clock_drift_factor,
         )  # fmt: skip
+
         if not native.set_up_known(known, self, clients, name, options):
             if isinstance(clients, Connected):
-                options, clients = with_prefix_of(clients, options), clients._nodes
+                options = with_prefix_of(clients, options)
+                clients = clients._nodes
             self._set_up(as_nodes(clients, self._blocks_threads), name, options)
+
         if blocking_timeout is not None or retry is not None or on_lost is not None:
             self._set_own(blocking_timeout, retry, on_lost)
 
@@ -110,7 +114,8 @@ class QuorumLock(LockBase):
     @classmethod
     def _new_profile(cls, nodes: tuple[Node, ...], options: tuple[Any, ...], key: bytes) -> Profile:
         profile = super()._new_profile(nodes, options, key)
-        given, checked = profile.given, profile.options
+        given = profile.given
+        checked = profile.options
         tries = check_tries(given["retry_count"], "retry_count")
         spec = LockSpec(b"", 0, checked.quorum, 0, checked.node_timeout_ns, errors=checked.errors)
         profile.attributes.update(

@@ -12,8 +12,8 @@ __all__ = ["ScriptBase"]
 
 
 class ScriptBase:
-    """A lock that is never acquired has the server and the options, so they are checked, pickled and
-    redirected in tests as those of any lock.
+    """Keeps the server and the options in a lock that is never acquired. So they are checked, pickled and
+    redirected in tests like those of any lock.
     """
 
     _lock_type: ClassVar[type[LockBase]]

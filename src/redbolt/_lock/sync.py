@@ -39,8 +39,7 @@ class SyncLock(LockBase, SyncTransactions):
     _blocks_threads = True
 
     def _current_caller(self) -> Caller:
-        caller: Caller = self._lock_steps.calling_thread()
-        return caller
+        return self._lock_steps.calling_thread()
 
     def _loss_of(self, lease: Lease | None) -> Lost:
         return Lost(lease)
@@ -92,10 +91,10 @@ class SyncLock(LockBase, SyncTransactions):
             or unknown
         ):
             options = self._acquire_options(sleep, blocking, blocking_timeout, token, unknown)
+
         lease = self._lock_steps.new_lease(self)
         try:
-            acquired: bool = self._lock_steps.take(self, lease, options)
-            return acquired
+            return self._lock_steps.take(self, lease, options)
         except BaseException:
             undo(self, lease, self._lock_engine)
             raise
@@ -193,7 +192,7 @@ class SyncLock(LockBase, SyncTransactions):
         return run(is_owner(self, engine, calling_thread()), engine)
 
     def __enter__(self) -> Self:
-        begun: list[tuple[Block, Lease]] = []
+        begun: list[tuple[Block[Lease], Lease]] = []  # `enter` fills it, so that an interrupt can be undone
         try:
             if not self._lock_steps.enter(self, begun, _ACQUIRE):
                 self._refused_by_mock(self.acquire)
@@ -210,10 +209,10 @@ class SyncLock(LockBase, SyncTransactions):
     ) -> None:
         try:
             if not self._lock_steps.leave(self, _RELEASE):
+                # Not the usual case of one block with a valid lease: find out which block ends.
                 caller = calling_thread()
-                self._end_block(
-                    find_block(self, anchor_of_block(), caller, lease_of(self, caller) is not None)
-                )
+                has_lease = lease_of(self, caller) is not None
+                self._end_block(find_block(self, anchor_of_block(), caller, has_lease))
         except LockError as problem:
             self._report_release_error(problem, error)
         except BaseException:
@@ -224,9 +223,11 @@ class SyncLock(LockBase, SyncTransactions):
         "this lock blocks its thread; for 'async with' take the one in redbolt.asyncio"
     )
 
-    def _end_block(self, block: Block | None) -> None:
-        """See `_end_calls`."""
+    def _end_block(self, block: Block[Lease] | None) -> None:
+        """End a block and release its lease; see `_end_calls`."""
         make_calls(self._end_calls(block, self.release, partial(self._lock_steps.give, self)))
 
 
-_ACQUIRE, _RELEASE = SyncLock.acquire, SyncLock.release
+# A ``with`` block calls these methods only if a subclass or a mock has replaced them.
+_ACQUIRE = SyncLock.acquire
+_RELEASE = SyncLock.release

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from importlib import import_module
+from typing import TYPE_CHECKING
 
 from redbolt._profile.layout import Layout
 from redbolt._profile.profile import Profile
+
+if TYPE_CHECKING:
+    from redbolt._operations.lock_steps import LockSteps
 
 __all__ = ["set_up_known", "steps_for"]
 
@@ -19,9 +23,10 @@ set_up_known: Callable[..., bool] = _not_known
 """Sets up a lock whose profile is in the cache, or returns False; see ``_core/profiles.pxi``."""
 
 
-def steps_for(profile: Profile, layout: type[Layout]) -> object:
+def steps_for(profile: Profile, layout: type[Layout]) -> LockSteps:
     """The twin of `redbolt._operations.steps` for the locks of a profile."""
     global set_up_known
     core = import_module("redbolt._core")
     set_up_known = core.set_up_known
-    return core.Steps(profile, layout)
+    steps: LockSteps = core.Steps(profile, layout)
+    return steps

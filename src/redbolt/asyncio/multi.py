@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self
 
@@ -38,7 +38,7 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
     __slots__ = ()
 
     _member_type = AsyncLock
-    _run_steps = staticmethod(run_async)
+    _drive_operation: Callable[..., Any] = staticmethod(run_async)
 
     def acquire(
         self, blocking: bool | None = None, blocking_timeout: Seconds | None = None
@@ -59,7 +59,8 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
     async def _acquire_in_task(
         self, caller: Caller, engine: LoopEngine, limits: tuple[bool, float | None]
     ) -> bool:
-        locks, task = self.locks, caller.source()
+        locks = self.locks
+        task = caller.source()
         return await run_async(take_at_once(locks, engine, caller), engine) or await await_calls(
             self._acquire_calls(
                 caller,
@@ -81,7 +82,8 @@ class MultiLock(MultiBase[AsyncLock], AsyncTransactions):
         return self._release_in_task(*awaiting(self.locks[0]))
 
     async def _release_in_task(self, caller: Caller, engine: LoopEngine) -> None:
-        locks, task = self.locks, caller.source()
+        locks = self.locks
+        task = caller.source()
         if not await run_async(release_at_once(locks, engine, caller), engine):
             await await_calls(self._release_calls(caller, lambda index: locks[index]._release_in_task(task)))
 
