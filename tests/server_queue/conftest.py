@@ -2,7 +2,7 @@
 
 import pytest
 
-from redbolt._waiting import server_queue, turn
+from redbolt._waiting import server_queue
 from tests.support.actors import WAYS
 from tests.support.rivals import Rivals
 
@@ -14,8 +14,7 @@ def rivals(request, engine_kind, nodes):
 
 
 def confirm_every(monkeypatch, ms):
-    for module in server_queue, turn:
-        monkeypatch.setattr(module, "BEHIND_MS", (ms, 120_000))
+    monkeypatch.setattr(server_queue, "BEHIND_MS", (ms, 120_000))
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ import gc
 
 import pytest
 
-from redbolt._waiting.turn import Turn
+from redbolt._waiting.server_queue import Ticket
 from tests.support.clients import eventually
 from tests.support.rivals import LIMIT, SLEEPERS, TICKETS
 
@@ -32,12 +32,12 @@ def test_a_cancelled_waiter_leaves(rivals, only_messages, is_first):
 
 def on_first_reservation(monkeypatch, action):
     """Call ``action`` in place of taking that message."""
-    hear, actions = Turn._hear, [action]
+    hear, actions = Ticket.hear, [action]
 
-    def changed(self, ticket, word, *more):
-        return actions.pop()() if actions and word == b"reserved" else hear(self, ticket, word, *more)
+    def changed(self, queue, word, *more):
+        return actions.pop()() if actions and word == b"reserved" else hear(self, queue, word, *more)
 
-    monkeypatch.setattr(Turn, "_hear", changed)
+    monkeypatch.setattr(Ticket, "hear", changed)
     return actions
 
 

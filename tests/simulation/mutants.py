@@ -27,7 +27,7 @@ from redbolt._redis.quorum import verdict
 from redbolt._transaction.batch import Batch, Run
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.update import Update
-from redbolt._waiting import server_queue, turn, watch
+from redbolt._waiting import server_queue, watch
 from redbolt._waiting.queue import Queue
 
 from .lua import digest
@@ -182,13 +182,13 @@ def _guessed_outcome() -> _Patches:
 def _blind_reservation() -> _Patches:
     """The key is reserved for the next waiter although somebody holds it."""
     yield from _queue(
-        b"free and lease ~= '0' and call('set', lock, first, 'NX',", b"call('set', lock, first,"
+        b"is_free and reserved_ms ~= '0' and call('set', lock, waiter, 'NX',", b"call('set', lock, waiter,"
     )
 
 
 def _blind_quit() -> _Patches:
     """A waiter that gives up deletes the key, whoever holds it."""
-    yield from _queue(b"'quit' and value() == ticket", b"'quit'")
+    yield from _queue(b"if read_lock() == ticket then", b"if true then")
 
 
 def _endless_queue() -> _Patches:
@@ -208,18 +208,17 @@ def _no_yield() -> _Patches:
 
 def _endless_place() -> _Patches:
     """A place that is not confirmed stays, so each frozen waiter costs a whole turn."""
-    yield from _queue(b"now > deadline", b"false")
+    yield from _queue(b"now > tonumber(deadline)", b"false")
 
 
 def _never_skipped() -> _Patches:
     """The first waiter keeps its turn although it does not take the free lock."""
-    yield from _queue(b"local has_missed =", b"local has_missed = false and")
+    yield from _queue(b"is_strict and has_missed", b"false")
 
 
 def _unconfirmed_place() -> _Patches:
     """A waiter behind others relies on its message, and does not confirm its place."""
-    for module in (server_queue, turn):
-        yield mock.patch.object(module, "BEHIND_MS", (HOUR_MS, HOUR_MS))
+    yield mock.patch.object(server_queue, "BEHIND_MS", (HOUR_MS, HOUR_MS))
 
 
 def _asking_every(pause_ms: int) -> _Patches:

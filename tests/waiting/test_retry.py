@@ -49,7 +49,9 @@ def gaps(node: ScriptedNode) -> list[float]:
 
 
 class Stub(SimpleNamespace):
-    """A namespace that supports weak references."""
+    """A namespace that supports weak references, also in a set."""
+
+    __hash__ = object.__hash__
 
 
 class Draws:

@@ -1,4 +1,4 @@
-"""The container of a queue's waiters, which they can leave from any place in constant time."""
+"""The container of a queue's waiters, which they can leave from any position in constant time."""
 
 from __future__ import annotations
 

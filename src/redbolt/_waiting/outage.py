@@ -14,9 +14,7 @@ __all__ = ["Outage", "one_line", "outage_of"]
 
 _QUIET_NS: Final = 1_000_000_000  # shorter outages are not logged
 _REMINDER_NS: Final = 60_000_000_000  # minimum time between two warnings
-_APART_NS: Final = (
-    5_000_000_000  # a fault this long after the last one begins a new outage: attempts are closer together
-)
+_APART_NS: Final = 5_000_000_000  # a fault this long after the last one begins a new outage
 
 
 class Outage:
@@ -43,8 +41,10 @@ class Outage:
                 self._ended = self._warned = False
                 self.since_ns = self.tried_ns = began_ns
                 self.causes = {}
+
             self.tried_ns = max(self.tried_ns, began_ns)
             self._faulty_ns = max(self._faulty_ns, now)
+
             if now < max(self.since_ns + _QUIET_NS, self._warned_ns + _REMINDER_NS):
                 return False
             self._warned = True

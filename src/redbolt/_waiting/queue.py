@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
+from enum import StrEnum
 from itertools import islice
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, on_offset
@@ -18,12 +19,23 @@ from redbolt._engine import Engine, Votes, on_close, on_idle
 from redbolt._engine.contract import common_order
 from redbolt._engine.drivers import LockSpec, Sender
 from redbolt._waiting.line import new_line
-from redbolt._waiting.outage import Outage
+from redbolt._waiting.outage import Outage, outage_of
 from redbolt._waiting.stalled_loops import Lookouts
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
+from redbolt.node import Node
 
-__all__ = ["PATIENCE_NS", "Queue", "SharedQueue", "Waiting"]
+if TYPE_CHECKING:
+    from redbolt._clients.key_names import KeyForm
+    from redbolt._transaction.commands import Item
+    from redbolt._transaction.keys import DataKeys
+    from redbolt._waiting.server_queue import Ticket
+    from redbolt._waiting.table import Table
+
+__all__ = ["PATIENCE_NS", "Method", "Queue", "SharedQueue", "Waiting"]
+
+LastRead: TypeAlias = "tuple[tuple[object, ...], list[KeyForm], DataKeys, dict[Item, None], bytes]"
+"""The keys that a transaction was given, the forms of its locks' keys, and what it has made of both."""
 
 HOT_NS: Final = 1_000_000_000
 """After other processes have waited for a lock, an acquire joins their queue for this long."""
@@ -31,6 +43,16 @@ PATIENCE_NS: Final = 20_000_000
 """How long the first waiter relies on a holder in this process to hand off the lock."""
 _SWEEP_NS: Final = 50_000_000
 _LONGEST_YIELD_NS: Final = 110_000_000  # redis-py polls every 100 ms
+_LONG_AGO: Final = -(1 << 62)
+
+
+class Method(StrEnum):
+    """The ways of waiting, best first."""
+
+    QUEUE = "queue"  # for a message from the queue on the server
+    TRACKING = "tracking"  # for the server to report a change of the key
+    CHANNEL = "channel"  # for a message that a release publishes
+    POLLING = "polling"  # for the end of a pause
 
 
 class Waiting(str):
@@ -45,7 +67,8 @@ class Waiting(str):
         return self
 
 
-_NOT_WAITED: Final = Waiting("tracking", "not waited yet")
+_NOT_WAITED: Final = Waiting(Method.TRACKING, "not waited yet")
+_IN_QUEUE: Final = Waiting(Method.QUEUE, "other processes are ahead in the queue on the server")
 
 
 class Queue:
@@ -58,7 +81,7 @@ class Queue:
         last_read: what the last transaction on the key has read; see `redbolt._transaction.call`.
         waiters: in order of arrival. The first one asks the servers.
         ticket: the place in the queue on the server, while the lock is held here; see `server_queue`.
-        arrival: when a waiter that has given up arrived there; the next one takes that place.
+        arrival: when a waiter that has given up arrived there; the next ticket inherits its place.
         hot_until_ns: see `is_hot`; 0 if it is not.
         yields_until_ns: until when this process leaves the lock to others; see `yield_turn`.
         handoffs: how often the lock was handed off since it was last acquired from the servers.
@@ -81,9 +104,11 @@ class Queue:
     registers = False  # whether attempts tell the server who waits; see `for_attempt`
     is_shared = False  # whether several may hold the lock at once
 
-    def __init__(self, engine: Engine, key: bytes = b"", table: Any = None) -> None:
-        self.engine, self.table, self.table_key = engine, table, (key, engine)
-        self.last_read: Any = None
+    def __init__(self, engine: Engine, key: bytes = b"", table: Table | None = None) -> None:
+        self.engine = engine
+        self.table = table
+        self.table_key = (key, engine)
+        self.last_read: LastRead | None = None
         self._order: tuple[int, ...] = ()
         self.method = _NOT_WAITED
         self.reset()
@@ -92,17 +117,22 @@ class Queue:
     def reset(self) -> None:
         """Reset all state, as in a forked child: the waiters belong to another process."""
         self.waiters: deque[Waiter] = new_line()
-        self.ticket: Any = None
+        self.ticket: Ticket | None = None
         self.arrival = b""
-        self.hot_until_ns = self.yields_until_ns = self.mention_ns = 0
-        self.handoffs = self.last_batch = self.releases = self.tries = 0
-        self.handed_off_ns = -(1 << 62)
+        self.hot_until_ns = 0
+        self.yields_until_ns = 0
+        self.mention_ns = 0
+        self.handoffs = 0
+        self.last_batch = 0
+        self.releases = 0
+        self.tries = 0
+        self.handed_off_ns = _LONG_AGO
         self.known_first: Waiter | None = None
         self.stall_checker: Waiter | None = None
         self.lookouts = Lookouts()
         self.last_votes: Votes | None = None
         self.outage: Outage | None = None
-        self._swept_ns = -(1 << 62)
+        self._swept_ns = _LONG_AGO
         self.missed_handoffs = [0] * len(self.engine.nodes)
 
     @property
@@ -111,13 +141,19 @@ class Queue:
         self._order = self._order or common_order(self.engine.nodes)
         return self._order
 
-    def note_rivals(self, now: int) -> None:
-        """Note that other processes wait in the queue on the server."""
+    def note_rivals(self, now: int, are_ahead: bool = False) -> None:
+        """Note that other processes wait in the queue on the server, and whether the first waiter is behind
+        them.
+        """
         self.hot_until_ns = now + HOT_NS
         if self not in _hot:
             if len(_hot) >= _MOST_HOT:
                 _hot.clear()
             _hot.add(self)
+
+        if are_ahead:
+            self.method = _IN_QUEUE
+            self.last_votes = None
 
     def yield_turn(self, turn_ns: int) -> None:
         """This process has held the lock for many turns of this length. Leave it free for half of one, then
@@ -125,6 +161,11 @@ class Queue:
         """
         self.yields_until_ns = now_ns() + min(turn_ns // 2, _LONGEST_YIELD_NS)
         self.note_rivals(self.yields_until_ns)
+
+    def shorten_yield(self, until_ns: int) -> None:
+        """End the yield earlier than planned."""
+        self.yields_until_ns = until_ns
+        self.wake_first()
 
     def forget_rivals(self) -> None:
         """Note that the lock is not contended any more."""
@@ -141,7 +182,7 @@ class Queue:
     def lease(self) -> Lease | None:
         """The lease in this process whose release serves this queue, as far as is known."""
         listed = None if self.table is None else self.table.leases.get(self.table_key[0])
-        lease: Lease | None = listed and listed()
+        lease = None if listed is None else listed()
         return lease if lease is not None and lease._queue_key == self.table_key else None
 
     def has_holder(self) -> bool:
@@ -167,6 +208,44 @@ class Queue:
         except IndexError:
             return False
 
+    def note_if_first(self, waiter: Waiter, now: int) -> bool:
+        """Whether the waiter is the first one. If so, it knows that from now on, and checks for no stall."""
+        is_first = waiter in self.waiters if len(self.waiters) == 1 else self.is_first(waiter)
+        if is_first and self.known_first is not waiter:
+            waiter.first_since_ns = now
+            self.known_first = waiter
+            if self.stall_checker is waiter:
+                self.stall_checker = None
+        return is_first
+
+    def keep_arrival(self, arrival: bytes) -> None:
+        """Leave a place in the queue on the server to the next ticket."""
+        self.arrival = arrival
+
+    def take_arrival(self) -> bytes:
+        """Return the arrival that `keep_arrival` has stored, and forget it."""
+        arrival = self.arrival
+        self.arrival = b""
+        return arrival
+
+    def claim_mention(self, now: int, next_ns: int) -> bool:
+        """Whether the first waiter may ask what the key holds. If so, none may before ``next_ns``."""
+        if now < self.mention_ns:
+            return False
+        self.mention_ns = next_ns
+        return True
+
+    def note_outage(self, nodes: tuple[Node, ...], key: bytes, now: int) -> Outage:
+        """Note that no quorum has answered. Returns the outage that begins or goes on."""
+        outage = self.outage = self.outage or outage_of(nodes, key, now)
+        return outage
+
+    def end_outage(self, now: int) -> bool:
+        """Note that a quorum has answered. Returns whether the caller has to log that."""
+        outage = self.outage
+        self.outage = None
+        return outage is not None and outage.end(now)
+
     def for_attempt(self, spec: LockSpec) -> LockSpec:
         """What the first waiter sends in its next attempt."""
         return spec
@@ -187,6 +266,7 @@ class Queue:
             self.stall_checker = waiter
         if self.stall_checker is not waiter:
             return NEVER
+
         stalled_ns = self.handed_off_ns + PATIENCE_NS
         if now < stalled_ns:
             return stalled_ns
@@ -201,18 +281,23 @@ class Queue:
         A lease that was handed to it and not accepted is released to the servers.
         """
         waiter.gone = True  # first: a holder that is about to hand off sees this, or is seen here
-        first = self.known_first is waiter or self.is_first(waiter)
+        wakes_first = self.known_first is waiter or self.is_first(waiter)
+
         # One that a holder has served is not in the queue.
         if waiter.claim() or not (waiter.accepted or waiter.dismissed):
-            self._remove(waiter)
+            try:  # `_remove`, without the cost of a call
+                self.waiters.remove(waiter)
+            except (KeyError, ValueError):
+                pass
         if waiter.handed and not waiter.accepted:
             self.undo_handed(waiter)
+
         if self.known_first is waiter:  # it may refer to its lock object, and so to this queue
             self.known_first = None
         if self.stall_checker is waiter:
             self.stall_checker = None
-            first = True
-        if first and self.waiters and self.stall_checker is None:
+            wakes_first = True
+        if wakes_first and self.waiters and self.stall_checker is None:
             self.wake_first()
 
     def undo_handed(self, waiter: Waiter, sender: Sender | None = None) -> None:
@@ -236,8 +321,9 @@ class Queue:
         """Note that the lock was released to the servers."""
         if (ticket := self.ticket) is not None:
             ticket.leave(self)
+
         self.handoffs = 0
-        self.handed_off_ns = -(1 << 62)
+        self.handed_off_ns = _LONG_AGO
         self.releases += 1
         if self.waiters:
             self.wake_first()
@@ -263,6 +349,7 @@ class Queue:
                 return None
             if not waiter.accepts_handoff:
                 return None
+
             self.handed_off_ns = now_ns()
             meant[:] = [waiter]
             if self.take_out(waiter):
@@ -285,8 +372,9 @@ class Queue:
 
     def return_to_front(self, *waiters: Waiter) -> None:
         """These waiters cannot be served: make them the first again. May be called again."""
-        self.handed_off_ns = -(1 << 62)
+        self.handed_off_ns = _LONG_AGO
         front = set(self.front(len(waiters)))
+
         # After a signal handler has forked, they are in the parent.
         ours = [waiter for waiter in waiters if waiter.generation == process.generation]
         for waiter in ours:
@@ -306,9 +394,11 @@ class Queue:
             self.table.leases[self.table_key[0]] = weakref.ref(lease)
         if self.stall_checker is waiter:
             self.stall_checker = None
+
         if not waiter.handed and not waiter.accepted:
             self.lookouts.note_heir(waiter)
             waiter.handed.append(lease)
+
         if waiter.gone and not waiter.accepted:
             self.undo_handed(waiter)
             return

@@ -51,5 +51,6 @@ class ReaderQueue(SharedQueue):
     def leave(self, waiter: Waiter) -> None:
         super().leave(waiter)
         if (group := self._group) and not self.waiters:
-            self._group, self._left = b"", 0
+            self._group = b""
+            self._left = 0
             waiter.spec.undo(waiter.engine or self.engine, group, -1)

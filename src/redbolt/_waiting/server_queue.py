@@ -9,8 +9,9 @@ release. Nobody enters on a reservation, and a message carries no data.
 from __future__ import annotations
 
 import weakref
+from enum import Enum
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 from zlib import crc32
 
 from redbolt._base import process
@@ -26,7 +27,7 @@ from redbolt._redis.quorum import GRANTED
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Piggyback, Waiter
 
-__all__ = ["BEHIND_MS", "Ticket", "keys_of_queue", "refuse_queue", "why_no_queue"]
+__all__ = ["BEHIND_MS", "Ticket", "TicketState", "keys_of_queue", "refuse_queue", "why_no_queue"]
 
 _RESERVED_MS: Final = 600  # what a waiter costs that does not take its reservation
 _LIFE_MS: Final = 60_000  # the queue outlives the key by so much
@@ -63,37 +64,68 @@ def refuse_queue(engine: Engine, index: int, reason: str) -> None:
     _refusals[engine] = f"{engine.nodes[index].address}: {reason}", now_ns() + _REFUSED_NS
 
 
+class TicketState(Enum):
+    """What the script has last told a ticket. The values are its words."""
+
+    BEHIND = b"behind"  # others are ahead: wait for a message
+    AGAIN = b"again"  # join again; the ticket is BEHIND meanwhile
+    FIRST = b"first"  # try after a pause
+    WATCH = b"watch"  # try when the key changes
+    RESERVED = b"reserved"  # exchange the reservation for a lease
+    FREE = b"free"  # nobody holds the lock or waits for it: try without a ticket
+    UNKNOWN = b""  # a word of another version
+
+
+_STATES: Final[dict[bytes, TicketState]] = {state.value: state for state in TicketState}
+
+
 class Ticket(Piggyback):
     """The place of a process in the queue on the server, from its first waiter's wait to its release. As a
-    `Piggyback` it is the command that gives up the place, and the votes of the release that has sent it along.
+    `Piggyback` it is the command that gives up the place, and the votes of the release that has sent it.
 
     Attributes:
         value: its name in the queue, and the value of the key while that is reserved for it.
         node: the index of the node that has the queue.
         arrival: its time of arrival by that node's clock; empty until it has joined.
-        word: the last word of the script; see there.
-        confirm_ns: when it joins, or joins again.
+        state: what the script has last told it.
+        was_behind: whether it was behind others until then.
+        try_ns: when the script has told it to try, as the first.
+        confirm_ns: when it joins, or confirms its place.
         is_listed: whether it may be in the queue, and has to `quit`.
     """
 
     def __init__(self, engine: Sender, queue: Queue, waiter: Waiter) -> None:
         spec = self._spec = waiter.spec
-        self._generation, self.word, self.confirm_ns, self.is_listed = process.generation, b"behind", 0, False
+        self._generation = process.generation
+        self._keys = keys_of_queue(spec.key)
+        self.state = TicketState.BEHIND
+        self.was_behind = True
+        self.confirm_ns = 0
+        self.try_ns = 0
+        self.is_listed = False
+
         has_label = spec.redis_type == "string" and not queue.is_shared  # it tells whose ticket it is
         self.value = waiter.new_token() if has_label else new_token(b":::")
-        self.arrival, queue.arrival = queue.arrival, b""
-        self.node = reserved_ms = 0
-        nodes, is_plain = engine.nodes, spec.command is ACQUIRE and not (spec.fence or spec.confirmation)
+        self.arrival = queue.take_arrival() if queue.arrival else b""
+
+        self.node = 0
+        reserved_ms = 0
+        nodes = engine.nodes
+        is_plain = spec.command is ACQUIRE and not (spec.fence or spec.confirmation)
         if len(nodes) > 1:
             away = engine.unavailable()
             self.node = next((index for index in queue.order if not away >> index & 1), 0)
         elif is_plain and nodes[0].restart_grace is None:
             reserved_ms = min(_RESERVED_MS, spec.lease_ms)
         self._terms = b"%d %b" % (reserved_ms, b"s" if queue.is_shared else b"")
-        self._keys = keys_of_queue(spec.key)
+
         # The release is prepared now: while the lock is held, all other processes wait for such work.
-        script: Any = QUEUE_LEAVE.variants[0][:3]
-        self.commands, self.count = pack_command((*script, spec.key, *self._keys, b"leave", self.value)), 1
+        call, script, key_count = QUEUE_LEAVE.variants[0][:3]
+        assert isinstance(call, bytes)
+        assert isinstance(script, bytes)
+        assert isinstance(key_count, bytes)
+        self.commands = pack_command((call, script, key_count, spec.key, *self._keys, b"leave", self.value))
+        self.count = 1
 
     def join(self, engine: Sender, mailbox: bytes, is_known: bool, is_refused: bool, now: int) -> Attempt:
         """The request that joins the queue, or confirms the place.
@@ -105,20 +137,69 @@ class Ticket(Piggyback):
             is_refused: whether the lock is known to be taken. If not, a free lock needs no place.
             now: the clock.
         """
-        spec, (pause_ms, life_ms) = self._spec, BEHIND_MS if self.word == b"behind" else _FIRST_MS
+        spec = self._spec
+        pause_ms, life_ms = BEHIND_MS if self.state is TicketState.BEHIND else _FIRST_MS
         spread_ms = crc32(self.value[:16]) % (pause_ms // 5)  # or waiters that came together would stay so
-        self.confirm_ns, self.is_listed = now + (pause_ms + spread_ms) * 1_000_000, True
+        self.confirm_ns = now + (pause_ms + spread_ms) * 1_000_000
+        self.is_listed = True
+
         arrival = self.arrival or (b"" if is_refused else b"?")
         extra = (*self._keys, arrival, b"%b %d %b" % (mailbox, life_ms, self._terms), b"%d" % (not is_known))
         settings = Settings(_LIFE_MS, 1, 0, spec.node_timeout_ns, QUEUE_JOIN)
         return Attempt(engine.votes(), (spec.key, self.value, settings, extra), 1 << self.node)
 
+    def note_failed_join(self, may_be_listed: bool) -> None:
+        """The script has not answered a `join` with a state."""
+        self.is_listed = may_be_listed
+
+    def hear(self, queue: Queue, word: bytes, pause_us: bytes, now: int, arrival: bytes = b"") -> TicketState:
+        """Take what the script says: in a message, or in its reply to `join`, which tells the arrival.
+
+        Returns:
+            The meaning of the word.
+        """
+        state = _STATES.get(word, TicketState.UNKNOWN)
+        pause_ns = int(pause_us) * 1000 if pause_us.isdigit() else 0
+        self.arrival = arrival or self.arrival
+        self.was_behind = self.state is TicketState.BEHIND
+        self.state = state
+
+        if state is TicketState.BEHIND:
+            self.confirm_ns = now + min(pause_ns, BEHIND_MS[0] * 1_000_000)
+            queue.note_rivals(now, are_ahead=True)
+        elif state is TicketState.FIRST:
+            self.try_ns = now + pause_ns
+        elif state is TicketState.AGAIN:
+            self.rejoin()
+        elif state is TicketState.FREE:
+            self.is_listed = False
+        return state
+
+    def rejoin(self) -> None:
+        """Assume that others are ahead, and ask the script at once."""
+        self.state = TicketState.BEHIND
+        self.confirm_ns = 0
+
+    def confirm_now(self) -> None:
+        """Make the next confirmation of the place due."""
+        self.confirm_ns = 0
+
+    def postpone_try(self) -> None:
+        """Its try cannot be sent yet: it stays first, but does not count on a reservation."""
+        self.state = TicketState.FIRST
+
+    def note_refusal(self) -> None:
+        """Its try as the first was not granted: the next one waits for a change of the key."""
+        self.state = TicketState.WATCH
+
     def hold(self, engine: Sender, queue: Queue) -> None:
         """The waiter has the lock, and its release gives up the place. If several may hold it, the next one
         is served at once, too.
         """
-        before, queue.ticket = queue.ticket, self
+        before = queue.ticket
+        queue.ticket = self
         self.is_listed = False
+
         if queue.is_shared:
             self._send(engine, QUEUE_LEAVE)
             queue.note_rivals(now_ns())
@@ -135,6 +216,7 @@ class Ticket(Piggyback):
         """Give up the place after the release, unless that has done so."""
         if queue.ticket is self:
             queue.ticket = None
+
         votes = self.votes if self.votes is not None and self.votes.verdict == GRANTED else None
         reply = [] if votes is None else votes.replies()[self.node][-1:]  # a quorum may have been faster
         if reply != [0]:

@@ -49,7 +49,7 @@ class Lookouts:
 
     def __init__(self) -> None:
         self._senders: set[weakref.ref[Sender]] = set()
-        self._lookouts: dict[weakref.ref[Sender], _Lookout] = {}
+        self.by_sender: dict[weakref.ref[Sender], _Lookout] = {}
         self._heir: weakref.ref[Waiter] | None = None
 
     def note_sender(self, sender: Sender) -> None:
@@ -66,7 +66,7 @@ class Lookouts:
         """Check the loop at the front, if that is up to this waiter. Returns the time of its next check."""
         if len(self._senders) < 2:
             return NEVER
-        lookout = self._lookouts.setdefault(weakref.ref(sender), _Lookout(waiter))
+        lookout = self.by_sender.setdefault(weakref.ref(sender), _Lookout(waiter))
         if lookout.waiter is not waiter:
             return NEVER
 
@@ -86,10 +86,10 @@ class Lookouts:
 
     def leave(self, queue: Queue, waiter: Waiter, sender: Sender) -> None:
         """A waiter has left the queue. If it was a lookout, the last one with its sender takes over."""
-        lookout = self._lookouts.get(weakref.ref(sender)) if self._lookouts else None
+        lookout = self.by_sender.get(weakref.ref(sender))
         if lookout is None or lookout.waiter is not waiter:
             return
-        self._lookouts.pop(weakref.ref(sender), None)
+        self.by_sender.pop(weakref.ref(sender), None)
         for other in reversed(queue.front(None)):
             if other.engine is sender:
                 other.wake()

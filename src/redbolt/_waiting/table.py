@@ -40,7 +40,7 @@ class Table:
     def __init__(self, servers: Servers, command: Command) -> None:
         self.name = servers, command.index
         self.leases: dict[bytes, weakref.ref[Lease]] = {}
-        self._queues: weakref.WeakValueDictionary[tuple[bytes, Engine], Queue] = weakref.WeakValueDictionary()
+        self._queues: weakref.WeakValueDictionary[QueueKey, Queue] = weakref.WeakValueDictionary()
         # The plain dictionary behind it, for look-ups that run no Python code.
         self.queues: dict[object, weakref.ref[Queue]] = self._queues.data  # type: ignore[attr-defined]
         self.room = _FEW
@@ -56,9 +56,12 @@ class Table:
 
     def leases_of(self, key: bytes) -> list[Lease]:
         """The leases that are listed for a key, also under other seeds of the same cluster."""
-        (servers, command), tables, found = self.name, [self], []
+        servers, command = self.name
+        tables = [self]
         for other in other_spellings(servers) if spellings else ():
             tables.append(_tables.get((addresses_of(other), command), self))
+
+        found = []
         for table in tables:
             listed = table.leases.get(key)
             if listed is not None and (lease := listed()) is not None:

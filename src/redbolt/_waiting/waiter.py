@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER
@@ -12,6 +12,9 @@ from redbolt._base.tokens import fresh_token
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Sender, WakeEvent
 from redbolt.lease import Lease
+
+if TYPE_CHECKING:
+    from redbolt._transaction.batch import Run
 
 __all__ = ["Piggyback", "Waiter"]
 
@@ -29,14 +32,16 @@ class Piggyback:
 
     token = b""
     votes: Votes | None = None
-    run: Any = None
+    run: Run | None = None
 
     def __init__(self, commands: bytes, count: int) -> None:
-        self.commands, self.count = commands, count
+        self.commands = commands
+        self.count = count
 
     def receive(self, token: bytes, votes: Votes) -> None:
         """Keep the votes of the request that has written this token."""
-        self.token, self.votes = token, votes
+        self.token = token
+        self.votes = votes
 
 
 class Waiter:
@@ -56,6 +61,7 @@ class Waiter:
         gone: whether it has left the queue; a lease handed to it after that is undone.
         listener: where it waits for the servers at the moment.
         reserved_ns: when it has noticed that it is `reserved`.
+        first_since_ns: when it has noticed that it is the first waiter.
         endless_ns: when its acquire began, if only an outage of the servers ends it.
 
     It refers weakly to objects of an event loop, which may end while it waits.
@@ -83,6 +89,7 @@ class Waiter:
         self.endless_ns: int | None = None
         self.listener: weakref.ref[WakeEvent] | None = None
         self.reserved_ns = 0
+        self.first_since_ns = 0
         self._open = [True]
         self._lease_open = [True]
 

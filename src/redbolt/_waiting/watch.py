@@ -16,18 +16,22 @@ from redbolt._base.clock import NEVER
 from redbolt._engine.contract import HUNG_UP, KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._engine.drivers import Sender, Wait
 from redbolt._engine.listener import Listener, board_for
-from redbolt._waiting.queue import Queue, Waiting
-from redbolt._waiting.server_queue import Ticket, refuse_queue, why_no_queue
+from redbolt._waiting.queue import Method, Queue, Waiting
+from redbolt._waiting.server_queue import Ticket, TicketState, refuse_queue, why_no_queue
 from redbolt._waiting.waiter import Waiter
 from redbolt.errors import quoted
 from redbolt.retry import jitter
 
 __all__ = ["METHODS", "Watch", "growing_pause_ns"]
 
-METHODS: Final = ("queue", "tracking", "channel", "polling")
+METHODS: Final = tuple(Method)
+_BY_NAME: Final = {method.value: method for method in Method}
+_WITHOUT_CHANNEL: Final = Method.QUEUE, Method.TRACKING, Method.POLLING
+_NO_TTL: Final = -1  # the TTL of a key that does not expire
+_NO_KEY: Final = -2  # the TTL of a key that does not exist
 _MS: Final = 1_000_000
 _ASK_NS: Final = 1000 * _MS
-_RARELY_NS: Final = 30_000 * _MS  # where the key does not tell, attempts take the place of these queries
+_RARELY_NS: Final = 30_000 * _MS  # where the key does not tell, attempts replace these queries
 _STALE_NS: Final = 5000 * _MS  # a mailbox that was silent for so long is checked
 _RENEWAL_NS: Final = 100 * _MS  # a key that changes less often, and stays taken, is probably being renewed
 
@@ -62,26 +66,35 @@ class Watch:
         self, engine: Sender, queue: Queue, waiter: Waiter, waiting: str | None, joins: bool
     ) -> None:
         """``waiting`` is the only way that may be used, or None. ``joins``: whether it may join a queue."""
-        self._engine, self._queue, self._waiter, self._forced = engine, queue, waiter, waiting
+        self._engine = engine
+        self._queue = queue
+        self._waiter = waiter
         self._spec = spec = waiter.spec
-        self._best = spec.methods or (METHODS if spec.channel else ("queue", "tracking", "polling"))
+        self._forced = None if waiting is None else _BY_NAME[waiting]
+        self._best: tuple[Method, ...] = METHODS if spec.channel else _WITHOUT_CHANNEL
+        if spec.methods:
+            self._best = tuple(map(_BY_NAME.__getitem__, spec.methods))
         self._joins = joins
+
         self.listener: Listener | None = None
         self._nodes: Sequence[_Node] = ()  # empty until it tracks the key
         self._has_missed = False  # whether the key may have changed while it did not track it
         self._was_in_vain = False  # whether the last attempt was refused after a change
         self._best_again_ns = NEVER  # when the methods that were dropped are tried again
-        self._use(waiting or self._best[0])
+        self._use(self._forced or self._best[0])
 
-    def _use(self, method: str, reason: str = "") -> None:
+    def _use(self, method: Method, reason: str = "") -> None:
         """Wait in this way from now on."""
-        queue, spec = self._queue, self._spec
-        if method == "queue" and not (self._joins and spec.has_queue):
-            method = "tracking"
-        elif method == "queue" and (why := why_no_queue(queue.engine, spec.key)):
-            method, reason = "tracking", f"there is no queue on the server: {why}"
-        self.method, self._reason = method, reason
-        if method == "polling":  # the others are reported when they are first used
+        queue = self._queue
+        spec = self._spec
+        if method is Method.QUEUE and not (self._joins and spec.has_queue):
+            method = Method.TRACKING
+        elif method is Method.QUEUE and (why := why_no_queue(queue.engine, spec.key)):
+            method = Method.TRACKING
+            reason = f"there is no queue on the server: {why}"
+        self.method = method
+        self._reason = reason
+        if method is Method.POLLING:  # the others are reported when they are first used
             self._report()
 
     def _report(self) -> None:
@@ -91,9 +104,12 @@ class Watch:
             SetupError: it is not the one that was asked for.
         """
         usual = "it was asked for" if self._forced else "the best that there is"
-        self._queue.method = Waiting(self.method.replace("queue", "tracking"), self._reason or usual)
+        method = Method.TRACKING if self.method is Method.QUEUE else self.method  # until others are ahead
+        self._queue.method = Waiting(method, self._reason or usual)
+
         if self._forced and self._reason:
-            key, (node, _, cause) = self._spec.key, self._reason.partition(" does not")
+            key = self._spec.key
+            node, _, cause = self._reason.partition(" does not")
             raise self._spec.errors.SetupError(
                 f"cannot wait for {quoted(key)}: {self._reason}", key, {node: self._reason} if cause else {}
             )
@@ -101,12 +117,13 @@ class Watch:
     def drop(self, index: int, reason: str = "") -> None:
         """Go on with the next best method, since a node does not have this one."""
         self.close()
-        if self.method == "queue" and reason:
+        if self.method is Method.QUEUE and reason:
             refuse_queue(self._queue.engine, index, reason)
-            self._use("queue")
+            self._use(Method.QUEUE)
         else:
             reason = f"{self._engine.nodes[index].address} does not know or permit waiting by {self.method}"
-            self._use("polling" if self._forced else self._best[self._best.index(self.method) + 1], reason)
+            method = Method.POLLING if self._forced else self._best[self._best.index(self.method) + 1]
+            self._use(method, reason)
         self._has_missed = True
 
     def restore(self, when_ns: int) -> None:
@@ -115,7 +132,8 @@ class Watch:
 
     def open(self, ticket: Ticket | None) -> Listener:
         """The listener. Its board changes with the server of a cluster's slot, and after a fork."""
-        board, listener = board_for(self._engine, self.method), self.listener
+        board = board_for(self._engine, self.method)
+        listener = self.listener
         name = b"" if ticket is None else ticket.value
         if listener is None or listener.board is not board or listener.ticket != name:
             if listener is not None:
@@ -128,14 +146,18 @@ class Watch:
         """Stop listening. May be called again."""
         if self.listener is not None:
             self.listener.close()
-        self.listener, self._nodes = None, ()
+        self.listener = None
+        self._nodes = ()
 
     # ---- the rule ----
 
     def free_ns(self) -> int:
         """When the key may be free on a quorum of nodes."""
-        if self._has_missed or not self._nodes:
-            return 0 if self._has_missed else NEVER
+        if self._has_missed:
+            return 0
+        if not self._nodes:
+            return NEVER
+
         times = sorted([0 if node.has_changed else node.free_ns for node in self._nodes if not node.is_blind])
         blind = len(self._nodes) - len(times)  # the key may be free on those at any time
         return times[max(self._spec.quorum - blind, 1) - 1]
@@ -147,7 +169,9 @@ class Watch:
             self._was_in_vain |= node.has_changed
             node.has_changed = False
             if not node.is_tracked or node.free_ns <= now:
-                node.ask_ns, node.free_ns = 0, NEVER
+                node.ask_ns = 0
+                node.free_ns = NEVER
+
         if now >= self._best_again_ns and not self._forced:
             self._best_again_ns = NEVER
             if self._reason:
@@ -158,12 +182,15 @@ class Watch:
         """Ask the nodes that are due, and return the step that waits for their events; see `take`. One who is
         behind others in the queue on the server only needs its mailbox.
         """
-        is_behind = ticket is not None and ticket.word == b"behind"
-        spec, listener = self._spec, self.listener
+        is_behind = ticket is not None and ticket.state is TicketState.BEHIND
+        spec = self._spec
+        listener = self.listener
         if ticket and listener and is_behind and now < listener.board.heard_ns[ticket.node] + _STALE_NS:
             return Wait(listener, until_ns)
+
         listener = self.open(ticket)
-        self._nodes, due = self._nodes or [_Node() for _ in self._engine.nodes], 0
+        self._nodes = self._nodes or [_Node() for _ in self._engine.nodes]
+        due = 0
         for index, node in enumerate(self._nodes):
             if node.is_blind or (ticket is not None and is_behind and index != ticket.node):
                 continue
@@ -172,42 +199,64 @@ class Watch:
                 node.ask_ns = now + (_RARELY_NS if spec.retry_ns and not is_behind else _ASK_NS)
                 node.free_ns = min(node.free_ns, node.ask_ns)  # unless it answers
             until_ns = min(until_ns, node.ask_ns)
+
         if due and not is_behind:
             self._report()
         if due:
-            listener.track(spec.key, due, spec.node_timeout_ns, spec.channel * (self.method == "channel"))
+            channel = spec.channel if self.method is Method.CHANNEL else b""
+            listener.track(spec.key, due, spec.node_timeout_ns, channel)
         return Wait(listener, until_ns)
 
     def take(self, ticket: Ticket | None, what: int, index: int, value: int, now: int) -> None:
         """Take an event of the listener."""
         if not self._nodes:  # it has relied on the mailbox; `listen` checks that again
             return
-        node, tells = self._nodes[index], not self._spec.retry_ns  # whether the key tells that it is free
+
+        node = self._nodes[index]
         if what == KEY_CHANGED:
-            if self._was_in_vain and tells and now > node.changed_ns + _RENEWAL_NS:
-                node.ask_ns = 0
-            else:
-                node.has_changed = True
-            node.changed_ns = now
-            node.is_tracked &= self.method == "channel"
+            self._note_change(node, now)
         elif what == TTL_REPORTED:
-            if not node.is_tracked and ticket is not None and ticket.word == b"behind":
-                ticket.confirm_ns = 0  # it may have been taken for dead before it has subscribed
-            # An earlier answer may have been for a waiter with another channel, before this one subscribed.
-            may_have_missed = not node.is_tracked or (self.method == "channel" and value == -2)
-            node.has_changed |= may_have_missed and not tells
-            has_no_end = value == -1 or (value == -2 and not tells)
-            node.free_ns = NEVER if has_no_end else now + (value + 1) * _MS
-            node.is_tracked, node.losses = True, 0
+            if not node.is_tracked and ticket is not None and ticket.state is TicketState.BEHIND:
+                ticket.confirm_now()  # it may have been taken for dead before it has subscribed
+            self._note_ttl(node, value, now)
         elif what == NODE_READY:
-            node.is_tracked, node.ask_ns = False, 0
-        elif not value:
-            node.is_tracked, node.losses = False, node.losses + 1
+            node.is_tracked = False
+            node.ask_ns = 0
+        elif not value:  # the connection was lost
+            node.is_tracked = False
+            node.losses += 1
             node.ask_ns = node.free_ns = now + growing_pause_ns(node.losses)
         else:
-            node.is_blind = True
-            if value == HUNG_UP:
-                self.restore(now + _ASK_NS)
-            if (ticket is not None and ticket.node == index) or all(one.is_blind for one in self._nodes):
-                lasting = "it does not know or permit SUBSCRIBE with CLIENT TRACKING" * (value != HUNG_UP)
-                self.drop(index, lasting)
+            self._note_blind(ticket, index, value == HUNG_UP, now)
+
+    def _note_change(self, node: _Node, now: int) -> None:
+        """The key has changed. If that looks like a renewal, ask for the TTL instead of trying."""
+        key_tells = not self._spec.retry_ns  # whether the lock is free
+        if self._was_in_vain and key_tells and now > node.changed_ns + _RENEWAL_NS:
+            node.ask_ns = 0
+        else:
+            node.has_changed = True
+        node.changed_ns = now
+        node.is_tracked &= self.method is Method.CHANNEL
+
+    def _note_ttl(self, node: _Node, value: int, now: int) -> None:
+        """The node has told the TTL of the key, in milliseconds, and reports the next change."""
+        key_tells = not self._spec.retry_ns  # whether the lock is free
+        # An earlier answer may have been for a waiter with another channel, before this one subscribed.
+        may_have_missed = not node.is_tracked or (self.method is Method.CHANNEL and value == _NO_KEY)
+        node.has_changed |= may_have_missed and not key_tells
+
+        has_no_end = value == _NO_TTL or (value == _NO_KEY and not key_tells)
+        node.free_ns = NEVER if has_no_end else now + (value + 1) * _MS
+        node.is_tracked = True
+        node.losses = 0
+
+    def _note_blind(self, ticket: Ticket | None, index: int, has_hung_up: bool, now: int) -> None:
+        """A node does not have the method. Drop that if the waiter depends on this node."""
+        self._nodes[index].is_blind = True
+        if has_hung_up:
+            self.restore(now + _ASK_NS)
+
+        if (ticket is not None and ticket.node == index) or all(node.is_blind for node in self._nodes):
+            reason = "" if has_hung_up else "it does not know or permit SUBSCRIBE with CLIENT TRACKING"
+            self.drop(index, reason)

@@ -10,7 +10,7 @@ from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
 from redbolt._redis.commands import QUEUE_LEAVE
-from redbolt._waiting.queue import HOT_NS, Queue
+from redbolt._waiting.queue import HOT_NS, Method, Queue
 from redbolt._waiting.server_queue import keys_of_queue, why_no_queue
 
 __all__ = ["has_yielded", "let_others_go_first"]
@@ -30,7 +30,9 @@ def let_others_go_first(engine: Sender, queue: Queue, spec: LockSpec, waiting: s
     if now_ns() < queue.yields_until_ns:
         yield Sleep(queue.yields_until_ns)
 
-    has_queue = spec.has_queue and waiting in (None, "queue") and not why_no_queue(queue.engine, spec.key)
+    has_queue = (
+        spec.has_queue and waiting in (None, Method.QUEUE) and not why_no_queue(queue.engine, spec.key)
+    )
     if has_queue and (yield from _do_others_wait(engine, queue, spec)):
         return True
     queue.forget_rivals()
