@@ -26,9 +26,7 @@ def destroy_a_task_inside(manager):
     assert task() is None
 
 
-@rule(
-    fits=lambda lock_type: lock_type.holders == 1, features={"max_hold"}, lacks={"renewal"}, callers=["tasks"]
-)
+@rule(fits=lambda lock_type: lock_type.holders == 1, features={"fence"}, lacks={"extend"}, callers=["tasks"])
 def test_a_task_that_is_destroyed_inside_its_block_or_guard_gives_up_the_lock(scene):
     lock = scene.kept_lock
     for manager in (lock, lock.guard()) if hasattr(lock, "guard") else (lock,):
