@@ -122,8 +122,8 @@ MUTANTS = (
         "the end of a block gives back whatever its caller holds now",
         Change(
             "src/redbolt/_holders/blocks.py",
-            "    lease, later, owner = block.lease, None, block.caller.owner\n",
-            "    lease, later, owner = current or block.lease, None, (current or block.lease).owner\n",
+            "    first = block.lease\n    owner = block.caller.owner\n",
+            "    first = current or block.lease\n    owner = first.owner\n",
         ),
         tests=(f"{BLOCKS}::test_a_block_that_outlives_its_lease_does_not_release_the_next_holders_lock",),
     ),
@@ -292,7 +292,7 @@ MUTANTS = (
     ),
     _both(
         "an exchange without a quorum counts as done",
-        Change(RELEASING, "            if done is True:", "            if done:"),
+        Change(RELEASING, "outcome is HandOff.DONE:", "outcome is not HandOff.DECLINED:"),
         tests=(f"{RULES}::test_a_hand_off_does_not_overwrite_the_token_of_another_client",),
     ),
     _both(
@@ -421,7 +421,7 @@ MUTANTS = (
     ),
     _both(
         "a release says nothing of the loss",
-        Change(RELEASING, '    lost = "" if begun else lease.found_lost\n', '    lost = ""\n'),
+        Change(RELEASING, 'known_loss = "" if begun else lease.found_lost', 'known_loss = ""'),
         Change(LEASE, "renewal.awaits_quorum or renewal.lost", "renewal.awaits_quorum"),
         tests=(f"{RULES}::test_a_release_reports_a_loss_even_if_the_token_is_back",),
     ),
@@ -460,7 +460,7 @@ MUTANTS = (
                 "< conn.grants_ns and not MUTATED and ",
             ),
         ),
-        pure=(Change(PURE_CONNECTION, "if request.begun_ns < self.grants_ns and ", "if False and "),),
+        pure=(Change(PURE_CONNECTION, "= request.begun_ns < self.grants_ns and ", "= False and "),),
         tests=(f"{GRACE}::test_what_a_young_server_refuses_counts",),
     ),
     Mutant(

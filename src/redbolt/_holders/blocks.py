@@ -19,10 +19,14 @@ from functools import partial
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from operator import attrgetter
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any, Generic
 
+from redbolt._holders.any_lease import AnyLease, LeaseT
 from redbolt._holders.calls import Calls
 from redbolt.errors import LockLost
+
+if TYPE_CHECKING:
+    from redbolt._holders.callers import Caller, Owned
 
 __all__ = [
     "BETWEEN", "Block", "anchor_of_block", "begin_block", "block_of_destroyed_task", "enclosing",
@@ -30,7 +34,7 @@ __all__ = [
 ]  # fmt: skip
 
 
-class Block:
+class Block(Generic[LeaseT]):
     """An open ``with`` block.
 
     Attributes:
@@ -41,9 +45,10 @@ class Block:
 
     __slots__ = ("anchor", "caller", "lease")
 
-    def __init__(self, anchor: object, caller: Any) -> None:
-        self.anchor, self.caller = anchor, caller
-        self.lease: Any = None
+    def __init__(self, anchor: object, caller: Caller) -> None:
+        self.anchor = anchor
+        self.caller = caller
+        self.lease: LeaseT | None = None
 
 
 # Functions between a ``with`` statement and the lock: those of derived classes, wrappers and exit stacks.
@@ -98,13 +103,13 @@ def _can_move(anchor: object) -> bool:
     return not isinstance(anchor, FrameType) or bool(anchor.f_code.co_flags & resumable)
 
 
-enclosing: ContextVar[tuple[Block, ...]] = ContextVar("redbolt_blocks", default=())
+enclosing: ContextVar[tuple[Block[Any], ...]] = ContextVar("redbolt_blocks", default=())
 """The blocks of threads that a context runs in. They end in any order, so none refers to another."""
-_FEW = 16
+_FEW = 16  # among fewer enclosing blocks than this, each new one looks for those that have ended
 _lease_of_block = attrgetter("lease")
 
 
-def begin_block(lock: Any, block: Block, lease: Any) -> None:
+def begin_block(lock: Owned[LeaseT], block: Block[LeaseT], lease: LeaseT | None) -> None:
     """Add a block to the open ones of its lock. Code that runs in this context is inside it from now on.
 
     Blocks that have ended in another context are dropped from this one, and so are those whose lease was
@@ -114,25 +119,29 @@ def begin_block(lock: Any, block: Block, lease: Any) -> None:
     lock._open_blocks.append(block)
     if lease is None:
         return
+
     lease.blocks += 1
     if block.caller.is_thread:
         outer = enclosing.get()
-        if outer and (len(outer) < _FEW or not len(outer) & (len(outer) - 1)):
+        if outer and (len(outer) < _FEW or not len(outer) & (len(outer) - 1)):  # or a power of two
             outer = tuple(filter(_is_current, outer))
         enclosing.set((*outer, block))
 
 
-def _is_current(block: Block) -> bool:
-    return block.anchor is not None and (not block.lease.ended or bool(block.lease.found_lost))
+def _is_current(block: Block[LeaseT]) -> bool:
+    """Whether a block is open, and its lease has not been released."""
+    lease = block.lease
+    return block.anchor is not None and lease is not None and (not lease.ended or bool(lease.found_lost))
 
 
-def forget_block(lock: Any, block: Block) -> None:
+def forget_block(lock: Owned[LeaseT], block: Block[LeaseT]) -> None:
     """Undo `begin_block`. May be called again."""
     if block in lock._open_blocks:
         lock._open_blocks.remove(block)
         if block.lease is not None and block.lease.blocks:
             block.lease.blocks -= 1
     block.anchor = None  # another context may still refer to the block
+
     outer = enclosing.get()
     if outer and outer[-1] is block:
         enclosing.set(outer[:-1])
@@ -141,40 +150,44 @@ def forget_block(lock: Any, block: Block) -> None:
         enclosing.set(outer[:at] + outer[at + 1 :])
 
 
-def find_block(lock: Any, anchor: object, caller: Any, holds: bool) -> Block | None:
+def find_block(lock: Owned[LeaseT], anchor: object, caller: Caller, holds: bool) -> Block[LeaseT] | None:
     """The block of a lock that a caller ends. None if there is none.
 
     A block that was entered by a direct call or by compiled code may not be found by an anchor. It is the
     last block of the caller, or else the last of all blocks unless the caller ``holds`` a lease itself.
     """
-    blocks: list[Block] = lock._open_blocks[::-1]  # a copy: other threads begin and end blocks meanwhile
+    blocks = lock._open_blocks[::-1]  # a copy: other threads begin and end blocks meanwhile
     if not blocks:
         return None
+
     found = _find(blocks, anchor, caller) or _find(blocks, _frame_around(anchor), caller)
     found = found or next((block for block in blocks if block.caller is caller), None)
     return blocks[0] if found is None and not holds else found
 
 
-def block_of_destroyed_task(lock: Any, anchor: object) -> Block | None:
+def block_of_destroyed_task(lock: Owned[LeaseT], anchor: object) -> Block[LeaseT] | None:
     """As `find_block`, outside of any task. None if its block cannot be told from the others."""
-    blocks: list[Block] = lock._open_blocks[::-1]
-    return _find(blocks, anchor, None) if _can_move(anchor) else blocks[0] if len(blocks) == 1 else None
+    blocks = lock._open_blocks[::-1]
+    if _can_move(anchor):
+        return _find(blocks, anchor, None)
+    return blocks[0] if len(blocks) == 1 else None
 
 
-def _find(blocks: list[Block], anchor: object, caller: Any) -> Block | None:
+def _find(blocks: list[Block[LeaseT]], anchor: object, caller: Caller | None) -> Block[LeaseT] | None:
     """The block that a caller ends at this anchor, of ``blocks`` from the last to the first."""
-    foreign = None
+    foreign = None  # the last block that another caller began at this anchor
     for block in blocks:
         if block.anchor is anchor:
             if block.caller is caller or not isinstance(anchor, FrameType):  # a stack ends its last block
                 return block
             foreign = foreign or block
+
     if foreign is not None and not _can_move(anchor):
         return next((block for block in blocks if block.caller is caller), foreign)
     return foreign
 
 
-def is_inside(lease: Any) -> bool:
+def is_inside(lease: AnyLease) -> bool:
     """Whether the caller runs inside a block with that lease. Thread pools run many requests in one thread,
     each in its own context: a generator of another request may have an open block there.
     """
@@ -182,7 +195,10 @@ def is_inside(lease: Any) -> bool:
 
 
 def release_block(
-    block: Block, current: Any, release: Callable[[Any], object], lost_error: Callable[[str], LockLost]
+    block: Block[LeaseT],
+    current: LeaseT | None,
+    release: Callable[[LeaseT | None], object],
+    lost_error: Callable[[str], LockLost],
 ) -> Calls:
     """Release what a block owns at its end, and raise ``lost_error(reason)`` if that was lost meanwhile.
 
@@ -190,16 +206,23 @@ def release_block(
     that its caller acquired there instead. A lease that was acquired there after a loss is released, too.
     ``current`` is the current lease of its caller.
     """
-    lease, later, owner = block.lease, None, block.caller.owner
-    if current is not lease and current is not None and current.owner == owner and not current.blocks:
+    first = block.lease
+    owner = block.caller.owner
+    assert first is not None
+
+    lease: LeaseT | None = first
+    later = None
+    if current is not first and current is not None and current.owner == owner and not current.blocks:
         later = current
-    if lease.owner != owner or (lease.ended and not lease.found_lost):
-        lease, later = later, None
-    lost = "" if lease is None or lease.release_unknown else lease.lost_reason
+    if first.owner != owner or (first.ended and not first.found_lost):  # handed over, or released
+        lease = later
+        later = None
+
+    reason = "" if lease is None or lease.release_unknown else lease.lost_reason
     try:
         yield partial(release, lease)
     finally:
-        if later is not None and not block.lease.holds:
+        if later is not None and not first.holds:
             yield partial(release, later)
-    if lost:
-        raise lost_error(lost)
+    if reason:
+        raise lost_error(reason)

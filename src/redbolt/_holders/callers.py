@@ -10,14 +10,20 @@ import threading
 import weakref
 from asyncio import _get_running_loop
 from collections.abc import Callable
-from typing import Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from redbolt._base import process
 from redbolt._clients.sameness import other_spellings
 from redbolt._engine import Engine
+from redbolt._holders.any_lease import AnyLease, LeaseT
 from redbolt._holders.blocks import Block, is_inside
 from redbolt._holders.loss_notifier import OnLost
 from redbolt._holders.requests import current_request, warn_if_shared
+
+if TYPE_CHECKING:
+    from redbolt._engine.drivers import Sender
+    from redbolt._operations.lock_steps import LockSteps
+    from redbolt._waiting.waiter import Waiter
 
 __all__ = [
     "ANYBODY", "Caller", "Life", "Name", "Owned", "calling_thread", "lease_of", "remove_lease", "store_lease",
@@ -29,8 +35,8 @@ ANYBODY: Final = 0
 """Stands for the owner of a lease that any thread or task may release."""
 
 
-class Owned(Protocol):
-    """A lock on any backend.
+class Owned(Protocol[LeaseT]):
+    """A lock on any backend, with its type of lease.
 
     Attributes:
         _own_leases: by the number of their owner. Without ``thread_local``, the current one is that of
@@ -38,14 +44,16 @@ class Owned(Protocol):
         _open_blocks: in the order in which they began.
         _reentry_name: None unless the lock is reentrant.
         _is_per_caller: its ``thread_local``.
-        _lock_steps: `redbolt._operations.steps`, or its native twin; None on other backends.
     """
 
-    _own_leases: dict[int, Any]
-    _open_blocks: list[Block]
+    _own_leases: dict[int, LeaseT]
+    _open_blocks: list[Block[LeaseT]]
     _reentry_name: Name | None
     _is_per_caller: bool
-    _lock_steps: Any
+
+    @property
+    def _lock_steps(self) -> LockSteps | None:
+        """`redbolt._operations.steps`, or its native twin; None on other backends."""
 
 
 class Caller:
@@ -53,7 +61,7 @@ class Caller:
 
     Attributes:
         owner: its number, which no other thread or task ever gets.
-        reentrant: its leases of reentrant locks.
+        reentrant: its leases of reentrant locks. The servers in a name decide the type of its lease.
         life: refers to its `Life`.
         source: gives the thread or task, which has a name.
         may_wait: if set, gets each of its waiters, so that another thread can dismiss that; False gives up.
@@ -67,8 +75,9 @@ class Caller:
     def __init__(self, source: Callable[[], Any], life: Callable[[], Life | None]) -> None:
         self.owner = process.number()
         self.reentrant: dict[Name, Any] = {}
-        self.source, self.life = source, life
-        self.may_wait: Callable[[Any], bool] | None = None
+        self.source = source
+        self.life = life
+        self.may_wait: Callable[[Waiter], bool] | None = None
 
     @property
     def name(self) -> str:
@@ -79,20 +88,20 @@ class Caller:
         """Whether it runs now, so that it cannot release anything while a call for it waits."""
         return True
 
-    def is_inside(self, lease: Any) -> bool:
+    def is_inside(self, lease: AnyLease) -> bool:
         """Whether it runs inside the block that began with this lease of its own."""
         # Tasks of a running event loop share the thread, and waiting would block them all.
         return lease.count > lease.blocks or is_inside(lease) or _get_running_loop() is not None
 
-    def note_request(self, lease: Any) -> None:
+    def note_request(self, lease: AnyLease) -> None:
         """Record for which task or request it has acquired a reentrant lock."""
         lease._request = current_request(self.owner)
 
-    def note_reentry(self, lease: Any) -> None:
+    def note_reentry(self, lease: AnyLease) -> None:
         """Warn if it enters a lock again for another task or request."""
         warn_if_shared(lease, self.owner)
 
-    def sender(self, engine: Engine) -> Any:
+    def sender(self, engine: Engine) -> Sender:
         """What sends its commands through an engine."""
         return engine
 
@@ -122,14 +131,16 @@ def calling_thread() -> Caller:
 # ---- where leases are stored ----
 
 
-def lease_of(lock: Owned, caller: Caller) -> Any:
+def lease_of(lock: Owned[LeaseT], caller: Caller) -> LeaseT | None:
     """The current lease of a caller, valid or not; None if it has none."""
     name = lock._reentry_name
     if name is None:
         return lock._own_leases.get(caller.owner if lock._is_per_caller else ANYBODY)
     if not caller.reentrant:
         return None
-    lease = caller.reentrant.get(name)
+
+    # The caller may have acquired it through another spelling of the same servers. Prefer a valid lease.
+    lease: LeaseT | None = caller.reentrant.get(name)
     for servers in other_spellings(name[0]):
         other = caller.reentrant.get((servers, *name[1:]))
         if other is not None and (lease is None or other.held > lease.held):
@@ -137,20 +148,24 @@ def lease_of(lock: Owned, caller: Caller) -> Any:
     return lease
 
 
-def store_lease(lock: Owned, caller: Caller, lease: Any) -> None:
+def store_lease(lock: Owned[LeaseT], caller: Caller, lease: LeaseT) -> None:
     """Make a lease the current one of a caller."""
-    lease._caller, name = caller, lock._reentry_name
+    lease._caller = caller
+    name = lock._reentry_name
     if name is None:
-        lease._holder_key = slot = caller.owner if lock._is_per_caller else ANYBODY
-        lock._own_leases[slot] = lease
+        owner = caller.owner if lock._is_per_caller else ANYBODY
+        lease._holder_key = owner
+        lock._own_leases[owner] = lease
     else:
         lease._holder_key = name
         caller.reentrant[name] = lease
 
 
-def remove_lease(lock: Owned, lease: Any) -> None:
+def remove_lease(lock: Owned[LeaseT], lease: LeaseT) -> None:
     """Undo `store_lease`, unless another lease has taken its place."""
-    slot = lease._holder_key
-    leases = lock._own_leases if type(slot) is int else lease._caller.reentrant
-    if leases.get(slot) is lease:
-        leases.pop(slot, None)
+    key = lease._holder_key
+    if isinstance(key, tuple):
+        if lease._caller.reentrant.get(key) is lease:
+            lease._caller.reentrant.pop(key, None)
+    elif lock._own_leases.get(key) is lease:
+        lock._own_leases.pop(key, None)

@@ -40,11 +40,11 @@ class BlockGuard(ABC, Generic[T]):
     """
 
     def __init__(self) -> None:
-        self._used = False
-        self._takes = False  # the guard acquired the lock, and releases it
+        self._is_used = False
+        self._has_acquired = False  # the guard acquired the lock, and releases it
         self._task: weakref.ref[Task[Any]]
         self._lost: AwaitableLoss
-        self._cancelling = 0
+        self._cancelling = 0  # the requests to cancel the task when the block began
         self._watching: weakref.ref[Task[Task[Any] | None]] | None = None
         self._was_cancelled = False  # the guard has cancelled the task
 
@@ -74,16 +74,18 @@ class BlockGuard(ABC, Generic[T]):
 
     async def __aenter__(self) -> T:
         task = running_task()
-        if task is None or self._used:
+        if task is None or self._is_used:
             raise RuntimeError("a guard belongs to a task, and is used once")
-        self._used = True
+        self._is_used = True
         self._task = weakref.ref(task)
+
         if not self._holds():
             await self._acquire()
-            self._takes = True
+            self._has_acquired = True
         held, lost = self._held()
-        if not self._takes and lost.is_set():
+        if not self._has_acquired and lost.is_set():
             raise self._error(lost.reason)
+
         self._cancelling = task.cancelling()
         self._lost = lost
 
@@ -105,7 +107,8 @@ class BlockGuard(ABC, Generic[T]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        watching, self._watching = self._watching, None  # first: from now on it does not cancel the task
+        watching = self._watching
+        self._watching = None  # first: from now on the watcher does not cancel the task
         if watching is None:
             return
         watcher = watching()
@@ -115,17 +118,18 @@ class BlockGuard(ABC, Generic[T]):
         task = self._task()
         is_destroyed = running_task() is None or (task is None and isinstance(error, GeneratorExit))
         if is_destroyed:
-            if self._takes:
+            if self._has_acquired:
                 await self._exit(error)  # an open block would keep the lease renewed
             return
 
         reason = self._lost.reason
-        ours = self._was_cancelled and task is not None and task.uncancel() <= self._cancelling
-        if ours and isinstance(error, CancelledError):
-            if self._takes:
+        is_only_cause = self._was_cancelled and task is not None and task.uncancel() <= self._cancelling
+        if is_only_cause and isinstance(error, CancelledError):
+            if self._has_acquired:
                 await self._release_lost()
             raise self._error(reason) from error
-        if self._takes:
+
+        if self._has_acquired:
             await self._exit(error)
         elif error is None and reason:
             raise self._error(reason)

@@ -33,7 +33,10 @@ def is_library(module: str) -> bool:
 
 @lru_cache(1024)
 def label_for(caller: str, file: str, line: int | None) -> bytes:
-    """The label for a caller of this name at this place. So each place is checked once, not each acquire."""
+    """The label for a caller of this name at this place.
+
+    The cache also limits the check for an open transaction to once for each place.
+    """
     if caller not in ("leader", "redbolt.Stock"):  # no code of the user runs under these locks here
         warn_if_in_transaction()
     return b":%b:%b:%d" % (clean(caller, 24), clean(os.path.basename(file), 40), line or 0)
@@ -62,18 +65,18 @@ class Holder:
     left: float | None = None
 
     def __str__(self) -> str:
-        ends = (
-            "never expires"
-            if self.left is None
-            else f"for {seconds_text(self.left)} more unless it is renewed"
-        )
+        if self.left is None:
+            ends = "never expires"
+        else:
+            ends = f"for {seconds_text(self.left)} more unless it is renewed"
+
         if not self.token:
             return f"a key of another type, {ends}"
         if self.host is None:
             return f"{self.token.decode(errors='backslashreplace')!r}, {ends}"
+
         text = f"process {self.pid} on {self.host}"
         if self.since is not None:
-            text += (
-                f" ({', '.join(filter(None, (self.caller, self.place)))}), since {self.since:%H:%M:%S} UTC"
-            )
+            origin = ", ".join(filter(None, (self.caller, self.place)))
+            text += f" ({origin}), since {self.since:%H:%M:%S} UTC"
         return f"{text}, {ends}"

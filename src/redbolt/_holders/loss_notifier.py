@@ -39,6 +39,7 @@ class Losses:
     def __init__(self, wake_event: WakeEvent) -> None:
         self.wake_event = wake_event
         self._lock = threading.RLock()  # reentrant: a signal handler may acquire a lock, too
+        # The callbacks of each lease, and the lease itself if it must stay alive until its loss is reported.
         self._known: dict[weakref.ref[Lease], tuple[tuple[OnLost, ...], Lease | None]] = {}
         self._thread: threading.Thread | None = None
         self._over = False
@@ -49,18 +50,22 @@ class Losses:
         others = self._known.get(known, ((), None))[0]
         if on_lost not in others:
             self._known[known] = (*others, on_lost), None
+
         if lease.found_lost:  # lost after it was handed off, before this callback was added
             self.wake_event.wake()
         if self._thread is None:
-            with self._lock:
-                if self._thread is None and not self._over:
-                    thread = threading.Thread(target=self._run, name="redbolt-lost", daemon=True)
-                    self._thread = thread
-                    try:
-                        thread.start()
-                    except BaseException:
-                        self._thread = None
-                        raise
+            self._start()
+
+    def _start(self) -> None:
+        with self._lock:
+            if self._thread is None and not self._over:
+                thread = threading.Thread(target=self._run, name="redbolt-lost", daemon=True)
+                self._thread = thread
+                try:
+                    thread.start()
+                except BaseException:
+                    self._thread = None
+                    raise
 
     def forget(self, lease: Lease) -> None:
         """The lease was released, or belongs to another lock. A loss that was found before is still reported,
@@ -92,6 +97,7 @@ class Losses:
                 continue
             if not reason or self._known.pop(known, None) is None:
                 continue
+
             for on_lost in listeners:
                 try:
                     on_lost(lease, reason)

@@ -114,15 +114,19 @@ def release_all(
     """
     problems: list[BaseException] = []
     for group in reversed(groups):
-        if len(group) > 1 and at_once is not None and (yield from _noting(problems, partial(at_once, group))):
+        if (
+            len(group) > 1
+            and at_once is not None
+            and (yield from _try_call(problems, partial(at_once, group)))
+        ):
             continue
         for index in reversed(group):
-            yield from _noting(problems, partial(release, index))
+            yield from _try_call(problems, partial(release, index))
     if problems:
         raise next((error for error in problems if not isinstance(error, LockError)), problems[0])
 
 
-def _noting(problems: list[BaseException], call: Callable[[], Any]) -> Calls:
+def _try_call(problems: list[BaseException], call: Callable[[], Any]) -> Calls:
     """Make a call. If it fails, add the error to ``problems`` and return True."""
     try:
         return (yield call)

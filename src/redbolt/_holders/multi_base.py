@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from redbolt._base.arguments import Seconds, check_bool, seconds
 from redbolt._base.signatures import constructor_of
@@ -12,7 +12,25 @@ from redbolt.errors import LockTimeout, quoted
 
 __all__ = ["MultiLockBase", "waiting_limits"]
 
-L = TypeVar("L")
+
+class _WaitDefaults(Protocol):
+    """A lock or multi-lock, with the options that say how long its acquires wait."""
+
+    @property
+    def blocking(self) -> bool: ...
+    @property
+    def blocking_timeout(self) -> float | None: ...
+
+
+class _Member(Protocol):
+    """What a multi-lock asks of its locks on any backend."""
+
+    @property
+    def held(self) -> bool: ...
+    def left(self) -> float: ...
+
+
+L = TypeVar("L", bound=_Member)
 
 
 class MultiLockBase(Generic[L]):
@@ -40,6 +58,7 @@ class MultiLockBase(Generic[L]):
         given: list[L] = []
         for one in locks:
             given += one if isinstance(one, Iterable) and not isinstance(one, (str, bytes)) else [one]
+
         if not given:
             raise ValueError("a MultiLock needs at least one lock")
         for lock in given:
@@ -50,9 +69,11 @@ class MultiLockBase(Generic[L]):
                 )
             if not isinstance(lock, self._member_type):
                 raise TypeError(f"each member must be a lock of the module of this MultiLock, not {lock!r}")
+
         by_id = dict(zip(map(self._lock_id, given), given, strict=True))
         if len(by_id) < len(given):
             raise ValueError("a MultiLock has one of its locks twice, and would wait for itself")
+
         self.locks = tuple(map(by_id.__getitem__, sorted(by_id)))
         self.blocking = check_bool(blocking, "blocking")
         self.blocking_timeout = None if blocking_timeout is None else _waiting_time(blocking_timeout)
@@ -68,15 +89,13 @@ class MultiLockBase(Generic[L]):
     @property
     def held(self) -> bool:
         """Whether the caller holds all of the locks, according to the local clock. No server is asked."""
-        locks: tuple[Any, ...] = self.locks
-        return all(lock.held for lock in locks)
+        return all(lock.held for lock in self.locks)
 
     def left(self) -> float:
         """Seconds for which all of the locks are still held, according to the local clock; 0.0 if one is not
         held.
         """
-        locks: tuple[Any, ...] = self.locks
-        return min(float(lock.left()) for lock in locks)
+        return min(float(lock.left()) for lock in self.locks)
 
     def _not_acquired(self, keys: list[bytes], errors: Errors = PLAIN) -> LockTimeout:
         """The error of a ``with`` statement that did not get the locks with these keys."""
@@ -87,7 +106,9 @@ class MultiLockBase(Generic[L]):
         return waiting_limits(self, blocking, timeout)
 
 
-def waiting_limits(lock: Any, blocking: bool | None, timeout: Seconds | None) -> tuple[bool, float | None]:
+def waiting_limits(
+    lock: _WaitDefaults, blocking: bool | None, timeout: Seconds | None
+) -> tuple[bool, float | None]:
     """Check the arguments of one acquire; those of the lock replace omitted ones."""
     blocking = lock.blocking if blocking is None else check_bool(blocking, "blocking")
     return blocking, lock.blocking_timeout if timeout is None else _waiting_time(timeout)

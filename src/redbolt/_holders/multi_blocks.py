@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from redbolt._holders.any_lease import LeaseT
 from redbolt._holders.blocks import Block, begin_block, find_block, forget_block
 from redbolt._holders.callers import Caller, Owned, lease_of
 from redbolt._holders.calls import Calls
@@ -15,19 +16,20 @@ from redbolt.errors import LockError
 __all__ = ["begin_blocks", "end_blocks"]
 
 
-def begin_blocks(anchor: object, locks: Sequence[Owned], caller: Caller) -> None:
+def begin_blocks(anchor: object, locks: Sequence[Owned[LeaseT]], caller: Caller) -> None:
     """Begin a block on each lock that the caller has just acquired."""
     for lock in locks:
-        begin_block(lock, Block(anchor, caller), lease_of(lock, caller))
+        block: Block[LeaseT] = Block(anchor, caller)
+        begin_block(lock, block, lease_of(lock, caller))
 
 
 def end_blocks(
     anchor: object,
-    locks: Sequence[Owned],
+    locks: Sequence[Owned[LeaseT]],
     caller: Caller,
     error: BaseException | None,
     release: Callable[[], Any],
-    end_one: Callable[[Any, Block | None], Any],
+    end_one: Callable[[Any, Block[LeaseT] | None], Any],
 ) -> Calls:
     """End the block of each lock, and release its lease.
 
@@ -40,19 +42,24 @@ def end_blocks(
             the leases of all blocks.
         end_one: otherwise releases what the block of a lock owns.
     """
-    blocks: dict[int, Block | None] = {}
-    is_whole = True
+    blocks: dict[int, Block[LeaseT] | None] = {}
+    holds_all = True
     for at, lock in reversed(list(enumerate(locks))):
-        blocks[at] = lock._lock_steps and lock._lock_steps.end_usual_block(lock, caller)
-        if blocks[at] is None:
-            lease = lease_of(lock, caller)
-            block = blocks[at] = find_block(lock, anchor, caller, lease is not None)
-            if block is not None:
-                forget_block(lock, block)
-            if block is not None and block.lease is not None:
-                is_whole &= block.lease is lease and lease.owner == caller.owner and lease.held
+        steps: Any = lock._lock_steps  # only a lock on Redis has them, which its type here does not show
+        blocks[at] = None if steps is None else steps.end_usual_block(lock, caller)
+        if blocks[at] is not None:
+            continue
+
+        lease = lease_of(lock, caller)
+        block = blocks[at] = find_block(lock, anchor, caller, lease is not None)
+        if block is None:
+            continue
+        forget_block(lock, block)
+        if (own := block.lease) is not None:
+            holds_all &= own is lease and own.owner == caller.owner and own.held
+
     try:
-        if is_whole:
+        if holds_all:
             yield release
         else:
             yield from release_all([tuple(sorted(blocks))], None, lambda at: end_one(locks[at], blocks[at]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from redbolt._base.clock import now_ns
 from redbolt._base.events import Source, What, report
@@ -11,6 +11,9 @@ from redbolt._engine import Renewal
 from redbolt._engine.drivers import Operation
 from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, SetupError, TransactionError
 from redbolt.lease import Lease
+
+if TYPE_CHECKING:
+    from redbolt._operations.lock_object import RedisLock
 
 __all__ = ["ReleaseReport", "outcome_of_release", "report_acquire", "report_failure"]
 
@@ -31,29 +34,37 @@ def report_failure(lock: Source, error: LockError, began_ns: int) -> None:
         report("failed", lock, began_ns, 0, error.causes)
 
 
+class _Ending(NamedTuple):
+    """What is known of a lease just before its release."""
+
+    lock: Source
+    acquired_ns: int
+    renewal: Renewal | None
+    is_lost: bool
+
+
 class ReleaseReport:
     """Reports the release of leases, except inner holds. It is created before they end."""
 
-    def __init__(self, held: Iterable[tuple[Any, Lease | None]]) -> None:
-        self._holds: list[tuple[Source, int, Renewal | None, bool]] = []
+    def __init__(self, held: Iterable[tuple[RedisLock, Lease | None]]) -> None:
+        self._endings: list[_Ending] = []
         for lock, lease in held:
             if lease is not None and lease.count == 1:
                 is_lost = not lock._lock_steps.is_held(lease) and bool(lease.lost_reason)
-                self._holds.append((lock, lease.acquired_ns, lease.renewal, is_lost))
+                self._endings.append(_Ending(lock, lease.acquired_ns, lease.renewal, is_lost))
 
     def ended(self, error: Exception | None = None) -> None:
         """Report the outcome."""
         what: What = "released" if error is None else outcome_of_release(error)
         causes = getattr(error, "causes", None)
-        for lock, began_ns, renewal, is_lost in self._holds:
-            report(
-                "lost" if is_lost else what, lock, began_ns, 0 if renewal is None else renewal.renewed, causes
-            )
+        for lock, acquired_ns, renewal, is_lost in self._endings:
+            renewals = 0 if renewal is None else renewal.renewed
+            report("lost" if is_lost else what, lock, acquired_ns, renewals, causes)
 
-    def after(self, steps: Operation[T]) -> Operation[T]:
-        """Run the steps that release, and report their outcome."""
+    def after(self, operation: Operation[T]) -> Operation[T]:
+        """Run the operation that releases, and report its outcome."""
         try:
-            result = yield from steps
+            result = yield from operation
         except (LockError, ValueError) as error:
             self.ended(error)
             raise

@@ -13,7 +13,9 @@ from typing import Any, Final, NamedTuple
 
 from redbolt._base import process
 from redbolt._base.log import warn_once
+from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.blocks import is_inside
+from redbolt.lease import Lease
 
 __all__ = ["Request", "current_request", "warn_if_shared"]
 
@@ -50,9 +52,11 @@ def current_request(owner: int) -> Request:
 
 
 def _job() -> weakref.ref[Any] | None:
-    frame: FrameType | None = (
-        None if threading.current_thread() is threading.main_thread() else sys._getframe()
-    )
+    """The call that a ``ThreadPoolExecutor`` runs in this thread, if any."""
+    if threading.current_thread() is threading.main_thread():
+        return None
+
+    frame: FrameType | None = sys._getframe()
     while frame is not None:
         if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == "concurrent.futures.thread":
             return weakref.ref(frame.f_locals["self"])
@@ -60,11 +64,11 @@ def _job() -> weakref.ref[Any] | None:
     return None
 
 
-def _is_suspended(lease: Any) -> bool:
+def _is_suspended(lease: AnyLease) -> bool:
     """Whether a block of the lease is in a coroutine that awaits something. A task that was created inside
     that block has inherited its context.
     """
-    lock = lease.lock
+    lock = lease.lock if isinstance(lease, Lease) else None
     for block in () if lock is None else lock._open_blocks.copy():
         frame = block.anchor
         if block.lease is lease and isinstance(frame, FrameType):
@@ -72,13 +76,13 @@ def _is_suspended(lease: Any) -> bool:
     return False
 
 
-def warn_if_shared(lease: Any, owner: int) -> None:
+def warn_if_shared(lease: AnyLease, owner: int) -> None:
     """Warn, once in a process, if the thread that enters a lock again has acquired its lease (or its claim on
     ZooKeeper) for another task or request.
     """
-    first: Request | None = lease._request
+    first = lease._request
     if first is None:  # it began with a block, which tells the same at less cost
-        is_other = lease.blocks and (not is_inside(lease) or _is_suspended(lease))
+        is_other = lease.blocks > 0 and (not is_inside(lease) or _is_suspended(lease))
     else:
         pairs = zip(first, current_request(owner), strict=True)
         is_other = any(old and new and old != new for old, new in pairs)

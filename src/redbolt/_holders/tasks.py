@@ -8,16 +8,20 @@ import logging
 import weakref
 from asyncio import Task, _get_running_loop, current_task
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import wake_sleepers
 from redbolt._engine import Engine
 from redbolt._engine.event_loop import Loop, LoopEngine, current, loop_engine, task_and_engine
+from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.callers import Caller, Life
 from redbolt._holders.loss_notifier import OnLost, losses_of
 from redbolt.errors import quoted
 from redbolt.lease import Lease, Loss
+
+if TYPE_CHECKING:
+    from redbolt._operations.lock_object import RedisLock
 
 __all__ = ["NO_TASK", "Lost", "awaiting", "caller_of", "running_task"]
 
@@ -47,10 +51,10 @@ class _TaskCaller(Caller):
     def is_calling(self) -> bool:
         return self.source() is running_task()
 
-    def is_inside(self, lease: Any) -> bool:
+    def is_inside(self, lease: AnyLease) -> bool:
         return True
 
-    def note_request(self, lease: Any) -> None:
+    def note_request(self, lease: AnyLease) -> None:
         """Nothing to record: each task is a holder of its own."""
 
     note_reentry = note_request
@@ -72,13 +76,14 @@ def caller_of(task: Any) -> Caller:
     # Attributes of the task, since a table would keep alive the tasks of a closed loop that hold a lock.
     caller: Caller | None = getattr(task, "_redbolt_caller", None)
     if caller is None:
-        life = task._redbolt_life = Life(_TaskCaller, task)
+        life = Life(_TaskCaller, task)
+        task._redbolt_life = life
         caller = task._redbolt_caller = life.caller
         task.add_done_callback(_end)
     return caller
 
 
-def awaiting(lock: Any, task: object = None) -> tuple[Caller, LoopEngine]:
+def awaiting(lock: RedisLock, task: object = None) -> tuple[Caller, LoopEngine]:
     """The caller for a task, by default the running one, and a lock's engine in the running loop. It
     also notices a fork, and that threads have become greenlets.
     """
@@ -114,7 +119,8 @@ class Lost(Loss):
         Returns:
             True if the lease was lost; False if it was released or the time is over.
         """
-        lease, loop = self._lease, current()
+        lease = self._lease
+        loop = current()
         for end_ns in self._wake_times(timeout):
             assert lease is not None
             lease.expect()
@@ -128,8 +134,8 @@ def _wake_sleepers(lease: Lease, reason: str) -> None:
     wake_sleepers()
 
 
-def _call_in_loop(there: weakref.ref[Loop], on_lost: OnLost, lease: Lease, reason: str) -> None:
-    loop = there()
+def _call_in_loop(loop_ref: weakref.ref[Loop], on_lost: OnLost, lease: Lease, reason: str) -> None:
+    loop = loop_ref()
     if loop is not None:
         loop.soon(partial(_call, on_lost, lease, reason))
 
@@ -141,12 +147,12 @@ def _call(on_lost: OnLost, lease: Lease, reason: str) -> None:
         if inspect.isawaitable(result):
             task = asyncio.ensure_future(result)
             current().waiting.add(task)
-            task.add_done_callback(partial(_called, lease))
+            task.add_done_callback(partial(_finish_call, lease))
     except Exception:
         _log.exception("on_lost of lock %s has failed", quoted(lease.key))
 
 
-def _called(lease: Lease, task: asyncio.Future[Any]) -> None:
+def _finish_call(lease: Lease, task: asyncio.Future[Any]) -> None:
     current().waiting.discard(task)
     if not task.cancelled() and (error := task.exception()) is not None:
         _log.error("on_lost of lock %s has failed", quoted(lease.key), exc_info=error)

@@ -151,7 +151,8 @@ class SessionGrant:
 
     def release(self, record: bytes | None = None) -> None:
         """Release it. Without an answer, it is removed as soon as the servers are back."""
-        reason, name = self.reason, self.name
+        reason = self.reason
+        name = self.name
         try:
             outcome = judge_release(self.remove_now(record, bool(reason)))
         except BaseException as error:
@@ -160,6 +161,7 @@ class SessionGrant:
                 raise
             if not reason:
                 raise ReleaseUnconfirmed(f"cannot release {quoted(name)}: {error}", name) from error
+
         if reason or outcome is Outcome.LOST:
             self.lost = reason or self._gone
             raise LockLost(f"lock {quoted(name)} was lost before it was released: {self.lost}", name)

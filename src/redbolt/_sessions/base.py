@@ -21,8 +21,8 @@ from redbolt.errors import LockTimeout, quoted
 __all__ = ["SessionBase"]
 
 _FORMER_NAMES = {"_server_key": "_key", "_session_settings": "_settings"}
-_OF_HOLDERS = frozenset(("_own_leases", "_open_blocks", "_is_per_caller", "_reentry_name"))
-_ELSEWHERE = {"adopt", "lease", "nodes", "set_permits", "waiting"}
+_NOT_PICKLED = frozenset(("_own_leases", "_open_blocks", "_is_per_caller", "_reentry_name"))
+_ONLY_ON_REDIS = {"adopt", "lease", "nodes", "set_permits", "waiting"}
 
 
 class SessionBase:
@@ -40,7 +40,7 @@ class SessionBase:
     _is_reentrant: ClassVar[bool] = False
     # Pickles of earlier versions lack these.
     _token_label = b""
-    _lock_steps: Any = None
+    _lock_steps: None = None
     _thread_local = True
     _max_hold: float | None = None
     _on_lost: Callable[[Any, str], object] | None = None
@@ -67,6 +67,7 @@ class SessionBase:
             raise TypeError(f"on_lost must be callable or None, not {type(on_lost).__name__}")
         if not check_bool(thread_local, "thread_local") and self._is_reentrant:
             raise ValueError("thread_local must be True for a reentrant lock, which belongs to its caller")
+
         self.name = name
         self.timeout = seconds(timeout, "timeout")
         self.blocking = check_bool(blocking, "blocking")
@@ -74,12 +75,13 @@ class SessionBase:
             None if blocking_timeout is None else seconds(blocking_timeout, "blocking_timeout", zero=True)
         )
         self._server_key = key_bytes(prefix, name)
-        self._thread_local, self._on_lost = thread_local, on_lost
+        self._thread_local = thread_local
+        self._on_lost = on_lost
         self._max_hold = None if max_hold is None else seconds(max_hold, "max_hold")
         self._hold_nothing()
 
     def __getstate__(self) -> dict[str, Any]:
-        state = {name: value for name, value in vars(self).items() if name not in _OF_HOLDERS}
+        state = {name: value for name, value in vars(self).items() if name not in _NOT_PICKLED}
         return with_former_names(self, state, _FORMER_NAMES)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -90,7 +92,7 @@ class SessionBase:
         return f"<{type(self).__name__} {quoted(self.name)} on {self._hosts}>"
 
     def __getattr__(self, name: str) -> Any:
-        if name in _ELSEWHERE:
+        if name in _ONLY_ON_REDIS:
             raise AttributeError(
                 f"{name} is for locks on Redis and Valkey; a lock on {self._product_name} has none"
             )
@@ -117,8 +119,8 @@ class SessionBase:
 
     def _hold_nothing(self) -> None:
         """Set up what `redbolt._holders.callers.Owned` has."""
-        self._own_leases: dict[int, Any] = {}
-        self._open_blocks: list[Block] = []
+        self._own_leases: dict[int, Claim] = {}
+        self._open_blocks: list[Block[Claim]] = []
         self._is_per_caller = self._thread_local
         self._reentry_name: Name | None = (*self._lock_identity, b"") if self._is_reentrant else None
 
@@ -129,7 +131,7 @@ class SessionBase:
     # ---- local state ----
 
     def _own_claim(self) -> Claim | None:
-        claim: Claim | None = lease_of(self, self._current_caller())
+        claim = lease_of(self, self._current_caller())
         return None if claim is None or claim.grant.is_inherited else claim
 
     def _last_grant(self) -> SessionGrant | None:
@@ -189,12 +191,12 @@ class SessionBase:
         return None if limit is None else now_ns() + int(limit * 1e9)
 
     @staticmethod
-    def _discard_lost_grant(waiter: PendingAcquire | None) -> bool:
+    def _discard_lost_grant(pending: PendingAcquire | None) -> bool:
         """Give up a grant that was lost before its caller could go on. Returns whether to ask again."""
-        if waiter is None or waiter.granted is None or waiter.granted.held:
+        if pending is None or pending.granted is None or pending.granted.held:
             return False
-        waiter.granted.abandon()
-        waiter.granted = None
+        pending.granted.abandon()
+        pending.granted = None
         return True
 
     def _timeout_error(self, holder: Holder | None) -> LockTimeout:
@@ -209,21 +211,25 @@ class SessionBase:
         entries = self._session_backend.entries()
         if not entries:
             return None
-        _, name, token, created_ms, left = entries[0]
-        label = read_label(token)
+
+        first = entries[0]
+        label = read_label(first.token)
         if label is None:
-            return Holder(token or name.encode(), since=datetime.fromtimestamp(created_ms / 1000, UTC))
+            created = datetime.fromtimestamp(first.created_ms / 1000, UTC)
+            return Holder(first.token or first.name.encode(), since=created)
+
         since = datetime.fromtimestamp(label.since, UTC)
         return Holder(
-            token,
+            first.token,
             host=label.host,
             pid=label.pid,
             caller=label.caller,
             place=label.place,
             since=since,
-            left=self.timeout if left is None else left,
+            left=self.timeout if first.left is None else first.left,
         )
 
     @staticmethod
     def _is_owned(mine: SessionGrant | None) -> bool:
+        """Ask the servers. The grant may expire while they answer, so the clock is read again."""
         return mine is not None and mine.held and mine.is_there() and mine.held

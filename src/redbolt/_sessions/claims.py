@@ -1,4 +1,4 @@
-"""What a thread or task holds, in the form that `redbolt._holders` expects of a lease."""
+"""What a thread or task holds, in the form of `redbolt._holders.any_lease.AnyLease`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from collections.abc import Callable
 from typing import Any
 
 from redbolt._base.clock import now_ns
+from redbolt._holders.callers import Caller, Name
+from redbolt._holders.requests import Request
 from redbolt._sessions.backend import SessionGrant
 from redbolt.errors import quoted
 
 __all__ = ["Claim"]
 
 _log = logging.getLogger("redbolt")
+_CHECK_S = 0.2  # the end of a session wakes nobody, so a loss is looked for this often
 
 
 class Claim:
@@ -27,14 +30,17 @@ class Claim:
         found_lost: its release has found it lost.
     """
 
-    _caller: Any = None  # see `redbolt._holders.callers`, also for `_slot`
-    _slot: Any = 0
-    _request: object = None  # see `redbolt._holders.requests`
+    _caller: Caller
+    _holder_key: int | Name = 0
+    _request: Request | None = None
     release_unknown = False  # the backend repeats such a release by itself
 
     def __init__(self, key: bytes, grant: SessionGrant, owner: int) -> None:
-        self.key, self.grant, self.owner = key, grant, owner
-        self.count, self.blocks = 1, 0
+        self.key = key
+        self.grant = grant
+        self.owner = owner
+        self.count = 1
+        self.blocks = 0
         self.found_lost = False
         self.acquired_ns = now_ns()
         grant.claims += 1
@@ -60,6 +66,12 @@ class Claim:
     def lost_reason(self) -> str:
         return self.grant.reason
 
+    def drop_hold(self) -> None:
+        """Take back one hold. With the last one, it stops sharing its grant."""
+        self.count -= 1
+        if self.ended:
+            self.grant.claims -= 1
+
     def supervise(self, on_lost: Callable[[Any, str], object] | None) -> None:
         """Start a thread that reports a loss, and gives the lock up at the end of ``max_hold``."""
         threading.Thread(target=self._supervise, args=(on_lost,), name="redbolt loss", daemon=True).start()
@@ -67,9 +79,10 @@ class Claim:
     def _supervise(self, on_lost: Callable[[Any, str], object] | None) -> None:
         grant = self.grant
         while self.held:
-            grant.over.wait(min(0.2, (grant.valid_until_ns() - now_ns()) / 1e9))
+            grant.over.wait(min(_CHECK_S, (grant.valid_until_ns() - now_ns()) / 1e9))
         if self.ended:
             return
+
         if grant.hold_until_ns is not None:
             grant.abandon()
         try:

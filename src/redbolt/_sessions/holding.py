@@ -41,11 +41,11 @@ class SessionLock(SessionBase):
     release: Callable[..., Any]
     holder: Callable[..., Any]
 
-    def _call_blocking(self, call: Callable[[], Any], waiter: PendingAcquire | None = None) -> Any:
+    def _call_blocking(self, call: Callable[[], Any], pending: PendingAcquire | None = None) -> Any:
         """Make a call that blocks."""
         return call()
 
-    def _run_steps(self, calls: Calls) -> Any:
+    def _run_calls(self, calls: Calls) -> Any:
         """Run an algorithm for the caller."""
         raise NotImplementedError
 
@@ -53,8 +53,8 @@ class SessionLock(SessionBase):
         """Whether a block ends because its task is being destroyed, so that nothing can be awaited."""
         return False
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
-        self._session_backend.acquire(label, deadline_ns, waiter)
+    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> None:
+        self._session_backend.acquire(label, deadline_ns, pending)
 
     def _release_grant(self, grant: SessionGrant) -> None:
         grant.release()
@@ -62,17 +62,13 @@ class SessionLock(SessionBase):
     # ---- acquiring ----
 
     def _acquire_calls(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
-        began_ns, deadline_ns = now_ns(), self._deadline_ns(blocking, blocking_timeout)
+        began_ns = now_ns()
+        deadline_ns = self._deadline_ns(blocking, blocking_timeout)
         caller = self._current_caller()
-        mine = self._own_claim()
-        if mine is not None and not mine.held:
-            if self._is_reentrant and self._is_callers(mine, caller):
-                raise self._lost_error(mine.lost_reason)
-            mine.grant.abandon()  # it may still be in the way
-            mine = None
-        if mine is not None and not self._is_callers(mine, caller):
-            mine = None
-        waiter, claim = PendingAcquire(), None
+        mine = self._valid_claim_of(caller)
+
+        pending = PendingAcquire()
+        claim = None
         try:
             if mine is not None and (self._is_reentrant or self._entry_kind == "read"):
                 caller.note_reentry(mine)
@@ -83,23 +79,44 @@ class SessionLock(SessionBase):
                 claim = self._keep_grant(outer.grant, caller)
             elif self._may_try(mine, caller, deadline_ns):
                 label = self._token_label or place_label(caller.name)
-                yield partial(
-                    self._call_blocking, partial(self._take_lock, label, deadline_ns, waiter), waiter
-                )
-                if waiter.granted is not None:
-                    if self._max_hold is not None:
-                        waiter.granted.hold_until_ns = now_ns() + int(self._max_hold * 1e9)
-                    claim = self._keep_grant(waiter.granted, caller)
+                take = partial(self._take_lock, label, deadline_ns, pending)
+                yield partial(self._call_blocking, take, pending)
+                if pending.granted is not None:
+                    self._limit_hold(pending.granted)
+                    claim = self._keep_grant(pending.granted, caller)
+
             if events.observers:
                 events.report("refused" if claim is None else "acquired", self, began_ns)
             return claim is not None
         except BaseException as error:
-            waiter.cancel()
+            pending.cancel()
             if claim is not None:
                 _drop(self, claim)
             if events.observers and isinstance(error, (NodesUnavailable, SetupError)):
                 events.report("failed", self, began_ns)
             raise
+
+    def _valid_claim_of(self, caller: Caller) -> Claim | None:
+        """The claim that a caller holds through this object when it begins to acquire.
+
+        A lost claim is given up, since it may still be in the way. If the caller would enter it again,
+        `LockLost` is raised instead.
+        """
+        claim = self._own_claim()
+        if claim is None:
+            return None
+        if claim.held:
+            return claim if self._is_callers(claim, caller) else None
+
+        if self._is_reentrant and self._is_callers(claim, caller):
+            raise self._lost_error(claim.lost_reason)
+        claim.grant.abandon()
+        return None
+
+    def _limit_hold(self, grant: SessionGrant) -> None:
+        """Let ``max_hold`` begin for a new grant."""
+        if self._max_hold is not None:
+            grant.hold_until_ns = now_ns() + int(self._max_hold * 1e9)
 
     def _is_callers(self, claim: Claim, caller: Caller) -> bool:
         return claim.owner == caller.owner and caller.is_inside(claim)
@@ -128,6 +145,7 @@ class SessionLock(SessionBase):
         claim = Claim(self._server_key, grant, caller.owner)
         store_lease(self, caller, claim)
         caller.note_request(claim)
+
         if self._thread_local and self._held_as(caller, self._entry_kind) is None:
             _claims[self._lock_identity, caller.owner, self._entry_kind] = claim
         if self._on_lost is not None or self._max_hold is not None:
@@ -144,6 +162,7 @@ class SessionLock(SessionBase):
                 f"cannot release lock {quoted(self.name)}: it is not held by this"
                 f" {self._current_caller().noun}"
             )
+
         grant = claim.grant
         try:
             _drop(self, claim)
@@ -173,7 +192,8 @@ class SessionLock(SessionBase):
         if not (yield self.acquire):
             raise self._timeout_error((yield self.holder))
         caller = self._current_caller()
-        begin_block(self, Block(anchor, caller), lease_of(self, caller))
+        block: Block[Claim] = Block(anchor, caller)
+        begin_block(self, block, lease_of(self, caller))
         return self
 
     def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:
@@ -202,20 +222,20 @@ class SessionLock(SessionBase):
         if not claim.grant.ended:
             claim.grant.abandon()
 
-    def _end_calls(self, block: Block | None) -> Calls:
+    def _end_calls(self, block: Block[Claim] | None) -> Calls:
         """End a block, and release what it owns; without one, what the caller holds."""
-
-        def release(claim: Claim | None) -> Any:
-            if claim is lease_of(self, self._current_caller()):
-                return self.release()  # a subclass may extend it
-            return self._run_steps(self._release_calls(claim or block.lease))  # type: ignore[union-attr]
-
         if block is not None:
             forget_block(self, block)
         if block is None or block.lease is None:
             yield self.release
-        else:
-            yield from release_block(block, lease_of(self, block.caller), release, self._lost_error)
+            return
+
+        def release(claim: Claim | None) -> Any:
+            if claim is lease_of(self, self._current_caller()):
+                return self.release()  # a subclass may extend it
+            return self._run_calls(self._release_calls(claim or block.lease))
+
+        yield from release_block(block, lease_of(self, block.caller), release, self._lost_error)
 
 
 def _hold_count(lock: SessionLock) -> int:
@@ -229,7 +249,6 @@ hold_count = property(_hold_count)
 
 def _drop(lock: SessionLock, claim: Claim) -> None:
     """Take one hold from a claim."""
-    claim.count -= 1
+    claim.drop_hold()
     if claim.ended:
-        claim.grant.claims -= 1
         remove_lease(lock, claim)

@@ -26,41 +26,58 @@ class OnceLock(SessionLock):
     _succeeded = False
     _began_ms = _due_ms = _last_ms = 0
 
-    def _take_lock(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
-        until_ns = now_ns() + int(self.timeout * 1e9)
-        while True:
-            try:
-                super()._take_lock(label, deadline_ns, waiter)
-                break
-            except NodesUnavailable:
-                if now_ns() >= until_ns:
-                    raise
-                deadline_ns = now_ns() + _CLEANUP_NS
-        if (grant := waiter.granted) is None:
+    def _take_lock(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> None:
+        """Take the lock, and keep it only if the job may run now."""
+        self._take_despite_outage(label, deadline_ns, pending)
+        grant = pending.granted
+        if grant is None:
             return
+
         record, self._began_ms = grant.last_run()
         self._schedule.warn_if_far(self.name, self._began_ms)
         self._period = self._schedule.period_at(self._began_ms)
+
         found = re.match(rb"(\d+) (\d+) ?(\d+)?", record)
         free_ms, self._due_ms, self._last_ms = map(int, found.groups(b"0")) if found else (0, 0, 0)
+
         rest_ms = free_ms - self._began_ms
         if rest_ms > max(self._period.every, self._period.least):  # the clock was set back
             self._due_ms = 0
         elif rest_ms > 0:
-            waiter.granted = None
+            pending.granted = None
             grant.withdraw()
+
+    def _take_despite_outage(self, label: bytes, deadline_ns: int | None, pending: PendingAcquire) -> None:
+        """Ask until the servers answer, for ``timeout`` at most."""
+        until_ns = now_ns() + int(self.timeout * 1e9)
+        while True:
+            try:
+                super()._take_lock(label, deadline_ns, pending)
+                return
+            except NodesUnavailable:
+                if now_ns() >= until_ns:
+                    raise
+                deadline_ns = now_ns() + _CLEANUP_NS
 
     def _note_success(self) -> None:
         self._succeeded = True
 
     def _release_grant(self, grant: SessionGrant) -> None:
-        period, began_ms, due_ms = self._period, self._began_ms, self._due_ms
+        """Release the lock, and store the record of this run."""
+        period = self._period
+        began_ms = self._began_ms
+        due_ms = self._due_ms
+
         free_ms = began_ms + period.least
         if self._succeeded and period.due:
-            free_ms, due_ms = max(free_ms, period.due - period.early), period.due
+            due_ms = period.due
+            free_ms = max(free_ms, due_ms - period.early)
         elif self._succeeded:
-            if not began_ms + 2 * period.early - period.every < due_ms <= began_ms + period.early:
+            is_on_time = began_ms + 2 * period.early - period.every < due_ms <= began_ms + period.early
+            if not is_on_time:
                 due_ms = began_ms
             due_ms += period.every
             free_ms = max(free_ms, due_ms - period.early, began_ms + period.every // 3)
-        grant.release(b"%d %d %d" % (free_ms, due_ms, began_ms if self._succeeded else self._last_ms))
+
+        last_ms = began_ms if self._succeeded else self._last_ms
+        grant.release(b"%d %d %d" % (free_ms, due_ms, last_ms))

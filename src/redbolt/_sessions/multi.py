@@ -11,6 +11,7 @@ from redbolt._holders.calls import Calls
 from redbolt._holders.multi import Operations, acquire_all, release_all
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
+from redbolt._sessions.claims import Claim
 from redbolt._sessions.holding import SessionLock
 
 __all__ = ["MultiBase"]
@@ -31,7 +32,7 @@ class MultiBase(MultiLockBase[L]):
         return lock._lock_identity
 
     def _acquire_calls(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
-        locks: tuple[Any, ...] = self.locks
+        locks = self.locks
         operations = Operations(
             lambda index, blocking, left: locks[index].acquire(blocking, left),
             lambda index: locks[index].release(),
@@ -42,7 +43,7 @@ class MultiBase(MultiLockBase[L]):
         )
 
     def _release_calls(self) -> Calls:
-        locks: tuple[Any, ...] = self.locks
+        locks = self.locks
         return release_all([tuple(range(len(locks)))], None, lambda index: locks[index].release())
 
     def _enter_calls(self, anchor: object) -> Calls:
@@ -52,8 +53,8 @@ class MultiBase(MultiLockBase[L]):
         return self
 
     def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:
-        def end(lock: SessionLock, block: Block | None) -> Any:
-            return lock._run_steps(lock._end_calls(block))
+        def end(lock: SessionLock, block: Block[Claim] | None) -> Any:
+            return lock._run_calls(lock._end_calls(block))
 
         if self.locks[0]._is_caller_destroyed():
             for lock in self.locks:

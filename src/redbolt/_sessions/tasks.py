@@ -30,15 +30,18 @@ __all__ = ["Lost", "TaskLock", "TaskMultiLock", "coroutine_function", "for_calle
 L = TypeVar("L", bound="TaskLock")
 T = TypeVar("T")
 
-_CHECK: Final = 0.05  # seconds between two checks of whether a lock was released
+_CHECK_S: Final = 0.05  # seconds between two checks of whether a lock was released
 
 
 # The task that runs a call, and the one that made it. They differ under `asyncio.wait_for` or `gather`.
-_acting: ContextVar[tuple[Any, Any]] = ContextVar("redbolt_acting", default=(None, None))
+_acting: ContextVar[tuple[asyncio.Task[Any] | None, asyncio.Task[Any] | None]] = ContextVar(
+    "redbolt_acting", default=(None, None)
+)
 
 
 def _calling_task() -> asyncio.Task[Any] | None:
-    task, (runner, caller) = running_task(), _acting.get()
+    task = running_task()
+    runner, caller = _acting.get()
     return caller if runner is task else task
 
 
@@ -67,33 +70,29 @@ def for_caller(calls: Calls) -> Coroutine[Any, Any, Any]:
     return run()
 
 
-async def in_thread(call: Callable[[], T], waiter: PendingAcquire | None = None) -> T:
-    """Run a call in a thread. If the task is cancelled, so is the waiter, and the call is waited for."""
+async def in_thread(call: Callable[[], T], pending: PendingAcquire | None = None) -> T:
+    """Run a call in a thread. If the task is cancelled, so is the acquire, and the call is waited for."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
-    def conclude(result: T | None, error: BaseException | None) -> None:
-        if future.done():
-            return
-        if error is None:
-            future.set_result(result)  # type: ignore[arg-type]
-        else:
-            future.set_exception(error)
+    def conclude(set_outcome: Callable[[], None]) -> None:
+        if not future.done():
+            set_outcome()
 
     def work() -> None:
         try:
-            answer = call(), None
+            set_outcome = partial(future.set_result, call())
         except BaseException as error:
-            answer = None, error  # type: ignore[assignment]
+            set_outcome = partial(future.set_exception, error)
         with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(conclude, *answer)
+            loop.call_soon_threadsafe(conclude, set_outcome)
 
     threading.Thread(target=work, name="redbolt call", daemon=True).start()
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:
-        if waiter is not None:
-            waiter.cancel()
+        if pending is not None:
+            pending.cancel()
         await asyncio.wait([future])
         raise
 
@@ -104,7 +103,7 @@ class Lost(ThreadLost):
     async def wait(self, timeout: Seconds | None = None) -> bool:  # type: ignore[override]
         """Wait until the lock is lost (True), or until it is released or the timeout expires (False)."""
         for pause in self._pauses(timeout):
-            await asyncio.sleep(min(pause, _CHECK))
+            await asyncio.sleep(min(pause, _CHECK_S))
         return self.is_set()
 
 
@@ -169,13 +168,13 @@ class TaskLock(SessionLock, _WithBlocks):
     def _is_caller_destroyed(self) -> bool:
         return running_task() is None
 
-    async def _call_blocking(self, call: Callable[[], Any], waiter: PendingAcquire | None = None) -> Any:
-        result = await in_thread(call, waiter)
-        while self._discard_lost_grant(waiter):
-            result = await in_thread(call, waiter)
+    async def _call_blocking(self, call: Callable[[], Any], pending: PendingAcquire | None = None) -> Any:
+        result = await in_thread(call, pending)
+        while self._discard_lost_grant(pending):
+            result = await in_thread(call, pending)
         return result
 
-    def _run_steps(self, calls: Calls) -> Any:
+    def _run_calls(self, calls: Calls) -> Any:
         return await_calls(calls)
 
     @property

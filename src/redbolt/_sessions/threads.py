@@ -25,8 +25,8 @@ L = TypeVar("L", bound="ThreadLock")
 class Lost(Loss):
     """Whether a lock was lost, and why; see `redbolt.Lock.lost`."""
 
-    def __init__(self, contender: SessionGrant | None) -> None:
-        self._grant = contender
+    def __init__(self, grant: SessionGrant | None) -> None:
+        self._grant = grant
 
     @property
     def reason(self) -> str:
@@ -73,13 +73,13 @@ class ThreadLock(SessionLock, _WithBlocks):
 
     _current_caller = staticmethod(calling_thread)
 
-    def _call_blocking(self, call: Callable[[], Any], waiter: PendingAcquire | None = None) -> Any:
+    def _call_blocking(self, call: Callable[[], Any], pending: PendingAcquire | None = None) -> Any:
         result = call()
-        while self._discard_lost_grant(waiter):
+        while self._discard_lost_grant(pending):
             result = call()
         return result
 
-    def _run_steps(self, calls: Calls) -> Any:
+    def _run_calls(self, calls: Calls) -> Any:
         return make_calls(calls)
 
     @property

@@ -1,0 +1,64 @@
+"""What a lease on Redis and a claim on ZooKeeper or an SQL database have in common."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Sized
+
+    import typing_extensions
+
+    from redbolt._holders.callers import Caller, Name
+    from redbolt._holders.requests import Request
+    from redbolt.lease import Lease
+
+__all__ = ["AnyLease", "LeaseT"]
+
+
+class AnyLease(Protocol):
+    """A `redbolt.Lease` or a `redbolt._sessions.claims.Claim`. In this package, "lease" stands for both.
+
+    Attributes:
+        owner: the number of the thread or task that holds it.
+        count: how often it was acquired and not released.
+        blocks: how many of these holds belong to open ``with`` blocks.
+        release_unknown: whether a release has begun whose result is unknown.
+        _caller, _holder_key: where it is stored; see `redbolt._holders.callers.store_lease`.
+        _request: what its thread was working on when it acquired a reentrant lock.
+    """
+
+    owner: int
+    count: int
+    blocks: int
+    release_unknown: bool
+    _caller: Caller
+    _holder_key: int | Name
+    _request: Request | None
+
+    @property
+    def held(self) -> bool:
+        """Whether it is valid, by the local clock."""
+
+    @property
+    def ended(self) -> bool:
+        """Whether it was released, handed off or found lost."""
+
+    @property
+    def found_lost(self) -> str | bool:
+        """True, or the reason, if it was found lost other than by the local clock."""
+
+    @property
+    def lost_reason(self) -> str:
+        """Why it was lost; empty if it was not."""
+
+    @property
+    def holds(self) -> Sized | bool | None:
+        """True, or not empty, if it may be held more than once."""
+
+
+# A plain `Block` or `Owned` is one on Redis. Python has defaults of type variables only since 3.13.
+if TYPE_CHECKING:
+    LeaseT = typing_extensions.TypeVar("LeaseT", bound=AnyLease, default=Lease)
+else:
+    LeaseT = TypeVar("LeaseT", bound=AnyLease)
