@@ -4,20 +4,20 @@ import pytest
 
 from redbolt import ReleaseUnconfirmed
 from redbolt._sessions.backend import Unavailable
-from redbolt._sql.row import Lease
+from redbolt._sql.row import RowGrant
 from redbolt.sql import Lock
 
 
 def lose_next_reply(monkeypatch, meanwhile):
-    remove = Lease.remove
+    remove = RowGrant.remove
 
     def unanswered(lease, *arguments):
-        monkeypatch.setattr(Lease, "remove", remove)
+        monkeypatch.setattr(RowGrant, "remove", remove)
         remove(lease, *arguments)
         meanwhile()
         raise Unavailable("no reply in time")
 
-    monkeypatch.setattr(Lease, "remove", unanswered)
+    monkeypatch.setattr(RowGrant, "remove", unanswered)
 
 
 def test_it_counts_as_released_if_nobody_has_followed(database, monkeypatch):

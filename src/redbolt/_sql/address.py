@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from functools import lru_cache
+from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
 from redbolt._clients.client_types import is_database
-from redbolt._sql.dialect import Connection
+from redbolt._sql.dialect import Connection, Dialect, Settings
+from redbolt._sql.drivers import AlchemyEngine, is_django
 
 __all__ = ["Address", "read_address"]
 
@@ -28,30 +29,31 @@ class Address(NamedTuple):
     """
 
     kind: str
-    settings: dict[str, Any]
+    settings: Settings
     shown: str
     table: str
     key: object
-    engine: Any = None
+    engine: AlchemyEngine | None = None
 
     @property
-    def dialect(self) -> Any:
+    def dialect(self) -> Dialect:
         """The module of its kind."""
         return _dialect(self.kind)
 
     def connect(self) -> Connection:
         """Open a connection that belongs to no pool. Blocks."""
-        opened: Connection = self.dialect.Connection(self.settings, self.engine and self._borrow)
-        return opened
+        borrow = None if self.engine is None else partial(_borrow, self.engine)
+        return self.dialect.Connection(self.settings, borrow)
 
-    def _borrow(self) -> Any:
-        pooled = self.engine.pool.recreate().connect()  # works even while the engine's pool is exhausted
-        pooled.detach()
-        return pooled.dbapi_connection
+
+def _borrow(engine: AlchemyEngine) -> object:
+    pooled = engine.pool.recreate().connect()  # works even while the engine's pool is exhausted
+    pooled.detach()
+    return pooled.dbapi_connection
 
 
 @lru_cache
-def _dialect(kind: str) -> Any:
+def _dialect(kind: str) -> Dialect:
     return import_module(f"redbolt._sql.{kind}")  # each needs its own extra
 
 
@@ -64,16 +66,28 @@ def read_address(given: Any) -> Address:
             "the database must be a URL, a connection of Django or an engine of SQLAlchemy, not"
             f" {type(given).__name__}"
         )
-    kind = given.vendor if hasattr(given, "vendor") else given.dialect.name
+
+    if is_django(given):
+        _check_kind(given.vendor)
+        settings = _dialect(given.vendor).read_settings(given.get_connection_params())
+        return _of_settings(given.vendor, settings)
+    return _of_engine(given)
+
+
+def _check_kind(kind: str) -> None:
     if kind not in ("postgresql", "mysql", "mariadb"):
         raise ValueError(f"locks need PostgreSQL, MySQL or MariaDB, not {kind}")
-    if hasattr(given, "vendor"):
-        return _of_settings(kind, _dialect(kind).read_settings(given.get_connection_params()))
-    address = _of_url(given.url.render_as_string(hide_password=False))
-    if given.dialect.is_async or given.driver not in address.dialect.DRIVERS:
+
+
+def _of_engine(engine: AlchemyEngine) -> Address:
+    _check_kind(engine.dialect.name)
+    address = _of_url(engine.url.render_as_string(hide_password=False))
+    if engine.dialect.is_async or engine.driver not in address.dialect.DRIVERS:
         return address
-    table = address.table if given.url.database else f"engine {id(given)}"  # a creator or a hook knows it
-    return address._replace(engine=given, table=table, key=given)
+
+    # If the URL names no database, only a creator or a hook of the engine knows it.
+    table = address.table if engine.url.database else f"engine {id(engine)}"
+    return address._replace(engine=engine, table=table, key=engine)
 
 
 @lru_cache(64)
@@ -87,7 +101,7 @@ def _of_url(url: str) -> Address:
     return _of_settings(kind, _dialect(kind).read_url(url))
 
 
-def _of_settings(kind: str, settings: dict[str, Any]) -> Address:
+def _of_settings(kind: str, settings: Settings) -> Address:
     parts = (str(settings.get(name) or "").strip(",") for name in ("host", "unix_socket", "port"))
     place = ":".join(filter(None, parts))
     shown = f"{kind}://{place}/{settings.get('dbname') or settings.get('database') or ''}"

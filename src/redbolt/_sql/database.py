@@ -15,7 +15,7 @@ from typing import Final, Protocol
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._engine.registry import on_close
-from redbolt._sessions.backend import Unavailable, Waiter
+from redbolt._sessions.backend import PendingAcquire, Unavailable
 from redbolt._sql.address import Address
 from redbolt._sql.dialect import Conflict, Connection, NoTable, Rows, Statements, Values
 from redbolt.errors import SetupError
@@ -53,6 +53,7 @@ class _Link:
         try:
             if not self._turn.acquire(timeout=max(0, until_ns - now_ns()) / 1e9):
                 raise Unavailable("no reply in time")
+
             until_ns = max(until_ns, now_ns() + _LEAST_NS)
             connection, self._idle = self._idle or self._open(until_ns), None
             try:
@@ -81,10 +82,12 @@ class _Link:
         """Connect in a thread, since neither the look-up of a name nor a driver keeps a short deadline."""
         if self._opening is None or now_ns() > self._opening_ns + _CONNECT_NS:
             self._forget_opening()
-            self._opening, self._opening_ns = Future(), now_ns()
+            self._opening_ns = now_ns()
+            self._opening = Future()
             threading.Thread(
                 target=self._connect, args=[self._opening], name="redbolt sql", daemon=True
             ).start()
+
         opening = self._opening
         try:
             opening.exception((until_ns - now_ns()) / 1e9)
@@ -125,14 +128,21 @@ class Database:
     def __init__(self, address: Address) -> None:
         self.shown = address.shown
         self.statements: Statements = address.dialect.STATEMENTS
-        self.fault, self.replied_ns, self.needs_sweep = "", 0, False
-        self.lines: dict[bytes, list[Waiter]] = {}
-        self._for_callers, self._for_thread = _Link(address), _Link(address)
+        self.fault = ""
+        self.replied_ns = 0
+        self.needs_sweep = False
+        self.lines: dict[bytes, list[PendingAcquire]] = {}
+
+        self._for_callers = _Link(address)
+        self._for_thread = _Link(address)
+        self._used_ns = 0
+
         self._mutex = threading.RLock()
         self._held: weakref.WeakSet[Duty] = weakref.WeakSet()  # renewed while somebody can release them
         self._abandoned: set[Duty] = set()
         self._thread: threading.Thread | None = None
-        self._wake, self._wake_ns, self._used_ns = threading.Event(), 0, 0
+        self._wake = threading.Event()
+        self._wake_ns = 0
 
     def run(self, statement: str, values: Values, until_ns: int, *, in_background: bool = False) -> Rows:
         """Execute one statement.
@@ -153,11 +163,13 @@ class Database:
             self._used_ns = now_ns()
             if self._thread is None and not in_background:  # it also closes the connections
                 self._start()
-        self.fault, self.replied_ns = "", self._used_ns
+
+        self.fault = ""
+        self.replied_ns = self._used_ns
         return rows
 
     @contextmanager
-    def line(self, row: bytes, waiter: Waiter) -> Iterator[list[Waiter]]:
+    def line(self, row: bytes, waiter: PendingAcquire) -> Iterator[list[PendingAcquire]]:
         """Stand in the line for a row."""
         try:
             with self._mutex:
@@ -201,12 +213,14 @@ class Database:
             self._wake.clear()
             self._tend()
             with self._mutex:
-                dues, now = [lease.due_ns for lease in (*self._held, *self._abandoned)], now_ns()
+                dues = [lease.due_ns for lease in (*self._held, *self._abandoned)]
+                now = now_ns()
                 self._wake_ns = min([*dues, now + _SECOND])  # a wait does not count the time of a suspend
                 if not dues and not self.lines and now > self._used_ns + _IDLE_NS:
                     self._thread = None
                     break
             self._wake.wait((self._wake_ns - now) / 1e9)
+
         self._for_callers.close()
         self._tend()
         self._for_thread.close()
@@ -217,6 +231,7 @@ class Database:
         for lease in leases:
             if not lease.tend():
                 self.forget(lease)
+
         if self.needs_sweep:
             self.needs_sweep = False
             try:

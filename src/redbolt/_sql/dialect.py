@@ -11,10 +11,15 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from redbolt._sessions.backend import Unavailable
 
-__all__ = ["ADD", "COLUMNS", "FREE", "TAKE", "Conflict", "Connection", "NoTable", "Statements"]
+__all__ = ["ADD", "COLUMNS", "FREE", "TAKE", "Conflict", "Connection", "Dialect", "NoTable", "Statements"]
 
 Values: TypeAlias = Mapping[str, bytes | int | None]
 Rows: TypeAlias = list[tuple[Any, ...]]
+"""Each column has bytes or an int, as its statement determines."""
+Settings: TypeAlias = dict[str, Any]
+"""The user's arguments for a driver."""
+Borrow: TypeAlias = Callable[[], Any]
+"""Returns a new connection of the user's SQLAlchemy engine, whose driver is one of `Dialect.DRIVERS`."""
 
 COLUMNS: Final = "redbolt_locks (id, name, token, fence, expires, record, heir, heir_since, heir_until)"
 ADD: Final = "%(id)s, %(name)s, %(token)s, {fence}, {{now}} + %(length)s, '', '', 0, 0"
@@ -38,6 +43,20 @@ class Connection(Protocol):
         """The rows that a statement has read; of a change, one with the fence if a row was changed."""
 
     def close(self) -> None: ...
+
+
+class Dialect(Protocol):
+    """The module for one kind of database."""
+
+    PRODUCT: str
+    DRIVERS: tuple[str, ...]
+    """The drivers of SQLAlchemy whose connections can be borrowed."""
+    STATEMENTS: Statements
+    Connection: Callable[[Settings, Borrow | None], Connection]
+
+    def read_url(self, url: str) -> Settings: ...
+
+    def read_settings(self, given: Mapping[str, Any]) -> Settings: ...
 
 
 class Statements(NamedTuple):
@@ -85,5 +104,6 @@ class Statements(NamedTuple):
             "stale": "SELECT id FROM (SELECT id, expires, record FROM redbolt_locks WHERE id > %(id)s"
             f" ORDER BY id LIMIT 500) AS following WHERE {_STALE}",
         }
+
         texts = {name: text.replace("{now}", now) for name, text in common.items()}
         return cls(take=tuple(text.replace("{now}", now) for text in take), **texts, **own)

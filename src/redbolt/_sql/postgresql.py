@@ -5,19 +5,34 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base.clock import now_ns
 from redbolt._base.extras import missing_extra
 from redbolt._base.system import select
 from redbolt._sessions.backend import Unavailable
-from redbolt._sql.dialect import ADD, COLUMNS, FREE, TAKE, Conflict, NoTable, Rows, Statements, Values
+from redbolt._sql.dialect import (
+    ADD,
+    COLUMNS,
+    FREE,
+    TAKE,
+    Borrow,
+    Conflict,
+    NoTable,
+    Rows,
+    Settings,
+    Statements,
+    Values,
+)
 from redbolt.errors import SetupError
 
 try:
     import psycopg
 except ImportError:  # also if it finds no libpq
     raise missing_extra("a lock on PostgreSQL", "psycopg", '"psycopg[binary]"') from None
+
+if TYPE_CHECKING:
+    from psycopg.pq.abc import PGresult
 
 __all__ = ["DRIVERS", "PRODUCT", "STATEMENTS", "Connection", "read_settings", "read_url"]
 
@@ -44,17 +59,21 @@ STATEMENTS: Final = Statements.of(
     delete="DELETE FROM redbolt_locks",
 )
 _KEYWORDS: Final = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.get_defaults())
-_BYTEA, _BIGINT, _FAILED = 17, 20, int(psycopg.pq.ExecStatus.FATAL_ERROR)
+_BYTEA: Final = 17  # the OIDs of the two types
+_BIGINT: Final = 20
+_FAILED: Final = int(psycopg.pq.ExecStatus.FATAL_ERROR)
 # A failure to connect has no code.
 _REFUSED: Final = (
     "password|authentication failed|does not exist|pg_hba|permission denied for|not permitted|no such "
     "(database|user)|certificate|not support SSL|invalid .* value|unsupported startup"
 )
+_NO_TABLE: Final = "42P01"
+_READ_ONLY: Final = "25006"
 _CONFLICTS: Final = ("40", "55P03", "23505", "42P07", "42710")  # the last three: the table was just created
 _OUTAGES: Final = ("08", "53", "57", "58")
 
 
-def read_url(url: str) -> dict[str, Any]:
+def read_url(url: str) -> Settings:
     """The settings in a URL."""
     try:
         return psycopg.conninfo.conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")
@@ -64,7 +83,7 @@ def read_url(url: str) -> dict[str, Any]:
         raise ValueError(f"the URL of PostgreSQL cannot be read: {problem}") from None
 
 
-def read_settings(given: Mapping[str, Any]) -> dict[str, Any]:
+def read_settings(given: Mapping[str, Any]) -> Settings:
     """Those of a driver's arguments that are for libpq."""
     return {name: value for name, value in given.items() if name in _KEYWORDS}
 
@@ -79,27 +98,26 @@ def _numbered(statement: str) -> tuple[bytes, list[str]]:
 class Connection:
     """See `redbolt._sql.dialect.Connection`. ``borrow`` returns a connection of an SQLAlchemy engine."""
 
-    def __init__(self, settings: Mapping[str, Any], borrow: Any = None) -> None:
+    def __init__(self, settings: Mapping[str, Any], borrow: Borrow | None = None) -> None:
         try:
-            opened = borrow and borrow()
-            if opened is not None and not isinstance(opened, psycopg.Connection):  # psycopg2
-                settings = {**read_settings(opened.get_dsn_parameters()), "password": opened.info.password}
-                opened = opened.close()
-            self._opened = opened or psycopg.connect(**{"connect_timeout": 10, **settings})
+            self._opened = _connect(settings, borrow)
             self._opened.commit()  # what the hooks of an engine have set
         except Exception as error:
             refusal = re.search(f".*({_REFUSED}).*", str(error))  # it has a line for each address
             raise SetupError(refusal[0]) if refusal else Unavailable(str(error).partition("\n")[0]) from error
+
         self._link = self._opened.pgconn
         self._poll = select.poll()
         self._poll.register(self._link.socket, select.POLLIN)
 
     def run(self, statement: str, values: Values, until_ns: int) -> Rows:
         text, names = _numbered(statement)
-        given, link = [values[name] for name in names], self._link
-        results: list[Any] = []
+        given = [values[name] for name in names]
         data = [one.to_bytes(8, signed=True) if isinstance(one, int) else one for one in given]
         types = [_BIGINT if isinstance(one, int) else _BYTEA for one in given]
+
+        link = self._link
+        results: list[PGresult] = []
         try:
             link.send_query_params(text, data, types, [1] * len(data), 1)
             while True:
@@ -118,19 +136,36 @@ class Connection:
         self._opened.close()
 
 
-def _rows(result: Any) -> Rows:
+def _connect(settings: Mapping[str, Any], borrow: Borrow | None) -> psycopg.Connection:
+    if borrow is not None:
+        borrowed = borrow()
+        if isinstance(borrowed, psycopg.Connection):
+            return borrowed
+
+        # A connection of psycopg2 only shows the settings that the hooks of its engine have chosen.
+        settings = {**read_settings(borrowed.get_dsn_parameters()), "password": borrowed.info.password}
+        borrowed.close()
+    return psycopg.connect(**{"connect_timeout": 10, **settings})
+
+
+def _error_of(result: PGresult) -> Exception:
+    code = (result.error_field(psycopg.pq.DiagnosticField.SQLSTATE) or b"08").decode()
+    text = result.error_message.decode(errors="replace").partition("\n")[0]
+    if code == _NO_TABLE:
+        return NoTable()
+    if code == _READ_ONLY:
+        return SetupError(f"it is a standby or read-only, and locks need the primary ({text})")
+    if code.startswith(_CONFLICTS):
+        return Conflict(text)
+    return Unavailable(text) if code.startswith(_OUTAGES) else SetupError(text)
+
+
+def _rows(result: PGresult) -> Rows:
     if result.status == _FAILED:
-        code = (result.error_field(psycopg.pq.DiagnosticField.SQLSTATE) or b"08").decode()
-        text = result.error_message.decode(errors="replace").partition("\n")[0]
-        if code == "42P01":
-            raise NoTable
-        if code == "25006":
-            text = f"it is a standby or read-only, and locks need the primary ({text})"
-        is_outage = code.startswith(_OUTAGES)
-        raise (Conflict if code.startswith(_CONFLICTS) else Unavailable if is_outage else SetupError)(text)
+        raise _error_of(result)
 
     def value(row: int, column: int) -> bytes | int:
-        data = bytes(result.get_value(row, column))
+        data = bytes(result.get_value(row, column) or b"")  # no column can be NULL
         return int.from_bytes(data, signed=True) if result.ftype(column) == _BIGINT else data
 
     return [tuple(value(row, at) for at in range(result.nfields)) for row in range(result.ntuples)]

@@ -14,12 +14,12 @@ from typing import Final, NamedTuple, TypeVar
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
 from redbolt._holders.unanswered_release import Finding
-from redbolt._sessions.backend import Entry, Grant, Unavailable, Waiter
+from redbolt._sessions.backend import Entry, PendingAcquire, SessionGrant, Unavailable
 from redbolt._sql.database import Database
-from redbolt._sql.dialect import Conflict, Rows
+from redbolt._sql.dialect import Conflict, Rows, Values
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed, SetupError, quoted
 
-__all__ = ["Lease", "Row"]
+__all__ = ["Row", "RowGrant"]
 
 T = TypeVar("T")
 _MS: Final = 1_000_000
@@ -53,8 +53,10 @@ class Row:
     """
 
     def __init__(self, database: Database, key: bytes, timeout: float) -> None:
-        self.database, self.statements = database, database.statements
-        self.key, self.id = key, hashlib.sha256(key).digest()
+        self.database = database
+        self.statements = database.statements
+        self.key = key
+        self.id = hashlib.sha256(key).digest()
         self.length_ns = int(timeout * 1e9)
         self.patience_ns = min(max(self.length_ns // 10, 1000 * _MS), 3000 * _MS)
 
@@ -96,7 +98,7 @@ class Row:
         text = f"no answer about lock {quoted(self.key)} from {self.database.shown}: {cause}"
         return NodesUnavailable(text, self.key)
 
-    def acquire(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
         with self.database.line(self.id, waiter) as line:
             _Acquire(self, label, waiter).run(line, deadline_ns)
 
@@ -108,7 +110,7 @@ class Row:
         return [Entry("lock", token.decode(), token, fence // 1000, left_us / 1e6)] if left_us > 0 else []
 
     def evict(self, entry: Entry) -> None:
-        self.ask(Lease(self, entry.token).remove)
+        self.ask(RowGrant(self, entry.token).remove)
 
     def names(self) -> list[bytes]:
         return [name for (name,) in self.ask(partial(self.run, self.statements.names))]
@@ -125,7 +127,7 @@ class Row:
 
 
 @dataclass(eq=False)
-class Lease(Grant):
+class RowGrant(SessionGrant):
     """A token in a row. Each attempt has a new one, so that the late undo of one cannot free another.
 
     Attributes:
@@ -151,7 +153,8 @@ class Lease(Grant):
     def confirm(self, sent_ns: int) -> None:
         """Note that a statement has given it a full lease. Clocks may drift apart by 1%."""
         length_ns = self.row.length_ns
-        self.until_ns, self.due_ns = sent_ns + length_ns - length_ns // 100, sent_ns + length_ns // 3
+        self.until_ns = sent_ns + length_ns - length_ns // 100
+        self.due_ns = sent_ns + length_ns // 3
 
     def confirmed_until_ns(self) -> int:
         return self.until_ns
@@ -159,8 +162,8 @@ class Lease(Grant):
     def _change(self, statement: str, until_ns: int, background: bool) -> bool:
         """Change the row if it has this token, and return whether it has."""
         row = self.row
-        values = {"token": self.token, "length": row.length_ns // 1000, "record": self.record}
-        if row.run(statement, until_ns, background, **values):  # type: ignore[arg-type]
+        values: Values = {"token": self.token, "length": row.length_ns // 1000, "record": self.record}
+        if row.run(statement, until_ns, background, **values):
             return True
         if row.state(until_ns, background).token == self.token:  # on MySQL, a locked row is skipped
             raise Conflict("a transaction has locked its row")
@@ -173,9 +176,12 @@ class Lease(Grant):
         return found
 
     def tend(self) -> bool:
-        row, sent_ns = self.row, now_ns()
+        """Renew it, or remove it if it is abandoned. Returns whether it needs further care."""
+        row = self.row
+        sent_ns = now_ns()
         if self.due_ns > sent_ns + (0 if self.is_abandoned else row.length_ns // 30):  # near ones go together
             return True
+
         try:
             if self.is_abandoned:
                 self.remove(sent_ns + row.patience_ns, True)
@@ -201,7 +207,9 @@ class Lease(Grant):
 
     def abandon(self) -> None:
         self.end()
-        self.due_ns, self.until_ns, self.is_abandoned = 0, now_ns() + self.row.length_ns, True
+        self.until_ns = now_ns() + self.row.length_ns
+        self.due_ns = 0
+        self.is_abandoned = True
         self.row.database.keep(self, is_abandoned=True)
 
     def withdraw(self) -> None:
@@ -209,7 +217,9 @@ class Lease(Grant):
             self.release()
 
     def remove_now(self, record: bytes | None, is_lost: bool) -> Finding:
-        row, began_ns, is_in_doubt = self.row, now_ns(), False
+        row = self.row
+        began_ns = now_ns()
+        is_in_doubt = False
 
         def remove(until_ns: int) -> Finding:
             nonlocal is_in_doubt
@@ -239,14 +249,17 @@ class _Acquire:
     waited longest signs in as the row's heir, and only the heir may acquire.
     """
 
-    def __init__(self, row: Row, label: bytes, waiter: Waiter) -> None:
-        self._row, self._label, self._waiter = row, label, waiter
+    def __init__(self, row: Row, label: bytes, waiter: PendingAcquire) -> None:
+        self._row = row
+        self._label = label
+        self._waiter = waiter
         self._id = fresh_token()
         self._began_ns = self._eager_ns = now_ns()  # pauses grow with the time since `_eager_ns`
-        self._has_tried = self._has_signed_in = False
-        self._unanswered: Lease | None = None
+        self._has_tried = False
+        self._has_signed_in = False
+        self._unanswered: RowGrant | None = None
 
-    def run(self, line: list[Waiter], deadline_ns: int | None) -> None:
+    def run(self, line: list[PendingAcquire], deadline_ns: int | None) -> None:
         """Wait until the lock is granted or the waiter is cancelled, and leave nothing behind otherwise."""
         row = self._row
         try:
@@ -258,13 +271,17 @@ class _Acquire:
             if self._unanswered is not None:
                 self._unanswered.abandon()
 
-    def _wait(self, line: list[Waiter], end_ns: int) -> None:
-        row, waiter = self._row, self._waiter
+    def _wait(self, line: list[PendingAcquire], end_ns: int) -> None:
+        row = self._row
+        waiter = self._waiter
+        limit_ns = end_ns + row.patience_ns
         while not waiter.cancelled:
-            now, pause_ns, limit_ns = now_ns(), 1000 * _MS, end_ns + row.patience_ns
+            now = now_ns()
             silence_ns = now - max(self._began_ns, row.database.replied_ns)
             if end_ns == NEVER and row.fault and silence_ns > max(row.length_ns, row.patience_ns):
                 raise row.unavailable(row.fault)
+
+            pause_ns = 1000 * _MS  # only the first in line polls; the others are woken
             if line[0] is waiter or now >= end_ns:
                 try:
                     if self._try(min(now + row.patience_ns, limit_ns), now >= end_ns) or now >= end_ns:
@@ -274,37 +291,56 @@ class _Acquire:
                     if now_ns() >= limit_ns:
                         raise row.unavailable(str(error)) from error
                     pause_ns = 2 * _MS if isinstance(error, Conflict) else _RETRY_NS
+
             pause_ns = int(random.uniform(0.8, 1) * pause_ns)
             if waiter.wake.wait((pause_ns if now >= end_ns else min(pause_ns, end_ns - now_ns())) / 1e9):
                 waiter.wake.clear()
 
     def _try(self, until_ns: int, is_last: bool) -> bool:
+        """Take the lock if it may be free, or else sign in as its heir. Returns whether it was granted."""
         if self._unanswered is not None:  # it may have been granted, and be in the way
             self._unanswered.remove(until_ns)
-            self._unanswered, self._has_tried = None, False
+            self._unanswered = None
+            self._has_tried = False
         if is_last or not self._has_tried:
             return self._take(until_ns)
-        waited_ns, state = now_ns() - self._began_ns, self._row.state(until_ns)
+
+        waited_ns = now_ns() - self._began_ns
+        state = self._row.state(until_ns)
         heir = state.heir if state.heir_left_us > 0 else None
         if state.left_us <= 0 and heir in (None, self._id) and self._take(until_ns):
             return True
+
         if heir == self._id:
             is_due = state.heir_left_us < _HEIR_US // 2
         else:
             is_due = waited_ns > _HEIR_AFTER_NS and (heir is None or state.heir_waited_us < waited_ns // 1000)
         if is_due:
-            self._has_signed_in, row = True, self._row
-            waited_us = (now_ns() - self._began_ns) // 1000
-            if row.run(row.statements.sign_in, until_ns, heir=self._id, waited=waited_us, length=_HEIR_US):
-                self._eager_ns = self._eager_ns if heir == self._id else now_ns()
+            self._sign_in(until_ns, is_heir=heir == self._id)
         return False
 
+    def _sign_in(self, until_ns: int, is_heir: bool) -> None:
+        """Become the heir, or stay it. A new heir polls quickly again."""
+        row = self._row
+        self._has_signed_in = True
+        waited_us = (now_ns() - self._began_ns) // 1000
+        changed = row.run(row.statements.sign_in, until_ns, heir=self._id, waited=waited_us, length=_HEIR_US)
+        if changed and not is_heir:
+            self._eager_ns = now_ns()
+
     def _take(self, until_ns: int) -> bool:
-        row, sent_ns = self._row, now_ns()
-        lease = self._unanswered = Lease(row, new_token(self._label))
-        values = {"name": row.key, "token": lease.token, "heir": self._id, "length": row.length_ns // 1000}
+        """Try to write a new token into the row. Returns whether the lock was granted."""
+        row = self._row
+        sent_ns = now_ns()
+        lease = self._unanswered = RowGrant(row, new_token(self._label))
+        values: Values = {
+            "name": row.key,
+            "token": lease.token,
+            "heir": self._id,
+            "length": row.length_ns // 1000,
+        }
         for statement in row.statements.take:
-            if taken := row.run(statement, until_ns, **values):  # type: ignore[arg-type]
+            if taken := row.run(statement, until_ns, False, **values):
                 lease.fence = taken[0][0]
                 lease.confirm(sent_ns)
                 if not lease.held:
@@ -313,5 +349,7 @@ class _Acquire:
                 row.database.keep(lease)
                 self._waiter.grant(lease)
                 break
-        self._unanswered, self._has_tried = None, True
+
+        self._unanswered = None
+        self._has_tried = True
         return bool(taken)

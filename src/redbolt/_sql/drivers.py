@@ -1,0 +1,137 @@
+"""What is used of the objects of database drivers, Django and SQLAlchemy, none of which is imported here.
+
+They are recognized by ``hasattr``, since ``isinstance`` does not look through a proxy such as Django's. A
+method whose result is typed ``object`` may return an awaitable.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol, TypeGuard
+
+__all__ = [
+    "AlchemyEngine",
+    "AlchemyResult",
+    "Cursor",
+    "is_alchemy_session",
+    "is_asyncpg",
+    "is_db_api",
+    "is_django",
+    "is_in_transaction",
+]
+
+# ---- drivers ----
+
+
+class Cursor(Protocol):
+    """A cursor of the Python Database API, or its counterpart for asyncio."""
+
+    def execute(self, statement: str, /) -> object: ...
+
+    def fetchone(self) -> object: ...
+
+    def close(self) -> object: ...
+
+
+class DbApiConnection(Protocol):
+    """A connection of the Python Database API, or its counterpart for asyncio."""
+
+    def cursor(self) -> object:
+        """A `Cursor`."""
+
+
+class AsyncpgConnection(Protocol):
+    """A connection of asyncpg, which has an API of its own."""
+
+    def fetchrow(self, statement: str, /) -> object: ...
+
+
+def is_db_api(given: object) -> TypeGuard[DbApiConnection]:
+    return hasattr(given, "cursor")
+
+
+def is_asyncpg(given: object) -> TypeGuard[AsyncpgConnection]:
+    return hasattr(given, "fetchrow")
+
+
+def is_in_transaction(driver: object) -> bool:
+    """Whether a driver's connection has an open transaction."""
+    if hasattr(driver, "is_in_transaction"):  # asyncpg
+        return bool(driver.is_in_transaction())
+    if hasattr(driver, "get_autocommit"):  # MySQL; the lowest bit is set by BEGIN
+        return not driver.get_autocommit() or bool(getattr(driver, "server_status", 0) & 1)
+
+    info: object = getattr(driver, "info", None)
+    if hasattr(info, "transaction_status"):  # psycopg
+        return bool(info.transaction_status)
+    return bool(getattr(driver, "in_transaction", getattr(driver, "autocommit", False) is not True))
+
+
+# ---- Django ----
+
+
+class DjangoConnection(Protocol):
+    """Django's wrapper, whose ``connection`` is the driver's."""
+
+    vendor: str
+    connection: object
+
+    def get_connection_params(self) -> dict[str, Any]: ...
+
+
+def is_django(given: object) -> TypeGuard[DjangoConnection]:
+    return hasattr(given, "vendor")
+
+
+# ---- SQLAlchemy ----
+
+
+class AlchemyPooledConnection(Protocol):
+    dbapi_connection: Any  # of the driver that the user has chosen
+    driver_connection: object
+
+    def detach(self) -> None: ...
+
+
+class AlchemyPool(Protocol):
+    def recreate(self) -> AlchemyPool: ...
+
+    def connect(self) -> AlchemyPooledConnection: ...
+
+
+class AlchemyUrl(Protocol):
+    database: str | None
+
+    def render_as_string(self, hide_password: bool) -> str: ...
+
+
+class AlchemyDialect(Protocol):
+    name: str
+    is_async: bool
+
+
+class AlchemyEngine(Protocol):
+    dialect: AlchemyDialect
+    driver: str
+    pool: AlchemyPool
+    url: AlchemyUrl
+
+
+class AlchemyConnection(Protocol):
+    connection: AlchemyPooledConnection
+
+
+class AlchemyResult(Protocol):
+    connection: AlchemyConnection
+
+    def first(self) -> object: ...
+
+
+class AlchemySession(Protocol):
+    """A session or a connection, for threads or for asyncio."""
+
+    def execute(self, statement: object, /) -> object:
+        """An `AlchemyResult`."""
+
+
+def is_alchemy_session(given: object) -> TypeGuard[AlchemySession]:
+    return hasattr(given, "scalar")
