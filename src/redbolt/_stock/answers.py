@@ -11,7 +11,7 @@ from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import Request
 from redbolt.errors import quoted
 
-__all__ = ["Locked", "counts_in", "error_for"]
+__all__ = ["Locked", "counts_in", "details_of", "error_for"]
 
 _MOST_LISTED: Final = 5
 
@@ -41,6 +41,14 @@ class Locked(Exception):
 def counts_in(details: str, request: Request) -> dict[Any, int]:
     """The numbers of an answer, by article. Other words may follow them."""
     return dict(zip(request.articles, map(int, details.split()), strict=False))
+
+
+def details_of(answer: str, profile: StockProfile, request: Request, order: bytes = b"") -> str:
+    """What follows DONE. Any other answer raises its error."""
+    word, _, details = answer.partition(" ")
+    if word != "DONE":
+        raise error_for(answer, profile, request, order)
+    return details
 
 
 def error_for(

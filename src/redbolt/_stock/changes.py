@@ -19,7 +19,7 @@ from redbolt._redis.commands import (
     STOCK_RESET_LIMITS,
     Command,
 )
-from redbolt._stock.answers import counts_in, error_for
+from redbolt._stock.answers import counts_in, details_of
 from redbolt._stock.names import Name, checked_name
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import (
@@ -62,7 +62,7 @@ def confirm(engine: Sender, profile: StockProfile, id: Name) -> Operation[None]:
         usual = STOCK_CONFIRM_AS_USUAL, request_without_cart(profile, is_usual=True)
 
     answer = yield from send_change(engine, profile, STOCK_CONFIRM, request, order, usual=usual)
-    _details_of(answer, profile, request, order)
+    details_of(answer, profile, request, order)
 
 
 def extend(engine: Sender, profile: StockProfile, id: Name, ttl: Seconds) -> Operation[None]:
@@ -101,7 +101,7 @@ def refund(
             f"id {quoted(refund_id)} is that of another call, order or cart: use a new id for the refund"
         )
         raise profile.spec.errors.OrderMismatch(message, profile.name)
-    return counts_in(_details_of(answer, profile, request, sale), request)
+    return counts_in(details_of(answer, profile, request, sale), request)
 
 
 def reset_limits(engine: Sender, profile: StockProfile) -> Operation[None]:
@@ -112,19 +112,11 @@ def _optional_id(id: Name | None) -> bytes:
     return b"" if id is None else checked_name(id, "id")
 
 
-def _details_of(answer: str, profile: StockProfile, request: Request, id: bytes) -> str:
-    """What follows DONE. Any other answer raises its error."""
-    word, _, details = answer.partition(" ")
-    if word != "DONE":
-        raise error_for(answer, profile, request, id)
-    return details
-
-
 def _make(
     engine: Sender, profile: StockProfile, command: Command, request: Request, id: bytes
 ) -> Operation[str]:
     answer = yield from send_change(engine, profile, command, request, id)
-    return _details_of(answer, profile, request, id)
+    return details_of(answer, profile, request, id)
 
 
 def _change_order(
@@ -139,4 +131,4 @@ def _change_order(
             profile, with_articles(cart, json.loads(answer.removeprefix("CART "))), options
         )
         answer = yield from send_change(engine, profile, command, request, order)
-    return _details_of(answer, profile, request, order), request
+    return details_of(answer, profile, request, order), request

@@ -13,7 +13,7 @@ from redbolt._lock.script_calls import ScriptCall, ask
 from redbolt._redis.command import source_of
 from redbolt._redis.commands import STOCK_AVAILABLE, STOCK_CARRIER
 from redbolt._redis.packing import pack_with_arguments
-from redbolt._stock.answers import error_for
+from redbolt._stock.answers import details_of
 from redbolt._stock.names import Name, checked_name
 from redbolt._stock.profile import StockProfile
 from redbolt._stock.requests import MOST_ARTICLES, NUMBER_AND_ID, Cart, Line, Options, Request, pack_request
@@ -43,7 +43,7 @@ def available(engine: Sender, profile: StockProfile, article: Name) -> Operation
     arguments = profile.records, request.key_count, _packed(request)
     call = ScriptCall(STOCK_AVAILABLE, profile.receipts, arguments)
     answer = yield from ask(engine, profile.spec, profile.name, call)
-    return int(_details_of(answer, profile, request))
+    return int(details_of(answer, profile, request))
 
 
 def counts(engine: Sender, profile: StockProfile, articles: Iterable[Any]) -> Operation[dict[Any, Count]]:
@@ -158,13 +158,6 @@ def _packed(request: Request) -> bytes:
     return NUMBER_AND_ID % (request.head, next(numbers), 0, b"", request.tail)
 
 
-def _details_of(answer: str, profile: StockProfile, request: Request) -> str:
-    word, _, details = answer.partition(" ")
-    if word != "DONE":
-        raise error_for(answer, profile, request)
-    return details
-
-
 def _read(engine: Sender, profile: StockProfile, what: str, request: Request) -> Operation[str]:
     """Run ``read_{what}.lua``, whose answer is too long for a vote, as a further command."""
     first_words = (
@@ -177,4 +170,4 @@ def _read(engine: Sender, profile: StockProfile, what: str, request: Request) ->
     script = pack_with_arguments(first_words, _packed(request))
     call = ScriptCall(STOCK_CARRIER, profile.holds, (), reader=lambda: script, is_long=True)
     answer = yield from ask(engine, profile.spec, profile.name, call)
-    return _details_of(answer, profile, request)
+    return details_of(answer, profile, request)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeAlias
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
+from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Round, Sender
-from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_AS_USUAL
+from redbolt._redis.commands import STOCK_SETTLE, STOCK_TAKE, STOCK_TAKE_AS_USUAL, Command
 from redbolt._redis.quorum import GRANTED
 from redbolt._stock.answers import counts_in, error_for
 from redbolt._stock.names import Name, checked_name
@@ -32,7 +33,9 @@ from redbolt.errors import LockError
 __all__ = ["reserve", "sell"]
 
 _ABANDONED: Final = " abandoned"
-_new_round: Final = tuple.__new__  # Round(...) would be a further Python call
+_RoundFields: TypeAlias = tuple[Votes, Command, bytes, tuple[bytes, ...], int, int, int]
+_new_round: Final[Callable[[type[Round], _RoundFields], Round]] = tuple.__new__
+"""``Round(...)`` would be a further Python call."""
 
 
 def sell(
