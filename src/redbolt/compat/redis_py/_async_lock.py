@@ -13,12 +13,12 @@ from redis.asyncio import Redis
 from redis.exceptions import LockError, LockNotOwnedError
 
 from redbolt._engine import Votes
-from redbolt._engine.drivers import run_async
+from redbolt._engine.drivers import Operation, run_async
 from redbolt._engine.event_loop import LoopEngine, loop_engine
 from redbolt._holders.calls import await_calls
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt.compat.redis_py._common import Common, Question, Steps, random_token
+from redbolt.compat.redis_py._common import Common, Question, random_token
 
 __all__ = ["AsyncLock"]
 
@@ -99,26 +99,27 @@ class AsyncLock(Common[Redis]):
         if blocking_timeout is not None:
             stop_at = asyncio.get_running_loop().time() + blocking_timeout
         engine = loop_engine(self._lock_engine)  # now: a discarded coroutine may end outside its loop
-        maybe = token is None
-        if not maybe:
+        needs_undo = token is None
+        if not needs_undo:
             self._rejected_error = None
             await run_async(self._settle_writes(value, engine), engine)
+
         try:
             while not await self.do_acquire(value):
-                maybe = False
+                needs_undo = False
                 if not blocking:
                     return False
                 next_at = asyncio.get_running_loop().time() + sleep
                 if stop_at is not None and next_at > stop_at:
                     return False
                 await asyncio.sleep(sleep)
-                maybe = token is None
+                needs_undo = token is None
             self.local.token = value
             return True
         except BaseException as error:
             # A subclass's `do_acquire` may be cancelled after the server's reply, or the thread may be
             # interrupted. Undo the acquire, because the key may never expire.
-            if maybe and not isinstance(error, self._fault_type):
+            if needs_undo and not isinstance(error, self._fault_type):
                 engine.undo(self._server_key(), value)
                 if getattr(self.local, "token", None) is value:
                     self.local.token = None
@@ -158,11 +159,13 @@ class AsyncLock(Common[Redis]):
             LockError: there is no token.
             LockNotOwnedError: the key holds another token, or does not exist.
         """
-        token, library = self.local.token, self._client_library
+        token = self.local.token
+        library = self._client_library
         if token is None:
             raise self._lock_error(LockError, library.release_unlocked)
         if library.is_older:
             self.local.token = None
+
         try:
             await self.do_release(token)
         except library.exceptions.LockNotOwnedError:
@@ -268,11 +271,11 @@ class AsyncLock(Common[Redis]):
         return await self._retry_after(first, lambda after: self._ask_server(question, engine), engine)
 
     async def _retry_after(
-        self, error: Exception, again: Callable[[Exception], Steps[T]], engine: LoopEngine
+        self, error: Exception, again: Callable[[Exception], Operation[T]], engine: LoopEngine
     ) -> T:
         """Retry after an error, as often as the client's `Retry` says, or raise the error."""
-        retry, steps = self._retry_steps(error, again)
-        result: T = await retry.call_with_retry(lambda: run_async(steps(), engine), _go_on)
+        retry, one_try = self._retry_steps(error, again)
+        result: T = await retry.call_with_retry(lambda: run_async(one_try(), engine), _go_on)
         return result
 
 

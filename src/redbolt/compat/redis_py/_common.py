@@ -42,11 +42,10 @@ from redbolt.compat.redis_py._errors import BEHIND, error_of
 from redbolt.compat.redis_py._library import REDIS, SCRIPTS, hand_to_own_lock, library_for
 from redbolt.compat.redis_py._route import route_for
 
-__all__ = ["Common", "Question", "Steps", "random_token"]
+__all__ = ["Common", "Question", "random_token"]
 
 C = TypeVar("C")
 T = TypeVar("T")
-Steps: TypeAlias = Operation[T]
 Arguments: TypeAlias = tuple[bytes, bytes, Settings, tuple[bytes, ...]]
 Question: TypeAlias = tuple[Command, tuple[bytes, ...]]
 """A command, and its arguments after the key."""
@@ -72,7 +71,9 @@ def _text(command: Command) -> str:
     return body.decode()
 
 
-_RELEASE, _EXTEND, _REACQUIRE = _text(RELEASE), _text(ADD_TIME), _text(SET_TIME)
+_RELEASE = _text(RELEASE)
+_EXTEND = _text(ADD_TIME)
+_REACQUIRE = _text(SET_TIME)
 _OURS = {"lua_release": _RELEASE, "lua_extend": _EXTEND, "lua_reacquire": _REACQUIRE}
 
 
@@ -102,9 +103,8 @@ class Common(ABC, Generic[C]):
     _client_name: ClassVar[str]
     _for_asyncio: ClassVar[bool]
     _send_question: Callable[[Question], Any]
-    _rejected_error: bytes | None = (
-        None  # the token of a rejected release, which the engine may have repeated
-    )
+    _rejected_error: bytes | None = None
+    """The token of a rejected release, which the engine may have repeated."""
 
     def __init__(
         self,
@@ -139,12 +139,14 @@ class Common(ABC, Generic[C]):
             )
             redirect(self)
             return
+
         library, self._lock_engine, self.engine_choice, self._limit_ns, _ = route
         self._client_library = library
-        self._fault_type: Any = library.fault
+        self._fault_type: type[Exception] = library.fault
         self.redis: Any = redis
         if library is not REDIS:
             self.valkey = redis
+
         self.name: Any = name
         self.timeout: Any = timeout
         self.sleep = sleep
@@ -152,6 +154,7 @@ class Common(ABC, Generic[C]):
         self.blocking_timeout = blocking_timeout
         self.thread_local = bool(thread_local)
         self.raise_on_release_error = raise_on_release_error
+
         self.local: Any = threading.local() if self.thread_local else SimpleNamespace()
         self.local.token = None
         self._last_key = _NO_KEY
@@ -170,7 +173,8 @@ class Common(ABC, Generic[C]):
         """
         cls = type(self)
         for name, ours in _OURS.items():
-            script, text = getattr(cls, name), getattr(cls, f"{name.upper()}_SCRIPT")
+            script = getattr(cls, name)
+            text = getattr(cls, f"{name.upper()}_SCRIPT")
             # A subclass may have its own text although the script of the base class is already registered.
             if script is None or (text != ours and getattr(script, "script", None) == ours):
                 setattr(cls, name, self.redis.register_script(text))
@@ -214,7 +218,8 @@ class Common(ABC, Generic[C]):
     def _lock_error(self, kind: type[LockError], message: str) -> LockError:
         error: LockError = getattr(self._client_library.exceptions, kind.__name__)(message)
         is_named = not (self._for_asyncio and self._client_library.is_older)
-        error.message, error.lock_name = message, self.name if is_named else None
+        error.message = message
+        error.lock_name = self.name if is_named else None
         return error
 
     # ---- replaced scripts ----
@@ -231,16 +236,18 @@ class Common(ABC, Generic[C]):
         command = ACQUIRE_FOREVER
         extra: tuple[bytes, ...] = ()
         if self.timeout:
-            command, extra = ACQUIRE, (b"%d" % int(self.timeout * 1000),)
+            command = ACQUIRE
+            extra = (b"%d" % int(self.timeout * 1000),)
         return self._server_key(), token, _settings(self._limit_ns, command), extra
 
-    def _attempt_again(self, token: bytes, engine: Sender, after: Exception) -> Steps[bool]:
+    def _attempt_again(self, token: bytes, engine: Sender, after: Exception) -> Operation[bool]:
         """Try to set the key again ``after`` an error. An interrupted attempt is undone."""
         arguments = self._attempt_arguments(token)
         if isinstance(after, self._client_library.exceptions.TimeoutError):
             yield from self._settle_writes(token, engine)
         else:  # the connection is closed; the next one sends pending undos first
             yield from self._wait_while(engine.unavailable, _MOMENT_NS)
+
         votes = engine.votes()
         try:
             yield Attempt(votes, arguments)
@@ -254,7 +261,7 @@ class Common(ABC, Generic[C]):
 
     def _ask_server(
         self, question: Question, engine: Sender, votes: Votes | None = None
-    ) -> Steps[Votes | None]:
+    ) -> Operation[Votes | None]:
         """Send a question. If ``votes`` of an undecided request are given, only handle these.
 
         Returns:
@@ -267,8 +274,10 @@ class Common(ABC, Generic[C]):
             yield Round(votes, command, self._server_key(), args, 1, self._limit_ns)
             if votes.verdict != UNDECIDED:
                 return votes
+
         if scripted := after_hang_up(question, votes):
             return (yield from self._repeat_release(scripted, engine, votes))
+
         cause = votes.outcomes()[0][1]
         if command.writes and cause.startswith(BEHIND) and (yield from self._settle_writes(args[0], engine)):
             return None
@@ -276,7 +285,7 @@ class Common(ABC, Generic[C]):
             self._rejected_error = args[0]
         raise self._error_of(votes)
 
-    def _repeat_release(self, scripted: Question, engine: Sender, hung_up: Votes) -> Steps[Votes | None]:
+    def _repeat_release(self, scripted: Question, engine: Sender, hung_up: Votes) -> Operation[Votes | None]:
         """Send a release again as a script, after the server has hung up on it. Returns as `_ask_server`.
 
         If the token is gone, the first request or the engine's undo may have deleted it, or the lock had been
@@ -293,16 +302,17 @@ class Common(ABC, Generic[C]):
         return None
 
     def _retry_steps(
-        self, error: Exception, again: Callable[[Exception], Steps[T]]
-    ) -> tuple[Any, Callable[[], Steps[T]]]:
+        self, error: Exception, again: Callable[[Exception], Operation[T]]
+    ) -> tuple[Any, Callable[[], Operation[T]]]:
         """The client's `Retry`, and the steps for each of its tries. The first has failed with ``error``,
         which is raised if the client does not retry.
         """
-        retry, first = self.redis.get_retry(), True
+        retry = self.redis.get_retry()
+        first = True
         if retry is None:
             raise error
 
-        def once_more() -> Steps[T]:
+        def once_more() -> Operation[T]:
             nonlocal error, first
             if first:
                 first = False
@@ -316,11 +326,11 @@ class Common(ABC, Generic[C]):
         # A copy, because a back-off may have state that other callers must not share.
         return copy.deepcopy(retry), once_more
 
-    def _settle_writes(self, token: bytes, engine: Sender) -> Steps[bool]:
+    def _settle_writes(self, token: bytes, engine: Sender) -> Operation[bool]:
         """Wait until every earlier write of this token has a reply. False after the node timeout."""
         return self._wait_while(partial(engine.pending, token), self._limit_ns)
 
-    def _wait_while(self, condition: Callable[[], object], node_timeout_ns: int) -> Steps[bool]:
+    def _wait_while(self, condition: Callable[[], object], node_timeout_ns: int) -> Operation[bool]:
         deadline_ns = now_ns() + node_timeout_ns
         while condition():
             if now_ns() >= deadline_ns:
@@ -338,7 +348,9 @@ class Common(ABC, Generic[C]):
     # ---- plans ----
 
     def _extend_plan(self, additional_time: float, replace_ttl: bool) -> Plan[Literal[True]]:
-        token, ms, replace = self.local.token, int(additional_time * 1000), "1" if replace_ttl else "0"
+        token = self.local.token
+        ms = int(additional_time * 1000)
+        replace = "1" if replace_ttl else "0"
         if (script := self._replaced_script("lua_extend")) is not None:
             done = yield partial(script, keys=[self.name], args=[token, ms, replace], client=self.redis)
         else:
@@ -349,7 +361,8 @@ class Common(ABC, Generic[C]):
         return True
 
     def _reacquire_plan(self) -> Plan[Literal[True]]:
-        token, ms = self.local.token, int(self.timeout * 1000)
+        token = self.local.token
+        ms = int(self.timeout * 1000)
         if (script := self._replaced_script("lua_reacquire")) is not None:
             done = yield partial(script, keys=[self.name], args=[token, ms], client=self.redis)
         elif ms <= 0 and not self._client_library.is_older:  # the key stays as it is

@@ -26,7 +26,7 @@ class Library(NamedTuple):
     name: str
     exceptions: Any
     """The module with the library's errors."""
-    fault: Any
+    fault: type[Exception]
     """The base class of these errors."""
     release_unlocked: str
     """The error message for a release without an acquire."""
@@ -102,7 +102,8 @@ def _with_methods_of(theirs: type, kind: Any, ours: Any) -> type:
     place = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "__doc__": kind.__doc__}
     own = type(ours.__name__, (ours,), {**names, **scripts, **place})
     for name in list(scripts):  # a subclass keeps what it has put there, but not what a client has registered
-        script, text = getattr(kind, name), getattr(kind, f"{name.upper()}_SCRIPT")
+        script = getattr(kind, name)
+        text = getattr(kind, f"{name.upper()}_SCRIPT")
         if script is not None and getattr(script, "script", None) != text:
             del scripts[name]
     _classes[theirs, kind] = own if kind is ours else type(kind.__name__, (kind, own), {**scripts, **place})

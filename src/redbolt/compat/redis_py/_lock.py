@@ -13,11 +13,11 @@ from redis.client import Redis
 from redis.exceptions import LockError, LockNotOwnedError
 
 from redbolt._engine import Votes
-from redbolt._engine.drivers import run
+from redbolt._engine.drivers import Operation, run
 from redbolt._holders.calls import make_calls
 from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt.compat.redis_py._common import Common, Question, Steps, random_token
+from redbolt.compat.redis_py._common import Common, Question, random_token
 
 __all__ = ["Lock"]
 
@@ -97,6 +97,7 @@ class Lock(Common[Redis]):
         if token is not None:
             self._rejected_error = None
             run(self._settle_writes(value, self._lock_engine), self._lock_engine)
+
         try:
             while not self.do_acquire(value):
                 if not blocking:
@@ -144,11 +145,13 @@ class Lock(Common[Redis]):
             LockError: there is no token.
             LockNotOwnedError: the key holds another token, or does not exist.
         """
-        token, library = self.local.token, self._client_library
+        token = self.local.token
+        library = self._client_library
         if token is None:
             raise self._lock_error(LockError, library.release_unlocked)
         if library.is_older:
             self.local.token = None
+
         try:
             self.do_release(token)
         except library.exceptions.LockNotOwnedError:
@@ -246,8 +249,8 @@ class Lock(Common[Redis]):
             first = error
         return self._retry_after(first, lambda after: self._ask_server(question, engine))
 
-    def _retry_after(self, error: Exception, again: Callable[[Exception], Steps[T]]) -> T:
+    def _retry_after(self, error: Exception, again: Callable[[Exception], Operation[T]]) -> T:
         """Retry after an error, as often as the client's `Retry` says, or raise the error."""
-        retry, steps = self._retry_steps(error, again)
-        result: T = retry.call_with_retry(lambda: run(steps(), self._lock_engine), lambda error: None)
+        retry, one_try = self._retry_steps(error, again)
+        result: T = retry.call_with_retry(lambda: run(one_try(), self._lock_engine), lambda error: None)
         return result
