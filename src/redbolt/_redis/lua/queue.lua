@@ -1,149 +1,249 @@
 -- The queue of the processes that wait for a lock; see redbolt._waiting.server_queue. It is one script, so that the
 -- server knows it when a release sends it along by its hash.
--- KEYS[1] the lock's key   KEYS[2] the tickets, by arrival   KEYS[3] a hash with the place of each ticket, and the turn
--- ARGV[1] what to do   ARGV[2] the ticket
---   join: ARGV[3] its arrival; or nothing for now; or "?" for now, unless the lock is free and nobody waits
---     ARGV[4] its place, with a number of milliseconds for the deadline   ARGV[5] 1 to check the user's rights
---     ARGV[6] for how many milliseconds the queue outlives the key
---     reply: a status with a word, microseconds and the arrival
---   leave: reply: 1 if others wait, else 0
---   quit: as leave, and a reservation for the ticket is deleted
--- A message has the ticket, a word and microseconds. The words are:
---   reserved: exchange the reservation   first: try after that time   watch: try when the key changes
---   behind: join again after that time at the latest   again: join again   free: try without a place
--- A place is "mailbox deadline milliseconds ": for how long the key is reserved for the ticket, or 0. An "s" follows if
--- the key is a number of free permits. The script of d879968 reads that too. Its waiters have a small number instead of
--- a deadline, since they do not confirm their places, and no place once they are first.
-local call, pcall, format = redis.call, redis.pcall, string.format
-local lock, tickets, places, action, ticket, arrival = KEYS[1], KEYS[2], KEYS[3], ARGV[1], ARGV[2], ARGV[3]
--- In microseconds: how long the first has for taking a free lock, and how long one without a deadline stays first.
-local TURN, LONG = 600000, 3000000
--- After so many turns, and one for each waiter, the lock stays free for a share of the time that they took.
-local TURNS, SHARE, LONGEST_FREE = 16, 1 / 16, 110000
-
+-- KEYS[1]  the lock's key
+-- KEYS[2]  a sorted set of the tickets, by arrival
+-- KEYS[3]  a hash with the place of each ticket, and the turn
+-- ARGV[1]  the action: leave, quit or join. The function of that name has its further arguments and its reply.
+-- ARGV[2]  the ticket
+--
+-- Times are in microseconds, unless a name ends in _ms.
+-- A place is "mailbox deadline reserved_ms ": the channel on which the waiter listens, when the place lapses unless it
+-- is confirmed, and for how long the key is reserved for the ticket, or 0. An "s" follows if the key is a number of
+-- free permits. The script of d879968 reads places too.
+-- The turn is "remaining since ends ticket": how many turns remain until a free one, when the last free one was, when
+-- this one ends, and whose it is.
+-- An advice is a word and a time. A message in a mailbox is the ticket and an advice. The words are:
+--   reserved  exchange the reservation
+--   first     try after that time
+--   watch     try when the key changes
+--   behind    join again after that time at the latest
+--   again     join again
+--   free      try without a place
+--
+-- Each run allocates every function whose definition it passes, and every outer variable that such a function uses. So
+-- an action is run as soon as it is defined, and what few runs need is defined in their branch.
 if not redis.setresp then
   return redis.error_reply('NOQUEUE it cannot send notifications')
 end
-local left = call('pttl', lock)
-local function value()
-  return left ~= -2 and call('type', lock).ok == 'string' and call('get', lock)
-end
-local function is_free(place)
-  if string.sub(place, -2) == ' s' then
-    return (tonumber(value()) or 0) > 0
-  end
-  return left == -2
+
+local call, pcall, format = redis.call, redis.pcall, string.format
+local lock, tickets, places = KEYS[1], KEYS[2], KEYS[3]
+local action, ticket = ARGV[1], ARGV[2]
+
+-- How long the first waiter has for taking a free lock.
+local TURN = 600000
+
+-- The value of the lock's key; false unless that is a string.
+local function read_lock()
+  return call('type', lock).ok == 'string' and call('get', lock)
 end
 
-local is_new = arrival == '' or arrival == '?'
-if arrival == '?' and is_free(ARGV[4]) and not call('zrange', tickets, '0', '0')[1] then
-  return {ok = 'free 0 0'}
-end
-local may = ARGV[5] == '1' and redis.acl_check_cmd
-if may and not (may('zrem', tickets, 0) and may('hget', places, 0) and may('zrank', tickets, 0)
-    and may('zrange', tickets, 0, 0) and may('pexpire', tickets, 0) and may('hdel', places, 0) and may('type', lock)
-    and may('hset', places, 0, 0) and may('del', places) and may('publish', 'redbolt_mailbox:', 0)) then
-  return redis.error_reply('NOQUEUE the user lacks rights for it')
-end
-local time = call('time')
-local now, rank = time[1] * 1000000 + time[2], nil
-
-if action == 'join' then
-  if is_new then
-    arrival = format('%.0f', now)
-  elseif value() == ticket then
-    return {ok = 'reserved 0 ' .. arrival}
+-- Whether the waiter with this place could take the lock, whose key has this PTTL.
+local function is_free_for(place, ttl_ms)
+  local has_key = ttl_ms ~= -2
+  local wants_permit = string.sub(place, -2) == ' s'
+  if wants_permit then
+    return has_key and (tonumber(read_lock()) or 0) > 0
   end
-  local life = format('%d', math.min(math.max(left, 0), 3600000) + ARGV[6])
-  call('zadd', tickets, arrival, ticket)
-  call('pexpire', tickets, life)
-  local mailbox, ms, terms = string.match(ARGV[4], '^(%S+) (%d+) (.*)')
-  call('hset', places, ticket, format('%s %.0f %s', mailbox, now + ms * 1000, terms))
-  call('pexpire', places, life)
-  rank = call('zrank', tickets, ticket)
-  if is_new and rank > 0 and left >= 0 then
-    local pause = (rank == 1 or left * 1000 <= TURN) and math.min(left * 1000, LONG) or LONG
-    return {ok = format('behind %d %s', pause, arrival)}
-  end
-else
-  call('zrem', tickets, ticket)
-  call('hdel', places, ticket)
-  if action == 'quit' and value() == ticket then
-    call('del', lock)
-    left = -2
-  end
+  return not has_key
 end
 
--- The turn: how many remain until a free one, when the last free one was, when this one ends, and whose it is.
-local remaining, since, ends, served = string.match(call('hget', places, 'turn') or '', '^(%d+) (%d+) (%d+) (.*)')
-remaining, since, ends = tonumber(remaining) or TURNS, tonumber(since) or now, tonumber(ends) or 0
+-- ---- turns ----
 
--- Begin the turn of a ticket. Returns the message for it; nothing if its process is gone.
-local function serve(first, mailbox, lease, free)
-  local word, pause, turn = free and 'first' or 'watch', 0, TURN
-  if free and remaining == 0 then
+-- Begin the turn of a waiter. `remaining` and `since` are those of the stored turn, as text; nil if there is none.
+-- Returns the advice for the waiter and when its turn ends; nothing if its process is gone.
+local function begin_turn(waiter, mailbox, reserved_ms, is_free, remaining, since, now)
+  -- After so many turns, and one for each waiter, the lock stays free for a share of the time that they took.
+  local TURNS, SHARE, LONGEST_FREE = 16, 1 / 16, 110000
+  remaining = tonumber(remaining) or TURNS
+  since = since or format('%.0f', now)
+  local is_free_turn = is_free and remaining == 0
+
+  local advice, pause, length = 'first 0', 0, TURN
+  if is_free_turn then
     pause = math.min(math.floor(math.max(now - since, 0) * SHARE), LONGEST_FREE)
-  elseif free and lease ~= '0' and call('set', lock, first, 'NX', 'PX', lease) then
-    word, turn = 'reserved', lease * 1000
+    advice = format('first %d', pause)
+  elseif is_free and reserved_ms ~= '0' and call('set', lock, waiter, 'NX', 'PX', reserved_ms) then
+    advice, length = 'reserved 0', reserved_ms * 1000
+  elseif not is_free then
+    advice, length = 'watch 0', 0
   end
-  local message = format('%s %d', word, pause)
-  if mailbox and first ~= ticket and pcall('publish', mailbox, first .. ' ' .. message) == 0 then
-    if word == 'reserved' then
+
+  local needs_message = mailbox and waiter ~= ticket
+  if needs_message and pcall('publish', mailbox, waiter .. ' ' .. advice) == 0 then
+    if advice == 'reserved 0' then
       call('del', lock)
     end
     return nil
   end
-  if free and remaining == 0 then
-    remaining, since = TURNS + call('zrank', tickets, call('zrange', tickets, '-1', '-1')[1]), now + pause
+
+  if is_free_turn then
+    remaining = TURNS + call('zrank', tickets, call('zrange', tickets, '-1', '-1')[1])
+    since = format('%.0f', now + pause)
   elseif remaining > 0 then
     remaining = remaining - 1
   end
-  ends, served = free and now + pause + turn or now, first
-  local is_added = call('hset', places, 'turn', format('%d %.0f %.0f %s', remaining, since, ends, first)) == 1
-  if is_added and not mailbox then
-    call('pexpire', places, math.max(call('pttl', tickets), 1))
-  end
-  return message
+  local ends = now + pause + length
+  call('hset', places, 'turn', format('%d %s %.0f %s', remaining, since, ends, waiter))
+  return advice, ends
 end
 
-local first, free, message
-repeat
-  first = call('zrange', tickets, '0', '0')[1]
-  if not first then
+-- Serve the waiter `first`; while the first loses its place, serve the next. With `is_strict`, a waiter also loses its
+-- place by leaving the lock free for its whole turn.
+-- Returns the ticket that is served, the advice for it, when its turn ends, and whether the lock is free for it;
+-- nothing if nobody is left.
+local function advance(first, ttl_ms, now, is_strict)
+  local turn = call('hget', places, 'turn') or ''
+  local remaining, since, served_until, served = string.match(turn, '^(%d+) (%d+) (%d+) (.*)')
+
+  repeat
+    local place = call('hget', places, first) or ''
+    local mailbox, deadline, reserved_ms = string.match(place, '^(redbolt_mailbox:%x+) (%d+) (%d+)')
+    local is_free = is_free_for(place, ttl_ms)
+    local ends = first == served and tonumber(served_until)
+
+    -- All that serves the waiters of d879968. They do not confirm their places, which have a short number in place of a
+    -- deadline. Once they are first they watch the key, and have no place and so no mailbox.
+    local SHORT_NUMBER_DIGITS, STAYS_FIRST = 12, 3000000
+    local has_old_format = not deadline or #deadline <= SHORT_NUMBER_DIGITS
+    local finish_old_format
+    if has_old_format then
+      deadline = ends and ends + STAYS_FIRST or now
+      reserved_ms = reserved_ms or '0'
+      function finish_old_format()
+        if mailbox then
+          call('hdel', places, first)
+        elseif not served then
+          -- Storing the first turn may have created the hash.
+          call('pexpire', places, math.max(call('pttl', tickets), 1))
+        end
+      end
+    end
+
+    local advice
+    local has_missed = ends and is_free and now >= ends
+    if first ~= ticket and (is_strict and has_missed or now > tonumber(deadline)) then
+      pcall('publish', mailbox or 'redbolt_mailbox:', first .. ' again 0')
+    elseif ends and not has_missed then
+      advice = is_free and format('first %d', math.max(ends - TURN - now, 0)) or 'watch 0'
+    else
+      advice, ends = begin_turn(first, mailbox, reserved_ms, is_free, remaining, since, now)
+    end
+
+    if advice then
+      if has_old_format then
+        finish_old_format()
+      end
+      return first, advice, ends, is_free
+    end
+
+    call('zrem', tickets, first)
+    call('hdel', places, first)
+    first = call('zrange', tickets, '0', '0')[1]
+  until not first
+end
+
+-- ---- leave and quit ----
+
+if action == 'leave' or action == 'quit' then
+  -- Give up the place, and serve the next waiter.
+  -- reply  1 if others wait, else 0
+  local function leave()
+    call('zrem', tickets, ticket)
+    call('hdel', places, ticket)
+
+    local first = call('zrange', tickets, '0', '0')[1]
+    if first then
+      local time = call('time')
+      if advance(first, call('pttl', lock), time[1] * 1e6 + time[2], false) then
+        return 1
+      end
+    end
+
     call('del', places)
     return 0
   end
-  local place = call('hget', places, first) or ''
-  local mailbox, deadline, lease = string.match(place, '^(redbolt_mailbox:%x+) (%d+) (%d+)')
-  local is_confirmed, is_served = #(deadline or '') > 12, first == served
-  free, deadline = is_free(place), is_confirmed and tonumber(deadline) or is_served and ends + LONG or now
--- A newcomer does not judge the first: it may have released the lock itself, a moment ago.
-  local has_missed = is_served and free and now >= ends and action == 'join' and not is_new
-  if first ~= ticket and (has_missed or now > deadline) then
-    pcall('publish', mailbox or 'redbolt_mailbox:', first .. ' again 0')
-  elseif is_served and (now < ends or not free) then
-    message = free and format('first %d', math.max(ends - TURN - now, 0)) or 'watch 0'
-  else
-    message = serve(first, mailbox, lease or '0', free)
-  end
-  if not message then
-    call('zrem', tickets, first)
-  end
-  if mailbox and not (message and is_confirmed) then
-    call('hdel', places, first)
-  end
-until message
 
-if action ~= 'join' then
-  return 1
-end
-if first ~= ticket then
-  local pause = LONG
-  if now < ends and (free or left * 1000 <= TURN and left >= 0) then
-    pause = math.min(ends - now, pause)
-  elseif left >= 0 and rank == 1 then
-    pause = math.min(left * 1000, pause)
+  if action == 'leave' then
+    return leave()
   end
-  message = format('behind %d', pause)
+
+  -- As `leave`, and a reservation for the ticket is deleted.
+  local function quit()
+    if read_lock() == ticket then
+      call('del', lock)
+    end
+    return leave()
+  end
+
+  return quit()
 end
-return {ok = message .. ' ' .. arrival}
+
+-- ---- join ----
+
+-- Take a place, or confirm it.
+-- ARGV[3]  the ticket's arrival; or nothing for now; or "?" for now, unless the lock is free and nobody waits
+-- ARGV[4]  the request: its place, with the milliseconds for which that lasts in place of the deadline
+-- ARGV[5]  1 to check the user's rights
+-- ARGV[6]  for how many milliseconds the queue outlives the key
+-- reply    a status with an advice and the arrival
+local function join(arrival, request, checks_rights, outlives_ms)
+  local LONGEST_PAUSE, LONGEST_TTL_MS = 3000000, 3600000
+  local is_new = arrival == '' or arrival == '?'
+  local ttl_ms = call('pttl', lock)
+
+  if arrival == '?' and is_free_for(request, ttl_ms) and not call('zrange', tickets, '0', '0')[1] then
+    return {ok = 'free 0 0'}
+  end
+
+  local may = checks_rights and redis.acl_check_cmd
+  if may and not (may('zrem', tickets, 0) and may('hget', places, 0) and may('zrank', tickets, 0)
+      and may('zrange', tickets, 0, 0) and may('pexpire', tickets, 0) and may('hdel', places, 0) and may('type', lock)
+      and may('hset', places, 0, 0) and may('del', places) and may('publish', 'redbolt_mailbox:', 0)) then
+    return redis.error_reply('NOQUEUE the user lacks rights for it')
+  end
+
+  local has_key = ttl_ms ~= -2
+  if not is_new and has_key and read_lock() == ticket then
+    return {ok = 'reserved 0 ' .. arrival}
+  end
+
+  local time = call('time')
+  local now = time[1] * 1e6 + time[2]
+  if is_new then
+    arrival = format('%.0f', now)
+  end
+
+  local mailbox, lasts_ms, terms = string.match(request, '^(%S+) (%d+) (.*)')
+  local deadline = now + lasts_ms * 1000
+  local life = format('%d', math.min(math.max(ttl_ms, 0), LONGEST_TTL_MS) + outlives_ms)
+  call('zadd', tickets, arrival, ticket)
+  call('pexpire', tickets, life)
+  call('hset', places, ticket, format('%s %.0f %s', mailbox, deadline, terms))
+  call('pexpire', places, life)
+
+  -- A waiter behind others looks again when the first one's turn ends, or when the key expires.
+  local rank = call('zrank', tickets, ticket)
+  local expires_soon = ttl_ms >= 0 and ttl_ms * 1000 <= TURN
+  local pause = LONGEST_PAUSE
+  if is_new and rank > 0 and ttl_ms >= 0 then
+    -- A newcomer at a lock that is held changes nothing for the first.
+    if rank == 1 or expires_soon then
+      pause = ttl_ms * 1000
+    end
+  else
+    -- A newcomer is not strict with the first: it may have released the lock itself, a moment ago.
+    local head = rank == 0 and ticket or call('zrange', tickets, '0', '0')[1]
+    local first, advice, ends, is_free = advance(head, ttl_ms, now, not is_new)
+    if first == ticket then
+      return {ok = advice .. ' ' .. arrival}
+    elseif now < ends and (is_free or expires_soon) then
+      pause = ends - now
+    elseif ttl_ms >= 0 and rank == 1 then
+      pause = ttl_ms * 1000
+    end
+  end
+  return {ok = format('behind %d %s', math.min(pause, LONGEST_PAUSE), arrival)}
+end
+
+return join(ARGV[3], ARGV[4], ARGV[5] == '1', ARGV[6])
