@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
-from typing import NoReturn, cast
+from typing import Final, NoReturn
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._clients.sameness import addresses_of, other_spellings, spellings
-from redbolt._engine import is_of_slot
+from redbolt._engine import Votes, is_of_slot
 from redbolt._engine.drivers import Attempt, LockSpec, Operation, Sender, Sleep
 from redbolt._engine.outcomes import foreign_key, unavailable_error
-from redbolt._holders.callers import Caller
+from redbolt._holders.callers import Caller, Name
 from redbolt._operations import leases
 from redbolt._operations.fair import wait_in_server_queue
 from redbolt._operations.fence import agree, count_again
@@ -31,8 +33,16 @@ from redbolt.lease import Lease
 
 __all__ = ["acquire", "raise_timeout"]
 
-_LEAST_WAIT = 0.01  # with less time, a caller tries before it looks for a queue on the server
-_SOON = 0.5  # a holder may wait for its own lease if it ends within this many seconds
+_LEAST_WAIT: Final = 0.01  # with fewer seconds, a caller tries before it looks for a queue on the server
+_SOON: Final = 0.5  # a holder may wait for its own lease if it ends within this many seconds
+
+
+class _Start(Enum):
+    """How the part of an acquire ends that comes before any waiting."""
+
+    ACQUIRED = auto()
+    REFUSED = auto()
+    MUST_WAIT = auto()
 
 
 def acquire(
@@ -60,192 +70,267 @@ def acquire(
     Returns:
         True if the lock was acquired, False if another client still holds it.
     """
-    once = partial(
-        _until_valid, lock, engine, lease, options or lock._acquire_options(), piggyback, started_ns, spec
-    )
+    options = options or lock._acquire_options()
+    begin = partial(_Acquire, lock, engine, lease, options, piggyback, started_ns, spec)
     if isinstance(lock._lock_layout, OnceLayout):
-        return acquire_run(lock, lock._lock_layout, engine, once)
-    return once()
+        return acquire_run(lock, lock._lock_layout, engine, lambda: begin().run())
+    return begin().run()
 
 
-def _until_valid(
-    lock: RedisLock,
-    engine: Sender,
-    lease: Lease,
-    options: AcquireOptions,
-    piggyback: Piggyback | None,
-    started_ns: int,
-    spec: LockSpec | None,
-) -> Operation[bool]:
-    """Acquire the lock, and do so again while there is time if the lease has expired before it is used."""
-    first, layout = lease._votes, lock._lock_layout
-    started_ns = started_ns or (now_ns() if first is None else first.started_ns)
-    if first is not None and first.verdict == GRANTED and not lease.value:
-        hold_if_valid(lock, lease, first)
+class _Acquire:
+    """The state of one `acquire`. `run` goes through its phases: `_start`, `_wait` and `_agree_on_fence`."""
 
-    may_repeat_run = True
-    while True:
-        if not lease.value and not (
-            yield from _acquire(lock, engine, lease, options, piggyback, started_ns, spec)
-        ):
+    __slots__ = (
+        "_engine", "_first", "_given_spec", "_lease", "_lock", "_may_join", "_new_token", "_options",
+        "_piggyback", "_queue", "_spec", "_started_ns", "_write_lease",
+    )  # fmt: skip
+
+    # `_start` sets these, each time that the caller needs a grant.
+    _first: Votes | None  # the votes of the attempt before the waiting; None if none was sent
+    _write_lease: Lease | None  # that of a caller that writes, and wants to read as well
+    _queue: Queue | None  # the waiters of this process; None if nobody has waited
+    _spec: LockSpec
+    _new_token: Callable[[], bytes] | None  # makes tokens with the caller's label, if it has one
+
+    def __init__(
+        self,
+        lock: RedisLock,
+        engine: Sender,
+        lease: Lease,
+        options: AcquireOptions,
+        piggyback: Piggyback | None,
+        started_ns: int,
+        spec: LockSpec | None,
+    ) -> None:
+        self._lock = lock
+        self._engine = engine
+        self._lease = lease
+        self._options = options
+        self._piggyback = piggyback
+        self._started_ns = started_ns
+        self._given_spec = spec
+
+        # Whether the caller waits long enough to join the queue on the server.
+        retry, blocking, timeout, _ = options
+        self._may_join = blocking and retry.count is None and (timeout is None or timeout > _LEAST_WAIT)
+
+    def run(self) -> Operation[bool]:
+        """Acquire the lock. If the lease expires before it is used, do so again while there is time."""
+        lock = self._lock
+        lease = self._lease
+        first = lease._votes
+        if not self._started_ns:
+            self._started_ns = now_ns() if first is None else first.started_ns
+        if first is not None and first.verdict == GRANTED and not lease.value:
+            hold_if_valid(lock, lease, first)
+
+        may_repeat_job = True
+        while True:
+            if not lease.value:
+                start = yield from self._start()
+                if start is _Start.REFUSED:
+                    return False
+                if start is _Start.MUST_WAIT and not (yield from self._wait()):
+                    return False
+            if not lease.value:  # the caller has entered again, with the lease that it had
+                return True
+
+            if not lease.fence_agreed:
+                yield from self._agree_on_fence()
+            if lock._lock_steps.is_held(lease):
+                return True
+
+            give_up(lock, lease, self._engine, self._given_spec)
+            if isinstance(lock._lock_layout, OnceLayout) and may_repeat_job:
+                may_repeat_job = False  # other hosts have left the job to this one, so it has a second chance
+                lock._lock_layout.began_ns = now_ns()
+            elif not self._has_time() or self._was_run_by_holder():
+                return False
+
+    # ---- before the waiting ----
+
+    def _start(self) -> Operation[_Start]:
+        """Do what needs no place in a queue: enter the lock again, or make one attempt."""
+        lock = self._lock
+        lease = self._lease
+        options = self._options
+        layout = lock._lock_layout
+        self._first = first = lease._pop_votes() if lease._votes is not None else None  # saves a call
+        self._write_lease = write_lease = _other_side(lock, lease._caller, options) if layout.side else None
+        if first is not None and first.verdict == REFUSED and not options.blocking and write_lease is None:
+            return _Start.REFUSED
+
+        previous = lock._lock_steps.lease_of(lock, lease._caller)
+        self._queue = lock._lock_steps.queue_of(lease)
+        self._spec = self._given_spec or lock._lock_spec
+        if write_lease is not None:  # only a token that names the write lease is granted beside it
+            self._spec = self._spec._replace(new_token=partial(layout.token_beside, write_lease.value))
+            self._first = first = None
+
+        if first is None and previous is not None and is_held_by(lease._caller, previous):
+            if not layout.is_reentrant:
+                _refuse_waiting_holder(lock, options)
+                return _Start.REFUSED
+            if (yield from self._reenter(previous)):
+                return _Start.ACQUIRED
+
+        label = lease._label or leases.label_of(lock, lease._caller)
+        self._new_token = partial(lock._lock_steps.new_token, label) if label else None
+        if first is None:
+            if write_lease is None and not self._may_join and not (yield from self._yield_briefly()):
+                return _Start.REFUSED
+            # A writer goes first in any case: the others wait for it to stop writing.
+            if (write_lease is not None or self._may_try_at_once()) and (yield from self._attempt()):
+                return _Start.ACQUIRED
+
+        if options.blocking:
+            return _Start.MUST_WAIT
+        if self._first is not None and self._first.verdict == REFUSED:
+            return _Start.REFUSED
+        raise unavailable_error(self._engine, self._first, self._spec, "cannot acquire")
+
+    def _reenter(self, previous: Lease) -> Operation[bool]:
+        """Add a hold to the lease that the caller has. False if that lease turns out to be lost."""
+        if not (yield from acquire_again(self._lock, self._engine, previous, self._options)):
             return False
-        if not lease.value:  # it has entered again, with the lease that it had
-            return True
-        if not lease.fence_agreed:
-            yield from _agree_on_fence(lock, engine, lease)
-        if lock._lock_steps.is_held(lease):
-            return True
-
-        give_up(lock, lease, engine, spec)
-        if isinstance(layout, OnceLayout) and may_repeat_run:  # other hosts have left the run to this one
-            may_repeat_run = False
-            layout.began_ns = now_ns()
-        elif not _has_time(options, started_ns) or (piggyback is not None and piggyback.run is not None):
-            return False
-
-
-def _has_time(options: AcquireOptions, started_ns: int) -> bool:
-    """Whether a caller still waits. One that counts its tries has spent more time than their pauses allow."""
-    if not options.blocking or options.retry.count is not None:
-        return False
-    return options.timeout is None or now_ns() < started_ns + int(options.timeout * 1e9)
-
-
-def _agree_on_fence(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[None]:
-    if is_of_slot(lock._lock_engine):
-        yield from count_again(engine, lock._lock_spec, lease, lock._lock_layout.is_owner(lease))
-    if not lease.fence_agreed and lease.held:
-        yield from agree(engine, lock._lock_spec, lease.fence or 0)
-
-
-def _acquire(
-    lock: RedisLock,
-    engine: Sender,
-    lease: Lease,
-    options: AcquireOptions,
-    piggyback: Piggyback | None,
-    started_ns: int,
-    spec: LockSpec | None,
-) -> Operation[bool]:
-    caller, layout, take = lease._caller, lock._lock_layout, partial(hold_if_valid, lock, lease)
-    first, lease._votes = lease._votes, None
-    retry, blocking, timeout, token = options
-    beside = None if not layout.side else _other_side(lock, caller, options)
-    if first is not None and first.verdict == REFUSED and not blocking and beside is None:
-        return False
-    before, queue = lock._lock_steps.lease_of(lock, caller), lock._lock_steps.queue_of(lease)
-    spec = spec or lock._lock_spec
-    if beside is not None:  # the others wait for this caller to stop writing
-        spec, first = spec._replace(new_token=partial(layout.token_beside, beside.value)), None
-    if first is None and before is not None and is_held_by(caller, before):
-        if not layout.is_reentrant:
-            return _refuse_holder(lock, options)
-        if (yield from acquire_again(lock, engine, before, options)):
-            if not lease._is_of_block:
-                leases.guard(lock, before)
-            return True
-    label = lease._label or leases.label_of(lock, caller)
-    new_token = partial(lock._lock_steps.new_token, label) if label else None
-    may_yield = first is None and beside is None and not _may_join(options)
-    if may_yield and not (yield from _yield_briefly(lock, engine, queue, spec, options, started_ns)):
-        return False
-    if first is None and (beside is not None or _may_try_at_once(lease, queue, engine, options, started_ns)):
-        reads = piggyback or Piggyback(b"", 0)
-        first = lease._votes = spec.votes(engine, reads.commands, reads.count)
-        if (yield Attempt(first, spec.arguments(new_token() if new_token and token is None else token))):
-            take(first)
-            reads.receive(first.token, first)
-            if queue is not None:
-                queue.forget_rivals()
-            return True
-        lease._votes = None
-    if not blocking:
-        if first is not None and first.verdict == REFUSED:
-            return False
-        raise unavailable_error(engine, first, spec, "cannot acquire")
-    as_reentrant = lock._lock_profile.servers, lock._server_key, b""
-    may_hold = spellings or lock._server_key in lease._table.leases or as_reentrant in caller.reentrant
-    if timeout is None and retry.count is None and may_hold:
-        _refuse_wait_for_itself(lock, caller)
-    deadline_ns = None if timeout is None else started_ns + int(timeout * 1e9)
-    settings = lock._lock_profile.options
-    if layout.patience_ms:
-        in_turn = wait_in_server_queue(
-            lock,
-            engine,
-            options,
-            first,
-            started_ns=started_ns,
-            deadline_ns=deadline_ns,
-            got=take,
-        )
-        return (yield from in_turn)
-    # Neither a fence nor the confirmation of replicas comes with a hand-off.
-    accepts_handoff = token is None and not (settings.fence or settings.replicas or layout.reads)
-    if not settings.local_queue or beside is not None:
-        queue = lock._new_queue()
-    else:
-        queue = vars(lock)["_own_queue"] = queue or lock._wait_queue
-    while True:
-        waiter = Waiter(spec, engine, accepts_handoff, piggyback, new_token)
-        if caller.may_wait is not None and not caller.may_wait(waiter):
-            return False
-        turn = Turn(
-            engine,
-            queue,
-            waiter,
-            retry,
-            take,
-            started_ns=started_ns,
-            deadline_ns=deadline_ns,
-            token=token,
-            waiting=settings.waiting,
-        )
-        acquired = yield from turn.wait(first)
-        if acquired or not waiter.dismissed or (piggyback is not None and piggyback.run is not None):
-            return acquired
-        first = None
-
-
-def _may_join(options: AcquireOptions) -> bool:
-    """Whether the caller waits long enough to join the queue on the server."""
-    retry, blocking, timeout, _ = options
-    return blocking and retry.count is None and (timeout is None or timeout > _LEAST_WAIT)
-
-
-def _yield_briefly(
-    lock: RedisLock,
-    engine: Sender,
-    queue: Queue | None,
-    spec: LockSpec,
-    options: AcquireOptions,
-    started_ns: int,
-) -> Operation[bool]:
-    """After a run of turns, let others go before a caller that joins no queue. False if it has to give up."""
-    if queue is None or queue.waiters or not has_yielded(queue, started_ns):
-        return True
-    if not (yield from let_others_go_first(engine, queue, spec, lock._lock_profile.options.waiting)):
+        if not self._lease._is_of_block:
+            leases.guard(self._lock, previous)
         return True
 
-    retry, blocking, timeout, _ = options
-    if not blocking or retry.count == 1:
-        return False
-    deadline_ns = NEVER if timeout is None else started_ns + int(timeout * 1e9)
-    pause_ns = NEVER if retry.count is None else int(retry.pause(1) * 1e9)
-    yield Sleep(min(now_ns() + pause_ns, deadline_ns))
-    return now_ns() < deadline_ns
+    def _yield_briefly(self) -> Operation[bool]:
+        """After many turns in a row, let other processes go before a caller that joins no queue. False if
+        the caller has to give up.
+        """
+        queue = self._queue
+        if queue is None or queue.waiters or not has_yielded(queue, self._started_ns):
+            return True
+        waiting = self._lock._lock_profile.options.waiting
+        if not (yield from let_others_go_first(self._engine, queue, self._spec, waiting)):
+            return True
 
+        retry, blocking, timeout, _ = self._options
+        if not blocking or retry.count == 1:
+            return False
 
-def _may_try_at_once(
-    lease: Lease, queue: Queue | None, engine: Sender, options: AcquireOptions, now: int
-) -> bool:
-    """Whether to try before waiting. Earlier waiters have priority, unless the caller does not wait."""
-    _, blocking, timeout, token = options
-    has_line = queue is not None and (queue.waiters or (queue.is_hot(now) and _may_join(options)))
-    is_wanted = has_line or leases.is_busy(lease)
-    if is_wanted and blocking and timeout != 0:
-        return False
-    return token is None or not engine.pending(token)
+        deadline_ns = NEVER if timeout is None else self._started_ns + int(timeout * 1e9)
+        pause_ns = NEVER if retry.count is None else int(retry.pause(1) * 1e9)
+        yield Sleep(min(now_ns() + pause_ns, deadline_ns))
+        return now_ns() < deadline_ns
+
+    def _may_try_at_once(self) -> bool:
+        """Whether to try before waiting. Earlier waiters have priority, unless the caller does not wait."""
+        _, blocking, timeout, token = self._options
+        queue = self._queue
+        is_awaited = queue is not None and (
+            queue.waiters or (queue.is_hot(self._started_ns) and self._may_join)
+        )
+        if (is_awaited or leases.is_busy(self._lease)) and blocking and timeout != 0:
+            return False
+        return token is None or not self._engine.pending(token)
+
+    def _attempt(self) -> Operation[bool]:
+        """Make one attempt. Its votes stay in the lease meanwhile, so that an interrupt can undo a grant."""
+        lease = self._lease
+        piggyback = self._piggyback or Piggyback(b"", 0)
+        votes = self._spec.votes(self._engine, piggyback.commands, piggyback.count)
+        self._first = lease._votes = votes
+        token = self._options.token
+        if token is None and self._new_token is not None:
+            token = self._new_token()
+
+        if not (yield Attempt(votes, self._spec.arguments(token))):
+            lease._pop_votes()
+            return False
+
+        hold_if_valid(self._lock, lease, votes)
+        piggyback.receive(votes.token, votes)
+        if self._queue is not None:
+            self._queue.forget_rivals()
+        return True
+
+    # ---- the waiting ----
+
+    def _wait(self) -> Operation[bool]:
+        """Wait for a turn in the queue of this process; for a fair lock, in that on the server.
+
+        This is one method, since `test_the_python_calls_of_a_turn` counts the calls on a hot lock.
+        """
+        lock = self._lock
+        lease = self._lease
+        caller = lease._caller
+        retry, _, timeout, token = self._options
+        if timeout is None and retry.count is None:
+            reentry_name = lock._lock_profile.servers, lock._server_key, b""
+            if spellings or lock._server_key in lease._table.leases or reentry_name in caller.reentrant:
+                _refuse_wait_for_itself(lock, caller)
+
+        deadline_ns = None if timeout is None else self._started_ns + int(timeout * 1e9)
+        granted = partial(hold_if_valid, lock, lease)
+        if lock._lock_layout.patience_ms:
+            operation = wait_in_server_queue(
+                lock,
+                self._engine,
+                self._options,
+                self._first,
+                started_ns=self._started_ns,
+                deadline_ns=deadline_ns,
+                granted=granted,
+            )
+            return (yield from operation)
+
+        settings = lock._lock_profile.options
+        # Neither a fence nor the confirmation of replicas comes with a hand-off.
+        accepts_handoff = token is None and not (
+            settings.fence or settings.replicas or lock._lock_layout.reads
+        )
+        if not settings.local_queue or self._write_lease is not None:
+            queue = lock._new_queue()
+        else:
+            queue = vars(lock)["_own_queue"] = self._queue or lock._wait_queue
+
+        first = self._first
+        while True:  # a waiter that is dismissed joins the queue again
+            waiter = Waiter(self._spec, self._engine, accepts_handoff, self._piggyback, self._new_token)
+            if caller.may_wait is not None and not caller.may_wait(waiter):
+                return False
+
+            turn = Turn(
+                self._engine,
+                queue,
+                waiter,
+                retry,
+                granted,
+                started_ns=self._started_ns,
+                deadline_ns=deadline_ns,
+                token=token,
+                waiting=settings.waiting,
+            )
+            acquired = yield from turn.wait(first)
+            if acquired or not waiter.dismissed or self._was_run_by_holder():
+                return acquired
+            first = None
+
+    # ---- after a grant ----
+
+    def _agree_on_fence(self) -> Operation[None]:
+        """Get a fence that a quorum knows."""
+        lock = self._lock
+        lease = self._lease
+        if is_of_slot(lock._lock_engine):
+            yield from count_again(self._engine, lock._lock_spec, lease, lock._lock_layout.is_owner(lease))
+        if not lease.fence_agreed and lease.held:
+            yield from agree(self._engine, lock._lock_spec, lease.fence or 0)
+
+    def _has_time(self) -> bool:
+        """Whether the caller still waits. If it counts its tries, it has spent more than their pauses."""
+        retry, blocking, timeout, _ = self._options
+        if not blocking or retry.count is not None:
+            return False
+        return timeout is None or now_ns() < self._started_ns + int(timeout * 1e9)
+
+    def _was_run_by_holder(self) -> bool:
+        """Whether a holder has run the caller's transaction, so that the caller may not need the lock."""
+        return self._piggyback is not None and self._piggyback.run is not None
 
 
 def raise_timeout(lock: RedisLock, engine: Sender) -> Operation[NoReturn]:
@@ -259,19 +344,21 @@ def raise_timeout(lock: RedisLock, engine: Sender) -> Operation[NoReturn]:
             holder = None
         if holder is not None:
             why += f": {holder}"
+
     raise lock._lock_errors.LockTimeout(
         f"lock {lock._server_key!r} was not acquired in the time given: {why}", lock._server_key
     )
 
 
-def _refuse_holder(lock: RedisLock, options: AcquireOptions) -> bool:
-    """Refuse an acquire by the current holder, because the lock is not reentrant.
+def _refuse_waiting_holder(lock: RedisLock, options: AcquireOptions) -> None:
+    """Check that the holder of a lock that is not reentrant does not wait for that lock.
 
     Raises:
         LockError: the acquire would wait, and the holder would wait for itself.
     """
     if not options.blocking or options.timeout == 0:
-        return False
+        return
+
     if lock._lock_layout.is_shared:
         raise lock._lock_errors.LockError(
             f"this caller holds a permit of {lock._server_key!r} through this object already: take another"
@@ -294,7 +381,9 @@ def _refuse_wait_for_itself(lock: RedisLock, caller: Caller) -> None:
     """
     profile = lock._lock_profile
     reentrant = caller.reentrant.get((profile.servers, lock._server_key, b"")) if profile.is_plain else None
-    for lease in [reentrant] if reentrant is not None else profile.table.leases_of(lock._server_key):
+    candidates = [reentrant] if reentrant is not None else profile.table.leases_of(lock._server_key)
+
+    for lease in candidates:
         if not is_held_by(caller, lease) or not caller.is_calling():  # a task may wait for another
             continue
         other = lease.lock
@@ -312,19 +401,18 @@ def _other_side(lock: RedisLock, caller: Caller, options: AcquireOptions) -> Lea
     Raises:
         LockError: the caller reads, and would wait for itself to write.
     """
-    servers, layout = lock._lock_profile.servers, lock._lock_layout
-    same = set(map(addresses_of, (servers, *other_spellings(servers))))
-    for (where, key, side), other in caller.reentrant.copy().items():
-        if (
-            key != lock._server_key
-            or side in (b"", layout.side)
-            or addresses_of(where) not in same
-            or not other.held
-        ):
+    servers = lock._lock_profile.servers
+    layout = lock._lock_layout
+    same_servers = set(map(addresses_of, (servers, *other_spellings(servers))))
+
+    held: dict[Name, Lease] = caller.reentrant.copy()
+    for (where, key, side), other in held.items():
+        is_other_side = key == lock._server_key and side not in (b"", layout.side)
+        if not is_other_side or addresses_of(where) not in same_servers or not other.held:
             continue
         if layout.is_shared:
             caller.note_reentry(other)
-            return cast("Lease", other)
+            return other
         if options.blocking and options.timeout != 0:
             raise lock._lock_errors.LockError(
                 f"lock {lock._server_key!r} is held by this caller for reading: release that before writing,"

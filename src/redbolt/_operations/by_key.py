@@ -53,10 +53,13 @@ class ByKey(NamedTuple):
         Raises:
             ReleaseUnconfirmed: no quorum of nodes confirmed it in time, or it may have been lost.
         """
-        spec, token = self.spec_for(name), token_bytes(given)
+        spec = self.spec_for(name)
+        token = token_bytes(given)
+
         votes = sender.votes()
         yield Round(votes, RELEASE, spec.key, (token,), spec.quorum, spec.node_timeout_ns)
-        started_ns, is_repeat = votes.started_ns, votes.verdict != GRANTED
+        started_ns = votes.started_ns
+        is_repeat = votes.verdict != GRANTED
         is_undisputed = is_repeat and is_only_queued(sender, votes)
         if is_repeat:
             votes = yield from repeat_delete(sender, spec, (RELEASE, (token,)), -1, votes, started_ns)
@@ -75,46 +78,54 @@ class ByKey(NamedTuple):
         Raises:
             NodesUnavailable, SetupError: too few nodes answered.
         """
-        spec, token = self.spec_for(name, length_ms), token_bytes(given)
+        spec = self.spec_for(name, length_ms)
+        token = token_bytes(given)
+
         votes = sender.votes()
         yield Round(votes, EXTEND, spec.key, (token, b"%d" % length_ms), spec.quorum, spec.node_timeout_ns)
         if votes.verdict not in (GRANTED, REFUSED):
             raise unavailable_error(sender, votes, spec, "cannot extend")
         if votes.verdict == GRANTED and now_ns() < votes.started_ns + length_ms * 1_000_000 - spec.drift_ns:
             return True
+
         if votes.maybe_written:  # the lock is lost: no node should keep the token for the whole TTL
             spec.undo(sender, token, votes.maybe_written)
         return False
 
 
 def take(
-    engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, limit: float | None, mine: list[Any]
+    engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, limit: float | None, attempts: list[Votes]
 ) -> Operation[Votes | None]:
     """Acquire a lock, and return the votes of the granted attempt, or None. Those of each attempt that may
-    have been granted are added to ``mine``, and undone after an exception.
+    have been granted are added to ``attempts``, and undone after an exception.
     """
     until_ns = None if limit is None else now_ns() + int(limit * 1e9)
     late_grants = 0
     try:
-        while (votes := (yield from _get_grant(engine, sender, spec, retry, until_ns, mine))) is not None:
+        while (votes := (yield from _get_grant(engine, sender, spec, retry, until_ns, attempts))) is not None:
             if not is_late(votes):
                 return votes
-            _undo(sender, spec, mine)
+
+            _undo(sender, spec, attempts)
             late_grants += 1
             if late_grants == retry.count or (until_ns is not None and now_ns() >= until_ns):
                 break
         return None
     except BaseException:
-        _undo(sender, spec, mine)
+        _undo(sender, spec, attempts)
         raise
 
 
 def _get_grant(
-    engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, until_ns: int | None, mine: list[Any]
+    engine: Engine, sender: Sender, spec: LockSpec, retry: Retry, until_ns: int | None, attempts: list[Any]
 ) -> Operation[Votes | None]:
-    """Try until an attempt is granted, although its validity may have ended when the caller goes on."""
+    """Try until an attempt is granted, although its validity may have ended when the caller goes on.
+
+    ``attempts`` only ever gets votes. Its type is open because `Turn` gives a lease to waiters that accept a
+    hand-off, which this one does not.
+    """
     votes = sender.votes()
-    mine.append(votes)
+    attempts.append(votes)
     if (yield Attempt(votes, spec.arguments(None))):
         return votes
 
@@ -123,12 +134,12 @@ def _get_grant(
         Queue(engine),
         Waiter(spec, sender, accepts_handoff=False),
         retry,
-        mine.append,
+        attempts.append,
         started_ns=votes.started_ns,
         deadline_ns=until_ns,
         waiting="polling",
     )
-    return mine[-1] if (yield from turn.wait(votes)) else None
+    return attempts[-1] if (yield from turn.wait(votes)) else None
 
 
 def take_in_thread(
@@ -137,17 +148,17 @@ def take_in_thread(
     """Run `take`, and return the ``result`` of its votes. Unlike a task, a thread can be interrupted between
     the two, which still undoes the acquisition. The caller should return the value at once.
     """
-    mine: list[Votes] = []
+    attempts: list[Votes] = []
     try:
-        return result(run(take(engine, engine, spec, retry, limit, mine), engine))
+        return result(run(take(engine, engine, spec, retry, limit, attempts), engine))
     except BaseException:
-        _undo(engine, spec, mine)
+        _undo(engine, spec, attempts)
         raise
 
 
-def _undo(sender: Sender, spec: LockSpec, mine: list[Votes]) -> None:
+def _undo(sender: Sender, spec: LockSpec, attempts: list[Votes]) -> None:
     """Undo the attempts that were granted. May be called again."""
-    for votes in mine:
+    for votes in attempts:
         if votes.verdict == GRANTED:
             spec.undo(sender, votes.token, votes.maybe_written)
-    mine.clear()
+    attempts.clear()

@@ -28,9 +28,11 @@ def extend(
     lease = required(lock, lease_of_caller(lock, caller), "extend")
 
     def length(now: int) -> int:
+        """The TTL to set at this time, in milliseconds."""
         wanted_ms = length_ms
         if not replace_ttl:
-            wanted_ms += -(-(lease.started_ns + lease.length_ms * 1_000_000 - now) // 1_000_000)
+            left_ns = lease.started_ns + lease.length_ms * 1_000_000 - now
+            wanted_ms += (left_ns + 999_999) // 1_000_000  # rounded up
         return max(wanted_ms, lock._lease_terms.lease_ms) if lease.renewed else wanted_ms
 
     done = yield from _without_renewals(lock, engine, lease, "extend", length)
@@ -53,6 +55,7 @@ def _without_renewals(
     """Set the TTL of the key while renewal by the agent is paused."""
     if is_foreign(lock, lease, engine):
         return (yield from through_engine_of(lock, lease, _without_renewals, what, length))
+
     renewal = lease.renewal
     try:
         if renewal is not None:
@@ -60,8 +63,10 @@ def _without_renewals(
             yield from wait_for_renewal(
                 lease, now_ns() + longest_ns(lock._lock_profile.options.node_timeout_ns)
             )
-        now, key = now_ns(), lock._server_key
+
+        now = now_ns()
         if not lease.held:
+            key = lock._server_key
             raise lock._lock_errors.LockLost(f"cannot {what} lock {key!r}: its lease has ended", key)
         return (yield from _set_ttl(lock, engine, lease, length(now), now))
     finally:
@@ -70,10 +75,12 @@ def _without_renewals(
 
 
 def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now: int) -> Operation[bool]:
+    """Set the TTL of the key, and give the lease the validity that the replies justify."""
     options = lock._lock_profile.options
     drift = drift_ns(length_ms, options.drift_factor)
     if validity_end_ns(0, length_ms, drift) <= 0:
         raise ValueError(f"{length_ms} ms leave no validity: clock drift alone takes more")
+
     valid_until_ns = validity_end_ns(now, length_ms, drift)  # a cluster may get the command in parts
     lease.shorten(valid_until_ns)
     votes = lock._lock_spec.confirmed(engine)
@@ -83,6 +90,7 @@ def _set_ttl(lock: RedisLock, engine: Sender, lease: Lease, length_ms: int, now:
     except BaseException:
         lease.note_unanswered(now, valid_until_ns)
         raise
+
     if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
         lease.renew(now, length_ms, valid_until_ns)
         return True

@@ -13,6 +13,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Final
 
 from redbolt._base import process
@@ -37,11 +38,21 @@ _MOST_KEPT: Final = 2000  # places in one request; Lua limits the arguments of a
 _ARRIVAL_NS: Final = 1_000_000_000  # the longest that a thread waits for earlier ones to take their places
 
 
+class _Slept(Enum):
+    """How the sleep of a waiter ends."""
+
+    NOT_AT_ALL = auto()
+    FOR_A_WHILE = auto()
+    LOST_ITS_PLACE = auto()
+
+
 class _Tries:
     """The tries of a sleeper, if they are counted: each pause counts as one."""
 
     def __init__(self, retry: Retry) -> None:
-        self._retry, self.count, self.pause_end_ns = retry, 0, NEVER if retry.count is None else 0
+        self._retry = retry
+        self.count = 0
+        self.pause_end_ns = NEVER if retry.count is None else 0
 
     def are_used_up(self, now: int) -> bool:
         """Count a pause that is over. Returns whether no try is left."""
@@ -67,7 +78,8 @@ class _Crowd:
     """
 
     def __init__(self, engine: Engine) -> None:
-        self.arriving, self.sleeping = Queue(engine), Queue(engine)
+        self.arriving = Queue(engine)
+        self.sleeping = Queue(engine)
         self.tokens: set[bytes] = set()
         self.awake: set[Waiter] = set()
         self.most_awake = _AWAKE
@@ -85,24 +97,26 @@ class _Crowd:
 
     def sleep(
         self, engine: Sender, waiter: Waiter, token: bytes, tries: _Tries, until_ns: int
-    ) -> Operation[bool | None]:
-        """Sleep until few are ahead, the time is over, or no try is left. Returns whether it has slept, or
-        None if it has lost its place.
-        """
-        has_slept, checked_ns = False, self.kept_ns
+    ) -> Operation[_Slept]:
+        """Sleep until few are ahead, the time is over, or no try is left."""
+        slept = _Slept.NOT_AT_ALL
+        checked_ns = self.kept_ns
         slice_ns = SLICE_NS if engine is self.sleeping.engine else NEVER
-        found: list[str] = []
+        found: list[str] = []  # the words of the last replies; see ``fair_keep.lua``
+
         while (now := now_ns()) < until_ns and self._generation == process.generation:
             is_first = self.sleeping.is_first(waiter)
             keep_ns = self.kept_ns + waiter.spec.retry_ns if is_first else NEVER
             may_wake = tries.are_used_up(now) or (is_first and len(self.awake) < self.most_awake)
+
             if is_first and self.has_lost and checked_ns != self.kept_ns and now < keep_ns:
+                # Some sleeper has lost its place: find out whether it is this one.
                 checked_ns = self.kept_ns
                 own = yield from self._keep(engine, waiter.spec, [token])
                 if "lost" in own:
-                    return None
+                    return _Slept.LOST_ITS_PLACE
                 found += own
-            elif "first" in found:
+            elif "first" in found:  # a sleeper is first on the server, so more have to be awake
                 found.clear()
                 if len(self.awake) >= self.most_awake:
                     self.most_awake *= 2
@@ -112,8 +126,8 @@ class _Crowd:
                 break
             else:
                 yield Wait(waiter.wake_event, min(until_ns, keep_ns, tries.pause_end_ns, now + slice_ns))
-            has_slept = True
-        return has_slept
+            slept = _Slept.FOR_A_WHILE
+        return slept
 
     def _keep_all(self, engine: Sender, spec: LockSpec, until_ns: int) -> Operation[list[str]]:
         """Confirm the places of all sleepers. Returns the words of the replies."""
@@ -126,7 +140,9 @@ class _Crowd:
             found += yield from self._keep(engine, spec, tokens[start : start + at_once])
             if self.fault is not None:
                 break
-        self.kept_ns, self.has_lost = now_ns(), "lost" in found
+
+        self.has_lost = "lost" in found  # first: a sleeper reads it when it sees the new time
+        self.kept_ns = now_ns()
         return found
 
     def _keep(self, engine: Sender, spec: LockSpec, tokens: list[bytes]) -> Operation[list[str]]:
@@ -159,7 +175,7 @@ def wait_in_server_queue(
     *,
     started_ns: int,
     deadline_ns: int | None,
-    got: Callable[[Votes | Lease], None],
+    granted: Callable[[Votes | Lease], None],
 ) -> Operation[bool]:
     """Wait where the server keeps the order, after a ``first`` attempt that was not granted. Each waiter asks
     for itself, always with the same token, and has a channel of its own on which it is told of its turn.
@@ -170,16 +186,20 @@ def wait_in_server_queue(
         channel=b"%b:%b" % (lock._lock_layout.channel, token),
         methods=("channel", "polling"),
     )
+
     queue = Queue(lock._lock_engine)
     queue.last_votes = first  # they count if no time is left for another attempt
     member = Waiter(spec, engine, accepts_handoff=False)
     name = weakref.ref(engine), spec.key
     crowd = _crowds.get(name) or _crowds.setdefault(name, _Crowd(lock._lock_engine))
-    retry, until_ns = options.retry, NEVER if deadline_ns is None else deadline_ns
+
+    retry = options.retry
+    until_ns = NEVER if deadline_ns is None else deadline_ns
     votes: Votes | None = None
     tries = _Tries(retry)
     acquired = may_have_place = False
     try:
+        # Take a place, and sleep until it is near the front.
         while True:
             if engine is lock._lock_engine:
                 yield from crowd.arrive(member, until_ns)
@@ -189,23 +209,27 @@ def wait_in_server_queue(
                 may_have_place = True
                 votes = queue.last_votes = spec.votes(engine)
                 if (yield Attempt(votes, spec.arguments(token))):
-                    got(votes)
+                    granted(votes)
                     acquired = True
                     return True
             crowd.arriving.leave(member)
-            has_slept = yield from crowd.sleep(engine, member, token, tries, until_ns)
-            if has_slept is not None:
+
+            slept = yield from crowd.sleep(engine, member, token, tries, until_ns)
+            if slept is not _Slept.LOST_ITS_PLACE:
                 break
             crowd.leave(member, token)
-        if has_slept or tries.count > 1:
-            votes, queue.last_votes = None, crowd.fault or queue.last_votes
+
+        # After a sleep the votes are out of date, and its pauses count as tries.
+        if slept is _Slept.FOR_A_WHILE or tries.count > 1:
+            votes = None
+            queue.last_votes = crowd.fault or queue.last_votes
             if retry.count is not None:
-                retry, votes = (
-                    replace(retry, count=max(1, retry.count - tries.count + 1)),
-                    queue.last_votes,
-                )
+                retry = replace(retry, count=max(1, retry.count - tries.count + 1))
+                votes = queue.last_votes
         if now_ns() >= until_ns and queue.last_votes is not None and queue.last_votes.verdict == REFUSED:
             return False
+
+        # Stay awake: listen and try.
         crowd.awake.add(member)
         crowd.tokens.discard(token)
         crowd.sleeping.leave(member)
@@ -214,7 +238,7 @@ def wait_in_server_queue(
             queue,
             Waiter(spec, engine, accepts_handoff=False),
             retry,
-            got,
+            granted,
             started_ns=started_ns,
             deadline_ns=deadline_ns,
             token=token,

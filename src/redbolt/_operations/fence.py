@@ -66,6 +66,7 @@ def number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
                     "a server refuses TIME in a script, so fences can go back after a failover or a restart"
                     " from a snapshot. Allow the user TIME and EVAL"
                 )
+
     highest = max(numbers, default=0)
     return highest, numbers.count(highest) >= quorum
 
@@ -86,6 +87,7 @@ def count_again(
         raise unavailable_error(engine, votes, spec, "cannot get a fence for")
     if votes.verdict != GRANTED:
         raise spec.errors.LockLost(f"lock {quoted(spec.key)} was lost before it had a fence", spec.key)
+
     lease.fence, lease.fence_agreed = number_of(votes, 1)
 
 
@@ -101,6 +103,7 @@ def agree(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
             f" {quoted(spec.fence)}. Allow the user INCR, or delete the key if it holds no number",
             spec.key,
         )
+
     votes = engine.votes()
     arguments = b"%d" % number, _LIFE_MS
     yield Round(votes, RAISE_FENCE, spec.fence, arguments, spec.quorum, spec.node_timeout_ns)

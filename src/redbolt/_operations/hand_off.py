@@ -7,25 +7,50 @@ of full length. If that succeeds, no other client can acquire the lock in betwee
 
 from __future__ import annotations
 
-from typing import Final
+from enum import Enum, auto
+from typing import Final, NamedTuple
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Settings, Votes
 from redbolt._engine.drivers import Attempt, LockSpec, Operation, Sender
 from redbolt._operations.wait_for_renewal import wait_for_renewal
-from redbolt._redis.quorum import GRANTED, NO, OPEN, YES
+from redbolt._redis.quorum import GRANTED, NO, OPEN, REFUSED, YES
 from redbolt._redis.timeouts import longest_ns, shortened_ns
 from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 
-__all__ = ["hand_off"]
+__all__ = ["HandOff", "HandOffResult", "hand_off"]
 
-_OFTEN: Final = 4
-_SETTLE_NS: Final = 5_000_000
+_MOST_MISSED: Final = 4  # hand-offs in a row that a node may answer late, before the key is written there
+_RENEWAL_WAIT_NS: Final = 5_000_000
 
 
-def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) -> Operation[bool | Votes]:
+class HandOff(Enum):
+    """How a hand-off ends. Unless it is done, the holder still has to delete its token."""
+
+    DONE = auto()
+    """The waiter has the lock, and the old token is gone from a quorum."""
+    DECLINED = auto()
+    """No waiter accepts the lock. Nothing was sent."""
+    REFUSED = auto()
+    """The servers have refused the exchange of the tokens, and none has confirmed it."""
+    UNDONE = auto()
+    """No quorum has confirmed the exchange, so it was undone. That may have removed the old token."""
+
+
+class HandOffResult(NamedTuple):
+    """The outcome of a hand-off and, if it has failed, how many nodes had exchanged the token."""
+
+    outcome: HandOff
+    exchanged: int = 0
+
+
+_DONE: Final = HandOffResult(HandOff.DONE)
+_DECLINED: Final = HandOffResult(HandOff.DECLINED)
+
+
+def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) -> Operation[HandOffResult]:
     """Hand a valid lease to the first waiter of the queue.
 
     Args:
@@ -33,31 +58,32 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
         holder_spec: the lock settings of the holder.
         queue: the waiters.
         lease: the lease to hand off; it ends with that.
-
-    Returns:
-        True: it is done, and the old token is gone from a quorum. False: no waiter accepts it, and nothing
-            was sent. Else the votes of a compare-and-set that found no quorum; it was undone.
     """
     successor: Lease | None = None
     votes: Votes | None = None
-    meant: list[Waiter] = []
+    meant: list[Waiter] = []  # the waiter for as long as an interrupt must not leave it reserved
     try:
         waiter = queue.reserve(meant)
         if waiter is None:
-            return False
+            return _DECLINED
+
         waiter.note_holder(engine)
         lease.abandon()
-        yield from wait_for_renewal(lease, now_ns() + _SETTLE_NS)
-        spec, piggyback = waiter.spec, waiter.piggyback
+        yield from wait_for_renewal(lease, now_ns() + _RENEWAL_WAIT_NS)
+
+        spec = waiter.spec
+        piggyback = waiter.piggyback
         votes = engine.votes() if piggyback is None else engine.votes(piggyback.commands, piggyback.count)
-        assert spec.hand_off is not None  # or there is no hand-off
+        assert spec.hand_off is not None  # or the waiter would not accept a hand-off
         quorum = max(spec.quorum, holder_spec.quorum)
         exchange = Settings(spec.lease_ms, quorum, spec.drift_ns, holder_spec.node_timeout_ns, spec.hand_off)
         yield Attempt(votes, (spec.key, waiter.new_token(), exchange, (*spec.extra, lease.value)))
         if votes.verdict != GRANTED:
             queue.return_to_front(waiter)
             meant.clear()
-            return votes
+            is_refused = votes.verdict == REFUSED and not votes.yes
+            return HandOffResult(HandOff.REFUSED if is_refused else HandOff.UNDONE, votes.yes)
+
         successor = _successor(votes, waiter, lease)
         if piggyback is not None:
             piggyback.receive(votes.token, votes)
@@ -75,10 +101,11 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
                 if votes is not None and (missed := lease.maybe_written & ~votes.maybe_written):
                     holder_spec.undo(engine, lease.value, missed)  # `_restore` may not have got that far
         raise
-    return True
+    return _DONE
 
 
 def _successor(votes: Votes, waiter: Waiter, lease: Lease) -> Lease:
+    """End the lease of the holder, and return that of the waiter."""
     lease.end(handed_off=True)
     return Lease(waiter.spec.key, waiter.spec.lease_ms, votes)
 
@@ -100,31 +127,39 @@ def _restore(
     has no effect. On nodes that have lost the key, or whose state is unknown, any old token is deleted first.
     The successor has not received its lease yet, so it cannot end the lease before this is done.
     """
-    lost = late = unknown = 0
-    missed_handoffs = queue.missed_handoffs
-    for index, (vote, _) in enumerate(votes.outcomes()):
-        if vote == YES:
-            missed_handoffs[index] = 0
-        elif vote == NO:
-            lost |= 1 << index
-        elif vote == OPEN and not votes.maybe_written >> index & 1:
-            unknown |= 1 << index  # not sent: the connection was still being opened
-        elif vote == OPEN:
-            missed_handoffs[index] += 1
-            if missed_handoffs[index] >= _OFTEN:
-                missed_handoffs[index] = 0
-                late |= 1 << index
-        else:
-            unknown |= 1 << index
+    lost, late, unknown = _sort_nodes(queue, votes)
     if lost | unknown:
         spec.undo(engine, old.value, lost | unknown)
     if late:
         args = (successor.value, *spec.extra, b"%d" % spec.lease_ms)
         engine.post(spec.command, spec.key, args, late)
+
     spent_ns = now_ns() - votes.started_ns
     if lost and spent_ns < longest_ns(holder_spec.node_timeout_ns):
         node_timeout_ns = shortened_ns(holder_spec.node_timeout_ns, spent_ns)
-        back = engine.votes()
+        restored = engine.votes()
         successor.touch(lost)  # before the token is written there
-        enough = spec._replace(quorum=lost.bit_count(), node_timeout_ns=node_timeout_ns)
-        yield Attempt(back, enough.arguments(successor.value), lost)
+        on_lost_nodes = spec._replace(quorum=lost.bit_count(), node_timeout_ns=node_timeout_ns)
+        yield Attempt(restored, on_lost_nodes.arguments(successor.value), lost)
+
+
+def _sort_nodes(queue: Queue, votes: Votes) -> tuple[int, int, int]:
+    """Count the hand-offs that each node has missed in a row. Returns a bit for each node that has lost the
+    key, for each that has been late too often, and for each whose state is unknown.
+    """
+    lost = late = unknown = 0
+    missed_handoffs = queue.missed_handoffs
+    for index, (vote, _) in enumerate(votes.outcomes()):
+        node = 1 << index
+        if vote == YES:
+            missed_handoffs[index] = 0
+        elif vote == NO:
+            lost |= node
+        elif vote == OPEN and votes.maybe_written & node:
+            missed_handoffs[index] += 1
+            if missed_handoffs[index] >= _MOST_MISSED:
+                missed_handoffs[index] = 0
+                late |= node
+        else:  # it has failed, or nothing was sent because its connection was still being opened
+            unknown |= node
+    return lost, late, unknown

@@ -4,8 +4,6 @@ process was stopped. Somebody else may hold the lock by then, so the grant is gi
 
 from __future__ import annotations
 
-from typing import Any
-
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Sender
@@ -22,7 +20,7 @@ def is_late(votes: Votes) -> bool:
     return now_ns() >= votes.valid_until_ns and votes.verdict == GRANTED
 
 
-def hold_if_valid(lock: RedisLock, lease: Lease, grant: Any) -> None:
+def hold_if_valid(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
     """As `leases.hold`, but an expired grant is only noted in the lease, for `give_up`. It is not renewed or
     reported as lost, and it does not displace a later holder in this process.
     """
@@ -36,10 +34,4 @@ def give_up(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec | None
     """Delete the token of a lease that its caller has never seen, and prepare the lease for another grant."""
     leases.end_lease(lease)
     leases.undo(lock, lease, sender, spec)
-
-    lease._votes = lease.renewal = lease.renewal_terms = lease.max_validity_ns = None
-    lease.holds = lease.on_lost = lease.fence = None
-    lease.fence_agreed = True
-    lease._abandoned = False
-    lease._loss_code = 0
-    lease.value = b""
+    lease._forget_grant()

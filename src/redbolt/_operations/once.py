@@ -82,9 +82,11 @@ class OnceLayout(StringLayout):
     def __init__(self, key: bytes, nodes: tuple[Node, ...], schedule: Schedule) -> None:
         self._memory = record_key(key)
         self.schedule = schedule
+
         # A cron schedule gets its period in the acquire, which reads the servers' time.
         self.set_period(schedule if isinstance(schedule, Period) else Period(0, 0, 0))
         self.is_ready = isinstance(schedule, Period)
+
         self.began_ns = now_ns()
         self.done = False
         self._all_nodes = (1 << len(nodes)) - 1
@@ -100,16 +102,19 @@ class OnceLayout(StringLayout):
     def release(self, lease: Lease) -> CommandCall:
         every, least, early, due = self._period
         held_ms = (now_ns() - self.began_ns) // 1_000_000
-        numbers = (every, least, held_ms, early, (due or 1) if self.done else 0)
+        done = (due or 1) if self.done else 0  # 0 after a failure; for a cron schedule, the next run
+        numbers = (every, least, held_ms, early, done)
         return ONCE_RELEASE, (lease.value, self._memory, *(b"%d" % number for number in numbers))
 
 
 def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operation[None]:
     """Find the scheduled time that this call belongs to, by the median of the servers' clocks."""
-    votes, spec = engine.votes(), lock._lock_spec
+    votes = engine.votes()
+    spec = lock._lock_spec
     yield Round(votes, SERVER_TIME, spec.key, (), spec.quorum, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, spec, "cannot acquire")
+
     times = sorted(int(text) for vote, text in votes.outcomes() if vote == YES)
     now_ms = times[(len(times) - 1) // 2]
     layout.schedule.warn_if_far(spec.key, now_ms)
@@ -119,9 +124,12 @@ def _choose_run(lock: RedisLock, layout: OnceLayout, engine: Sender) -> Operatio
 def acquire_run(
     lock: RedisLock, layout: OnceLayout, engine: Sender, acquire: Callable[[], Operation[bool]]
 ) -> Operation[bool]:
-    """Acquire the lock for one run. It waits for no holder, but for one lease length for the servers."""
-    spec, is_chosen, has_failed = lock._lock_spec, layout.is_ready, False
+    """Acquire the lock for one run. It never waits for a holder, and up to a lease length for servers."""
+    spec = lock._lock_spec
+    is_chosen = layout.is_ready
+    has_failed = False
     deadline_ns = now_ns() + spec.lease_ms * 1_000_000
+
     while True:
         try:
             if not is_chosen:
@@ -145,7 +153,10 @@ def _contend(
     """Try a few times, unless a quorum remembers a run. A refusal may come from a token that is about to be
     undone: its host got only some of the servers, or got no answer in time.
     """
-    memory, rest, options = layout.extra[0], layout.extra[1:], lock._lock_profile.options
+    record = layout.extra[0]
+    rules = layout.extra[1:]
+    options = lock._lock_profile.options
+
     for pause in _PAUSES:
         layout.began_ns = now_ns()
         try:
@@ -154,8 +165,9 @@ def _contend(
         except NodesUnavailable:
             if options.quorum == 1:  # of several servers, it may be a split vote
                 raise
+
         votes = engine.votes()
-        yield Round(votes, ONCE_RESTS, memory, rest, options.quorum, options.node_timeout_ns)
+        yield Round(votes, ONCE_RESTS, record, rules, options.quorum, options.node_timeout_ns)
         if votes.verdict == GRANTED:
             return False
         yield _pause(pause)
@@ -163,4 +175,5 @@ def _contend(
 
 
 def _pause(longest: float) -> Sleep:
+    """A pause of random length, so that hosts do not try at the same time again."""
     return Sleep(now_ns() + int(random.uniform(0.2, 1) * longest * 1e9))

@@ -28,7 +28,7 @@ def lease_of_caller(lock: RedisLock, caller: Caller) -> Lease | None:
     excluded. With thread_local=False, a caller that has not released its lost lease gets that lease, not the
     lease of the next holder.
     """
-    lease: Lease | None = lock._lock_steps.lease_of(lock, caller)
+    lease = lock._lock_steps.lease_of(lock, caller)
     if not lock._is_per_caller:
         return lock._own_leases.get(caller.owner, lease)
     return None if lease is not None and lease.blocks and not caller.is_inside(lease) else lease
@@ -43,8 +43,11 @@ def lease_of_others(lock: RedisLock, caller: Caller) -> Lease | None:
     """Return a lease that another thread or task has acquired with this object and not released, unless
     several may hold the lock.
     """
+    if lock._lock_layout.is_shared:
+        return None
+
     listed = lock._lock_profile.table.leases_of(lock._server_key)
-    for lease in () if lock._lock_layout.is_shared else (*listed, *lock._own_leases.copy().values()):
+    for lease in (*listed, *lock._own_leases.copy().values()):
         if lease.owner not in (caller.owner, 0) and lease.is_claimed() and lease.lock is lock:
             return lease
     return None
@@ -63,7 +66,8 @@ def required(lock: RedisLock, lease: Lease | None, what: str) -> Lease:
     Raises:
         LockNotOwned: the caller has no lease, or a parent process holds it.
     """
-    key, errors = lock._server_key, lock._lock_errors
+    key = lock._server_key
+    errors = lock._lock_errors
     if lease is None:
         raise errors.LockNotOwned(f"cannot {what} lock {key!r}: {_why_not_held(lock)}", key)
     if lease.in_transaction and lease.count == 1 and what in ("release", "hand over"):

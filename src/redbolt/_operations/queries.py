@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from redbolt._base.tokens import read_label
+from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Operation, Round, Sender
 from redbolt._engine.outcomes import unavailable_error
 from redbolt._engine.redirected import ask_until_served
@@ -34,6 +35,7 @@ def ask_number(engine: Sender, spec: LockSpec, command: Command, *arguments: byt
     yield Round(votes, command, spec.key, arguments, 1, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, spec, "cannot count")
+
     [(_, text)] = votes.outcomes()
     try:
         return int(text)
@@ -46,9 +48,10 @@ def ask_number(engine: Sender, spec: LockSpec, command: Command, *arguments: byt
 def is_locked(lock: RedisLock, engine: Sender) -> Operation[bool]:
     """Query the nodes whether the lock is held by any client."""
     votes = engine.votes()
-    enough = len(engine.nodes) - lock._lock_profile.options.quorum + 1
+    options = lock._lock_profile.options
+    enough = len(engine.nodes) - options.quorum + 1  # so many keys leave no quorum for anybody else
     command, args = lock._lock_layout.is_locked
-    yield Round(votes, command, lock._server_key, args, enough, lock._lock_profile.options.node_timeout_ns)
+    yield Round(votes, command, lock._server_key, args, enough, options.node_timeout_ns)
     if votes.verdict in (GRANTED, REFUSED):
         return votes.verdict == GRANTED
     raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
@@ -59,16 +62,11 @@ def is_owner(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]
     lease = lease_of_caller(lock, caller)
     if lease is None or not lease.held:
         return False
+
     votes = engine.votes()
+    options = lock._lock_profile.options
     command, args = lock._lock_layout.is_owner(lease)
-    yield Round(
-        votes,
-        command,
-        lock._server_key,
-        args,
-        lock._lock_profile.options.quorum,
-        lock._lock_profile.options.node_timeout_ns,
-    )
+    yield Round(votes, command, lock._server_key, args, options.quorum, options.node_timeout_ns)
     if votes.verdict in (GRANTED, REFUSED):
         return votes.verdict == GRANTED and lease.held
     raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
@@ -87,6 +85,7 @@ def find_holder(lock: RedisLock, engine: Sender) -> Operation[Holder | None]:
     query = lock._lock_layout.holder_query
     if query is None:
         raise TypeError(f"the servers do not know who holds {lock._server_key!r}")
+
     words = tuple(lock._server_key if word is None else word for word in query)
     reads = partial(engine.votes, pack_command(words, (b"PTTL", lock._server_key)), 2)
     votes = yield from ask_until_served(engine, lock._lock_spec, (EXISTS, ()), reads)
@@ -94,19 +93,35 @@ def find_holder(lock: RedisLock, engine: Sender) -> Operation[Holder | None]:
         return None
     if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, lock._lock_spec, "cannot tell who holds")
-    found: list[tuple[bytes, int]] = []
-    for (vote, _), replies in zip(votes.outcomes(), votes.replies(), strict=True):
-        if vote == YES and len(replies) == 2 and isinstance(replies[1], int) and replies[1] != _NO_KEY:
-            found.append((replies[0] if isinstance(replies[0], bytes) else b"", replies[1]))
+
+    found = _tokens_and_ttls(votes)
     if not found:  # it was released between the two commands
         return None
+
     token = Counter(token for token, _ in found).most_common(1)[0][0]
     left_ms = min(left for other, left in found if other == token)
-    left = None if left_ms < 0 else left_ms / 1000
+    return _holder_of(lock, token, None if left_ms < 0 else left_ms / 1000)
+
+
+def _tokens_and_ttls(votes: Votes) -> list[tuple[bytes, int]]:
+    """The token and the TTL in milliseconds on each node that has the key."""
+    found = []
+    for (vote, _), replies in zip(votes.outcomes(), votes.replies(), strict=True):
+        if vote != YES or len(replies) != 2:
+            continue
+        token, ttl_ms = replies
+        if isinstance(ttl_ms, int) and ttl_ms != _NO_KEY:
+            found.append((token if isinstance(token, bytes) else b"", ttl_ms))
+    return found
+
+
+def _holder_of(lock: RedisLock, token: bytes, left: float | None) -> Holder:
+    """What a token tells about its holder."""
     label = read_label(token)
     if label is None:
         host, pid = lock._lock_layout.owner_of(token) or (None, None)
         return Holder(token, host, pid, left=left)
+
     since = datetime.fromtimestamp(label.since, UTC)
     return Holder(
         token=token,

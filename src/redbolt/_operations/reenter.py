@@ -7,7 +7,7 @@ earlier command was lost or executed twice.
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import itemgetter
+from operator import attrgetter
 
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
@@ -29,6 +29,17 @@ from redbolt.retry import Retry
 __all__ = ["acquire_again", "force_unlock", "hold_count", "release_once", "renew_on"]
 
 
+def _keeping_extensions(spec: LockSpec, lease: Lease) -> LockSpec:
+    """The same settings, with a longer lease if a remaining hold has extended it beyond that."""
+    extended_ns = max([hold.extended_ns for hold in lease.holds or ()], default=0)
+    left_ms = (extended_ns - now_ns()) // 1_000_000
+    if left_ms <= spec.lease_ms:
+        return spec
+
+    drift_factor = (spec.drift_ns - drift_ns(0, 0)) / (spec.lease_ms * 1_000_000)
+    return spec._replace(lease_ms=left_ms, drift_ns=drift_ns(left_ms, drift_factor))
+
+
 def _set_count(
     lock: RedisLock, engine: Sender, spec: LockSpec, lease: Lease, start_renewal: Callable[[], object]
 ) -> Operation[Votes]:
@@ -37,11 +48,7 @@ def _set_count(
     has the agent renew the lease accordingly.
     """
     renewal = lease.renewal
-    extended_ns = max([hold.extended_ns for hold in lease.holds or ()], default=0)
-    left_ms = (extended_ns - now_ns()) // 1_000_000
-    if left_ms > spec.lease_ms:
-        factor = (spec.drift_ns - drift_ns(0, 0)) / (spec.lease_ms * 1_000_000)
-        spec = spec._replace(lease_ms=left_ms, drift_ns=drift_ns(left_ms, factor))
+    spec = _keeping_extensions(spec, lease)
     try:
         if renewal is not None:
             renewal.pause()
@@ -49,12 +56,14 @@ def _set_count(
             begun_ns = now_ns()
             yield from wait_for_renewal(lease, begun_ns + longest_ns(spec.node_timeout_ns))
             spec = spec._replace(node_timeout_ns=shortened_ns(spec.node_timeout_ns, now_ns() - begun_ns))
+
         started_ns = now_ns()  # a cluster may get the command in parts
         valid_until_ns = validity_end_ns(started_ns, spec.lease_ms, spec.drift_ns)
         lease.shorten(valid_until_ns)
         votes = engine.votes()
         command, args = lock._lock_layout.extend(lease, spec.lease_ms)
         yield Round(votes, command, spec.key, args, spec.quorum, spec.node_timeout_ns)
+
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
             lease.renew(started_ns, spec.lease_ms, valid_until_ns)
             start_renewal()
@@ -93,11 +102,13 @@ def _reenter(
             return True
         if votes.verdict != UNDECIDED:  # refused, or too late: no validity is left
             break
+
         tries += 1
         wake_ns = now_ns() + int(retry.pause(tries) * 1e9)
-        over = retry.count is not None and tries >= retry.count
+        is_last_try = retry.count is not None and tries >= retry.count
+        is_too_late = deadline_ns is not None and wake_ns >= deadline_ns
         error = unavailable_error(engine, votes, spec, "cannot acquire")
-        if isinstance(error, SetupError) or over or (deadline_ns is not None and wake_ns >= deadline_ns):
+        if isinstance(error, SetupError) or is_last_try or is_too_late:
             raise error
         yield Sleep(wake_ns)
     return False
@@ -116,35 +127,38 @@ def acquire_again(lock: RedisLock, engine: Sender, lease: Lease, options: Acquir
     """The holder acquires the lock again. False means that the lock was not held any more."""
     if is_foreign(lock, lease, engine):
         return (yield from through_engine_of(lock, lease, acquire_again, options))
+
     lease._caller.note_reentry(lease)
     retry, blocking, timeout, token = options
     if token is not None and token != lease.value:
         raise ValueError("this caller holds the lock already, and not as the owner that token= names")
-    deadline_ns = now_ns() if not blocking else None if timeout is None else now_ns() + int(timeout * 1e9)
-    count, before = lease.count, lease.holds
+    if not blocking:
+        timeout = 0
+    deadline_ns = None if timeout is None else now_ns() + int(timeout * 1e9)
+
+    count = lease.count
+    holds = lease.holds
     hold = _hold(lock, lease)
-    lease.holds = [*(before or ()), hold]
+    lease.holds = [*(holds or ()), hold]
     try:
         spec, start_renewal = _wanted(lock, lease)
-        if (
-            yield from _reenter(
-                lock, engine, spec, lease, retry, deadline_ns=deadline_ns, start_renewal=start_renewal
-            )
-        ):
+        if (yield from _reenter(lock, engine, spec, lease, retry, deadline_ns, start_renewal)):
             if hold.on_lost is not None:
                 leases.report_loss(lease)
             return True
     except BaseException:
-        lease.count, lease.holds = count, before  # an interrupt may also come after the hold was counted
+        lease.count, lease.holds = count, holds  # an interrupt may also come after the hold was counted
         raise
-    lease.count, lease.holds = count, before
+
+    lease.count, lease.holds = count, holds
     _lose(lock, engine, lease)
     return False
 
 
 def _hold(lock: RedisLock, lease: Lease) -> Hold:
     """A further hold of the lease, with the ``on_lost`` of its lock unless that is called anyway."""
-    hold, on_lost = Hold.of(lock._lease_terms), lock._on_lost
+    hold = Hold.of(lock._lease_terms)
+    on_lost = lock._on_lost
     if on_lost is None or lease.lock is lock:
         return hold
     if any(other.terms is hold.terms and other.on_lost is not None for other in lease.holds or ()):
@@ -159,15 +173,16 @@ def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[Non
     """
     lease.count -= 1
     holds = lease.holds or []
-    ended = next(
-        (at for at in reversed(range(len(holds))) if holds[at].terms is lock._lease_terms), len(holds) - 1
-    )
-    lease.holds = [hold for at, hold in enumerate(holds) if at != ended]
+    of_this_lock = [at for at, hold in enumerate(holds) if hold.terms is lock._lease_terms]
+    ended = of_this_lock[-1] if of_this_lock else len(holds) - 1
+    lease.holds = holds[:ended] + holds[ended + 1 :]
+
     if lease.held:
         spec, start_renewal = _wanted(lock, lease)
         votes = yield from _set_count(lock, engine, spec, lease, start_renewal)
         if votes.verdict != REFUSED:
             return
+
     _lose(lock, engine, lease)
     raise lock._lock_errors.LockLost(
         f"lock {lock._server_key!r} was lost before it was released", lock._server_key
@@ -176,12 +191,15 @@ def release_once(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[Non
 
 def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool]:
     """Release the lock, whoever holds it. Returns whether it was held."""
-    spec, lease = lock._lock_spec, lease_of(lock, caller)
+    spec = lock._lock_spec
+    lease = lease_of(lock, caller)
+
     votes = engine.votes()
     command, args = lock._lock_layout.force_unlock()
     yield Round(votes, command, lock._server_key, args, spec.quorum, spec.node_timeout_ns)
     if votes.verdict not in (GRANTED, REFUSED):
         raise unavailable_error(engine, votes, spec, "cannot free")
+
     if lease is not None:
         lease.end()
         leases.forget(lock, lease)
@@ -193,7 +211,7 @@ def _wanted(lock: RedisLock, lease: Lease) -> tuple[LockSpec, Callable[[], None]
     Also returns a function that has the agent renew the lease accordingly.
     """
     holds = lease.holds or [Hold.of(lock._lease_terms)]
-    longest = max([hold.terms for hold in holds], key=itemgetter(0))
+    longest = max([hold.terms for hold in holds], key=attrgetter("lease_ms"))
     renewed = [hold.until_ns for hold in holds if hold.terms.renewed]
     wanted = longest._replace(renewed=bool(renewed))
 
@@ -211,12 +229,17 @@ def _wanted(lock: RedisLock, lease: Lease) -> tuple[LockSpec, Callable[[], None]
 
 def renew_on(lock: RedisLock, lease: Lease, terms: Terms, until_ns: int) -> None:
     """Let the agent renew a lease on other terms than it was granted on, or only monitor it."""
-    options, latest = lock._lock_profile.options, (lease.started_ns, lease.length_ms, lease.valid_until_ns)
+    options = lock._lock_profile.options
+    started_ns = lease.started_ns
+    length_ms = lease.length_ms
+    valid_until_ns = lease.valid_until_ns
+
     settings = settings_for(type(lock._lock_layout), terms, options.quorum, options.node_timeout_ns)
     renewal = leases.renew(lease, settings, lease, until_ns)
     lease.renewal_terms = terms
-    if latest[1] != terms.lease_ms:  # the lease came from another lock, or was extended
-        renewal.note(*latest)
+
+    if length_ms != terms.lease_ms:  # the lease came from another lock, or was extended
+        renewal.note(started_ns, length_ms, valid_until_ns)
     if lease.max_validity_ns is not None:
         renewal.note_unanswered(lease.max_validity_ns)
 

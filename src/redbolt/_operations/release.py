@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from redbolt._base.clock import now_ns
 from redbolt._engine import Votes
 from redbolt._engine.drivers import LockSpec, Operation, Round, Sender, Sleep
@@ -9,32 +11,33 @@ from redbolt._engine.outcomes import causes
 from redbolt._holders.callers import ANYBODY
 from redbolt._holders.unanswered_release import IN_DOUBT, Finding, Outcome, judge_release
 from redbolt._operations import leases
-from redbolt._operations.hand_off import hand_off
+from redbolt._operations.hand_off import HandOff, HandOffResult, hand_off
 from redbolt._operations.lock_object import RedisLock
 from redbolt._operations.ownership import is_foreign, required, through_engine_of
 from redbolt._operations.reenter import release_once
 from redbolt._operations.wait_for_renewal import wait_for_renewal
-from redbolt._redis.commands import EXISTS, RELEASE, UNDO_HAND_OFF, Command
+from redbolt._profile.layout import CommandCall
+from redbolt._redis.commands import EXISTS, RELEASE, UNDO_HAND_OFF
 from redbolt._redis.quorum import GRANTED, REFUSED
 from redbolt._redis.timeouts import longest_ns, shortened_ns
+from redbolt._waiting.queue import Queue
 from redbolt.errors import LockLost, ReleaseUnconfirmed
 from redbolt.lease import Lease
 
 __all__ = ["after_hang_up", "in_doubt", "is_only_queued", "judge_delete", "release", "repeat_delete"]
 
-_BEHIND = "queued behind"  # the engine's cause for a node whose reply another thread will read
-_CLOSED = "the server closed the connection"
-_PAUSE_NS = 1_000_000
+_BEHIND: Final = "queued behind"  # the engine's cause for a node whose reply another thread will read
+_CLOSED: Final = "the server closed the connection"
+_PAUSE_NS: Final = 1_000_000
 
 
-def after_hang_up(
-    call: tuple[Command, tuple[bytes, ...]], votes: Votes
-) -> tuple[Command, tuple[bytes, ...]] | None:
+def after_hang_up(call: CommandCall, votes: Votes) -> CommandCall | None:
     """The same delete as a script, if a node has closed the connection on a release. Proxies do that on a
     native variant that they do not know.
     """
-    if call[0] is RELEASE and any(text == _CLOSED for _, text in votes.outcomes()):
-        return UNDO_HAND_OFF, call[1] * 2
+    command, arguments = call
+    if command is RELEASE and any(text == _CLOSED for _, text in votes.outcomes()):
+        return UNDO_HAND_OFF, arguments * 2
     return None
 
 
@@ -50,7 +53,8 @@ def judge_delete(engine: Sender, spec: LockSpec, finding: Finding, started_ns: i
     """
     spent_ns = now_ns() - started_ns
     if judge_release(finding) is Outcome.UNCONFIRMED and spent_ns < longest_ns(spec.node_timeout_ns):
-        votes, enough = engine.votes(), len(engine.nodes) - spec.quorum + 1
+        votes = engine.votes()
+        enough = len(engine.nodes) - spec.quorum + 1  # so many keys leave no quorum for anybody else
         yield Round(votes, EXISTS, spec.key, (), enough, shortened_ns(spec.node_timeout_ns, spent_ns))
         finding = finding._replace(is_undisputed=votes.verdict == REFUSED)
     return judge_release(finding)
@@ -66,7 +70,7 @@ def in_doubt(spec: LockSpec) -> ReleaseUnconfirmed:
 def repeat_delete(
     engine: Sender,
     spec: LockSpec,
-    drop: tuple[Command, tuple[bytes, ...]],
+    call: CommandCall,
     maybe_written: int,
     votes: Votes,
     started_ns: int,
@@ -85,8 +89,10 @@ def repeat_delete(
     while True:
         reasons = causes(engine, votes)
         again = any(text.startswith(_BEHIND) for text in reasons.values())
-        if scripted := after_hang_up(drop, votes):
-            again, drop = True, scripted
+        if scripted := after_hang_up(call, votes):
+            call = scripted
+            again = True
+
         spent_ns = now_ns() - started_ns
         left_ns = longest_ns(spec.node_timeout_ns) - spent_ns
         if not again or left_ns <= 0:
@@ -97,9 +103,10 @@ def repeat_delete(
                 spec.key,
                 reasons,
             )
+
         yield Sleep(now_ns() + min(_PAUSE_NS, left_ns))
         votes = engine.votes()
-        command, args = drop
+        command, args = call
         timeout_ns = shortened_ns(spec.node_timeout_ns, spent_ns)
         yield Round(
             votes,
@@ -127,85 +134,169 @@ def release(
         votes: the votes of the delete, if it was sent after `begin_release`. Default None.
         is_repeat: whether the same call has sent a delete for several locks, which got no answer.
     """
-    begun, key, options = votes is not None, lock._server_key, lock._lock_profile.options
-    lease = given if begun and given is not None else required(lock, given, "release")
+    lease = given if votes is not None and given is not None else required(lock, given, "release")
     if is_foreign(lock, lease, engine):
         return (yield from through_engine_of(lock, lease, release))
+
     queue = leases.queue_of(lease)
     if lease.ended and lease.found_lost:
-        if queue is not None and queue.ticket and queue.lease is lease:
-            queue.ticket.leave(queue)
-        if not lock._is_per_caller and lease._holder_key != ANYBODY:
-            leases.forget(lock, lease)
+        _forget_lost(lock, lease, queue)
         raise _lost(lock, lease.found_lost)
     if lease.count > 1:
         return (yield from release_once(lock, engine, lease))
-    node_timeout_ns, begun_ns = options.node_timeout_ns, 0
-    hands_off = queue is not None and queue.waiters and queue.handoffs < options.max_handoffs and lease.held
-    lost = "" if begun else lease.found_lost
-    is_retry = lease.release_unknown and not begun and not is_repeat
-    finding = Finding(False, is_repeat=is_repeat or is_retry, is_doubt_reported=is_retry)
-    call = lock._lock_layout.release(lease)
+
+    state = _Release(lock, engine, lease, queue, votes, is_repeat)
     try:
         lease.release_unknown = True  # until the result is known
         if votes is None:
             leases.forget(lock, lease)
-        if queue is not None and hands_off and votes is None:
-            begun_ns = now_ns()
-            done = yield from hand_off(engine, lock._lock_spec, queue, lease)
-            if done is True:
-                return None
-            if done:  # the handoff failed; some nodes may have replaced the token before the undo
-                is_refused = done.verdict == REFUSED and not done.yes
-                finding = Finding(done.yes >= options.quorum, is_repeat=not is_refused)
-                node_timeout_ns = shortened_ns(node_timeout_ns, now_ns() - begun_ns)
-        if votes is None:
-            lease.abandon()
-            if lease.renewal is not None and lease.renewal.awaits_quorum:
-                begun_ns = begun_ns or now_ns()
-                yield from wait_for_renewal(lease, begun_ns + longest_ns(options.node_timeout_ns))
-                node_timeout_ns = shortened_ns(options.node_timeout_ns, now_ns() - begun_ns)
-            votes = leases.votes_of_release(queue, engine)
-            if queue is not None and queue.waiters:  # the first must not try before the turn is counted
-                queue.handed_off_ns = now_ns()
-            yield Round(votes, call[0], key, call[1], options.quorum, node_timeout_ns, lease.maybe_written)
-        begun_ns = begun_ns or votes.started_ns
+            if queue is not None and state.may_hand_off:
+                state.began_ns = now_ns()
+                result = yield from hand_off(engine, lock._lock_spec, queue, lease)
+                if result.outcome is HandOff.DONE:
+                    return None
+                state.note_failed_hand_off(result)
+            votes = yield from state.delete()
+
+        outcome = yield from state.confirm(votes)
+    except ReleaseUnconfirmed as error:
+        if not state.known_loss:
+            leases.interrupt_release(lock, lease)
+            raise
+        leases.end_release(lock, lease, engine)
+        raise _lost(lock, state.known_loss) from error
+    except BaseException:
+        state.interrupt()
+        raise
+
+    leases.end_release(lock, lease, engine)
+    if state.known_loss or outcome is Outcome.LOST:
+        raise _lost(lock, state.known_loss or "its token is gone from the servers")
+    return None
+
+
+class _Release:
+    """The state of one `release`, and its phases after the hand-off: `delete` and `confirm`.
+
+    Attributes:
+        may_hand_off: whether a waiter of this process may get the lock directly.
+        known_loss: the reason if the lease was found lost before the release; else empty.
+        began_ns: when the release first sent something or waited, or 0. All phases share one node timeout.
+    """
+
+    __slots__ = (
+        "_call", "_engine", "_finding", "_has_sent_delete", "_is_repeat", "_lease", "_lock",
+        "_node_timeout_ns", "_queue", "began_ns", "known_loss", "may_hand_off",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        lock: RedisLock,
+        engine: Sender,
+        lease: Lease,
+        queue: Queue | None,
+        votes: Votes | None,
+        is_repeat: bool,
+    ) -> None:
+        self._lock = lock
+        self._engine = engine
+        self._lease = lease
+        self._queue = queue
+        self._is_repeat = is_repeat
+        self._has_sent_delete = begun = votes is not None
+
+        options = lock._lock_profile.options
+        self.began_ns = 0
+        self._node_timeout_ns = options.node_timeout_ns  # what is left of it for the delete
+        self.may_hand_off = (
+            queue is not None and bool(queue.waiters) and queue.handoffs < options.max_handoffs and lease.held
+        )
+        self.known_loss = "" if begun else lease.found_lost
+
+        is_retry = lease.release_unknown and not begun and not is_repeat  # of a call that has failed
+        self._finding = Finding(False, is_repeat=is_repeat or is_retry, is_doubt_reported=is_retry)
+        self._call = lock._lock_layout.release(lease)
+
+    def note_failed_hand_off(self, result: HandOffResult) -> None:
+        """Record the time that a hand-off has taken, and that it may have removed the token."""
+        if result.outcome is HandOff.DECLINED:
+            return
+
+        was_there = result.exchanged >= self._lock._lock_profile.options.quorum
+        self._finding = Finding(was_there, is_repeat=result.outcome is HandOff.UNDONE)
+        self._node_timeout_ns = shortened_ns(self._node_timeout_ns, now_ns() - self.began_ns)
+
+    def delete(self) -> Operation[Votes]:
+        """Stop the renewal, and send the delete. Returns its votes."""
+        lease = self._lease
+        queue = self._queue
+        options = self._lock._lock_profile.options
+
+        lease.abandon()
+        if lease.renewal is not None and lease.renewal.awaits_quorum:
+            self.began_ns = self.began_ns or now_ns()
+            yield from wait_for_renewal(lease, self.began_ns + longest_ns(options.node_timeout_ns))
+            self._node_timeout_ns = shortened_ns(options.node_timeout_ns, now_ns() - self.began_ns)
+
+        command, args = self._call
+        key = self._lock._server_key
+        votes = leases.votes_of_release(queue, self._engine)
+        if queue is not None and queue.waiters:  # the first waiter must not try before the turn is counted
+            queue.handed_off_ns = now_ns()
+        delete = Round(votes, command, key, args, options.quorum, self._node_timeout_ns, lease.maybe_written)
+        self._has_sent_delete = True
+        yield delete
+        return votes
+
+    def confirm(self, votes: Votes) -> Operation[Outcome]:
+        """Repeat the delete until a quorum has confirmed it, and decide whether the lock was still held.
+
+        Raises:
+            ReleaseUnconfirmed: no quorum has confirmed it in time, or the lock may have been lost.
+        """
+        lock = self._lock
+        engine = self._engine
+        lease = self._lease
+        finding = self._finding
+        began_ns = self.began_ns or votes.started_ns
+
         if votes.verdict != GRANTED:
             leases.note_release(lease)
             is_undisputed = not finding.is_repeat and is_only_queued(engine, votes)
             finding = finding._replace(is_repeat=True, is_undisputed=is_undisputed)
             votes = yield from repeat_delete(
-                engine, lock._lock_spec, call, lease.maybe_written, votes, begun_ns
+                engine, lock._lock_spec, self._call, lease.maybe_written, votes, began_ns
             )
 
         is_overdue = votes.started_ns >= lease.valid_until_ns
         was_there = votes.deleted > 0 or (finding.was_there and not is_overdue)
         finding = finding._replace(was_there=was_there, is_overdue=is_overdue)
-        if is_repeat or lost:  # after a stall, a free key says too little: a holder may have come and gone
+        if self._is_repeat or self.known_loss:
+            # After a stall a free key proves nothing: another holder may have come and gone.
             outcome = judge_release(finding)
         else:
-            outcome = yield from judge_delete(engine, lock._lock_spec, finding, begun_ns)
+            outcome = yield from judge_delete(engine, lock._lock_spec, finding, began_ns)
         if outcome is Outcome.UNCONFIRMED:
             raise in_doubt(lock._lock_spec)
+
         leases.note_release(lease)
-    except ReleaseUnconfirmed as error:
-        if not lost:
-            leases.interrupt_release(lock, lease)
-            raise
-        leases.end_release(lock, lease, engine)
-        raise _lost(lock, lost) from error
-    except BaseException:
-        if votes is None and not lease.ended:  # no delete was sent, so the engine has none to repeat
+        return outcome
+
+    def interrupt(self) -> None:
+        """After an exception: see that the token is deleted, and let the holder repeat the release."""
+        lease = self._lease
+        if not self._has_sent_delete and not lease.ended:  # the engine has no delete that it could repeat
             lease.abandon()
-            lock._lock_spec.undo(engine, lease.value, lease.maybe_written)
-        leases.interrupt_release(lock, lease)
-        raise
-    if not lost and outcome is Outcome.LOST:
-        lost = "its token is gone from the servers"
-    leases.end_release(lock, lease, engine)
-    if lost:
-        raise _lost(lock, lost)
-    return None
+            self._lock._lock_spec.undo(self._engine, lease.value, lease.maybe_written)
+        leases.interrupt_release(self._lock, lease)
+
+
+def _forget_lost(lock: RedisLock, lease: Lease, queue: Queue | None) -> None:
+    """Remove what is left of a lease that has ended with its loss."""
+    if queue is not None and queue.ticket and queue.lease is lease:
+        queue.ticket.leave(queue)
+    if not lock._is_per_caller and lease._holder_key != ANYBODY:
+        leases.forget(lock, lease)
 
 
 def _lost(lock: RedisLock, reason: str) -> LockLost:

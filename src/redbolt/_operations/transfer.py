@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
-
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.loss_notifier import losses_of
 from redbolt._operations import leases
@@ -31,6 +29,7 @@ def hand_over(lock: RedisLock, lease: Lease) -> None:
         )
     if not lease.held:
         raise lock._lock_errors.LockLost(f"cannot hand over lock {key!r}: {lease.lost_reason}", key)
+
     try:
         _offer(lock, lease)
     except BaseException:  # an interrupt: complete the hand-over, so that the lease can be adopted
@@ -40,22 +39,21 @@ def hand_over(lock: RedisLock, lease: Lease) -> None:
 
 def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
     """The caller becomes the holder of a lease that was handed over."""
-    key, errors, before = lock._server_key, lock._lock_errors, lease_of(lock, caller)
+    key = lock._server_key
+    errors = lock._lock_errors
+    previous = lease_of(lock, caller)
     if lease.offered is None:
         raise errors.LockError(f"this lease of lock {lease.key!r} was not handed over", lease.key)
     if lease.key != key or lease.offered not in (None, (lock._lock_engine, lock._lock_layout.acquire)):
         raise ValueError(f"the lease of {quoted(lease.key)} does not belong to lock {quoted(key)}")
-    if before is not None and before.held:
+    if previous is not None and previous.held:
         raise errors.LockError(f"lock {key!r} is held by this caller already", key)
+
     if not lease.take_over(caller.owner):
         raise errors.LockError(f"another holder has adopted this lease of lock {key!r}", key)
     try:
-        lease.belong(weakref.ref(lock))
         losses_of(lock._lock_engine).forget(lease)  # from now on a loss is reported to this lock
-        lease._caller, lease._is_of_block, lease.on_lost = caller, False, None
-        lease._queue_key = (key, lock._lock_engine) if lock._lock_profile.options.local_queue else None
-        if lease.holds:
-            lease.holds = [hold._replace(on_lost=None) for hold in lease.holds]
+        lease._adopt(lock, caller)
         if lease.held:
             _apply_terms(lock, lease)
             # Somebody may have taken the key away, so that it has another holder.
@@ -66,6 +64,7 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
     except BaseException:  # an interrupt: offer the lease again
         _offer(lock, lease)
         raise
+
     if not lease.held:
         leases.forget(lock, lease)
         raise errors.LockLost(f"cannot adopt the lease of lock {key!r}: {lease.lost_reason}", key)
@@ -73,7 +72,8 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
 
 def _apply_terms(lock: RedisLock, lease: Lease) -> None:
     """Have the agent renew or monitor an adopted lease as its new lock wants."""
-    terms, until_ns = Hold.of(lock._lease_terms)[:2]
+    terms = lock._lease_terms
+    until_ns = Hold.of(terms).until_ns
     if lease.renewal is not None and (lease.renewed or not terms.renewed):
         lease.renewal.bound(until_ns)
         if until_ns != NEVER:
