@@ -85,13 +85,13 @@ def _short_lease() -> Iterator[AbstractContextManager[object]]:
 
 def _error_as_proof() -> Iterator[AbstractContextManager[object]]:
     """Any ``ERR`` in reply to a commit counts as proof that nothing was written."""
-    has_committed = commit.has_committed
+    proven_state = commit.proven_state
 
-    def guess(copies: Any, latest: Any, *others: Any) -> bool | None:
+    def guess(copies: Any, latest: Any, *others: Any) -> commit.CommitState:
         is_error = latest.verdict != GRANTED and latest.outcomes()[0][1].startswith("ERR")
-        return False if is_error else has_committed(copies, latest, *others)
+        return commit.NOT_WRITTEN if is_error else proven_state(copies, latest, *others)
 
-    yield mock.patch.object(commit, "has_committed", guess)
+    yield mock.patch.object(commit, "proven_state", guess)
 
 
 def _forgotten_undo() -> Iterator[AbstractContextManager[object]]:

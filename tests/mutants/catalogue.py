@@ -155,8 +155,8 @@ MUTANTS = (
         "any error of a commit counts as a refusal",
         Change(
             "src/redbolt/_transaction/commit.py",
-            "return False if len(copies) > 1 and",
-            "return False if len(copies) == 1 or",
+            "is_refused = len(copies) > 1 and",
+            "is_refused = len(copies) == 1 or",
         ),
         tests=("tests/transaction/test_outcomes.py::test_an_error_of_a_proxy_writes_a_batch_once",),
     ),

@@ -25,7 +25,7 @@ from redbolt._redis.commands import (
 )
 from redbolt._redis.quorum import verdict
 from redbolt._transaction.batch import Batch, Run
-from redbolt._transaction.commit import Commit
+from redbolt._transaction.commit import WRITTEN, Commit
 from redbolt._transaction.update import Update
 from redbolt._waiting import server_queue, watch
 from redbolt._waiting.queue import Queue
@@ -157,7 +157,7 @@ def _refused_basis() -> _Patches:
     def remember(self: Run, *arguments: Any) -> None:
         execute(self, *arguments)
         if self._error is not None:
-            vars(self._caller).setdefault("first_error", self._error)
+            vars(self._update).setdefault("first_error", self._error)
 
     def first_result(self: Update) -> Any:
         try:
@@ -174,7 +174,7 @@ def _guessed_outcome() -> _Patches:
 
     def guess(self: Commit, engine: object) -> Any:
         yield from ()
-        return bool(self.written)
+        return self.state is WRITTEN
 
     yield mock.patch.object(Commit, "was_written", guess)
 

@@ -238,7 +238,7 @@ def test_so_does_an_error_that_would_not_come_again(queue):
 @pytest.mark.parametrize("api", ["threads"])
 def test_a_caller_that_has_left_before_its_function_began_is_not_written(queue, monkeypatch):
     def execute_late(run, data):
-        if run._caller.function is late:
+        if run._update.function is late:
             waiter = waiters[-1]
             ctypes.pythonapi.PyThreadState_SetAsyncExc(
                 ctypes.c_ulong(leaving.ident), ctypes.py_object(TimeLimit)

@@ -8,7 +8,7 @@ import pytest
 
 from redbolt import ReleaseUnconfirmed, SetupError
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt._transaction.commit import has_committed
+from redbolt._transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, proven_state
 from redbolt.lease import State
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
@@ -62,7 +62,7 @@ def decide(answers, age_ns=0):
         )
         for text in answers
     ]
-    return has_committed(copies, copies[-1], age_ns)
+    return {WRITTEN: True, NOT_WRITTEN: False, IN_DOUBT: None}[proven_state(copies, copies[-1], age_ns)]
 
 
 @pytest.fixture

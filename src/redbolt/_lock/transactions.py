@@ -82,7 +82,7 @@ class SyncTransactions:
         """
         module = _module("sync")
         made: SyncTransaction = module.SyncTransaction(
-            module.Call(self, keys, decode, blocking, blocking_timeout)
+            module.TransactionCall(self, keys, decode, blocking, blocking_timeout)
         )
         return made
 
@@ -136,7 +136,9 @@ class SyncTransactions:
             TypeError: the function is a coroutine function.
         """
         module = _module("sync")
-        result: T = module.update(function, module.Call(self, keys, decode, blocking, blocking_timeout))
+        result: T = module.update(
+            function, module.TransactionCall(self, keys, decode, blocking, blocking_timeout)
+        )
         return result
 
 
@@ -177,7 +179,7 @@ class AsyncTransactions:
         """
         module = _module("asyncio")
         made: AsyncTransaction = module.AsyncTransaction(
-            module.Call(self, keys, decode, blocking, blocking_timeout)
+            module.TransactionCall(self, keys, decode, blocking, blocking_timeout)
         )
         return made
 
@@ -212,6 +214,6 @@ class AsyncTransactions:
         """
         module = _module("asyncio")
         result: Coroutine[Any, Any, T] = module.update(
-            function, module.Call(self, keys, decode, blocking, blocking_timeout)
+            function, module.TransactionCall(self, keys, decode, blocking, blocking_timeout)
         )
         return result

@@ -15,19 +15,19 @@ from redbolt._holders.tasks import awaiting
 from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.in_task import take, try_first
 from redbolt._transaction.block import BlockTransaction
-from redbolt._transaction.call import Call, QueueEntry
+from redbolt._transaction.call import QueueEntry, TransactionCall
 from redbolt._transaction.keys import Field, Key, Member
 from redbolt._transaction.transaction import Text_co, Transaction
 from redbolt._transaction.update import Update
 
-__all__ = ["AsyncTransaction", "Call", "update"]
+__all__ = ["AsyncTransaction", "TransactionCall", "update"]
 
 T = TypeVar("T")
 
 
-async def _perform(call: Call, steps: Callable[[Sender], Operation[T]]) -> T:
+async def _perform(call: TransactionCall, operation: Callable[[Sender], Operation[T]]) -> T:
     of_loop = loop_engine(call.locks[0]._lock_engine)
-    return await run_async(steps(of_loop), of_loop)
+    return await run_async(operation(of_loop), of_loop)
 
 
 class AsyncTransaction(BlockTransaction[Text_co]):
@@ -56,7 +56,9 @@ class AsyncTransaction(BlockTransaction[Text_co]):
 
     async def __aenter__(self) -> Self:
         caller, engine = awaiting(self._call.locks[0])
-        call, locks, piggyback = self._call, self._prepare(caller), QueueEntry(self._call)
+        call = self._call
+        locks = self._prepare(caller)
+        piggyback = QueueEntry(self._call)
         try:
             if call.acquire_all is not None:
                 await call.acquire_all()
@@ -77,16 +79,19 @@ class AsyncTransaction(BlockTransaction[Text_co]):
             return
         engine = loop_engine(self._locks.lock._lock_engine)
         try:
-            steps = self._end(engine, error)
-            await run_async(self._release_report().after(steps) if events.observers else steps, engine)
+            operation = self._end(engine, error)
+            await run_async(
+                self._release_report().after(operation) if events.observers else operation, engine
+            )
         except BaseException:
             self._abort(engine)
             raise
+
         if self._locks.lease._is_handed_off:
             await sleep(0)  # the next holder runs first, and the code after this block during its commit
 
 
-def update(function: Callable[[Transaction], T], call: Call) -> Coroutine[Any, Any, T]:
+def update(function: Callable[[Transaction], T], call: TransactionCall) -> Coroutine[Any, Any, T]:
     """Run a function under the lock, and return its result; see `redbolt.asyncio.Lock.update`."""
     return _update(Update(function, call, _perform))
 
@@ -103,7 +108,7 @@ async def _update(pending: Update) -> Any:
         is_held = call.acquire_all is not None or await try_first(
             locks.lock, engine, locks.lease, pending.entry
         )
-        await run_async(pending.steps(engine, is_held), engine)
+        await run_async(pending.operation(engine, is_held), engine)
     except BaseException:
         pending.abort(engine)
         raise

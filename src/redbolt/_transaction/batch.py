@@ -7,17 +7,14 @@ function that does not fit into that runs alone.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextvars import Context
 from dis import opmap
 from types import CoroutineType
-from typing import Any, Final, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._base.interrupts import is_interrupt
-from redbolt._engine.drivers import Operation, Sender
-from redbolt._transaction.call import Call
+from redbolt._transaction.call import TransactionCall
 from redbolt._transaction.changes import UNCHANGED, Changes
 from redbolt._transaction.commands import (
     ASSIGN,
@@ -34,6 +31,9 @@ from redbolt._transaction.commands import (
 from redbolt._transaction.commit import Commit
 from redbolt._transaction.transaction import Transaction
 
+if TYPE_CHECKING:
+    from redbolt._transaction.update import Update
+
 __all__ = ["PLAIN_ONLY", "Batch", "Run"]
 
 PLAIN_ONLY: Final = (
@@ -46,17 +46,6 @@ _RAISE: Final = bytes([opmap["RAISE_VARARGS"]])
 _OF_OPERATIONS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
-class Caller(Protocol):
-    """A call of ``update``; see `redbolt._transaction.update.Update`."""
-
-    function: Callable[[Transaction], Any]
-    call: Call
-    context: Context
-    perform: Callable[..., Any]
-
-    def was_written(self, engine: Sender) -> Operation[bool]: ...
-
-
 class Run(Transaction):
     """One run of a function: what it reads and writes, and its result."""
 
@@ -64,9 +53,9 @@ class Run(Transaction):
     _error: BaseException | None = None
     _is_in_batch = False
 
-    def __init__(self, caller: Caller, commit: Commit) -> None:
-        Transaction.__init__(self, caller.call)
-        self._caller = caller
+    def __init__(self, update: Update, commit: Commit) -> None:
+        Transaction.__init__(self, update.call)
+        self._update = update
         self._commit = commit
         self._began_ns = now_ns() if events.observers else 0
 
@@ -74,7 +63,7 @@ class Run(Transaction):
         """Run the function on these values."""
         self._data = data
         try:
-            result = self._result = self._caller.context.run(self._caller.function, self)
+            result = self._result = self._update.context.run(self._update.function, self)
             if type(result) is CoroutineType:
                 result.close()
                 raise TypeError(PLAIN_ONLY)
@@ -82,7 +71,9 @@ class Run(Transaction):
         except BaseException as error:
             if is_interrupt(error):  # it is meant for this thread, whoever owns the function
                 raise
-            self._error, self._changes, self._asked = error, Changes(), []
+            self._changes = Changes()
+            self._asked = []
+            self._error = error
         finally:
             self._data = None
 
@@ -95,19 +86,22 @@ class Run(Transaction):
         place = None if self._error is None else self._error.__traceback__
         while place is not None and place.tb_next is not None:
             place = place.tb_next
+
         if place is None or place.tb_frame.f_code.co_code[place.tb_lasti :][:1] == _RAISE:
             return
         errors = []
         for _ in range(2):  # the second run may be the one that is hit
-            again = Run(self._caller, self._commit)
+            again = Run(self._update, self._commit)
             again._execute(data)
             errors.append(again._error)
             if again._error is None or type(again._error) is type(self._error):
                 break
-        if type(errors[-1]) is not type(self._error):
-            raise self._error  # type: ignore[misc]
-        if len(errors) == 2:
-            raise errors[0]  # type: ignore[misc]
+
+        if self._error is not None and type(errors[-1]) is not type(self._error):
+            raise self._error
+
+        if len(errors) == 2 and errors[0] is not None:
+            raise errors[0]
 
     @property
     def fetch(self) -> NoReturn:
@@ -116,7 +110,7 @@ class Run(Transaction):
         )
 
     def was_written(self) -> Any:
-        return self._caller.perform(self._call, self._caller.was_written)
+        return self._update.perform(self._call, self._update.was_written)
 
 
 class Batch:
@@ -132,25 +126,29 @@ class Batch:
         self._own: list[Item] = []  # the values of the last view that have not come from the server
         self._extend(first._changes, _uses_of(first._changes))
 
-    def view(self, call: Call, stored: Data) -> Data | None:
+    def view(self, call: TransactionCall, stored: Data) -> Data | None:
         """The data of the next caller after the runs so far; None if only the server can tell it, or if it
         may be more than a transaction reads.
         """
         data: Data = {}
-        size, self._own = 0, []
+        size = 0
+        self._own = []
         for item in call.items:
             if item[0] is PTTL:
                 if item in stored:
                     data[item] = stored[item]
                 continue
+
             use = self._uses.get(item[1])
             if use is not None and use is not item[0]:
                 return None
-            value: Any = UNCHANGED if use is None else self.changes.effect_on(item)
+            value = UNCHANGED if use is None else self.changes.effect_on(item)
             if value is UNCHANGED:
                 value = stored[item]
             else:
+                assert value is None or isinstance(value, bytes)  # plain writes assign or delete
                 self._own.append(item)
+
             data[item] = value
             size += len(item[-1]) + len(value or b"")
         return data if size <= MAX_BYTES else None
@@ -160,6 +158,7 @@ class Batch:
         changes = run._changes
         if run._asked or self.changes.size + changes.size > MAX_BYTES:
             return False
+
         if changes.size:
             uses = _uses_of(changes)
             for key, use in uses:
@@ -170,6 +169,7 @@ class Batch:
             if run._seen:
                 run._expect_unchanged(data)
             self._extend(changes, uses)
+
         run._is_in_batch = True
         return True
 

@@ -37,7 +37,9 @@ class BlockTransaction(Transaction[Text_co]):
         """The locks as the calling thread or task is going to hold them."""
         if self._blocks is not None:
             raise RuntimeError("a transaction can be used once: call lock.transaction() again")
-        self._locks, self._blocks = HeldLocks(self._call, caller), []
+        locks = HeldLocks(self._call, caller)
+        self._locks = locks
+        self._blocks = []
         return self._locks
 
     def _begin(self, engine: Sender, piggyback: Piggyback) -> Operation[None]:
@@ -51,6 +53,7 @@ class BlockTransaction(Transaction[Text_co]):
             if ending is not None:
                 ending.ended(error)
             raise
+
         blocks = self._blocks = []
         for lock, lease in zip(locks.locks, locks.leases, strict=True):
             blocks.append((lock, Block(locks, lease._caller)))
@@ -69,9 +72,13 @@ class BlockTransaction(Transaction[Text_co]):
 
     def _end(self, engine: Sender, error: BaseException | None) -> Operation[None]:
         """End the block, which has raised ``error`` or nothing."""
-        locks, changes, data, self._data = self._locks, self._changes, self._data, None
+        locks = self._locks
+        changes = self._changes
+        data = self._data
+        self._data = None
         for lock, block in self._blocks or ():
             lock._lock_steps.forget_block(lock, block)
+
         try:
             if error is None:
                 locks.check_holder()
@@ -79,7 +86,9 @@ class BlockTransaction(Transaction[Text_co]):
                 changes.check_size()
                 self._expect_unchanged(data or {})
                 commit = self._commit = Commit(locks.lease.key, locks.lock._lock_profile.spec)
-                yield from locks.commit(engine, commit, changes)
+                successor = locks.prepare_commit(engine, commit, changes)
+                votes = yield from commit.resolve(engine, successor)
+                locks.finish_commit(engine, commit, votes)
                 if self._asked:
                     self._take_results(commit.replies())
                 return

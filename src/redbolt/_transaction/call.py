@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base.arguments import Seconds, check_bool
 from redbolt._base.log import warn_once
@@ -15,7 +15,10 @@ from redbolt._transaction.commands import Item
 from redbolt._transaction.keys import DataKeys
 from redbolt._waiting.waiter import Piggyback
 
-__all__ = ["Call", "QueueEntry"]
+if TYPE_CHECKING:
+    from redbolt._transaction.update import Update
+
+__all__ = ["QueueEntry", "TransactionCall"]
 
 _READS_BYTES: Final = (
     "the client has decode_responses=True, but a transaction reads bytes: pass decode=True to"
@@ -28,10 +31,11 @@ _READS_COMPRESSED: Final = (
 
 
 _STRINGS = frozenset((str, bytes))
-_key, _key_form = attrgetter("_server_key"), attrgetter("_lock_profile.key_form")
+_key = attrgetter("_server_key")
+_key_form = attrgetter("_lock_profile.key_form")
 
 
-class Call:
+class TransactionCall:
     """The checked arguments of a transaction on ``source``, a lock or a `MultiLock`.
 
     Attributes:
@@ -61,15 +65,23 @@ class Call:
         blocking_timeout: Seconds | None = None,
     ) -> None:
         several = getattr(type(source), "_for_transaction", None)
-        locks, acquire_all = (
-            ((source,), None) if several is None else several(source, blocking, blocking_timeout)
-        )
-        self.locks, self.acquire_all, lock = locks, acquire_all, locks[0]
+        locks: Sequence[RedisLock] = (source,)
+        acquire_all = None
+        if several is not None:
+            locks, acquire_all = several(source, blocking, blocking_timeout)
+
+        self.locks = locks
+        self.acquire_all = acquire_all
+
+        lock = locks[0]
         if not lock._lock_profile.has_transactions:
             lock._check_transactions()
+
         self.options: AcquireOptions | None = None
         if several is None and (blocking is not None or blocking_timeout is not None):
             self.options = lock._acquire_options(None, blocking, blocking_timeout)
+
+        # The calls on a hot lock usually name the same keys, which are then checked only once.
         listed = (
             lock._lock_profile.table.queues.get((lock._server_key, lock._lock_engine))
             if acquire_all is None
@@ -87,6 +99,7 @@ class Call:
             # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.
             if queue is not None and _STRINGS.issuperset(map(type, keys)):
                 queue.last_read = tuple(keys), forms, self.keys, self.items, self.commands
+
         self.decode = decode is not None and check_bool(decode, "decode")
         for form in forms:
             if decode is None and form.decodes:
@@ -98,6 +111,8 @@ class Call:
 class QueueEntry(Piggyback):
     """A transaction in the queue of its lock. ``update`` is its `Update`; None for a ``with`` block."""
 
-    def __init__(self, call: Call, update: Any = None) -> None:
-        self.commands, self.count = call.commands, len(call.items)
-        self.call, self.update = call, update
+    def __init__(self, call: TransactionCall, update: Update | None = None) -> None:
+        self.commands = call.commands
+        self.count = len(call.items)
+        self.call = call
+        self.update = update

@@ -119,11 +119,14 @@ class Changes:
 
     def _note(self, command: Words) -> None:
         """Record the effect of a command."""
-        name, key, rest = command[0].upper(), command[1], command[2:]
+        name = command[0].upper()
+        key = command[1]
+        rest = command[2:]
         new: dict[Item, Effect]
         if name == ASSIGN or (name == b"SET" and len(rest) == 1):
             self._effects[key] = {_WHOLE_KEY: UNKNOWN, (GET, key): rest[0]}
             return
+
         if name in (b"INCR", b"DECR", b"INCRBY", b"DECRBY"):
             new = self._added((GET, key), rest[0] if rest else b"1", 1 if name.startswith(b"I") else -1)
         elif name == b"HINCRBY" and len(rest) == 2:

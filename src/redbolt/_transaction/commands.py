@@ -154,7 +154,8 @@ def types_of(commands: Sequence[Words]) -> bytes:
     types: dict[bytes, bytes] = {}
     deleted: set[bytes] = set()  # from then on, the scratch key is just like the real one
     for command in commands:
-        name, key = command[0].upper(), command[1]
+        name = command[0].upper()
+        key = command[1]
         letter = _TYPES.get(name)
         if letter is None or (name in _KEYS and len(command) > 2) or _depends_on_content(name, command):
             return b""
@@ -207,20 +208,24 @@ def _after(state: int, key: bytes, command: Words) -> set[int]:
     options = set(map(bytes.upper, command[3 if name in (ASSIGN, b"SET") else 2 :]))
     if name in (*_DELETES, b"GETDEL"):
         return {_ABSENT}
+
     if name in (b"SETEX", b"PSETEX") or (name == ASSIGN and options):
         return {_EXPIRING}
     if name in _EXPIRES or (name == b"GETEX" and options & _TTL_OPTIONS):
         if state == _ABSENT or (state == _PERMANENT and options & {b"XX", b"GT"}):
             return {state}
         return {_EXPIRING, _ABSENT} if changed_keys(command) else {_EXPIRING}
+
     if name == b"PERSIST" or (name == b"GETEX" and options):
         return {_ABSENT if state == _ABSENT else _PERMANENT}
     if key not in changed_keys(command):
         return {state}
+
     if name in _REMOVE:
         return {state, _ABSENT}
     if name not in _CREATE:
         return {_ABSENT, _EXPIRING, _PERMANENT}
+
     after = {_PERMANENT if state == _ABSENT else state}
     if name == b"SET" and b"KEEPTTL" not in options and (state == _ABSENT or b"NX" not in options):
         after = {_EXPIRING} if options & _TTL_OPTIONS else {_PERMANENT}

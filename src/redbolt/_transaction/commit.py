@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from copy import copy
+from enum import Enum
 from typing import Final
 
 from redbolt._base.clock import now_ns
@@ -28,7 +29,7 @@ from redbolt.errors import (
     quoted,
 )
 
-__all__ = ["Commit"]
+__all__ = ["IN_DOUBT", "NOT_WRITTEN", "WRITTEN", "Commit", "CommitState"]
 
 _RESOLVE_NS: Final = 10_000_000_000  # how long to ask for the outcome
 _RECEIPT_NS: Final = 19_000_000_000  # a receipt lives for a second more
@@ -37,8 +38,21 @@ _LONGEST_PAUSE_NS: Final = 100_000_000
 _UNRECORDED: Final = "UNRECORDED "
 
 
-def has_committed(copies: Sequence[Votes], latest: Votes, age_ns: int) -> bool | None:
-    """Whether a commit has been written: True, False if it is proven that no copy ever will be, else None.
+class CommitState(Enum):
+    """What is known about the data of a commit."""
+
+    IN_DOUBT = "not sent yet, or the server has not told the outcome"
+    WRITTEN = "the server has written it"
+    NOT_WRITTEN = "it is proven that no copy of the commit ever writes it"
+
+
+IN_DOUBT: Final = CommitState.IN_DOUBT
+WRITTEN: Final = CommitState.WRITTEN
+NOT_WRITTEN: Final = CommitState.NOT_WRITTEN
+
+
+def proven_state(copies: Sequence[Votes], latest: Votes, age_ns: int) -> CommitState:
+    """What the answers to a commit prove.
 
     The status of the script decides, since its receipt covers all copies. An error decides only if the server
     itself has refused each copy, and there are at least two: the first refusal may have been about the
@@ -50,13 +64,16 @@ def has_committed(copies: Sequence[Votes], latest: Votes, age_ns: int) -> bool |
         age_ns: the time since the first one was sent.
     """
     if latest.verdict != GRANTED:
-        return False if len(copies) > 1 and all(is_refusal(_text(one).encode()) for one in copies) else None
+        is_refused = len(copies) > 1 and all(is_refusal(_text(one).encode()) for one in copies)
+        return NOT_WRITTEN if is_refused else IN_DOUBT
+
     status = latest.outcomes()[0][1]
     if status.startswith(_UNRECORDED) and len(copies) > 1:
-        return None
+        return IN_DOUBT
+
     if status.removeprefix(_UNRECORDED) == "LOST" and age_ns >= _RECEIPT_NS:
-        return None
-    return status == "DONE"
+        return IN_DOUBT
+    return WRITTEN if status == "DONE" else NOT_WRITTEN
 
 
 def _text(votes: Votes) -> str:
@@ -76,13 +93,13 @@ class Commit:
 
     Attributes:
         script: what is sent. Once it is set, the data may be written.
-        written: whether the server has written the data; None while that is not known.
+        state: whether the server has written the data.
         error: why it has not, why that is not known, or that too few replicas have confirmed it.
         copies: the votes of each time that it was sent.
         piggyback: the one whose commands went along with the first copy, if there was room.
     """
 
-    written: bool | None = None
+    state: CommitState = IN_DOUBT
     error: LockError | None = None
     script: Script | None = None
     piggyback: Piggyback | None = None
@@ -90,14 +107,15 @@ class Commit:
 
     def __init__(self, key: bytes, spec: LockSpec) -> None:
         self.copies: list[Votes] = []
-        self._key, self._spec = key, spec
+        self._key = key
+        self._spec = spec
         self._thread = threading.get_ident()
         self._sent_ns = 0
 
     def discard(self) -> None:
         """Record that nothing is written, unless the commit was prepared or its outcome is known."""
-        if self.script is None and self.written is None:
-            self.written = False
+        if self.script is None and self.state is IN_DOUBT:
+            self.state = NOT_WRITTEN
 
     def resolve(self, engine: Sender, successor: Piggyback | None = None) -> Operation[Votes | None]:
         """Send the commit until its outcome is known, or the server has been silent for too long.
@@ -109,35 +127,46 @@ class Commit:
         Returns:
             The votes of the request that has told the outcome, if this call has sent it.
         """
-        while self.script is None and self.written is None:  # another thread still runs the batch
+        while self.script is None and self.state is IN_DOUBT:  # another thread still runs the batch
             yield Sleep(now_ns() + _PAUSE_NS)
-        spec, script, shortfall, pause_ns, now = self._spec, self.script, "", _PAUSE_NS, now_ns()
-        self._sent_ns, until_ns = self._sent_ns or now, now + max(spec.node_timeout_ns, _RESOLVE_NS)
-        while script is not None and self.written is None:
-            commands, count = b"", 0
+        spec = self._spec
+        script = self.script
+        shortfall = ""
+        pause_ns = _PAUSE_NS
+        now = now_ns()
+        self._sent_ns = self._sent_ns or now
+        until_ns = now + max(spec.node_timeout_ns, _RESOLVE_NS)
+        while script is not None and self.state is IN_DOUBT:
+            commands = b""
+            count = 0
             if script.commands:
-                commands, count = pack_command((b"GET", script.receipt_key)), 1
+                commands = pack_command((b"GET", script.receipt_key))
+                count = 1
             if (
                 successor is not None
                 and len(script.arguments[2]) + len(script.receipt_key) + len(successor.commands) < MAX_PACKED
             ):
-                commands, count = commands + successor.commands, count + successor.count
+                commands += successor.commands
+                count += successor.count
                 self.piggyback = successor
+
             successor = None
             waits = spec.confirmation and not shortfall
             votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
             self.copies.append(votes)
             yield Round(votes, script.command, self._key, script.arguments, 1, spec.node_timeout_ns)
             age_ns = votes.ended_ns - self._sent_ns
-            written = has_committed(self.copies, votes, age_ns)
-            if self.written is not None:  # another caller was faster
+            state = proven_state(self.copies, votes, age_ns)
+            if self.state is not IN_DOUBT:  # another caller was faster
                 break
-            if written and script.commands and _lacks_receipt(votes) and now_ns() < until_ns:
+
+            if state is WRITTEN and script.commands and _lacks_receipt(votes) and now_ns() < until_ns:
                 yield Sleep(now_ns() + _PAUSE_NS)
                 continue
-            if written is not None:
-                self._conclude(script, written, votes, shortfall)
+            if state is not IN_DOUBT:
+                self._conclude(script, state, votes, shortfall)
                 return votes
+
             text = _text(votes)
             if waits and (text.startswith(NOT_REPLICATED) or is_refusal(text.encode())):
                 shortfall = text  # it hides the status of the script, which comes without the replicas
@@ -160,22 +189,22 @@ class Commit:
             ReleaseUnconfirmed: the server does not tell.
             RuntimeError: the caller is a function of the batch, and would wait for itself.
         """
-        if self.script is None and self.written is None and self._thread == threading.get_ident():
+        if self.script is None and self.state is IN_DOUBT and self._thread == threading.get_ident():
             raise RuntimeError("call was_written() after update() has ended, not inside its function")
         yield from self.resolve(engine)
-        if self.written is None:
+        if self.state is IN_DOUBT:
             self.check()
-        return bool(self.written)
+        return self.state is WRITTEN
 
-    def _conclude(self, script: Script, written: bool, votes: Votes, shortfall: str) -> None:
-        """Record the outcome. `written` is set last, since other threads watch it."""
-        if written:
+    def _conclude(self, script: Script, state: CommitState, votes: Votes, shortfall: str) -> None:
+        """Record the outcome. `state` is set last, since other threads watch it."""
+        if state is WRITTEN:
             if script.commands:
                 self._receipt = votes.replies()[0][0]
             self.error = self._written_but(shortfall) if shortfall else None
         else:
             self.error = self._refusal(script, votes, _text(votes).removeprefix(_UNRECORDED))
-        self.written = written
+        self.state = state
 
     def check(self) -> None:
         """Raise the error, if there is one. Each caller gets an object of its own."""
@@ -207,6 +236,7 @@ class Commit:
             return self._spec.errors.LockLost(
                 f"lock {key!r} was lost before its transaction ended: nothing was written", key
             )
+
         outcome, number, *reason = text.split(" ", 2)
         if outcome == "FAILED":
             return self._failure(reason[0], script.keys_of_command(int(number)))
@@ -223,7 +253,8 @@ class Commit:
         names = ", ".join([quoted(key) for key in keys[:5]]) + (", ..." if len(keys) > 5 else "")
         errors = self._spec.errors
         kind = errors.SetupError if is_setup_fault(text) else errors.TransactionError
-        key, text = self._key, text.removeprefix("ERR ")
+        key = self._key
+        text = text.removeprefix("ERR ")
         return kind(f"nothing of the transaction on lock {quoted(key)} was written: {names}: {text}", key)
 
     def _written_but(self, problem: str) -> ReleaseUnconfirmed:

@@ -17,7 +17,7 @@ from redbolt.lease import Lease
 __all__ = ["Heir"]
 
 
-class _Grant(NamedTuple):
+class _HandOffGrant(NamedTuple):
     """What a `Lease` takes from the votes of an attempt, for a token that a commit has written."""
 
     token: bytes
@@ -62,12 +62,13 @@ class Heir:
         waiter = self.waiter
         if waiter is None:
             return True
+
         if votes is not None:
             until_ns = validity_end_ns(votes.started_ns, waiter.spec.lease_ms, waiter.spec.drift_ns)
             if now_ns() < until_ns:
                 if piggyback is not None and piggyback is waiter.piggyback:
                     piggyback.receive(self.token, votes)
-                grant = _Grant(self.token, votes.started_ns, until_ns)
+                grant = _HandOffGrant(self.token, votes.started_ns, until_ns)
                 self.lease = Lease(waiter.spec.key, waiter.spec.lease_ms, grant)
         return self.lease is not None and waiter.generation == process.generation
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
+
+from redis.crc import key_slot
 
 from redbolt._base.arguments import MAX_KEY
 from redbolt._clients.key_names import PLAIN, KeyForm, check_data_key
@@ -63,7 +65,7 @@ class DataKeys:
     def __init__(self, engine: Engine, locks: Sequence[bytes], forms: Sequence[KeyForm]) -> None:
         if engine.slot is not None:
             check_braces(locks[0])
-        self._engine: Any = engine
+        self._engine = engine
         self._locks = locks
         self._forms = forms  # of the locks' own clients: an engine serves all clients of its server
         self._checked: dict[object, Item] = {}
@@ -75,20 +77,25 @@ class DataKeys:
             return self._part(key)
         if item := self._checked.get(key):
             return item
-        name, engine = key.encode() if isinstance(key, str) else key, self._engine
+
+        name = key.encode() if isinstance(key, str) else key
+        engine = self._engine
         if not name or len(name) > MAX_KEY:
             raise ValueError(f"a key must have from 1 to {MAX_KEY} bytes, not {len(name)}")
         if PLAIN not in self._forms and not name.startswith(RESULT):  # the user's client never reads those
             check_data_key(self._forms, key)
-        if engine.slot is not None and not engine.has(name):
+
+        if engine.slot is not None and key_slot(name) != engine.slot:
             raise ValueError(
                 f"{quoted(name)} is in another slot of the cluster than the lock {quoted(self.lock_key)}:"
                 " give both names the same part in braces, as in {42}:lock and {42}:stock"
             )
+
         if name in self._locks:
             raise ValueError(f"{quoted(name)} is the key of the lock itself: its data needs another one")
         if len(self._checked) > 2 * MAX_KEYS:  # the transactions of a hot lock share this object
             self._checked.clear()
+
         item = self._checked[key] = GET, name
         return item
 
@@ -110,12 +117,14 @@ class DataKeys:
             keys = tuple(keys[0])
         if len(keys) > MAX_KEYS:
             raise ValueError(f"a transaction has at most {MAX_KEYS} keys, not {len(keys)}")
+
         items: dict[Item, None] = {}
         size = 0
         for key in keys:
             item = self.item(key)
             items[PTTL, item[1]] = items[item] = None
             size += 2 * len(item[1]) + len(item[-1]) + 64
+
         if size > MAX_BYTES:  # a hash or set needs it more: an absent field does not show that it has expired
             strings = {(PTTL, item[1]) for item in items if item[0] is GET}
             items = {item: None for item in items if item not in strings}
@@ -143,14 +152,17 @@ def encoded(value: object) -> bytes:
         return b"%d" % value
     if isinstance(value, bytes):
         return value
+
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, int) and not isinstance(value, bool):
         return int.__repr__(value).encode()  # derived classes, such as enums, have others
+
     if isinstance(value, float):
         return float.__repr__(value).encode()
     if isinstance(value, (bytearray, memoryview)):
         return bytes(value)
+
     hint = (
         "; to delete a key, write del tx[key]" if value is None else "; convert it first, for example by json"
     )

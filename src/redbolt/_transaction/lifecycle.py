@@ -30,10 +30,10 @@ from redbolt._operations.release import release
 from redbolt._redis.commands import COMMANDS
 from redbolt._redis.keys import related_key
 from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._transaction.call import Call
+from redbolt._transaction.call import TransactionCall
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import MAX_BYTES, PTTL, Data, Item, Words
-from redbolt._transaction.commit import Commit
+from redbolt._transaction.commit import NOT_WRITTEN, WRITTEN, Commit
 from redbolt._transaction.heir import Heir
 from redbolt._transaction.keys import described, reading
 from redbolt._transaction.script import Script
@@ -63,7 +63,7 @@ class HeldLocks:
     _commits = 0
     _receipt_name = b""
 
-    def __init__(self, call: Call, caller: Caller) -> None:
+    def __init__(self, call: TransactionCall, caller: Caller) -> None:
         locks = self.locks = call.locks
         self._are_of_multi_lock = call.acquire_all is not None
         self.leases: list[Lease] = []
@@ -79,7 +79,8 @@ class HeldLocks:
                 )
             lease.in_transaction = True
             self.leases.append(lease)
-        self.lock, self.lease = locks[0], self.leases[0]
+        self.lock = locks[0]
+        self.lease = self.leases[0]
 
     def take_over(self) -> None:
         """Take the leases that a `MultiLock` has acquired for the caller."""
@@ -100,15 +101,19 @@ class HeldLocks:
         """
         if not items:
             return {}
-        lock, lease, key = self.lock, self.lease, self.lease.key
+        lock = self.lock
+        lease = self.lease
+        key = self.lease.key
         votes = piggyback.votes if piggyback is not None and piggyback.token == lease.value else None
         if votes is None or (lock._lock_engine.slot is not None and redirection(votes)):
-            reads, spec = partial(engine.votes, reading(items), len(items)), lock._lock_spec
+            reads = partial(engine.votes, reading(items), len(items))
+            spec = lock._lock_spec
             votes = yield from ask_until_served(engine, spec, lock._lock_layout.is_owner(lease), reads)
             if votes.verdict == REFUSED:
                 lease.lose()
             elif votes.verdict != GRANTED:
                 raise unavailable_error(engine, votes, spec, "cannot read the data of")
+
         # The reads follow the check of the token, and another holder may have come between.
         if votes is not lease._votes and not lease.held:
             raise lock._lock_errors.LockLost(f"lock {key!r} was lost before its data could be read", key)
@@ -129,84 +134,107 @@ class HeldLocks:
                     lease.key,
                 )
 
-    def commit(
-        self,
-        engine: Sender,
-        commit: Commit,
-        changes: Changes,
-        on_written: Callable[[], None] | None = None,
-    ) -> Operation[None]:
-        """Write the changes and pass the locks on. If the server refuses the data, the locks stay held.
+    def prepare_commit(self, engine: Sender, commit: Commit, changes: Changes) -> Piggyback | None:
+        """Choose the next holders, and give the commit its script. `Commit.resolve` and `finish_commit`
+        follow. The leases are renewed until the commit is written, since the server may refuse or delay that.
 
-        The leases are renewed until the commit is written, since the server may refuse or delay that.
-        ``on_written`` runs before the next waiter is woken, so that served callers can join its batch.
+        Returns:
+            What goes along with the request: it reads the data of the next holder, or serves the next process
+            on the server.
 
         Raises:
-            ValueError: the request is too long; nothing was sent.
-            LockError: see `Commit.error`.
+            ValueError: the request is too long; the locks stay held.
         """
         self._commits += 1
         try:
             self._receipt_name = self._receipt_name or _receipt_names.pop()
         except IndexError:
             self._receipt_name = b":" + fresh_token()[:16]
+
         keys: list[bytes] = []
         holders: list[bytes] = []
         for lock, lease in zip(self.locks, self.leases, strict=True):
-            queue, is_held = lock._lock_steps.queue_of(lease), lock._lock_steps.is_held(lease)
-            next_holder: Words = b"", b""
-            lease._is_busy, lease.release_unknown = True, is_held  # one that is lost stays so
+            queue = lock._lock_steps.queue_of(lease)
+            is_held = lock._lock_steps.is_held(lease)
+            lease._is_busy = True  # `Lease._begin_commit`, without the call
+            lease.release_unknown = is_held
             lock._lock_steps.forget(lock, lease)
-            if (
-                is_held
-                and queue
-                and queue.waiters
-                and queue.handoffs < lock._lock_profile.options.max_handoffs
-            ):
-                self.heirs[lease] = Heir(queue)
-                next_holder = self.heirs[lease].reserve(engine)
-            elif queue and queue.waiters:  # the first one must not try before the turn is counted
-                queue.handed_off_ns = now_ns()
+
+            next_holder: Words = b"", b""
+            if queue and queue.waiters:
+                if is_held and queue.handoffs < lock._lock_profile.options.max_handoffs:
+                    self.heirs[lease] = Heir(queue)
+                    next_holder = self.heirs[lease].reserve(engine)
+                else:  # the first waiter must not try before the turn is counted
+                    queue.handed_off_ns = now_ns()
+
             keys.append(lease.key)
             holders += lease.value, lock._lock_layout.channel, *next_holder
+
         receipt_key = related_key("redbolt_commit", keys[0]) + self._receipt_name
         try:
             commit.script = Script(changes, self._commits, (*keys[1:], receipt_key), tuple(holders))
         except ValueError:
             self._keep()
             raise
+
         heir = self.heirs.get(self.lease)
-        waiter = None if heir is None else heir.waiter
-        ticket = queue.ticket if queue and waiter is None and len(keys) == 1 else None
-        # The request also reads the data of the next holder, or serves the next process on the server.
-        piggyback = waiter.piggyback if waiter is not None else ticket
-        votes = yield from commit.resolve(engine, piggyback)
+        if heir is not None and heir.waiter is not None:
+            return heir.waiter.piggyback
+        return queue.ticket if queue and len(keys) == 1 else None
+
+    def finish_commit(
+        self,
+        engine: Sender,
+        commit: Commit,
+        votes: Votes | None,
+        on_written: Callable[[], None] | None = None,
+    ) -> None:
+        """Pass the locks on after `Commit.resolve` has returned ``votes``. If the server has refused the
+        data, the locks stay held.
+
+        ``on_written`` runs before the next waiter is woken, so that served callers can join its batch.
+
+        Raises:
+            LockError: see `Commit.error`.
+        """
         if len(commit.copies) > 1:
             votes = None
-        if piggyback is ticket and commit.piggyback is not None and commit.written:
-            commit.piggyback.votes = votes
-        if commit.written:
+
+        if commit.state is WRITTEN:
+            heir = self.heirs.get(self.lease)
+            if commit.piggyback is not None and (heir is None or heir.waiter is None):  # it is the ticket
+                commit.piggyback.votes = votes
             _receipt_names.append(self._receipt_name)  # the token is gone, so a late copy writes nothing
             if on_written is not None:
                 on_written()
+
             for lock, lease in zip(self.locks, self.leases, strict=True):
                 heir = self.heirs.get(lease)
-                (self._finish if heir is None or heir.confirm(votes, commit.piggyback) else self._abort)(
-                    engine, lock, lease
-                )
-        elif commit.written is None or isinstance(commit.error, LockLost):
-            if commit.written is not None and len(keys) == 1:
-                self.lease.lose()
-            self.abort(engine)
+                if heir is None or heir.confirm(votes, commit.piggyback):
+                    self._finish(engine, lock, lease)
+                else:
+                    self._abort(engine, lock, lease)
         else:
-            self._keep()
+            self._after_failed_commit(engine, commit)
+
         if commit.error is not None:
             commit.check()
+
+    def _after_failed_commit(self, engine: Sender, commit: Commit) -> None:
+        """Keep the locks if only the data was refused; else let go of them."""
+        if commit.state is NOT_WRITTEN and not isinstance(commit.error, LockLost):
+            self._keep()
+            return
+
+        if commit.state is NOT_WRITTEN and len(self.locks) == 1:
+            self.lease.lose()
+        self.abort(engine)
 
     def _keep(self) -> None:
         """The commit was refused, and the locks are still held."""
         for lock, lease in zip(self.locks, self.leases, strict=True):
-            lease.release_unknown = lease._is_busy = False
+            lease._cancel_commit()
             store_lease(lock, lease._caller, lease)
             if lease.on_lost is not None:
                 report_loss(lease)
@@ -221,7 +249,8 @@ class HeldLocks:
         try:
             for lock, lease in zip(self.locks[::-1], self.leases[::-1], strict=True):
                 if lease not in self._over:
-                    lease.in_transaction, lease.count = False, 1
+                    lease.in_transaction = False
+                    lease.count = 1
                     yield from release(lock, engine, lease)
                     self._over.append(lease)
         except LockError as problem:
@@ -241,7 +270,8 @@ class HeldLocks:
         if not lease.value:
             undo(lock, lease, engine)
         elif lease not in self._over and lease.generation == process.generation:
-            spec, heir = lock._lock_spec, self.heirs.get(lease)
+            spec = lock._lock_spec
+            heir = self.heirs.get(lease)
             lease.end()
             if heir is None or not heir.token:
                 spec.undo(engine, lease.value, lease.maybe_written)
@@ -281,6 +311,7 @@ def _data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) 
             elif isinstance(value, int):
                 data[item] = b"%d" % (votes.started_ns + value * 1_000_000)
             continue
+
         if isinstance(value, str):
             if value == TOO_LONG:
                 raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes: its keys hold more")
@@ -288,8 +319,10 @@ def _data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) 
                 f"the transaction on lock {quoted(key)} cannot read {described(item)}: {value}",
                 key,
             )
+
         data[item] = value = b"%d" % value if isinstance(value, int) else value
         size += len(item[-1]) + len(value or b"")
+
     if size > MAX_BYTES:
         raise ValueError(f"a transaction reads at most {MAX_BYTES:,} bytes, not {size:,}")
     return data

@@ -28,14 +28,18 @@ def as_sent(command: Words) -> tuple[Words, list[tuple[int, int]]]:
     """
     if not command[0].upper().startswith(b"BITFIELD"):
         return command, []
-    words, rest, count = list(command[:2]), command[2:], 0
+    words = list(command[:2])
+    rest = command[2:]
+    count = 0
     wide: list[tuple[int, int]] = []
     while rest:
         name = rest[0].upper()
         length = _OPERATIONS.get(name, len(rest))
-        operation, rest = rest[:length], rest[length:]
+        operation = rest[:length]
+        rest = rest[length:]
         if field := _WIDE_FIELD.fullmatch(b" ".join(operation[1:3])):
-            bits, offset = int(field[1]), int(field[3])
+            bits = int(field[1])
+            offset = int(field[3])
             end = (offset * bits if field[2] else offset) + bits
             low = b"GET", b"u%d" % _LOW_BITS, b"%d" % (end - _LOW_BITS)
             is_new_value = name == b"INCRBY"  # SET replies with the old one
@@ -84,11 +88,13 @@ def _decoded(text: bytes, at: int) -> tuple[Any, int]:
     kind = text[at : at + 1]
     if kind == b"_":
         return None, at + 1
+
     end = text.index(b"\n", at)
     number = int(text[at + 1 : end])
     at = end + 1
     if kind in (b":", b"~"):
         return number if kind == b":" else float(number), at
+
     if kind == b"*":
         replies = []
         for _ in range(number):

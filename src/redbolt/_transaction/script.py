@@ -38,20 +38,23 @@ class Script:
     command: Command
 
     def __init__(self, changes: Changes, number: int, others: Words, holders: Words) -> None:
-        self.commands, self.receipt_key = changes.commands, others[-1]
+        self.commands = changes.commands
+        self.receipt_key = others[-1]
         self._first = first = len(others) + 2  # the number of the first key of the data in KEYS
         if changes.commands:
             self.command = RUN_AND_COMMIT
             numbers, words = _for_commands(changes.commands, first)
         else:
             self.command = COMMIT
-            numbers, words = {}, []
+            numbers = {}
+            words = []
             for key, value in changes.writes.items():
                 if value is not None:
                     numbers[key] = first + len(words)
                     words.append(value)
             for key in changes.writes:
                 numbers.setdefault(key, first + len(numbers))
+
         self.keys = list(numbers)
         checks: list[bytes] = []
         fields: list[bytes] = []
@@ -61,6 +64,7 @@ class Script:
                 digest = sha1(value, usedforsecurity=False).hexdigest().encode()
             checks.append(b"%d:%.1b:%.16b%b" % (numbers[item[1]], item[0], digest, b"?" * may_expire))
             fields += item[2:]
+
         head = b"%d" % number, b"%d" % len(others), b" ".join(checks)
         packed = pack_arguments([*others, *self.keys, *head, *holders, *fields, *words])
         if len(packed) > MAX_PACKED:

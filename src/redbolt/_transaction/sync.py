@@ -10,19 +10,19 @@ from redbolt._base import events
 from redbolt._engine.drivers import Operation, Sender, run
 from redbolt._operations.acquire import raise_timeout
 from redbolt._transaction.block import BlockTransaction
-from redbolt._transaction.call import Call, QueueEntry
+from redbolt._transaction.call import QueueEntry, TransactionCall
 from redbolt._transaction.keys import Field, Key, Member
 from redbolt._transaction.transaction import Text_co, Transaction
 from redbolt._transaction.update import Update
 
-__all__ = ["Call", "SyncTransaction", "update"]
+__all__ = ["SyncTransaction", "TransactionCall", "update"]
 
 T = TypeVar("T")
 
 
-def _perform(call: Call, steps: Callable[[Sender], Operation[T]]) -> T:
+def _perform(call: TransactionCall, operation: Callable[[Sender], Operation[T]]) -> T:
     engine = call.locks[0]._lock_engine
-    return run(steps(engine), engine)
+    return run(operation(engine), engine)
 
 
 class SyncTransaction(BlockTransaction[Text_co]):
@@ -50,11 +50,9 @@ class SyncTransaction(BlockTransaction[Text_co]):
         return _perform(self._call, self._was_written)
 
     def __enter__(self) -> Self:
-        call, locks, piggyback = (
-            self._call,
-            self._prepare(self._call.locks[0]._lock_steps.calling_thread()),
-            QueueEntry(self._call),
-        )
+        call = self._call
+        locks = self._prepare(call.locks[0]._lock_steps.calling_thread())
+        piggyback = QueueEntry(call)
         engine = locks.lock._lock_engine
         try:
             if call.acquire_all is not None:
@@ -73,16 +71,17 @@ class SyncTransaction(BlockTransaction[Text_co]):
     ) -> None:
         engine = self._call.locks[0]._lock_engine
         try:
-            steps = self._end(engine, error)
-            run(self._release_report().after(steps) if events.observers else steps, engine)
+            operation = self._end(engine, error)
+            run(self._release_report().after(operation) if events.observers else operation, engine)
         except BaseException:
             self._abort(engine)
             raise
 
 
-def update(function: Callable[[Transaction], T], call: Call) -> T:
+def update(function: Callable[[Transaction], T], call: TransactionCall) -> T:
     """Run a function under the lock, and return its result; see `redbolt.Lock.update`."""
-    pending, engine = Update(function, call, _perform), call.locks[0]._lock_engine
+    pending = Update(function, call, _perform)
+    engine = call.locks[0]._lock_engine
     locks = pending.begin(call.locks[0]._lock_steps.calling_thread())
     try:
         if call.acquire_all is not None:
@@ -91,9 +90,10 @@ def update(function: Callable[[Transaction], T], call: Call) -> T:
         is_held = call.acquire_all is not None or locks.lock._lock_steps.try_first(
             locks.lock, locks.lease, pending.entry
         )
-        run(pending.steps(engine, is_held), engine)
+        run(pending.operation(engine, is_held), engine)
     except BaseException:
         pending.abort(engine)
         raise
+
     result: T = pending.result()
     return result

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, overload
 
 from redbolt._base.arguments import Seconds, milliseconds
 from redbolt._base.clock import now_ns
-from redbolt._transaction.call import Call
+from redbolt._transaction.call import TransactionCall
 from redbolt._transaction.changes import UNCHANGED, Changes, combined
 from redbolt._transaction.commands import (
     ASSIGN,
@@ -61,8 +61,11 @@ class Transaction(ABC, Generic[Text_co]):
     results: Sequence[Any] = ()
     __iter__ = None  # else a loop asks for tx[0]
 
-    def __init__(self, call: Call) -> None:
-        self._call, self._keys, self._named, self._decode = call, call.keys, call.items, call.decode
+    def __init__(self, call: TransactionCall) -> None:
+        self._call = call
+        self._keys = call.keys
+        self._named = call.items
+        self._decode = call.decode
         self._data: Data | None = None  # what the server has given; None while the transaction does not run
         self._changes = Changes()
         self._seen: Data = {}  # the values of the server that it has used
@@ -91,7 +94,8 @@ class Transaction(ABC, Generic[Text_co]):
     @overload
     def __getitem__(self, key: str | bytes | Field) -> Text_co | None: ...
     def __getitem__(self, key: Key) -> Any:
-        data, item = self._data or self._running(), self._keys.item(key)
+        data = self._data or self._running()
+        item = self._keys.item(key)
         value = self._changes.effect_on(item) if self._changes.size else UNCHANGED
         if value is UNCHANGED or isinstance(value, int):
             if item not in self._named:
@@ -101,11 +105,13 @@ class Transaction(ABC, Generic[Text_co]):
                 )
             stored = self._seen[item] = data[item]
             value = stored if value is UNCHANGED else combined(stored, value)
+
         if value is not None and not isinstance(value, bytes):
             raise RuntimeError(
                 f"{described(item)} cannot be read after tx.run has changed its key, since the command runs"
                 " only at the end: read it before, or assign it by tx[key] = value"
             )
+
         if item[0] is SISMEMBER:
             return value == b"1"
         return value.decode() if self._decode and value is not None else value
@@ -166,6 +172,7 @@ class Transaction(ABC, Generic[Text_co]):
         if ttl is None:
             self[key] = value
             return
+
         self._running()
         item = self._keys.item(key)
         if item[0] is not GET:
@@ -185,6 +192,7 @@ class Transaction(ABC, Generic[Text_co]):
         check_command(words)
         for key in keys_of(words):
             self._keys.item(key if key.isascii() else _as_given(key, words, command, arguments))
+
         self._changes.run(words)
         self._asked.append(self._changes.replies - 1)
 
@@ -206,7 +214,8 @@ class Transaction(ABC, Generic[Text_co]):
         """Have the commit check what was read from the keys that it writes. A key that was due to expire may
         be gone, unless it would come back without a time to live.
         """
-        changes, due = self._changes, set()
+        changes = self._changes
+        due = set()
         checked = []
         for item, value in self._seen.items():
             if item[1] not in changes.writes and not changes.touches(item[1]):
@@ -215,6 +224,7 @@ class Transaction(ABC, Generic[Text_co]):
             end = data.get((PTTL, item[1]), b"0")
             if end and int(end) <= now_ns() + _COMMIT_NS:
                 due.add(item[1])
+
         if due:
             due -= changes.permanent(due)
         for item, value in checked:

@@ -30,9 +30,9 @@ from redbolt._holders.reports import ReleaseReport, outcome_of_release, report_a
 from redbolt._operations.acquire import acquire, raise_timeout
 from redbolt._operations.leases import queue_of
 from redbolt._transaction.batch import PLAIN_ONLY, Batch, Run
-from redbolt._transaction.call import Call, QueueEntry
+from redbolt._transaction.call import QueueEntry, TransactionCall
 from redbolt._transaction.commands import MAX_KEYS, Data, Item
-from redbolt._transaction.commit import Commit
+from redbolt._transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, Commit
 from redbolt._transaction.lifecycle import HeldLocks
 from redbolt._transaction.transaction import Transaction
 from redbolt._waiting.queue import Queue
@@ -49,12 +49,12 @@ _NOT_PLAIN: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASY
 
 
 class Update:
-    """One call of ``update``. After an error in `steps`, `abort` has to follow.
+    """One call of ``update``. After an error in `operation`, `abort` has to follow.
 
     Args:
         function: the function that the user passed.
         call: the other arguments.
-        perform: runs steps for a call as its lock does: in this thread, or as a coroutine.
+        perform: runs an operation for a call as its lock does: in this thread, or as a coroutine.
 
     Attributes:
         locks: the locks as the caller holds them.
@@ -69,13 +69,14 @@ class Update:
     _started_ns = 0
 
     def __init__(
-        self, function: Callable[[Transaction], Any], call: Call, perform: Callable[..., Any]
+        self, function: Callable[[Transaction], Any], call: TransactionCall, perform: Callable[..., Any]
     ) -> None:
         code = getattr(function.func if type(function) is partial else function, "__code__", None)
         if code is None and not callable(function):
             raise TypeError(
                 f"update() takes a function and then its keys, not {type(function).__name__} first"
             )
+
         if inspect.iscoroutinefunction(function) if code is None else code.co_flags & _NOT_PLAIN:
             raise TypeError(PLAIN_ONLY)
         self.function = function
@@ -91,24 +92,28 @@ class Update:
         """Prepare to acquire the locks for this caller."""
         if events.observers:
             self._started_ns = self._started_ns or now_ns()
-        self.locks, self.entry, self._commit = (
-            HeldLocks(self.call, caller),
-            QueueEntry(self.call, self),
-            None,
-        )
+
+        locks = HeldLocks(self.call, caller)
+        entry = QueueEntry(self.call, self)
+        self.locks = locks
+        self.entry = entry
+        self._commit = None
         return self.locks
 
-    def steps(self, engine: Sender, is_held: bool) -> Operation[None]:
+    def operation(self, engine: Sender, is_held: bool) -> Operation[None]:
         """Wait until the function has run and the server has confirmed that. ``is_held``: whether the caller
         has acquired the locks already.
         """
-        locks, ending = self.locks, None
+        locks = self.locks
+        ending = None
         if not is_held and not (yield from self._wait(engine)):
             return
+
         if events.observers:
             if self.call.acquire_all is None:  # a MultiLock reports its own
                 report_acquire(locks.lock, locks.lease, True, self._started_ns or now_ns())
             ending = ReleaseReport(zip(locks.locks, locks.leases, strict=True))
+
         try:
             has_run = yield from self._lead(engine, locks)
         except (LockError, ValueError) as error:
@@ -117,19 +122,22 @@ class Update:
             if ending is not None:
                 ending.ended(error)
             raise
+
         if ending is not None:
             ending.ended()
         if not has_run:
             self.begin(locks.lease._caller)
-            yield from self.steps(engine, False)
+            yield from self.operation(engine, False)
 
     def _wait(self, engine: Sender) -> Operation[bool]:
         """Wait until the caller has the lock (True), or a holder has written its function or may have."""
-        locks, first = self.locks, self.locks.lease._votes
+        locks = self.locks
+        first = self.locks.lease._votes
         started_ns = self._started_ns = self._started_ns or (now_ns() if first is None else first.started_ns)
         acquired = False
         while not acquired:
-            entry, problem = self.entry, None
+            entry = self.entry
+            problem = None
             assert entry is not None
             try:
                 options = self.call.options
@@ -138,17 +146,20 @@ class Update:
                 )
             except LockError as error:
                 problem = error
+
             run = entry.run
-            if run is not None and run._commit.written is None and run._commit.error is None:
+            if run is not None and run._commit.state is IN_DOUBT and run._commit.error is None:
                 yield from run._commit.resolve(engine)
             if run is not None and _was_served(run):
                 if acquired or problem is not None:  # its own attempt was under way when it was served
                     locks.abort(engine)
                 return False
+
             if problem is not None:
                 if events.observers:
                     report_failure(locks.lock, problem, started_ns)
                 raise problem
+
             if entry.run is not None:
                 self.entry = QueueEntry(self.call, self)
             elif not acquired:
@@ -159,7 +170,9 @@ class Update:
 
     def _report_served(self, run: Run) -> None:
         """Report a caller whose function the holder has run: it has held the lock from then on."""
-        lock, ran_ns, error = self.call.locks[0], run._began_ns or now_ns(), run._commit.error
+        lock = self.call.locks[0]
+        ran_ns = run._began_ns or now_ns()
+        error = run._commit.error
         events.report("acquired", lock, self._started_ns, ended_ns=ran_ns)
         events.report(outcome_of_release(error), lock, ran_ns, 0, getattr(error, "causes", None))
 
@@ -170,12 +183,14 @@ class Update:
         assert run is not None
         if events.observers and self._commit is None:
             self._report_served(run)
+
         self._has_written = run._changes.size > 0
         if self._has_written and run._commit.error is not None:
             run._commit.check()
         self.entry = None  # so that no cycle of references stays
         if run._asked:
             run._take_results(run._commit.replies())
+
         if run._error is not None:
             raise run._error
         return run._result
@@ -208,7 +223,9 @@ class Update:
             run = entry.run = Run(self, commit)
             run._execute(data)
             run._expect_unchanged(data)
-            run._is_in_batch, piggyback, changes = True, None, run._changes
+            run._is_in_batch = True
+            piggyback = None
+            changes = run._changes
             queue = locks.lock._lock_steps.queue_of(locks.lease)
             if queue is not None and not run._asked and not self.is_alone and locks.lease.held:
                 batch = yield from self._serve_waiters(engine, queue, run)
@@ -217,12 +234,17 @@ class Update:
                     self._break_up()
                     locks.abort(engine)
                     return False
+
             try:
                 locks.check_holder()
                 if changes.size:
-                    yield from locks.commit(engine, commit, changes, self._dismiss if self._served else None)
+                    successor = locks.prepare_commit(engine, commit, changes)
+                    votes = yield from commit.resolve(engine, successor)
+                    locks.finish_commit(engine, commit, votes, self._dismiss if self._served else None)
                     return True
-                commit.written = True  # all results come from values that the server has given under the lock
+                commit.state = (
+                    WRITTEN  # all results come from values that the server has given under the lock
+                )
                 break
             except ReleaseUnconfirmed:
                 if run._changes:
@@ -234,6 +256,7 @@ class Update:
                 if not self._served and (runs == MAX_RUNS or not isinstance(error, TransactionConflict)):
                     raise
             self._break_up()
+
         self._dismiss()
         yield from locks.release(engine, run._error)
         return True
@@ -242,30 +265,34 @@ class Update:
         """Read the data of the updates at the front of the queue, and run them behind the holder's run. None
         if there were none to run.
         """
-        locks, lease = self.locks, self.locks.lease
+        locks = self.locks
+        lease = self.locks.lease
         waiters, items = self._waiting_behind(engine, queue)
         try:
             stored = yield from locks.read(engine, items)
         except (LockError, ValueError):  # the fault of one of them, or of their number
-            for _, entry in waiters:
-                entry.update.is_alone = True
+            for _, _, update in waiters:
+                update.is_alone = True
             waiters = []
+
         if not waiters:
             queue.last_batch = 0
             return None
-        batch, commit = Batch(first), first._commit
+        batch = Batch(first)
+        commit = first._commit
         until_ns = (now_ns() + lease.valid_until_ns) // 2  # slow functions must not use up the lease
-        for waiter, entry in waiters:
+        for waiter, entry, update in waiters:
             if now_ns() >= until_ns or (data := batch.view(entry.call, stored)) is None:
                 break
             self._served.append(waiter)
             if not queue.take_out(waiter):
                 self._served.pop()
-            elif not self._serve(waiter, entry, Run(entry.update, commit), data, batch):
-                entry.update.is_alone = True
+            elif not self._serve(waiter, entry, Run(update, commit), data, batch):
+                update.is_alone = True
                 queue.return_to_front(waiter)
                 self._served.pop()
                 break
+
         queue.last_batch = len(self._served)
         return batch
 
@@ -283,13 +310,13 @@ class Update:
 
     def _waiting_behind(
         self, engine: Sender, queue: Queue
-    ) -> tuple[list[tuple[Waiter, QueueEntry]], dict[Item, None]]:
+    ) -> tuple[list[tuple[Waiter, QueueEntry, Update]], dict[Item, None]]:
         """The updates at the front of the queue that may join the batch, and all that they read. They are in
         the same event loop, or in threads, and their locks have the same options.
         """
         options = self.call.locks[0]._lock_profile.options
         items: dict[Item, None] = {}
-        found: list[tuple[Waiter, QueueEntry]] = []
+        found: list[tuple[Waiter, QueueEntry, Update]] = []
         latest = None
         readers = 2 * queue.last_batch + 2  # with keys of their own: little is read in vain if it ends early
         for waiter in queue.front(0 if options.fence else MAX_BATCH - 1):  # each holder has its own fence
@@ -305,7 +332,7 @@ class Update:
                 items |= entry.call.items
                 readers -= 1
             latest = entry.call.items  # the calls on a hot lock share them
-            found.append((waiter, entry))
+            found.append((waiter, entry, entry.update))
         return found, items
 
     def _break_up(self) -> None:
@@ -313,6 +340,7 @@ class Update:
         self.is_alone = True
         for waiter in self._served:
             assert isinstance(waiter.piggyback, QueueEntry)
+            assert waiter.piggyback.update is not None
             waiter.piggyback.update.is_alone = True
         self._dismiss()
 
@@ -320,11 +348,13 @@ class Update:
         """End the waiting of the batch, or give it its places back if nothing was written. May be called
         again.
         """
-        commit, served = self._commit, self._served
+        commit = self._commit
+        served = self._served
         if commit is None:
             return
+
         commit.discard()
-        if commit.written is False:
+        if commit.state is NOT_WRITTEN:
             if (queue := queue_of(self.locks.lease)) is not None:
                 queue.return_to_front(*served)
         else:
@@ -336,4 +366,6 @@ class Update:
 def _was_served(run: Run) -> bool:
     """Whether a function is part of a holder's commit that was written, or may be."""
     commit = run._commit
-    return run._is_in_batch and commit.written is not False and (commit.error is None or bool(run._changes))
+    return (
+        run._is_in_batch and commit.state is not NOT_WRITTEN and (commit.error is None or bool(run._changes))
+    )
