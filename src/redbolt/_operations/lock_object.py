@@ -18,7 +18,7 @@ from redbolt._profile.profile import Profile
 from redbolt._waiting.queue import Queue
 from redbolt.lease import Lease, Loss, Terms
 
-__all__ = ["RedisLock", "ThreadLock"]
+__all__ = ["BlockingLock", "RedisLock"]
 
 
 class RedisLock(Owned, Protocol):
@@ -59,7 +59,7 @@ class RedisLock(Owned, Protocol):
     def _loss_of(self, lease: Lease | None) -> Loss: ...
 
 
-class ThreadLock(RedisLock, Protocol):
+class BlockingLock(RedisLock, Protocol):
     """A lock for threads. A derived class or a test may have replaced these methods."""
 
     @property

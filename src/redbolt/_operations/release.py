@@ -242,7 +242,7 @@ class _Release:
         key = self._lock._server_key
         votes = leases.votes_of_release(queue, self._engine)
         if queue is not None and queue.waiters:  # the first waiter must not try before the turn is counted
-            queue.handed_off_ns = now_ns()
+            queue.note_passing_on()
         delete = Round(votes, command, key, args, options.quorum, self._node_timeout_ns, lease.maybe_written)
         self._has_sent_delete = True
         yield delete

@@ -37,7 +37,7 @@ from redbolt._operations.leases import (
     note_release,
     queue_of,
 )  # fmt: skip
-from redbolt._operations.lock_object import RedisLock, ThreadLock
+from redbolt._operations.lock_object import BlockingLock, RedisLock
 from redbolt._operations.release import release
 from redbolt._profile.options import AcquireOptions
 from redbolt._waiting.waiter import Piggyback
@@ -57,7 +57,7 @@ def is_held(lease: Lease) -> bool:
     return lease.held
 
 
-def enter(lock: ThreadLock, begun: list[tuple[Block, Lease]], original: object) -> bool:
+def enter(lock: BlockingLock, begun: list[tuple[Block, Lease]], original: object) -> bool:
     """Acquire a lock for a ``with`` block, by its ``acquire`` if that is not the ``original`` method. The
     block and its lease are added to ``begun`` before anything is sent, so that an interrupt can undo them.
     """
@@ -71,7 +71,7 @@ def enter(lock: ThreadLock, begun: list[tuple[Block, Lease]], original: object) 
     return True
 
 
-def leave(lock: ThreadLock, original: object) -> bool:
+def leave(lock: BlockingLock, original: object) -> bool:
     """End a ``with`` block and release its lease. False, and nothing is changed, if the lock has to do that:
     its ``release`` is not the ``original`` method, or see `end_usual_block`.
     """

@@ -25,8 +25,8 @@ L = TypeVar("L", bound="ThreadLock")
 class Lost(Loss):
     """Whether a lock was lost, and why; see `redbolt.Lock.lost`."""
 
-    def __init__(self, grant: SessionGrant | None) -> None:
-        self._grant = grant
+    def __init__(self, contender: SessionGrant | None) -> None:
+        self._grant = contender
 
     @property
     def reason(self) -> str:

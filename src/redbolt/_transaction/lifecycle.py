@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
 from redbolt._clients.valkey_errors import Errors
 from redbolt._engine import Votes
@@ -156,8 +155,7 @@ class HeldLocks:
         for lock, lease in zip(self.locks, self.leases, strict=True):
             queue = lock._lock_steps.queue_of(lease)
             is_held = lock._lock_steps.is_held(lease)
-            lease._is_busy = True  # `Lease._begin_commit`, without the call
-            lease.release_unknown = is_held
+            lease._begin_commit(is_held)
             lock._lock_steps.forget(lock, lease)
 
             next_holder: Words = b"", b""
@@ -166,7 +164,7 @@ class HeldLocks:
                     self.heirs[lease] = Heir(queue)
                     next_holder = self.heirs[lease].reserve(engine)
                 else:  # the first waiter must not try before the turn is counted
-                    queue.handed_off_ns = now_ns()
+                    queue.note_passing_on()
 
             keys.append(lease.key)
             holders += lease.value, lock._lock_layout.channel, *next_holder

@@ -31,7 +31,7 @@ from kazoo.protocol.serialization import (
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
 from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
-from redbolt._sessions.backend import Entry, Grant, Unavailable, Waiter
+from redbolt._sessions.backend import Entry, PendingAcquire, SessionGrant, Unavailable
 from redbolt._zookeeper.session import PAUSE, Session
 from redbolt.errors import NodesUnavailable
 
@@ -83,7 +83,7 @@ class Rule(NamedTuple):
 
 
 @dataclass(eq=False)
-class Contender(Grant):
+class Contender(SessionGrant):
     """A node in the folder of a lock.
 
     Attributes:
@@ -214,7 +214,7 @@ class Folder(NamedTuple):
     def fault(self) -> str:
         return self.session.fault
 
-    def acquire(self, label: bytes, deadline_ns: int | None, waiter: Waiter) -> None:
+    def acquire(self, label: bytes, deadline_ns: int | None, waiter: PendingAcquire) -> None:
         """Without a deadline, it gives up when the servers have been silent for the length of a session."""
         (session, folder, rule, is_kept), data = self, new_token(label)
         mark = os.urandom(16).hex()
@@ -342,7 +342,9 @@ def _confirm(me: Contender, stat: Any, until_ns: int) -> None:
     me.fence, me.created_ms = stat.czxid, stat.ctime
 
 
-def _wait(me: Contender, rivals: list[Position], rule: Rule, deadline_ns: int | None, waiter: Waiter) -> None:
+def _wait(
+    me: Contender, rivals: list[Position], rule: Rule, deadline_ns: int | None, waiter: PendingAcquire
+) -> None:
     """Wait until the contenders before have changed."""
     session = me.session
     until_ns = now_ns() + _CHECK_NS if deadline_ns is None else min(deadline_ns, now_ns() + _CHECK_NS)
