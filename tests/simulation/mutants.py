@@ -10,7 +10,7 @@ from typing import Any
 from unittest import mock
 
 from redbolt._base.clock import now_ns
-from redbolt._operations import in_task
+from redbolt._operations import leases, steps
 from redbolt._profile import options
 from redbolt._pure import engine, loop_connections, maintenance, pool, renewals, request, resp
 from redbolt._redis.commands import (
@@ -228,7 +228,13 @@ def _asking_every(pause_ms: int) -> _Patches:
 
 def _late_grant() -> _Patches:
     """A task takes the grant of its first attempt, however old that is."""
-    yield mock.patch.object(in_task, "is_late", return_value=False)
+    after_attempt = steps.after_attempt
+
+    def ignore_age(lock: Any, lease: Any, piggyback: Any = None) -> bool:
+        with mock.patch.object(leases, "now_ns", return_value=lease._votes.started_ns):
+            return after_attempt(lock, lease, piggyback)
+
+    yield mock.patch.object(steps, "after_attempt", ignore_age)
 
 
 BLOCKED_LOOP_MUTANTS: dict[str, Callable[[], _Patches]] = {"late-grant": _late_grant}
