@@ -427,7 +427,7 @@ MUTANTS = (
     ),
     _both(
         "what a cancelled task has tried is left where it was sent",
-        Change(IN_TASK, "        engine.cancel(arguments[0])\n", ""),
+        Change(IN_TASK, "                engine.cancel(attempt[0])\n", ""),
         Change(DRIVERS, "                    engine.cancel(step.votes)\n", "                    pass\n"),
         tests=(f"{RULES}::test_an_acquire_that_is_cancelled_before_its_reply_is_undone",),
     ),

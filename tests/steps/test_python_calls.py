@@ -105,11 +105,11 @@ async def async_calls(lock, **how):
 
 
 @pytest.mark.parametrize(
-    "line",
-    [async_with, async_calls, partial(async_calls, blocking=False)],
+    ("most", "line"),
+    [(15, async_with), (21, async_calls), (22, partial(async_calls, blocking=False))],
     ids=["with", "acquire", "blocking=False"],
 )
-def test_a_line_of_a_task(valkey, line):
+def test_a_line_of_a_task(valkey, most, line):
     url = valkey.url
 
     async def count(name):
@@ -121,5 +121,5 @@ def test_a_line_of_a_task(valkey, line):
         return min([await count(f"task {line}:{number}") for number in range(8)], key=len)
 
     fewest = asyncio.run(fewest_of_several())
-    assert 0 < len(fewest) <= 25, " ".join(fewest)
+    assert 0 < len(fewest) <= most, " ".join(fewest)
     assert not raw(valkey, "KEYS", "*")

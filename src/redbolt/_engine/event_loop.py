@@ -20,10 +20,12 @@ from redbolt._engine import (
 from redbolt._engine.loop_engine import LoopEngine
 from redbolt._engine.loop_state import Loop
 
-__all__ = ["Loop", "LoopEngine", "close", "current", "loop_engine", "task_and_engine"]
+__all__ = ["STATE", "Loop", "LoopEngine", "close", "current", "loop_engine"]
+
+STATE: Final = "_redbolt"
+"""The attribute of an event loop that holds its `Loop`, so that both are freed together."""
 
 _running_loop = asyncio._get_running_loop
-_NAME: Final = "_redbolt"  # attribute of the event loop, so that both are freed together
 _loops: weakref.WeakSet[Loop] = weakref.WeakSet()
 _is_patched = False
 
@@ -35,11 +37,11 @@ def current() -> Loop:
         RuntimeError: no event loop runs.
     """
     loop = asyncio.get_running_loop()
-    found: Loop | None = getattr(loop, _NAME, None)
+    found: Loop | None = getattr(loop, STATE, None)
     if found is None or found.generation != process.generation:
         _sweep()
         found = Loop(loop)
-        setattr(loop, _NAME, found)
+        setattr(loop, STATE, found)
         _loops.add(found)
         found.close_at_shutdown()
     return found
@@ -58,19 +60,6 @@ def loop_engine(engine: Engine) -> LoopEngine:
         else:
             found = loop.engines[engine] = LoopEngine(loop, engine)
     return found  # type: ignore[no-any-return]
-
-
-def task_and_engine(engine: Engine) -> tuple[asyncio.Task[Any] | None, Any]:
-    """The running task and `loop_engine`, or two Nones. It asks for the loop only once: before Python 3.12
-    that is a system call.
-    """
-    loop = _running_loop()
-    task = None if loop is None else asyncio.current_task(loop)
-    if task is None:
-        return None, None
-    ours = getattr(loop, _NAME, None)
-    found = None if ours is None or ours.generation != process.generation else ours.engines.get(engine)
-    return task, found or loop_engine(engine)
 
 
 async def close() -> None:

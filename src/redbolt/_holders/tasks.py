@@ -10,10 +10,11 @@ from asyncio import Task, _get_running_loop, current_task
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from redbolt._base import process
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import wake_sleepers
 from redbolt._engine import Engine
-from redbolt._engine.event_loop import Loop, LoopEngine, current, loop_engine, task_and_engine
+from redbolt._engine.event_loop import STATE, Loop, LoopEngine, current, loop_engine
 from redbolt._holders.any_lease import AnyLease
 from redbolt._holders.callers import Caller, Life
 from redbolt._holders.loss_notifier import OnLost, losses_of
@@ -23,7 +24,7 @@ from redbolt.lease import Lease, Loss
 if TYPE_CHECKING:
     from redbolt._operations.lock_object import RedisLock
 
-__all__ = ["NO_TASK", "Lost", "awaiting", "caller_of", "running_task"]
+__all__ = ["NO_TASK", "Lost", "awaiting", "caller_and_engine", "caller_of", "running_task"]
 
 NO_TASK: Final = "this lock belongs to tasks, and no task is running"
 _log = logging.getLogger("redbolt")
@@ -86,12 +87,32 @@ def caller_of(task: Any) -> Caller:
 def awaiting(lock: RedisLock, task: object = None) -> tuple[Caller, LoopEngine]:
     """The caller for a task, by default the running one, and a lock's engine in the running loop. It
     also notices a fork, and that threads have become greenlets.
+
+    Raises:
+        RuntimeError: no task is running.
     """
     lock._lock_steps.check_process()
-    running, sender = task_and_engine(lock._lock_engine)
-    if running is None:
+    found = caller_and_engine(lock._lock_engine, task)
+    if found is None:
         raise RuntimeError(NO_TASK)
-    return caller_of(task or running), sender
+    return found
+
+
+def caller_and_engine(engine: Engine, task: object = None) -> tuple[Caller, LoopEngine] | None:
+    """`caller_of` a task, by default the running one, and `loop_engine`; None if no task is running."""
+    loop = _get_running_loop()  # only once: before Python 3.12 this is a system call
+    if loop is None:
+        return None
+    task = task or current_task(loop)
+    if task is None:
+        return None
+
+    # What is known already is found without a call, for the row "Lock, task" of the meter.
+    caller = getattr(task, "_redbolt_caller", None) or caller_of(task)
+    state = getattr(loop, STATE, None)
+    if state is None or state.generation != process.generation:
+        return caller, loop_engine(engine)
+    return caller, state.engines.get(engine) or loop_engine(engine)
 
 
 def _end(task: Any) -> None:

@@ -6,7 +6,7 @@ A method acts for the task that calls it, even if another task awaits the result
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from inspect import CO_COROUTINE, isawaitable
@@ -17,7 +17,7 @@ from typing import Any, Self, TypeVar, Unpack
 from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import NoOptions
 from redbolt._engine.drivers import Operation, run_async
-from redbolt._engine.event_loop import loop_engine, task_and_engine
+from redbolt._engine.event_loop import loop_engine
 from redbolt._holders.blocks import (
     Block,
     anchor_of_block,
@@ -29,7 +29,7 @@ from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.calls import await_calls
 from redbolt._holders.guard import AwaitableLoss, BlockGuard
 from redbolt._holders.labels import Holder
-from redbolt._holders.tasks import Lost, awaiting, caller_of, running_task
+from redbolt._holders.tasks import Lost, awaiting, caller_and_engine, caller_of, running_task
 from redbolt._lock.attributes import UnsupportedMethod
 from redbolt._lock.base import LockBase
 from redbolt._lock.transactions import AsyncTransactions
@@ -101,7 +101,7 @@ class AsyncLock(LockBase, AsyncTransactions):
 
         The source of the algorithm is https://redis.io/docs/latest/develop/use/patterns/distributed-locks/.
         """
-        return self._acquire_in_task(running_task(), sleep, blocking, blocking_timeout, token, **unknown)
+        return self._acquire_in_task(running_task(), sleep, blocking, blocking_timeout, token, unknown)
 
     async def _acquire_in_task(
         self,
@@ -110,7 +110,7 @@ class AsyncLock(LockBase, AsyncTransactions):
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
         token: str | bytes | None = None,
-        **unknown: Unpack[NoOptions],
+        unknown: Mapping[str, object] | None = None,
     ) -> bool:
         caller, engine = awaiting(self, task)
         options = None
@@ -266,12 +266,13 @@ class AsyncLock(LockBase, AsyncTransactions):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        task, engine = task_and_engine(self._lock_engine)
-        block = self._lock_steps.end_usual_block(self, caller_of(task))
-        if block is None:  # not the usual case of one block with a valid lease
+        running = caller_and_engine(self._lock_engine)
+        block = None if running is None else self._lock_steps.end_usual_block(self, running[0])
+        if running is None or block is None:  # not the usual case of one block with a valid lease
             await self._exit_block(anchor_of_block(), error)
             return
 
+        engine = running[1]
         try:
             is_original = getattr(self.release, "__func__", None) is _RELEASE
             await (give(self, engine, block.lease) if is_original else self._end_block(block))

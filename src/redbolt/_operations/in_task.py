@@ -44,8 +44,17 @@ async def take(
     """Acquire a lock, and tell the observers. The arguments are those of `acquire`."""
     began_ns = now_ns() if events.observers else 0
     try:
-        has_own_token = options is not None and options.token is not None
-        acquired = not has_own_token and await try_first(lock, engine, lease, piggyback)
+        acquired = False
+        steps = lock._lock_steps
+        needs_token = options is None or options.token is None
+        # This is `try_first` without a coroutine of its own, for the row "Lock, task" of the meter.
+        if needs_token and (attempt := steps.first_attempt(lock, lease, engine, piggyback)):
+            try:
+                await engine.attempt(*attempt)
+            except BaseException:
+                engine.cancel(attempt[0])
+                raise
+            acquired = steps.after_attempt(lock, lease, piggyback)
         if not acquired:
             acquired = await run_async(acquire(lock, engine, lease, options, piggyback), engine)
     except LockError as error:

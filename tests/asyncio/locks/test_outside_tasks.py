@@ -1,0 +1,44 @@
+"""Calls of a lock that are driven by a callback of the loop, where no task is running."""
+
+import asyncio
+
+import pytest
+
+import redbolt.asyncio
+from tests.support.clients import raw
+
+
+async def in_callback(coroutine):
+    """Run a coroutine to its first `await` in a callback, and return the exception that ends it."""
+    loop = asyncio.get_running_loop()
+    ended = loop.create_future()
+
+    def drive():
+        try:
+            ended.set_result([coroutine.send(None)])
+        except Exception as error:
+            ended.set_result([error])
+
+    loop.call_soon(drive)
+    return (await ended)[0]
+
+
+@pytest.fixture
+def lock(engine_kind, valkey):
+    return redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind)
+
+
+def test_a_block_does_not_begin(lock, valkey):
+    error = asyncio.run(in_callback(lock.__aenter__()))
+
+    assert isinstance(error, RuntimeError)
+    assert "no task is running" in str(error)
+    assert raw(valkey, "DBSIZE") == 0
+
+
+def test_a_block_ends_without_an_error_and_awaits_nothing(lock):
+    async def work():
+        await lock.__aenter__()
+        return await in_callback(lock.__aexit__(None, None, None))
+
+    assert isinstance(asyncio.run(work()), StopIteration)
