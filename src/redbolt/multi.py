@@ -6,15 +6,31 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self
 
+from redbolt._base import events
 from redbolt._base.arguments import Seconds
 from redbolt._engine.drivers import run
 from redbolt._holders.blocks import Block, anchor_of_block, forget_block
 from redbolt._holders.calls import make_calls
 from redbolt._holders.multi_blocks import end_blocks
-from redbolt._lock.multi import MultiBase, release_at_once, take_at_once
+from redbolt._holders.released_at_end import report_release_error
+from redbolt._holders.reports import ReleaseReport
+from redbolt._lock.multi import MultiBase
+from redbolt._lock.multi_at_once import (
+    Pairs,
+    attempt_for_all,
+    begin_releases,
+    end_releases,
+    give_back,
+    go_on_releasing,
+    held_together,
+    hold_all,
+    undo_attempt,
+)
 from redbolt._lock.sync import SyncLock
 from redbolt._lock.transactions import SyncTransactions
 from redbolt._operations.leases import acquired_since, undo
+from redbolt._redis.quorum import GRANTED
+from redbolt.errors import LockError
 from redbolt.lease import Lease
 
 __all__ = ["MultiLock"]
@@ -60,34 +76,24 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             LockError, NodesUnavailable, SetupError: as by `Lock.acquire`. Nothing is held then.
         """
         limits = self._wait_limits(blocking, blocking_timeout)
-        leases = [lock._lock_steps.new_lease(lock) for lock in self.locks]
+        pairs = [(lock, lock._lock_steps.new_lease(lock)) for lock in self.locks]
         try:
-            return self._take_lock(leases, limits)
+            return _take_at_once(pairs) or self._take_each(pairs, limits)
         except BaseException:
-            self._undo_acquire(leases)
+            _undo_acquire(pairs)
             raise
 
-    def _take_lock(self, leases: list[Lease], limits: tuple[bool, float | None]) -> bool:
-        """Acquire all locks by one command if that is possible, else one after the other."""
+    def _take_each(self, pairs: Pairs, limits: tuple[bool, float | None]) -> bool:
+        """Acquire the locks one after the other."""
         locks = self.locks
-        engine = locks[0]._lock_engine
-        caller = leases[0]._caller
-        if run(take_at_once(locks, engine, caller, leases), engine):
-            return True
-
         calls = self._acquire_calls(
-            caller,
+            pairs[0][1]._caller,
             limits,
             acquire=lambda index, blocking, left: locks[index].acquire(None, blocking, left),
             release=lambda index: locks[index].release(),
         )
         acquired: bool = make_calls(calls)
         return acquired
-
-    def _undo_acquire(self, leases: list[Lease]) -> None:
-        """Give up what the caller has acquired since these leases were new, after an interrupt."""
-        for lock, lease in zip(self.locks, leases, strict=True):
-            undo(lock, acquired_since(lock, lease), lock._lock_engine)
 
     def release(self) -> None:
         """Release all locks.
@@ -96,11 +102,10 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             LockNotOwned, LockLost, ReleaseUnconfirmed: as by `Lock.release`, for the first lock with a
                 problem. The others are released.
         """
-        locks = self.locks
-        engine = locks[0]._lock_engine
-        caller = locks[0]._lock_steps.calling_thread()
-        if not run(release_at_once(locks, engine, caller), engine):
-            make_calls(self._release_calls(caller, lambda index: locks[index].release()))
+        caller = self.locks[0]._lock_steps.calling_thread()
+        pairs = held_together(self.locks, caller)
+        if not pairs or not _release_at_once(pairs):
+            make_calls(self._release_calls(caller, lambda index: self.locks[index].release()))
 
     def extend(self, additional_time: Seconds, replace_ttl: bool = False) -> bool:
         """Extend the lease of each lock; see `Lock.extend`.
@@ -125,36 +130,92 @@ class MultiLock(MultiBase[SyncLock], SyncTransactions):
             raise self._timeout_error()
 
     def __enter__(self) -> Self:
-        blocks: list[Block[Lease]] = []
-        leases: list[Lease] = []
+        blocks: list[tuple[SyncLock, Block[Lease], Lease]] = []
+        pairs = []
+        caller = self.locks[0]._lock_steps.calling_thread()
         for lock in self.locks:
-            block, lease = lock._lock_steps.new_block(lock)
-            blocks.append(block)
-            leases.append(lease)
+            block, lease = lock._lock_steps.new_block(lock, caller)
+            blocks.append((lock, block, lease))
+            pairs.append((lock, lease))
 
         try:
             if getattr(self.acquire, "__func__", None) is _ACQUIRE:
-                acquired = self._take_lock(leases, (self.blocking, self.blocking_timeout))
+                acquired = _take_at_once(pairs) or self._take_each(pairs, self._wait_limits(None, None))
             else:  # a subclass or a mock has replaced it
                 acquired = self.acquire()
             if not acquired:
                 raise self._timeout_error()
 
-            for lock, block, lease in zip(self.locks, blocks, leases, strict=True):
+            for lock, block, lease in blocks:
                 lock._lock_steps.begin_block(lock, block, lease)
             return self
         except BaseException:
-            for lock, block in zip(self.locks, blocks, strict=True):
+            for lock, block, _ in blocks:
                 forget_block(lock, block)
-            self._undo_acquire(leases)
+            _undo_acquire(pairs)
             raise
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        anchor = anchor_of_block()
-        caller = self.locks[0]._lock_steps.calling_thread()
-        make_calls(end_blocks(anchor, self.locks, caller, error, self.release, SyncLock._end_block))
+        locks = self.locks
+        caller = locks[0]._lock_steps.calling_thread()
+        ended: list[Block[Lease]] = []
+        for lock in locks[::-1]:
+            block = lock._lock_steps.end_usual_block(lock, caller)
+            if block is None:  # it has to be found by its anchor, or has more to release or to report
+                anchor = anchor_of_block()
+                make_calls(end_blocks(anchor, locks, caller, error, self.release, SyncLock._end_block, ended))
+                return
+            ended.append(block)
+
+        try:
+            self.release()
+        except LockError as problem:
+            report_release_error(problem, error)
 
 
 _ACQUIRE = MultiLock.acquire
+
+
+def _take_at_once(pairs: Pairs) -> bool:
+    """`take_at_once` with these new leases, sent inline for the row "MultiLock of three" of the meter."""
+    engine = pairs[0][1]._engine
+    attempt = attempt_for_all(pairs, engine)
+    if attempt is None:
+        return False
+
+    try:
+        if not engine.attempt(*attempt):
+            return False
+        if hold_all(pairs, attempt[0]):
+            return True
+        run(give_back(attempt, engine), engine)
+        return False
+    except BaseException:
+        undo_attempt(pairs, attempt, engine)
+        raise
+
+
+def _undo_acquire(pairs: Pairs) -> None:
+    """Give up what the caller has acquired since these leases were new, after an interrupt."""
+    for lock, lease in pairs:
+        undo(lock, acquired_since(lock, lease), lock._lock_engine)
+
+
+def _release_at_once(pairs: Pairs) -> bool:
+    """`release_at_once` of these leases, sent inline for the same row."""
+    engine = pairs[0][0]._lock_engine
+    votes = engine.votes()
+    report = ReleaseReport(pairs) if events.observers else None
+    try:
+        arguments = begin_releases(pairs, engine, votes)
+        if arguments is None:
+            return False
+        engine.round(*arguments)
+    finally:
+        end_releases(pairs, votes)
+
+    if votes.verdict == GRANTED and votes.deleted and report is None:
+        return True
+    return run(go_on_releasing(pairs, engine, votes, report), engine)

@@ -225,3 +225,63 @@ def test_behind_a_sharding_proxy(actors: Actors, valkeys: LocalNodes, tmp_path: 
         assert all(actor.do(each.owned) for each in lock.locks)
         counts = [raw(node, "EXISTS", *names) for node in valkeys]
         assert max(counts) < sum(counts) == len(names)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_at_once"),
+    [({}, True), ({"sleep": 0.5}, True), ({"timeout": 20}, False), ({"fence": True}, False)],
+    ids=["equal", "other sleep", "other timeout", "fence"],
+)
+@pytest.mark.parametrize("odd_name", ["a", "c"])
+def test_the_options_decide_about_one_command_but_not_about_the_order(
+    engine_kind, valkey, odd_name, options, is_at_once
+):
+    def member(name):
+        own = options if name == odd_name else {}
+        return redbolt.Lock(valkey.url, name, engine=engine_kind, **{"timeout": 10, **own})
+
+    lock = redbolt.MultiLock(member("c"), member("a"), member("b"))
+    assert [each.name for each in lock.locks] == ["a", "b", "c"]
+    assert lock.groups == [(0, 1, 2)]
+
+    with lock:
+        assert (len({raw(valkey, "GET", name) for name in "abc"}) == 1) == is_at_once
+    assert not raw(valkey, "EXISTS", *"abc")
+
+
+@pytest.mark.parametrize("released", range(3))
+def test_the_end_of_a_block_releases_the_rest(engine_kind, valkey, released):
+    lock = redbolt.MultiLock(*(redbolt.Lock(valkey.url, name, 10, engine=engine_kind) for name in "abc"))
+    with pytest.raises(LockNotOwned), lock:
+        lock.locks[released].release()
+
+    assert not raw(valkey, "EXISTS", *"abc")
+    assert not any(each._open_blocks for each in lock.locks)
+
+
+def test_a_loss_that_the_release_finds_does_not_hide_the_exception_of_the_block(engine_kind, valkey):
+    lock = redbolt.MultiLock(*(redbolt.Lock(valkey.url, name, 10, engine=engine_kind) for name in "ab"))
+    with pytest.raises(KeyError) as caught, lock:
+        raw(valkey, "DEL", "b")
+        raise KeyError
+
+    assert "not released cleanly" in caught.value.__notes__[0]
+    assert not raw(valkey, "EXISTS", "a")
+
+
+def test_a_block_calls_the_methods_of_a_derived_class(engine_kind, valkey):
+    calls = []
+
+    class Logged(redbolt.MultiLock):
+        def acquire(self):
+            calls.append("acquire")
+            return super().acquire()
+
+        def release(self):
+            calls.append("release")
+            super().release()
+
+    with Logged(*(redbolt.Lock(valkey.url, name, 10, engine=engine_kind) for name in "ab")):
+        assert raw(valkey, "EXISTS", "a", "b") == 2
+    assert calls == ["acquire", "release"]
+    assert not raw(valkey, "EXISTS", "a", "b")

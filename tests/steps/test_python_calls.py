@@ -77,7 +77,7 @@ LINES = {
     "Semaphore": (25, lambda to: block(redbolt.Semaphore, to.client, permits=2)),
     "transaction": (45, lambda to: block(transaction, to.client, inside=sell)),
     "update": (46, lambda to: lambda name: redbolt.Lock(to.client, name).update(sell, "stock")),
-    "MultiLock": (45, lambda to: block(three, redbolt.connect(to.client))),
+    "MultiLock": (24, lambda to: block(three, redbolt.connect(to.client))),
 }
 
 

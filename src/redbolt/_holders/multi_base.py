@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from redbolt._base.arguments import Seconds, check_bool, seconds
@@ -55,6 +55,12 @@ class MultiLockBase(Generic[L]):
         blocking: bool = True,
         blocking_timeout: Seconds | None = None,
     ) -> None:
+        self._arrange_locks(locks)
+        self.blocking = True if blocking is True else check_bool(blocking, "blocking")
+        self.blocking_timeout = None if blocking_timeout is None else _waiting_time(blocking_timeout)
+
+    def _arrange_locks(self, locks: Sequence[L | Iterable[L]]) -> None:
+        """Check the locks that the constructor was given, and store them in their order."""
         given: list[L] = []
         for one in locks:
             given += one if isinstance(one, Iterable) and not isinstance(one, (str, bytes)) else [one]
@@ -75,8 +81,6 @@ class MultiLockBase(Generic[L]):
             raise ValueError("a MultiLock has one of its locks twice, and would wait for itself")
 
         self.locks = tuple(map(by_id.__getitem__, sorted(by_id)))
-        self.blocking = check_bool(blocking, "blocking")
-        self.blocking_timeout = None if blocking_timeout is None else _waiting_time(blocking_timeout)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {', '.join(map(repr, self.locks))}>"

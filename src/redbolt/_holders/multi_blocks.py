@@ -30,6 +30,7 @@ def end_blocks(
     error: BaseException | None,
     release: Callable[[], Any],
     end_one: Callable[[Any, Block[LeaseT] | None], Any],
+    ended: Sequence[Block[LeaseT]] = (),
 ) -> Calls:
     """End the block of each lock, and release its lease.
 
@@ -41,10 +42,11 @@ def end_blocks(
         release: the multi-lock's method, which a subclass may extend. It is used if the caller still holds
             the leases of all blocks.
         end_one: otherwise releases what the block of a lock owns.
+        ended: the usual blocks of the last locks, if the caller has ended them already, the last one first.
     """
-    blocks: dict[int, Block[LeaseT] | None] = {}
+    blocks: dict[int, Block[LeaseT] | None] = dict(zip(reversed(range(len(locks))), ended, strict=False))
     holds_all = True
-    for at, lock in reversed(list(enumerate(locks))):
+    for at, lock in reversed(list(enumerate(locks[: len(locks) - len(ended)]))):
         steps: Any = lock._lock_steps  # only a lock on Redis has them, which its type here does not show
         blocks[at] = None if steps is None else steps.end_usual_block(lock, caller)
         if blocks[at] is not None:

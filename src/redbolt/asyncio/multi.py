@@ -15,7 +15,8 @@ from redbolt._holders.calls import await_calls
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
 from redbolt._holders.tasks import awaiting
 from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.multi import MultiBase, release_at_once, take_at_once
+from redbolt._lock.multi import MultiBase
+from redbolt._lock.multi_at_once import release_at_once, take_at_once
 from redbolt._lock.transactions import AsyncTransactions
 
 __all__ = ["MultiLock"]

@@ -1,0 +1,294 @@
+"""Acquires and releases the plain locks of a multi-lock by one command, for threads and for tasks.
+
+`take_at_once` and `release_at_once` are the operations. A thread calls their parts itself and sends the
+command in between, which saves it the driver (the row "MultiLock of three" of the meter).
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from functools import lru_cache
+from operator import attrgetter
+from typing import TypeAlias
+
+from redbolt._base import events
+from redbolt._base.clock import now_ns
+from redbolt._engine import Engine, Settings, Votes
+from redbolt._engine.drivers import Attempt, Operation, Round, Sender
+from redbolt._holders.callers import Caller
+from redbolt._holders.reports import ReleaseReport, report_acquire
+from redbolt._holders.unanswered_release import Finding, Outcome, judge_release
+from redbolt._lock.base import LockBase
+from redbolt._operations.leases import interrupt_release, keep_for_retry, undo
+from redbolt._operations.lock_steps import AttemptArguments, RoundArguments
+from redbolt._operations.ownership import lease_of_caller
+from redbolt._operations.release import is_only_queued, release
+from redbolt._profile.profile import Profile
+from redbolt._redis.commands import MOST_AT_ONCE, MULTI_ACQUIRE, MULTI_RELEASE
+from redbolt._redis.quorum import GRANTED
+from redbolt.errors import LockError, LockLost, quoted
+from redbolt.lease import Lease
+
+__all__ = [
+    "Pairs", "attempt_for_all", "begin_releases", "end_releases", "give_back", "go_on_releasing",
+    "held_together", "hold_all", "release_at_once", "take_at_once", "undo_attempt",
+]  # fmt: skip
+
+Pairs: TypeAlias = Sequence[tuple[LockBase, Lease]]
+"""Locks, each with its lease."""
+
+_LEASE_SETTINGS = attrgetter("lease_ms", "quorum", "drift_ns", "node_timeout_ns", "confirmation")
+# GETRANGE key 0 255, as it is sent. No token is longer; a long value of another program is not read whole.
+_READ_TOKEN = b"*4\r\n$8\r\nGETRANGE\r\n$%d\r\n%b\r\n$1\r\n0\r\n$3\r\n255\r\n"
+_sharded: set[weakref.ref[Engine]] = set()  # their server is a proxy that spreads keys
+
+
+# ---- taking ----
+
+
+def take_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
+    """Acquire plain locks with one engine by one command, if all of them are free and nobody waits for them.
+
+    False: that is impossible, one is not free, or the grant has expired before the caller could go on;
+    nothing is held then.
+    """
+    pairs = [(lock, lock._lock_steps.new_lease(lock, caller)) for lock in locks]
+    attempt = attempt_for_all(pairs, engine)
+    if attempt is None:
+        return False
+
+    votes = attempt[0]
+    try:
+        if not (yield Attempt(votes, attempt[1:])):
+            return False
+        if hold_all(pairs, votes):
+            return True
+        yield from give_back(attempt, engine)
+        return False
+    except BaseException:
+        undo_attempt(pairs, attempt, engine)
+        raise
+
+
+def attempt_for_all(pairs: Pairs, sender: Sender) -> AttemptArguments | None:
+    """The arguments of one attempt for these new leases. None unless all are of plain locks with equal
+    settings, which the caller does not hold and nobody awaits. Nothing is changed.
+
+    A sharding proxy looks like one server, but runs a script where its first key belongs. So the other keys
+    are read back in the same round trip, each by a command of its own, and the grant counts only if all have
+    the token.
+    """
+    first = pairs[0][0]
+    profile = first._lock_profile
+    server = first._lock_engine
+    if not 1 < len(pairs) <= MOST_AT_ONCE or not profile.is_plain or profile.options.fence:
+        return None
+    if len(server.nodes) > 1 or (_sharded and weakref.ref(server) in _sharded):
+        return None
+
+    keys = []
+    for lock, lease in pairs:
+        if lease._previous is not None or lease._engine is not server:
+            return None
+        if lock._lock_profile is not profile and not _is_alike(lock._lock_profile, profile):
+            return None
+        if lease._table.queues and _is_awaited(lock, lease):
+            return None
+        keys.append(lease.key)
+
+    key = keys.pop(0)
+    read_back = keys if server.slot is None else ()
+    reads = b""
+    for other in read_back:
+        reads += _READ_TOKEN % (len(other), other)
+
+    spec = profile.spec
+    votes = spec.votes(sender, reads, len(read_back))
+    token = first._lock_steps.new_token(first._token_label) if first._token_label else None
+    settings = _settings_for(spec.lease_ms, spec.drift_ns, spec.node_timeout_ns)
+    return votes, key, token, settings, tuple(keys) + (key,) * (MOST_AT_ONCE - 1 - len(keys))
+
+
+def _is_alike(profile: Profile, plain: Profile) -> bool:
+    """Whether one command can acquire the locks of a profile together with those of a plain one."""
+    if not profile.is_plain or profile.options.fence:
+        return False
+    return _LEASE_SETTINGS(profile.spec) == _LEASE_SETTINGS(plain.spec)
+
+
+def _is_awaited(lock: LockBase, lease: Lease) -> bool:
+    """Whether others wait for a lock, in this process or in the queue on the server."""
+    queue = lock._lock_steps.queue_of(lease)
+    return queue is not None and bool(queue.waiters or queue.is_hot(now_ns()))
+
+
+@lru_cache(maxsize=256)
+def _settings_for(lease_ms: int, drift_ns: int, node_timeout_ns: int) -> Settings:
+    return Settings(lease_ms, 1, drift_ns, node_timeout_ns, MULTI_ACQUIRE)
+
+
+def hold_all(pairs: Pairs, votes: Votes) -> bool:
+    """Make the leases of a granted attempt their caller's. False if `give_back` has to follow instead,
+    because the grant has expired or the server is a sharding proxy.
+    """
+    server = pairs[0][1]._engine
+    if server.slot is None:
+        others = len(pairs) - 1
+        if votes.replies()[0][:others].count(votes.token) < others:
+            _sharded.add(weakref.ref(server, _sharded.discard))
+            return False
+    if now_ns() >= votes.valid_until_ns:
+        return False
+
+    for lock, lease in pairs:
+        lock._lock_steps.hold(lock, lease, votes)
+    if events.observers:
+        for lock, lease in pairs:
+            report_acquire(lock, lease, True, votes.started_ns)
+    return True
+
+
+def give_back(attempt: AttemptArguments, sender: Sender) -> Operation[None]:
+    """Delete the keys of a grant that does not count."""
+    votes, key, _, settings, others = attempt
+    arguments = (votes.token, *others)
+    yield Round(
+        sender.votes(), MULTI_RELEASE, key, arguments, 1, settings.node_timeout_ns, votes.maybe_written
+    )
+
+
+def undo_attempt(pairs: Pairs, attempt: AttemptArguments, sender: Sender) -> None:
+    """Give up what an attempt has obtained, after an error or an interrupt at any point."""
+    votes, key, _, _, others = attempt
+    for lock, lease in pairs:
+        undo(lock, lease, sender)
+    if votes.verdict == GRANTED:
+        sender.undo(key, votes.token, votes.maybe_written, MULTI_RELEASE, others)
+
+
+# ---- giving back ----
+
+
+def release_at_once(locks: Sequence[LockBase], engine: Sender, caller: Caller) -> Operation[bool]:
+    """Release locks that one command has acquired by one command. False: each has to be released alone.
+
+    Raises:
+        LockLost, ReleaseUnconfirmed: see `go_on_releasing`.
+    """
+    pairs = held_together(locks, caller)
+    if not pairs:
+        return False
+
+    votes = engine.votes()
+    report = ReleaseReport(pairs) if events.observers else None
+    try:
+        arguments = begin_releases(pairs, engine, votes)
+        if arguments is None:
+            return False
+        yield Round(*arguments)
+    finally:
+        end_releases(pairs, votes)
+    return (yield from go_on_releasing(pairs, engine, votes, report))
+
+
+def held_together(locks: Sequence[LockBase], caller: Caller) -> Pairs:
+    """The caller's leases, if all are valid, have one token, and belong to no open block. Else none."""
+    if not 1 < len(locks) <= MOST_AT_ONCE:
+        return ()
+
+    pairs = []
+    first = None
+    for lock in locks:
+        steps = lock._lock_steps
+        lease = steps.lease_of(lock, caller) if lock._is_per_caller else lease_of_caller(lock, caller)
+        if lease is None or lease.blocks or not lock._lock_profile.is_plain or not steps.is_held(lease):
+            return ()
+        if first is None:
+            first = lease
+        elif lease.value != first.value or lease._engine is not first._engine:
+            return ()
+        pairs.append((lock, lease))
+    return pairs
+
+
+def begin_releases(pairs: Pairs, sender: Sender, votes: Votes) -> RoundArguments | None:
+    """Begin the release of all leases, and return the arguments of the round that deletes their keys. If one
+    needs more than that, take it back for the others, and return None. `end_releases` has to follow.
+    """
+    keys: list[bytes] = []
+    for lock, lease in pairs:
+        if lock._lock_steps.begin_release(lock, lease, sender) is None:
+            for begun_lock, begun_lease in pairs[: len(keys)]:
+                keep_for_retry(begun_lock, begun_lease)
+                begun_lease.release_unknown = False  # nothing was sent
+            return None
+        keys.append(lease.key)
+
+    lock, lease = pairs[0]
+    key = lease.key
+    arguments = (lease.value, *keys[1:]) + (key,) * (MOST_AT_ONCE - len(keys))
+    return votes, MULTI_RELEASE, key, arguments, 1, lock._lock_profile.spec.node_timeout_ns, -1
+
+
+def end_releases(pairs: Pairs, votes: Votes) -> None:
+    """End the leases if the server has answered that round. Else keep them for another release."""
+    if votes.verdict != GRANTED:
+        for lock, lease in pairs:
+            interrupt_release(lock, lease)
+        return
+
+    for lock, lease in pairs:
+        steps = lock._lock_steps
+        steps.note_release(lease)
+        steps.end_lease(lease)
+
+
+def go_on_releasing(
+    pairs: Pairs, engine: Sender, votes: Votes, report: ReleaseReport | None
+) -> Operation[bool]:
+    """Judge and report the result of that round. False: each lock has to be released alone.
+
+    Raises:
+        LockLost: one of them was lost. All are released.
+        ReleaseUnconfirmed: the command got no answer, and one of them may have been lost or still be there.
+    """
+    if votes.verdict != GRANTED:
+        if is_only_queued(engine, votes):
+            return False
+        yield from _release_again(pairs, engine)
+        return True
+
+    is_lost = judge_release(Finding(votes.deleted > 0)) is Outcome.LOST
+    error = _lost_error(pairs) if is_lost else None
+    if report is not None:
+        report.ended(error)
+    if error is not None:
+        raise error
+    return True
+
+
+def _lost_error(pairs: Pairs) -> LockLost:
+    names = ", ".join(quoted(lease.key) for _, lease in pairs)
+    lock, first = pairs[0]
+    return lock._lock_errors.LockLost(
+        f"one of the locks {names} was lost before they were released", first.key
+    )
+
+
+def _release_again(pairs: Pairs, engine: Sender) -> Operation[None]:
+    """Release each lock alone after the command for all has failed, and raise the first error."""
+    problems: list[LockError] = []
+    for lock, lease in reversed(pairs):
+        report = ReleaseReport([(lock, lease)]) if events.observers else None
+        error = None
+        try:
+            yield from release(lock, engine, lease, is_repeat=True)
+        except LockError as problem:
+            error = problem
+            problems.append(problem)
+        if report is not None:
+            report.ended(error)
+
+    if problems:
+        raise problems[0]
