@@ -19,6 +19,7 @@ cdef int64_t agent_rests_ns = 0     # when it ends if no work arrives
 cdef int64_t agent_ends_ns          # when it ends at the latest, once agent_stops is set
 cdef int[2] agent_pipe
 cdef int64_t agent_wakes_ns = MAX_NS # when it next runs without being woken
+cdef int agent_timer = -1           # ends its sleep at that time, also if the machine is suspended meanwhile
 
 cdef int64_t LONGEST_SLEEP_NS = 3_600_000_000_000
 cdef int64_t IDLE_NS = 30_000_000_000       # surplus connection sets idle for longer are closed
@@ -27,7 +28,7 @@ cdef int64_t FORK_NS = 100_000_000          # the longest time that a fork waits
 cdef int64_t SILENT_NS = 1_000_000_000      # a connection with no reply for longer (and 2 node timeouts) is replaced
 cdef int64_t CARES_NS = 5_000_000_000       # nodes of an engine unused for longer are not reconnected
 cdef int64_t AFTERMATH_NS = 1_000_000_000   # how long a closed engine still connects to send pending undos
-cdef int64_t NAP_NS = 1_000_000_000         # its longest sleep: poll() does not count the time of a suspend
+cdef int64_t NAP_NS = 1_000_000_000         # its longest sleep: without a timer, the time of a suspend does not count
 cdef int64_t FAREWELL_NS = 100_000_000      # at exit, the process waits at most so long to send its last deletes
 
 
@@ -86,6 +87,21 @@ cdef void check_pipe() noexcept nogil:
     pthread_mutex_unlock(&start_mutex)
 
 
+cdef bint set_timer(int64_t due) noexcept nogil:
+    """Set the timer; False if there is none. It is opened at first, and again if the program has closed it."""
+    global agent_timer
+    if not rb_is_ours(agent_timer):
+        close_timer()
+        agent_timer = rb_timer()
+    return rb_set_timer(agent_timer, due)
+
+
+cdef void close_timer() noexcept nogil:
+    global agent_timer
+    rb_close(agent_timer)
+    agent_timer = -1
+
+
 cdef bint may_end(bint asked, int64_t* due) noexcept nogil:
     """Whether the agent has had no work for long enough. Only unused connections are left to close."""
     cdef int64_t now = rb_now_ns()
@@ -105,6 +121,7 @@ cdef bint agent_ends() noexcept nogil:
     ends = not agent_woken and not agent_stops
     if ends:
         rb_close_waker(agent_pipe)
+        close_timer()
         pthread_detach(pthread_self())
         rb_store(&agent_runs, 0)
     pthread_mutex_unlock(&start_mutex)
@@ -151,6 +168,7 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         if rb_load(&agent_stops):
             now = rb_now_ns()
             if now >= agent_ends_ns or not has_more_to_send():
+                close_timer()
                 pthread_mutex_unlock(&agent_mutex)
                 break
             due = now + MS
@@ -181,6 +199,8 @@ cdef void* agent_body(void* nothing) noexcept nogil:
         now = rb_now_ns()
         due = min(due, idle_due, now + NAP_NS)
         rb_store64(&agent_wakes_ns, due)
+        if due > now and set_timer(due):
+            watch(&fds, agent_timer, POLLIN)
         poll(<pollfd*>fds.bytes, fds.length // sizeof(pollfd), <int>((due - now + MS - 1) // MS) if due > now else 0)
         while rb_is_ours(agent_pipe[0]) and read(agent_pipe[0], drain, sizeof(drain)) > 0:
             pass
@@ -528,13 +548,14 @@ cdef bint retired_ended(RetiredConnection* one) noexcept nogil:
 
 cdef void in_child() noexcept nogil:
     """After a fork: no agent, no engines, fresh mutexes. The parent's data is left as it is."""
-    global agent_runs, agent_engines, agent_retired, agent_id, retired_new
+    global agent_runs, agent_engines, agent_retired, agent_timer, agent_id, retired_new
     rb_mutex_init(&agent_mutex)
     rb_mutex_init(&renewal_mutex)
     rb_mutex_init(&start_mutex)
     rb_mutex_init(&retired_mutex)
     rb_mutex_init(&runs_mutex)
     agent_runs = agent_id = 0
+    agent_timer = -1
     agent_engines = NULL
     agent_retired = retired_new = NULL
     rb_store64(&agent_wakes_ns, MAX_NS)
@@ -569,6 +590,7 @@ def set_clock_offset_ns(int64_t offset_ns):
     """Move the clock, for tests; see `redbolt._base.clock.set_offset_ns`."""
     rb_set_clock_offset_ns(offset_ns)
     with nogil:
+        wake_loss_waiters()
         if rb_load(&agent_runs):
             agent_wake()
 

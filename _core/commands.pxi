@@ -13,6 +13,9 @@ cdef enum:
     TEXT = 4
     TTL = 5
 
+cdef enum:
+    LENGTH_LINE = 24    # room for a line such as "$17"
+
 cdef int ACQUIRE = commands.ACQUIRE.index
 cdef int RELEASE = commands.RELEASE.index
 cdef int ASK_TTL = commands.TTL.index
@@ -66,69 +69,78 @@ cdef int add_chunk(Variant* variant, int argument, bytes constant) except -1:
 load_commands()
 
 
-cdef bint add_length(Text* text, char kind, size_t length) noexcept nogil:
-    """Append a line such as "$17". snprintf would take a tenth of the row "take" of the meter."""
-    cdef char[24] line
-    cdef size_t start = sizeof(line) - 2
-    line[start] = c'\r'
-    line[start + 1] = c'\n'
-    while True:
-        start -= 1
-        line[start] = <char>(c'0' + length % 10)
-        length //= 10
-        if length == 0:
-            break
-    start -= 1
-    line[start] = kind
-    return text_add(text, &line[start], sizeof(line) - start)
+cdef inline char* write_length(char* at, char kind, size_t length) noexcept nogil:
+    """Write a line such as "$17", and return its end."""
+    at[0] = kind
+    at += 1 + rb_digits(at + 1, length)
+    return write_bytes(at, b"\r\n", 2)
 
 
-cdef bint pack(Text* text, int command, int variant, const Bytes* arg) noexcept nogil:
-    """Append one command to ``text``. The length line of each argument is written here."""
+cdef inline char* write_bytes(char* at, const char* bytes, size_t length) noexcept nogil:
+    if length:
+        memcpy(at, bytes, length)
+    return at + length
+
+
+cdef size_t packed_room(int command, int variant, const Bytes* arg) noexcept nogil:
+    """How many bytes `write_command` writes at most."""
     cdef const Variant* f = &prepared[command].variant[variant]
-    cdef const Chunk* chunk
-    cdef const Bytes* a
+    cdef size_t room = LENGTH_LINE
     cdef int i
+    for i in range(f.chunks):
+        if f.chunk[i].argument == CONSTANT:
+            room += f.chunk[i].length
+        elif f.chunk[i].argument == PACKED:
+            room += arg[prepared[command].packed_argument].length
+        else:
+            room += LENGTH_LINE + arg[f.chunk[i].argument].length
+    return room
+
+
+cdef size_t write_command(char* start, int command, int variant, const Bytes* arg) noexcept nogil:
+    """Write one command, with the length line of each argument, and return its length."""
+    cdef const Variant* f = &prepared[command].variant[variant]
+    cdef const Bytes* packed = &arg[prepared[command].packed_argument]
+    cdef const Chunk* chunk
+    cdef char* at = start
     cdef uint32_t more
+    cdef int i
     if prepared[command].packed_argument:
-        a = &arg[prepared[command].packed_argument]
-        memcpy(&more, a.bytes, 4)
-        if not add_length(text, c'*', <size_t>(f.words + more)):
-            return False
+        memcpy(&more, packed.bytes, 4)
+        at = write_length(at, c'*', <size_t>(f.words + more))
+
     for i in range(f.chunks):
         chunk = &f.chunk[i]
         if chunk.argument == CONSTANT:
-            if not text_add(text, chunk.bytes, chunk.length):
-                return False
-            continue
-        if chunk.argument == PACKED:
-            a = &arg[prepared[command].packed_argument]
-            if not text_add(text, a.bytes + 4, a.length - 4):
-                return False
-            continue
-        a = &arg[chunk.argument]
-        if not (add_length(text, c'$', <size_t>a.length) and text_add(text, a.bytes, a.length)):
-            return False
+            at = write_bytes(at, chunk.bytes, chunk.length)
+        elif chunk.argument == PACKED:
+            at = write_bytes(at, packed.bytes + 4, packed.length - 4)
+        else:
+            at = write_length(at, c'$', arg[chunk.argument].length)
+            at = write_bytes(at, arg[chunk.argument].bytes, arg[chunk.argument].length)
+    return at - start
+
+
+cdef bint pack(Text* text, int command, int variant, const Bytes* arg) noexcept nogil:
+    """Append one command to ``text``; False if memory is short."""
+    if not text_reserve(text, packed_room(command, variant, arg)):
+        return False
+    text.length += write_command(text.bytes + text.length, command, variant, arg)
     return True
 
 
 cdef PackedCommand* pack_undo(int command, const Bytes* arg, uint64_t tag, int64_t expires_ns) noexcept nogil:
     """Pack a command in the variant that works on every node, to be kept."""
-    cdef Text text
-    cdef PackedCommand* packed
-    memset(&text, 0, sizeof(text))
-    if not pack(&text, command, prepared[command].variants - 1, arg):
-        text_free(&text)
+    cdef int variant = prepared[command].variants - 1
+    cdef PackedCommand* packed = <PackedCommand*>malloc(sizeof(PackedCommand) + packed_room(command, variant, arg))
+    if packed == NULL:
         return NULL
-    packed = <PackedCommand*>malloc(sizeof(PackedCommand) + text.length)
-    if packed != NULL:
-        packed.refs = 1
-        packed.command = command
-        packed.tag = tag
-        packed.replaces = packed.failed = packed.repeat_ns = 0
-        packed.key_hash = rb_hash(arg[0].bytes, arg[0].length)
-        packed.expires_ns = expires_ns
-        packed.length = text.length
-        memcpy(packed.bytes, text.bytes, text.length)
-    text_free(&text)
+
+    packed.refs = 1
+    packed.command = command
+    packed.tag = tag
+    packed.replaces = packed.failed = packed.repeat_ns = 0
+    packed.key_hash = rb_hash(arg[0].bytes, arg[0].length)
+    packed.expires_ns = expires_ns
+    packed.length = write_command(packed.bytes, command, variant, arg)
     return packed

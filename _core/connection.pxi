@@ -485,6 +485,7 @@ cdef void conn_connected(Engine_* e, ConnectionSet* cs, Connection* conn) noexce
         rb_no_delay(conn.fd)
         rb_keep_alive(conn.fd)
         node.turn = conn.place
+    conn.recv_blocks = not conn.kind and (cs == NULL or not cs.of_loop) and rb_let_recv_block(conn.fd, SLICE_NS)
     conn.replied_ns = rb_now_ns()
     conn.reader = rb_reader(&conn.reply)
     if conn.reader == NULL:
@@ -712,14 +713,31 @@ cdef void conn_read(Engine_* e, ConnectionSet* cs, Connection* conn) noexcept no
             continue
         if size < 0 and errno == EAGAIN:
             return
-        if size <= 0:
-            conn_fail(e, cs, conn, strerror(errno) if size else <char*>b"the server closed the connection", True)
-        elif conn.tls == NULL:
-            conn_take_replies(e, cs, conn, chunk, size)
-        else:
-            conn_decipher(e, cs, conn, chunk, size)
+        conn_take(e, cs, conn, chunk, -errno if size < 0 else size)
         if size < <ssize_t>sizeof(chunk):
             return
+
+
+cdef ssize_t conn_await(Connection* conn, char* chunk) noexcept nogil:
+    """Wait for one slice in recv(), which saves the system call of poll(). Returns how many bytes have arrived, at
+    most CHUNK, or a negative errno. The mutex is not held.
+    """
+    cdef ssize_t size = recv(conn.fd, chunk, CHUNK, 0)
+    if size < 0 and errno == EINTR:  # also after the process was stopped, and then the reply may be there
+        size = recv(conn.fd, chunk, CHUNK, MSG_DONTWAIT)
+    return -errno if size < 0 else size
+
+
+cdef void conn_take(Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size) noexcept nogil:
+    """Process the result of one recv(): bytes, the end of the stream, or a negative errno. The mutex is held."""
+    if size < 0:
+        conn_fail(e, cs, conn, strerror(<int>-size), True)
+    elif size == 0:
+        conn_fail(e, cs, conn, b"the server closed the connection", True)
+    elif conn.tls == NULL:
+        conn_take_replies(e, cs, conn, chunk, size)
+    else:
+        conn_decipher(e, cs, conn, chunk, size)
 
 
 cdef void conn_decipher(Engine_* e, ConnectionSet* cs, Connection* conn, const char* chunk, ssize_t size) noexcept nogil:

@@ -120,6 +120,7 @@ cdef struct RenewedLease:       # a lease that the agent renews
     RenewedLease* next_voted
     int voted                   # it is on the list of leases with uncounted votes
     rb_event* wake_event        # set when the lease is lost, or NULL
+    rb_event moved              # where `Renewal.wait` sleeps
     size_t key_length
     size_t token_length
     char bytes[1]               # the key, then the token
@@ -199,6 +200,7 @@ cdef struct Connection:
     redisReader* reader
     rb_reply reply
     Text out
+    int recv_blocks             # a recv() without MSG_DONTWAIT waits for one slice
     Text unconfirmed            # a PendingReply for each write in `out` whose WAIT is not queued yet
     PendingReply* reply_slot    # ring buffer
     uint32_t first
@@ -384,7 +386,7 @@ cdef struct LoopRequest:        # a request on loop connections
     int tries                   # it was started by `attempt`
     int64_t due_ns
     Text arguments              # the bytes that its arguments point to
-    LoopRequest* next           # in the list of running or decided requests
+    LoopRequest* next           # in the list of running or decided requests, or in the free list
     LoopRequest* previous
     LoopRequest* next_voted
     void* votes                 # the Votes to fill; NULL when that is done

@@ -388,7 +388,7 @@ cdef int prepare_try(
         if r.args == MOST_ARGS:
             raise ValueError("a command has too many arguments")
         r.arg[r.args].bytes = digits
-        r.arg[r.args].length = snprintf(digits, 24, b"%llu", <unsigned long long>settings.lease_ms)
+        r.arg[r.args].length = rb_digits(digits, <uint64_t>settings.lease_ms)
         r.args += 1
         r.valid_ns = validity_end_ns(0, settings.lease_ms, settings.drift_ns)
         r.undo_life_ns = settings.lease_ms * MS

@@ -38,7 +38,7 @@ cdef bint put_ttl(
     """Ask for the TTL of a key. Subscribe to the channel first, unless it was the last one. The mutex is held."""
     cdef Text text
     cdef PendingReply reply_slot
-    cdef char[24] head
+    cdef char[LENGTH_LINE] head
     cdef uint64_t channel_id = rb_hash(channel.bytes, channel.length)
     cdef bint done = True
     memset(&text, 0, sizeof(text))
@@ -49,7 +49,7 @@ cdef bint put_ttl(
         reply_slot.command = SUBSCRIPTION
         done = (
             text_add(&text, SUBSCRIBE, strlen(SUBSCRIBE))
-            and text_add(&text, head, snprintf(head, sizeof(head), b"$%zu\r\n", <size_t>channel.length))
+            and text_add(&text, head, write_length(head, c'$', channel.length) - &head[0])
             and text_add(&text, channel.bytes, channel.length)
             and text_add(&text, b"\r\n", 2)
             and conn_put(conn, text.bytes, text.length, &reply_slot)

@@ -2,9 +2,13 @@
 # when enough of its nodes have voted. All functions here are called with the GIL held.
 
 cdef enum:
+    MOST_FREE_REQUESTS = 64
+    MOST_FREE_ROOM = 1024   # for the arguments of a request in the free list
     MOST_CATCH_UPS = 16     # reads before time limits are checked: 2 MB, so that a whole reply is among them
 
 cdef int64_t HELD_UP_NS = 10_000_000    # if an iteration of the loop takes longer, the nodes get more time
+cdef LoopRequest* free_requests = NULL
+cdef int free_request_count = 0
 
 
 cdef inline int check_ordinary(const ConnectionSet* cs) except -1:
@@ -16,7 +20,7 @@ cdef inline int check_ordinary(const ConnectionSet* cs) except -1:
 cdef LoopRequest* loop_request_new(Engine_* e, ConnectionSet* cs) except NULL:
     """An empty loop request, with one reference."""
     check_ordinary(cs)
-    cdef LoopRequest* c = <LoopRequest*>calloc(1, sizeof(LoopRequest))
+    cdef LoopRequest* c = reuse_request() if free_requests != NULL else <LoopRequest*>calloc(1, sizeof(LoopRequest))
     if c == NULL:
         raise MemoryError()
     c.refs = 1
@@ -26,16 +30,36 @@ cdef LoopRequest* loop_request_new(Engine_* e, ConnectionSet* cs) except NULL:
     return c
 
 
+cdef LoopRequest* reuse_request() noexcept:
+    """Take a request from the free list, and empty it. It keeps the room for its arguments."""
+    global free_requests, free_request_count
+    cdef LoopRequest* c = free_requests
+    cdef Text arguments = c.arguments
+    free_requests = c.next
+    free_request_count -= 1
+
+    memset(c, 0, sizeof(LoopRequest))
+    c.arguments = arguments
+    c.arguments.length = 0
+    return c
+
+
 cdef void loop_request_free(LoopRequest* c) noexcept nogil:
     """Release one reference."""
+    global free_requests, free_request_count
     c.refs -= 1
     if c.refs:
         return
     packed_free(c.request.undo)
     free(c.request.causes)
     text_free(&c.request.replies)
-    text_free(&c.arguments)
-    free(c)
+    if free_request_count < MOST_FREE_REQUESTS and c.arguments.room <= MOST_FREE_ROOM:
+        c.next = free_requests
+        free_requests = c
+        free_request_count += 1
+    else:
+        text_free(&c.arguments)
+        free(c)
 
 
 cdef int own_arguments(LoopRequest* c) except -1:

@@ -5,6 +5,7 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <netdb.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
@@ -26,6 +27,7 @@
 #if defined(__linux__)
 #include <linux/futex.h>
 #include <sys/syscall.h>
+#include <sys/timerfd.h>
 #endif
 
 #ifndef MSG_NOSIGNAL
@@ -78,6 +80,10 @@ static uint64_t rb_fd_is[RB_MOST_FDS]; /* unused pages take no memory */
 static uint64_t rb_what_is(int fd) {
     struct stat s;
     if (fstat(fd, &s)) return 0;
+#if defined(__linux__)
+    struct itimerspec left; /* timers share their inode with other kinds of descriptors */
+    if (!(s.st_mode & S_IFMT) && timerfd_gettime(fd, &left)) return 0;
+#endif
     return ((uint64_t)s.st_ino * 1099511628211u ^ (uint64_t)s.st_dev) | (uint64_t)1 << 63;
 }
 
@@ -178,6 +184,19 @@ static int rb_is_to_itself(int fd) {
     return 1;
 }
 
+/* Let a plain recv() on a connected socket block for this long; returns whether it does. All other calls use
+ * MSG_DONTWAIT, which send() ignores on macOS. */
+static inline int rb_let_recv_block(int fd, int64_t nanoseconds) {
+#if defined(__linux__)
+    struct timeval limit = {nanoseconds / 1000000000, nanoseconds % 1000000000 / 1000};
+    if (setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &limit, sizeof limit)) return 0;
+    return fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) & ~O_NONBLOCK) == 0;
+#else
+    (void)fd, (void)nanoseconds;
+    return 0;
+#endif
+}
+
 static inline int rb_socket_error(int fd) {
     int error = 0;
     socklen_t size = sizeof error;
@@ -200,6 +219,29 @@ static inline void rb_close_waker(int *ends) {
     rb_close(ends[1]);
     rb_close(ends[0]);
     ends[0] = ends[1] = -1;
+}
+
+/* A descriptor that ends a poll() at a given time of the library's clock, even if the machine is suspended meanwhile;
+ * -1 if the system has none. */
+static int rb_timer(void) {
+#if defined(__linux__)
+    return rb_mark(timerfd_create(CLOCK_BOOTTIME, TFD_NONBLOCK | TFD_CLOEXEC));
+#else
+    return -1;
+#endif
+}
+
+/* Set the timer, and forget that it has expired. Returns whether it is set. */
+static int rb_set_timer(int fd, int64_t when) {
+#if defined(__linux__)
+    when -= __atomic_load_n(&rb_clock_offset_ns, __ATOMIC_RELAXED);
+    if (when <= 0) when = 1; /* zero would mean never */
+    struct itimerspec at = {{0, 0}, {when / 1000000000, when % 1000000000}};
+    return fd >= 0 && timerfd_settime(fd, TFD_TIMER_ABSTIME, &at, NULL) == 0;
+#else
+    (void)fd, (void)when;
+    return 0;
+#endif
 }
 
 /* ---- threads of the library: no signal is delivered to them ---- */
@@ -266,7 +308,7 @@ static inline void rb_mutex_init(pthread_mutex_t *mutex) { pthread_mutex_init(mu
 
 /* ---- wake event: a word that a thread can sleep on ---- */
 
-#define RB_OPEN 1u /* the word after a wake */
+#define RB_OPEN 1u /* the other bits count how often all waiters had to check again */
 
 typedef struct {
     uint32_t word;
@@ -324,14 +366,21 @@ static inline int rb_event_set(rb_event *event) {
     return __atomic_load_n(&event->waiters, __ATOMIC_SEQ_CST) > 0;
 }
 
-static void rb_event_wake(rb_event *event) {
+static void rb_event_wake(rb_event *event, int how_many) {
 #if defined(__linux__)
-    syscall(SYS_futex, &event->word, FUTEX_WAKE_PRIVATE, 1, NULL, NULL, 0);
+    syscall(SYS_futex, &event->word, FUTEX_WAKE_PRIVATE, how_many, NULL, NULL, 0);
 #else
+    (void)how_many;
     pthread_mutex_lock(&event->mutex); /* or the broadcast could come between a waiter's check and its sleep */
     pthread_cond_broadcast(&event->moved);
     pthread_mutex_unlock(&event->mutex);
 #endif
+}
+
+/* Change the word, and wake all waiters. */
+static inline void rb_event_wake_all(rb_event *event) {
+    __atomic_fetch_add(&event->word, 2, __ATOMIC_SEQ_CST);
+    if (__atomic_load_n(&event->waiters, __ATOMIC_SEQ_CST) > 0) rb_event_wake(event, INT_MAX);
 }
 
 /* ---- utilities ---- */
@@ -356,11 +405,22 @@ static inline uint32_t rb_random(void) { /* for jitter only; tokens come from th
 
 static inline int rb_bits(uint64_t mask) { return __builtin_popcountll(mask); }
 
-static inline void rb_hex(const unsigned char *bytes, int size, char *out) {
+static inline char rb_hex_digit(unsigned char value) { return (char)(value + (value < 10 ? '0' : 'a' - 10)); }
+
+/* Without a table, so that the compiler can use vector instructions. */
+static inline void rb_hex(const unsigned char *restrict bytes, int size, char *restrict out) {
     for (int i = 0; i < size; i++) {
-        out[2 * i] = "0123456789abcdef"[bytes[i] >> 4];
-        out[2 * i + 1] = "0123456789abcdef"[bytes[i] & 15];
+        out[2 * i] = rb_hex_digit(bytes[i] >> 4);
+        out[2 * i + 1] = rb_hex_digit(bytes[i] & 15);
     }
+}
+
+/* Write at most 20 decimal digits; returns how many. snprintf() takes ten times as long. */
+static inline int rb_digits(char *out, uint64_t value) {
+    int size = 1;
+    for (uint64_t rest = value; rest >= 10; rest /= 10) size++;
+    for (int i = size - 1; i >= 0; i--, value /= 10) out[i] = (char)('0' + value % 10);
+    return size;
 }
 
 static inline int rb_raise(void) { return -1; } /* lets an exception that is already set propagate */

@@ -33,7 +33,7 @@ cdef void renewal_arguments(RenewedLease* k, int64_t ttl_ms, char* digits, Bytes
     arg[0].length = k.key_length
     arg[1] = token_of(k)
     arg[2].bytes = digits
-    arg[2].length = snprintf(digits, 24, b"%llu", <unsigned long long>ttl_ms)
+    arg[2].length = rb_digits(digits, <uint64_t>ttl_ms)
 
 
 cdef inline void lease_free(RenewedLease* k) noexcept nogil:
@@ -177,6 +177,7 @@ cdef int64_t stop_renewing(Engine_* e, RenewedLease* k, bint drop) noexcept nogi
         rb_store(&k.stopped, 1)
         forget_waiting(k)
         heap_remove(e, k)
+        rb_event_wake_all(&k.moved)
         if e.lease_count == 0 and e.used_at != e.closings:
             due = 0  # connections may have been made since the engine was closed
     if drop:
@@ -245,6 +246,7 @@ cdef RenewedLease* new_lease(Engine_* e, bytes key, bytes token, int renews, int
     memcpy(k.bytes, PyBytes_AS_STRING(key), key_length)
     memcpy(k.bytes + key_length, PyBytes_AS_STRING(token), token_length)
     k.tag = rb_hash(k.bytes + key_length, token_length)
+    rb_event_init(&k.moved)
     return k
 
 
@@ -418,3 +420,23 @@ cdef class Renewal:
         """The holder itself has found that the lease is lost."""
         if self.is_ours():
             change_now(self.k, LOSE, reason)
+
+    def wait(self, int64_t until_ns, unless):
+        """Sleep once, at most until ``until_ns``. False, at once, if nothing would wake the thread."""
+        cdef uint32_t word = rb_event_word(&self.k.moved)  # read first: any later change ends the sleep
+        cdef int64_t left_ns
+        if not self.is_ours() or is_over(self.k) or delegate is not None:  # a greenlet must not block its thread
+            return False
+        if unless():
+            return True
+
+        left_ns = min(until_ns - rb_now_ns(), SLICE_NS if on_main_thread() else LONGEST_SLEEP_NS)
+        if left_ns > 0 and self.is_ours():
+            with nogil:
+                rb_event_sleep(&self.k.moved, word, left_ns)
+        return True
+
+    def wake_waiters(self):
+        """End each `wait` that is under way."""
+        if self.is_ours():
+            rb_event_wake_all(&self.k.moved)

@@ -81,7 +81,8 @@ cdef void lose(Engine_* e, RenewedLease* k, int why) noexcept nogil:
     rb_store(&k.lost, why)
     rb_store64(&k.valid_until_ns, 0)
     if k.wake_event != NULL and rb_event_set(k.wake_event):
-        rb_event_wake(k.wake_event)
+        rb_event_wake(k.wake_event, 1)
+    rb_event_wake_all(&k.moved)
 
 
 cdef inline void forget_waiting(RenewedLease* k) noexcept nogil:
@@ -342,3 +343,18 @@ cdef void poll_renewal_set(Engine_* e, Text* fds, int64_t* due) noexcept nogil:
     e.renewal_set.late = late
     e.renewal_set.late_since = 0
     pthread_mutex_unlock(&e.mutex)
+
+
+cdef void wake_loss_waiters() noexcept nogil:
+    """The clock was moved: wake all threads that wait for a loss, so that they read it again."""
+    cdef Engine_* e
+    cdef int i
+    pthread_mutex_lock(&agent_mutex)
+    pthread_mutex_lock(&renewal_mutex)
+    e = agent_engines
+    while e != NULL:
+        for i in range(e.lease_count):
+            rb_event_wake_all(&e.leases[i].moved)
+        e = e.next
+    pthread_mutex_unlock(&renewal_mutex)
+    pthread_mutex_unlock(&agent_mutex)

@@ -194,13 +194,16 @@ cdef void run_request(Request* r) noexcept nogil:
         r.started_ns = rb_now_ns()
     fix_timeout(r)
     cs.running = r
-    make_undo(r)
-    for i in range(e.nodes):
-        begin_node(r, e.order[i])
-    if r.waits:
+    if is_calm(r):
+        ask_calm_node(r)
+    else:
+        make_undo(r)
+        for i in range(e.nodes):
+            begin_node(r, e.order[i])
+    if r.waits and not (r.interrupted or r.forked):
         wait_for_votes(r)
-        if r.forked:  # this is the child process, which owns no part of the request
-            return
+    if r.forked:  # this is the child process, which owns no part of the request
+        return
     finish_request(r)
     packed_free(r.undo)
     put_back(r)
@@ -309,7 +312,7 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
     cdef int[MOST_NODES] place
     cdef int64_t deadline = r.started_ns + r.node_timeout_ns
     cdef int64_t now, wait_ns
-    cdef int i, n, got
+    cdef int i, n, got, last = 0
     cdef short interest, events
     while True:
         count_votes(r)
@@ -331,6 +334,7 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
                 fds[n].events = interest
                 fds[n].revents = 0
                 place[i] = n
+                last = i
                 n += 1
             elif CLOSED < conn.state < HANDSHAKE:  # waits for a name lookup, or for room in a socket's backlog
                 wait_ns = min(wait_ns, MS)
@@ -338,6 +342,11 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
                 wait_ns = max(0, min(wait_ns, conn.step_ns - now))
             if CLOSED < conn.state < HANDSHAKE and e.node[i].connect_ns:
                 wait_ns = max(0, min(wait_ns, conn.opened_ns + e.node[i].connect_ns - now))
+        if n == 1 and wait_ns == SLICE_NS and fds[0].events == POLLIN and is_awaitable(&cs.conn[last]):
+            await_one(r, &cs.conn[last])
+            if r.interrupted or r.forked:
+                return
+            continue
         got = poll(fds, n, <int>((wait_ns + MS - 1) // MS))
         if got <= 0 and (wait_ns == SLICE_NS or got < 0):
             look_for_signals(r)
@@ -357,6 +366,31 @@ cdef void wait_for_votes(Request* r) noexcept nogil:
                 give_up_connecting(e, cs, conn, rb_now_ns())
                 send_if_ready(r, conn)
                 pthread_mutex_unlock(&conn.mutex)
+
+
+cdef inline bint is_awaitable(const Connection* conn) noexcept nogil:
+    """Whether `conn_await` can wait for the connection, and only a reply changes its state."""
+    return conn.state == READY and conn.recv_blocks and not conn.step_ns
+
+
+cdef void await_one(Request* r, Connection* conn) noexcept nogil:
+    """Wait for one slice on the only connection that replies are expected on, and process what arrives."""
+    cdef char[CHUNK] chunk
+    take_awaited(r, conn, chunk, conn_await(conn, chunk))
+
+
+cdef void take_awaited(Request* r, Connection* conn, const char* chunk, ssize_t size) noexcept nogil:
+    """Process the result of `conn_await`."""
+    if size == -EAGAIN:
+        look_for_signals(r)
+        return
+
+    pthread_mutex_lock(&conn.mutex)
+    conn_take(r.engine, r.conn_set, conn, chunk, size)
+    if size == CHUNK:
+        conn_read(r.engine, r.conn_set, conn)
+    send_if_ready(r, conn)
+    pthread_mutex_unlock(&conn.mutex)
 
 
 cdef void give_up_connecting(Engine_* e, ConnectionSet* cs, Connection* conn, int64_t now) noexcept nogil:
@@ -425,6 +459,7 @@ cdef void undo_on(Request* r, int i) noexcept nogil:
     """
     cdef Connection* conn = &r.conn_set.conn[i]
     cdef size_t most
+    make_undo(r)
     pthread_mutex_lock(&conn.mutex)
     most = conn.most_backlog
     conn.most_backlog = <size_t>-1

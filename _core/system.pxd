@@ -72,9 +72,12 @@ cdef extern from "portable.h" nogil:
     void rb_no_delay(int)
     void rb_keep_alive(int)
     int rb_is_to_itself(int)
+    bint rb_let_recv_block(int, int64_t)
     int rb_socket_error(int)
     int rb_pipe(int*)
     void rb_close_waker(int*)
+    int rb_timer()
+    bint rb_set_timer(int, int64_t)
     int rb_thread(pthread_t*, void* (*)(void*) noexcept nogil, void*, int)
     int rb_generation
     void rb_watch_forks(void (*)() noexcept nogil)
@@ -87,9 +90,11 @@ cdef extern from "portable.h" nogil:
     int rb_event_consume(rb_event*)
     void rb_event_sleep(rb_event*, uint32_t, int64_t)
     int rb_event_set(rb_event*)
-    void rb_event_wake(rb_event*)
+    void rb_event_wake(rb_event*, int)
+    void rb_event_wake_all(rb_event*)
     uint32_t rb_random()
     int rb_bits(uint64_t)
+    int rb_digits(char*, uint64_t)
     void rb_hex(const unsigned char*, int, char*)
 
 cdef extern from "portable.h":

@@ -54,7 +54,7 @@ cdef class WakeEvent:
             # Without the GIL, a hand-off takes 6 us with two threads, and 15 us with a hundred. With the GIL held it
             # takes 20 us and 13 us: the woken thread then has to sleep again until it gets the GIL.
             with nogil:
-                rb_event_wake(wake_event)
+                rb_event_wake(wake_event, 1)
 
     cdef void renew(self) noexcept:
         """In a forked child, reset the count of waiters: the parent's threads do not exist there."""

@@ -33,9 +33,7 @@ _REASONS = {
     HELD_TOO_LONG: "it was held for as long as max_hold permits",
     RAN_OUT: "it ran out",
 }
-_CHECK_NS = 100_000_000
-_LEAST_CHECK_NS = 1_000_000
-_CHECKS = 16  # a thread that waits for a loss looks again after this part of the remaining validity
+_CHECK_NS = 100_000_000  # how often a thread looks for a loss if the renewal cannot wake it
 _UNSET: Any = None  # in a field that `Lease._prepare` sets
 _INHERITED = "it belongs to the parent of this process"
 
@@ -173,7 +171,7 @@ class Lease:
         self.release_unknown = False  # a release has begun, and its result is unknown
         self._loss_code = 0  # the reason of a known loss; see `redbolt._engine.Renewal.lost`
         self._is_handed_off = False
-        self._awaited = False  # a thread waits for the loss, and the agent does not notify it
+        self._awaited = False  # a thread or task waits for the loss, and has to be told of any other end
 
         if votes is not None:
             self._note_grant(votes, length_ms)
@@ -546,8 +544,11 @@ class Lease:
 
     def pass_on(self) -> None:
         """End this lease, and leave its renewal to its `successor`."""
+        renewal = self.renewal
         self.renewal = None
         self.end()
+        if self._awaited and renewal is not None:
+            renewal.wake_waiters()
 
     def hand_over(self) -> Lease:
         """Hand the lease over, so that another thread or task can adopt it with `Lock.adopt`.
@@ -652,12 +653,13 @@ class Lost(Loss):
         lease = self._lease
         for end_ns in self._wake_times(timeout):
             assert lease is not None
-            check_ns = end_ns
-            if lease.renewal is not None:  # the agent wakes nobody here, and gives a lease up before its end
-                pause_ns = (lease.valid_until_ns - now_ns()) // _CHECKS
-                check_ns = min(end_ns, now_ns() + min(max(_LEAST_CHECK_NS, pause_ns), _CHECK_NS))
             lease.expect()
-            sleep_until(check_ns, unless=partial(lease.ends_before, end_ns))
+            has_changed = partial(lease.ends_before, end_ns)
+            renewal = lease.renewal
+            if renewal is None:
+                sleep_until(end_ns, unless=has_changed)
+            elif not renewal.wait(end_ns, has_changed):
+                sleep_until(min(end_ns, now_ns() + _CHECK_NS), unless=has_changed)
         return self.is_set()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import importlib
 import json
@@ -14,7 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -156,6 +157,37 @@ def test_the_agent_is_woken_only_for_what_is_due_first(valkeys: LocalNodes) -> N
     assert (first.renewal.lost, last.renewal.lost) == (0, 0)
 
 
+def timers() -> dict[int, int]:
+    """The clock of each timer descriptor of this process that is set."""
+    found = {}
+    for fd in os.listdir("/proc/self/fdinfo"):
+        with suppress(FileNotFoundError), open(f"/proc/self/fdinfo/{fd}") as info:
+            fields = dict(line.strip().split(": ", 1) for line in info if ": " in line)
+            if fields.get("it_value", "(0, 0)") != "(0, 0)":
+                found[int(fd)] = int(fields["clockid"])
+    return found
+
+
+@only_linux
+def test_the_agent_runs_as_soon_as_a_suspend_has_ended(valkey: LocalNode) -> None:
+    """Its timer expires then, while the timeout of its poll goes on. Each run sets the timer again."""
+    kept = keep(engine_of(valkey))
+    [(timer, clock_id)] = eventually(timers).items()
+    assert clock_id == time.CLOCK_BOOTTIME
+    in_a_nanosecond = (ctypes.c_long * 4)(0, 0, 0, 1)
+
+    def expire_again_and_again() -> None:
+        for _ in range(100):  # would take as many seconds without the timer
+            assert ctypes.CDLL(None).timerfd_settime(timer, 0, in_a_nanosecond, None) == 0
+            eventually(timers)
+
+    InBackground(expire_again_and_again).result()
+
+    kept.renewal.stop()
+    redbolt.close()
+    eventually(lambda: not timers(), what="the agent has ended, and its timer with it")
+
+
 # ---- forks ----
 
 FORKS = """
@@ -186,7 +218,7 @@ if not pid:
     for _ in range(3):
         renewal.pause(), renewal.resume(), renewal.shorten(0), renewal.note_unanswered(0), renewal.bound(0)
         renewal.lose(1), renewal.note(1, 1, 1), renewal.stop()
-    state = [renewal.valid_until_ns, renewal.busy, renewal.lost]
+    state = [renewal.valid_until_ns, renewal.busy, renewal.wait(1 << 62, bool), renewal.lost]
     del kept, renewal
     os.write(writer, json.dumps([mine, state]).encode())
     os._exit(0)
@@ -216,8 +248,9 @@ def test_a_child_has_no_connections(valkey: LocalNode) -> None:
         parents, (childs, state), executed, failed = told(process)
     assert parents >= 2  # the connection of the holder, and that of the agent
     assert childs == 0
-    assert state == [0, False, 0]
+    assert state == [0, False, False, 0]
     assert "socket" not in executed
+    assert "timerfd" not in executed
     assert failed == 0
 
 

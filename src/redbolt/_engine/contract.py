@@ -104,6 +104,7 @@ Further commands
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from redbolt._base.arguments import MAX_KEY
@@ -310,7 +311,7 @@ class Renewal(Protocol):
         """Whether it is busy, and fewer nodes than the quorum have answered the renewal."""
 
     def stop(self) -> None:
-        """Stop renewing, and report no loss any more. May be called again."""
+        """Stop renewing, and report no loss any more. Threads in `wait` are woken. May be called again."""
 
     def pause(self) -> None:
         """Begin no renewal until `resume`. The lease can be lost meanwhile."""
@@ -334,6 +335,22 @@ class Renewal(Protocol):
 
     def lose(self, reason: int) -> None:
         """The holder itself has found out that the lease is lost."""
+
+    def wait(self, until_ns: int, unless: Callable[[], bool]) -> bool:
+        """Sleep until the lease is lost or stopped, `wake_waiters` is called, or the clock reads
+        ``until_ns``. The sleep may end earlier.
+
+        Args:
+            until_ns: the latest end of the sleep.
+            unless: called when no wake can be missed any more. If it returns True, there is no sleep.
+
+        Returns:
+            False, at once, if nothing would wake the thread: the lease is already lost or stopped, belongs to
+            the parent process, or is renewed natively while threads are greenlets.
+        """
+
+    def wake_waiters(self) -> None:
+        """End each `wait` that is under way."""
 
 
 class Engine(Protocol):

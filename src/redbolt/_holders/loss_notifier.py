@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from redbolt._base import process
-from redbolt._base.clock import now_ns, on_offset
+from redbolt._base.clock import now_ns, on_offset, wake_sleepers
 from redbolt._engine import Engine, WakeEvent
 from redbolt.errors import quoted
 from redbolt.lease import Lease
@@ -56,6 +56,10 @@ class Losses:
         if self._thread is None:
             self._start()
 
+    def wake_tasks_at_loss(self, lease: Lease) -> None:
+        """Wake the tasks that wait for the loss of a lease when it is found lost, before any callback."""
+        self.listen(lease, _wake_sleepers)
+
     def _start(self) -> None:
         with self._lock:
             if self._thread is None and not self._over:
@@ -76,6 +80,8 @@ class Losses:
         if found is not None and lease.found_lost:
             self._known[known] = found[0], lease
             self.wake_event.wake()
+        elif found is not None and _wake_sleepers in found[0] and lease.is_claimed():
+            self.wake_tasks_at_loss(lease)  # they wait for the lease, whichever lock it belongs to
 
     def _run(self) -> None:
         while not self._over:
@@ -98,7 +104,7 @@ class Losses:
             if not reason or self._known.pop(known, None) is None:
                 continue
 
-            for on_lost in listeners:
+            for on_lost in sorted(listeners, key=lambda listener: listener is not _wake_sleepers):
                 try:
                     on_lost(lease, reason)
                 except BaseException:
@@ -111,6 +117,10 @@ class Losses:
         if thread is not None:
             self.wake_event.wake()
             thread.join(_JOIN_S)
+
+
+def _wake_sleepers(lease: Lease, reason: str) -> None:
+    wake_sleepers()
 
 
 _all: dict[str, Losses] = {}

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base import process
 from redbolt._base.arguments import Seconds
-from redbolt._base.clock import wake_sleepers
 from redbolt._engine import Engine
 from redbolt._engine.event_loop import STATE, Loop, LoopEngine, current, loop_engine
 from redbolt._holders.any_lease import AnyLease
@@ -146,13 +145,9 @@ class Lost(Loss):
             assert lease is not None
             lease.expect()
             if lease.renewal is not None:
-                losses_of(self._engine).listen(lease, _wake_sleepers)
+                losses_of(self._engine).wake_tasks_at_loss(lease)
             await loop.sleep_until(end_ns, unless=partial(lease.ends_before, end_ns))
         return self.is_set()
-
-
-def _wake_sleepers(lease: Lease, reason: str) -> None:
-    wake_sleepers()
 
 
 def _call_in_loop(loop_ref: weakref.ref[Loop], on_lost: OnLost, lease: Lease, reason: str) -> None:

@@ -11,16 +11,18 @@ import sys
 import threading
 import time
 import weakref
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from redbolt import _engine
 from redbolt._base import process
-from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.clock import NEVER, now_ns, on_offset
 from redbolt._engine.settings import Grant, Settings
 from redbolt._pure.agent import AGENT
 from redbolt._pure.connection import Connection
 from redbolt._pure.request import Request
 from redbolt._pure.resp import PREPARED, Answer, PreparedCommand
+from redbolt._pure.wake_event import WakeEvent
 from redbolt._redis.quorum import FAULT, WAITING, give_up_ns, renewal_due_ns, renewed_life_ms
 from redbolt._redis.timeouts import longest_ns
 
@@ -33,6 +35,9 @@ _MS: Final = 1_000_000
 _PUT_DOWN_S = 0.00005
 
 DROPPED: Final[Answer] = (FAULT, 0, "the renewal was given up")
+
+_waiters: dict[WakeEvent, Renewal] = {}
+"""For each thread in `Renewal.wait`, where it sleeps and what it waits for."""
 
 
 class Renewal:
@@ -48,6 +53,7 @@ class Renewal:
     trying = False  # a request has no verdict yet
     open_requests = 0  # requests that some node has still to answer
     request: RenewalRequest | None = None  # the last one
+    is_awaited = False  # a thread has called `wait`
     in_hand = False  # the agent is working on it
     entry = 0  # number of its valid heap entry; 0: there is none yet
     slack_ns = 0  # how much earlier than its heap entry says it may be processed
@@ -112,6 +118,8 @@ class Renewal:
         if self.stopped and not self.in_hand:
             return
         self.stopped = True
+        if self.is_awaited:
+            self.wake_waiters()
         if self.generation != process.generation:
             return
         self.renewals.drop(self)
@@ -153,11 +161,33 @@ class Renewal:
         self.renewals.change(self)
 
     def lose(self, reason: int) -> None:
-        """Mark the lease as lost, and wake its wake event."""
+        """Mark the lease as lost, and wake its wake event and the threads in `wait`."""
         if not self.lost:
             self.lost = reason
         if self.wake_event is not None:
             self.wake_event.wake()
+        if self.is_awaited:
+            self.wake_waiters()
+
+    def wait(self, until_ns: int, unless: Callable[[], bool]) -> bool:
+        """Sleep once, at most until ``until_ns``. False, at once, if nothing would wake the thread."""
+        wake_event = WakeEvent()
+        self.is_awaited = True
+        try:
+            _waiters[wake_event] = self  # first: any later change ends the sleep
+            if self.lost or self.stopped or self.generation != process.generation:
+                return False
+            if not unless():
+                wake_event.wait(until_ns)
+            return True
+        finally:
+            _waiters.pop(wake_event, None)
+
+    def wake_waiters(self) -> None:
+        """End each `wait` that is under way."""
+        for wake_event, renewal in _waiters.copy().items():
+            if renewal is self:
+                wake_event.wake()
 
     def _wait_for_agent(self) -> None:
         """Wait while the agent works on the lease. It stops when it sees the flag that the caller has set."""
@@ -275,3 +305,18 @@ class RestoreRequest(Request):
     def repeat(self, conn: Connection, variant: int) -> None:
         """Send the command again as ``variant``, because the node does not support the last one."""
         self.renewals.repeat(self, conn, variant, self.due_ns)
+
+
+def _wake_all_waiters(offset_ns: int = 0) -> None:
+    """Have all threads that wait for a loss look again: the clock was moved, or the process has forked."""
+    for wake_event in _waiters.copy():
+        wake_event.wake()
+
+
+def _after_fork() -> None:
+    _wake_all_waiters()  # a signal handler may have forked during a wait
+    _waiters.clear()
+
+
+on_offset(_wake_all_waiters)
+process.on_fork(_after_fork)

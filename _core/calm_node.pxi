@@ -1,0 +1,101 @@
+# The beginning of a request to a single node on which nothing unusual is going on. It packs the undo only when that
+# is needed, and recognises the usual replies without the parser. The row "client: Lock" of the meter needs both.
+
+cdef enum:
+    FLAG_SIZE = 4   # bytes of the replies 0 and 1
+    OK_SIZE = 5     # bytes of the replies OK and nil
+
+
+cdef bint is_calm(const Request* r) noexcept nogil:
+    """Whether `begin_node` would only send the command, to the only node, which has answered it on this connection
+    before. One held command may be sent with it; no other reply is expected.
+    """
+    cdef NodeState* node = r.engine.node[0]
+    cdef Connection* conn = &r.conn_set.conn[0]
+    if r.engine.nodes > 1 or not r.waits or r.asking or r.companion_count or r.node_timeout_ns < SLICE_NS:
+        return False
+    if r.behind or r.undo != NULL or not r.asked & r.maybe_written & 1:
+        return False
+    if not is_awaitable(conn) or conn.tls != NULL or conn.fed or conn.drains or conn.has_unproven or conn.grants_ns:
+        return False
+    if conn.slots != (conn.held_ns != 0) or r.started_ns - conn.replied_ns > TRUSTED_NS:
+        return False
+
+    forget_lacks(node, r.started_ns)
+    if node.unresponsive or node.unconfirmed or is_doubtful(node, conn):
+        return False
+    return is_proven(conn, r.command, node.variant[r.command])
+
+
+cdef void ask_calm_node(Request* r) noexcept nogil:
+    """Send the command, and wait for one slice. Without a usual reply, `wait_for_votes` goes on from here."""
+    cdef Connection* conn = &r.conn_set.conn[0]
+    cdef char[CHUNK] chunk
+    cdef ssize_t size = 0
+    cdef uint32_t held
+    cdef bint is_sent
+    pthread_mutex_lock(&conn.mutex)
+    held = conn.slots
+    send_if_ready(r, conn)
+    is_sent = r.sent and conn.out.length == 0
+    pthread_mutex_unlock(&conn.mutex)
+
+    if is_sent:
+        size = conn_await(conn, chunk)
+
+    pthread_mutex_lock(&conn.mutex)
+    if size > 0 and take_usual_reply(r, conn, held, chunk, size):
+        pthread_mutex_unlock(&conn.mutex)
+        return
+    make_undo(r)
+    if r.sent:
+        slot_at(conn, held).undo = packed_keep(r.undo)
+    pthread_mutex_unlock(&conn.mutex)
+
+    if is_sent:
+        take_awaited(r, conn, chunk, size)
+
+
+cdef bint take_usual_reply(Request* r, Connection* conn, uint32_t held, const char* chunk, size_t size) noexcept nogil:
+    """Count the vote if the bytes are just a usual reply, after that to the held command if there is one. Otherwise
+    change nothing, and return False. The mutex is held.
+    """
+    cdef int vote
+    if held > 1 or conn.slots != held + 1:  # another thread has queued a write
+        return False
+    if held:
+        if size <= FLAG_SIZE or not is_flag(chunk) or slot_at(conn, 0).undo != NULL:
+            return False
+        chunk += FLAG_SIZE
+        size -= FLAG_SIZE
+    vote = usual_vote(prepared[r.command].decoder, chunk, size, &r.deleted)
+    if vote == OPEN:
+        return False
+
+    conn.first = (conn.first + conn.slots) & (conn.room - 1)
+    conn.slots = 0
+    conn.backlog = 0
+    conn.silent = 0
+    conn.replied_ns = r.started_ns
+    set_vote(r, 0, vote)
+    return True
+
+
+cdef inline bint is_flag(const char* reply) noexcept nogil:
+    return memcmp(reply, b":1\r\n", FLAG_SIZE) == 0 or memcmp(reply, b":0\r\n", FLAG_SIZE) == 0
+
+
+cdef inline int usual_vote(int decoder, const char* reply, size_t size, int* deleted) noexcept nogil:
+    """The vote for one of the usual replies, as `decode` returns it; OPEN for any other reply."""
+    if size == OK_SIZE and (decoder == OK or decoder == FLAG):
+        if memcmp(reply, b"+OK\r\n", OK_SIZE) == 0:
+            return YES
+        if memcmp(reply, b"$-1\r\n", OK_SIZE) == 0:
+            return NO
+    if size == FLAG_SIZE and is_flag(reply):
+        if decoder == FLAG:
+            return YES if reply[1] == c'1' else NO
+        if decoder == GONE:
+            deleted[0] += reply[1] == c'1'
+            return YES
+    return OPEN

@@ -1,0 +1,62 @@
+"""Requests to a single node that has answered them before; see ``_core/calm_node.pxi``."""
+
+from __future__ import annotations
+
+import pytest
+
+import redbolt
+from redbolt._engine import engine_for
+from redbolt._redis.quorum import GRANTED, REFUSED
+from tests.support.clients import eventually
+from tests.support.requests import attempt
+from tests.support.resp import OK
+from tests.support.scripted import ScriptedNode
+from tests.support.steps import handshake
+
+NIL = b"$-1\r\n"
+DOUBTFUL = b"doubtful"
+
+
+def answering(reply):
+    """Grants all attempts, except that it gives this reply to the one with the token DOUBTFUL."""
+
+    def answer(argv):
+        if argv[0] == b"SET":
+            return reply if DOUBTFUL in argv else OK
+        return handshake(argv) or b":1\r\n"
+
+    return answer
+
+
+def calm_engine(node, kind):
+    engine = engine_for((redbolt.Node.from_url(node.url),), kind)
+    for token in b"first", b"second":
+        assert attempt(engine, token=token).verdict == GRANTED
+    return engine
+
+
+def is_undone(node):
+    return any(DOUBTFUL in command.argv and command.name != "SET" for command in node.received())
+
+
+@pytest.mark.parametrize(("reply", "verdict"), [(OK, GRANTED), (NIL, REFUSED)])
+def test_a_usual_reply_decides_and_needs_no_undo(engine_kind, reply, verdict):
+    with ScriptedNode(answer=answering(reply)) as node:
+        engine = calm_engine(node, engine_kind)
+
+        assert attempt(engine, token=DOUBTFUL).verdict == verdict
+
+        assert attempt(engine, token=b"last").verdict == GRANTED
+        assert not is_undone(node)
+        engine.close()
+
+
+@pytest.mark.parametrize("reply", [b"", b"+OK", b"+KO\r\n", b":1\r\n", b"-ERR who knows\r\n"])
+def test_an_attempt_with_any_other_reply_is_undone(engine_kind, reply):
+    with ScriptedNode(answer=answering(reply)) as node:
+        engine = calm_engine(node, engine_kind)
+
+        assert attempt(engine, token=DOUBTFUL, limit=0.12).verdict not in (GRANTED, REFUSED)
+
+        eventually(lambda: is_undone(node))
+        engine.close()
