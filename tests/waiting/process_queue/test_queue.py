@@ -70,7 +70,7 @@ def test_only_the_first_talks_to_the_servers(
     monkeypatch.setattr(acquire, "PATIENCE_NS", 10**10)  # so that a slow machine causes no requests
     deployment.take()
     first = deployment.in_order()[0]
-    looks = calls(first, "PTTL") + 1  # one is part of joining the queue on the server
+    looks = calls(first, "PTTL") + 2  # two are part of joining the queue on the server
     line.join(0)
     eventually(lambda: calls(first, "PTTL") > looks, what="it has asked for the life of the key")
     with Monitor(first) as monitor:
