@@ -8,16 +8,22 @@ __all__ = ["MAX_PACKED", "pack_arguments", "pack_command", "pack_with_arguments"
 
 MAX_PACKED = 250_000
 """Most bytes of the arguments that `pack_arguments` joins; it fits into a connection's backlog."""
-_bulk = b"$%d\r\n%b\r\n".__mod__
+_SHORT = 256
+_LENGTH_LINES = tuple(b"$%d" % length for length in range(_SHORT))  # formatting costs more than all the rest
 
 
 def pack_command(*commands: Sequence[bytes]) -> bytes:
     """Return commands as they are sent."""
     lines = []
     for words in commands:
-        lines.append(b"*%d\r\n" % len(words))
-        lines += map(_bulk, zip(map(len, words), words, strict=True))
-    return b"".join(lines)
+        lines.append(b"*%d" % len(words))
+        for word in words:
+            length = len(word)
+            lines.append(_LENGTH_LINES[length] if length < _SHORT else b"$%d" % length)
+            lines.append(word)
+
+    lines.append(b"")
+    return b"\r\n".join(lines)
 
 
 def pack_with_arguments(words: Sequence[bytes], rest: bytes) -> bytes:
@@ -31,4 +37,11 @@ def pack_arguments(words: Sequence[bytes], more: int = 0) -> bytes:
     are, in four bytes, and the arguments as they are sent. The caller appends ``more`` of them.
     """
     count = (len(words) + more).to_bytes(4, "little")
-    return count + b"".join(map(_bulk, zip(map(len, words), words, strict=True)))
+    lines = []
+    for word in words:
+        length = len(word)
+        lines.append(_LENGTH_LINES[length] if length < _SHORT else b"$%d" % length)
+        lines.append(word)
+
+    lines.append(b"")
+    return count + b"\r\n".join(lines)

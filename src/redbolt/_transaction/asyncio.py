@@ -65,7 +65,8 @@ class AsyncTransaction(BlockTransaction[Text_co]):
                 locks.take_over()
             elif not await take(locks.lock, engine, locks.lease, call.options, piggyback):
                 await run_async(raise_timeout(locks.lock, engine), engine)
-            await run_async(self._begin(engine, piggyback), engine)
+            if not self._begin_at_once(piggyback):
+                await run_async(self._begin(engine, piggyback), engine)
             return self
         except BaseException:
             self._abort(engine)

@@ -77,6 +77,12 @@ class Run(Transaction):
         finally:
             self._data = None
 
+    def _begin_batch(self, data: Data) -> None:
+        """Run the function of the holder, with which its batch begins."""
+        self._execute(data)
+        self._expect_unchanged(data)
+        self._is_in_batch = True
+
     def _raise_foreign_error(self, data: Data) -> None:
         """Raise an exception that was thrown into this thread while it ran the function of another one, as
         time limits are. No ``raise`` statement has caused such an exception, and it does not come again.

@@ -54,21 +54,37 @@ class BlockTransaction(Transaction[Text_co]):
                 ending.ended(error)
             raise
 
+        self._begin_blocks()
+
+    def _begin_at_once(self, piggyback: Piggyback) -> bool:
+        """As `_begin`, if the data has come with the lock (the row "transaction" of the meter). Else False,
+        and `_begin` has to follow.
+        """
+        self._data = self._locks.data_at_hand(self._named, piggyback)
+        if self._data is None:
+            return False
+
+        self._begin_blocks()
+        return True
+
+    def _begin_blocks(self) -> None:
+        locks = self._locks
         blocks = self._blocks = []
-        for lock, lease in zip(locks.locks, locks.leases, strict=True):
-            blocks.append((lock, Block(locks, lease._caller)))
-            lock._lock_steps.begin_block(*blocks[-1], lease)
+        for lock, lease in locks.held:
+            block: Block[Lease] = Block(locks, lease._caller)
+            blocks.append((lock, block))
+            lock._lock_steps.begin_block(lock, block, lease)
 
     def _fetch(self, engine: Sender, key: Key, more: Sequence[Key]) -> Operation[Any]:
         """Read further keys. Returns the value of the only one, or a list."""
         data = self._running()
-        items = {item: None for item in self._keys.items([(key, *more)]) if item not in data}
+        items = {item: None for item in self._call.keys.items([(key, *more)]) if item not in data}
         data |= yield from self._locks.read(engine, items)
         self._named = self._named | items  # other calls may share the original
         return [self[one] for one in (key, *more)] if more else self[key]
 
     def _release_report(self) -> ReleaseReport:
-        return ReleaseReport(zip(self._locks.locks, self._locks.leases, strict=True))
+        return ReleaseReport(self._locks.held)
 
     def _end(self, engine: Sender, error: BaseException | None) -> Operation[None]:
         """End the block, which has raised ``error`` or nothing."""

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from redbolt._base.arguments import Seconds, check_bool
 from redbolt._base.log import warn_once
+from redbolt._clients.key_names import PLAIN, KeyForm
 from redbolt._operations.lock_object import RedisLock
 from redbolt._profile.options import AcquireOptions
+from redbolt._redis.keys import check_braces
 from redbolt._redis.packing import pack_command
-from redbolt._transaction.commands import Item
+from redbolt._transaction.commands import GET, Item
 from redbolt._transaction.keys import DataKeys
 from redbolt._waiting.waiter import Piggyback
 
@@ -34,6 +37,21 @@ _STRINGS = frozenset((str, bytes))
 _key = attrgetter("_server_key")
 _key_form = attrgetter("_lock_profile.key_form")
 
+_Reads: TypeAlias = tuple[dict[Item, None], dict[object, Item], bytes]
+"""`TransactionCall.items`, `TransactionCall.strings` and `TransactionCall.commands`."""
+_MOST_KNOWN: Final = 128
+_MOST_KNOWN_BYTES: Final = 8_000  # of the commands of one entry
+_known_reads: dict[tuple[KeyForm, int | None, tuple[object, ...]], _Reads] = {}
+"""What recent calls on one lock have read, by the client's form of keys, the cluster slot and the keys. Keys
+that are named again are not checked and packed again (the rows "transaction" and "update" of the meter).
+"""
+
+
+@lru_cache
+def _for_transaction(kind: type) -> Any:
+    """The method that gives the locks of a `MultiLock`, or None. A lookup that fails is slow."""
+    return getattr(kind, "_for_transaction", None)
+
 
 class TransactionCall:
     """The checked arguments of a transaction on ``source``, a lock or a `MultiLock`.
@@ -42,29 +60,30 @@ class TransactionCall:
         locks: one lock, or those of a `MultiLock`.
         options: how it waits for one lock; None: as the lock says.
         acquire_all: acquires the locks of a `MultiLock`, or raises; None for one lock.
-        keys: checks further keys.
-        items: what it reads at the start.
+        items: what it reads at the start. Other calls may share it, and `strings`.
+        strings: the item of each key that was named at the start.
         commands: the packed commands that read them.
         decode: whether it reads text.
     """
 
-    __slots__ = ("acquire_all", "commands", "decode", "items", "keys", "locks", "options")
+    __slots__ = ("_keys", "acquire_all", "commands", "decode", "items", "locks", "options", "strings")
 
     locks: Sequence[RedisLock]
     acquire_all: Callable[[], Any] | None
     commands: bytes
     items: dict[Item, None]
-    keys: DataKeys
+    strings: dict[object, Item]
 
     def __init__(
         self,
         source: Any,
-        keys: Sequence[object],
+        keys: tuple[object, ...],
         decode: bool | None,
         blocking: bool | None = None,
         blocking_timeout: Seconds | None = None,
     ) -> None:
-        several = getattr(type(source), "_for_transaction", None)
+        kind: type = type(source)
+        several = _for_transaction(kind)
         locks: Sequence[RedisLock] = (source,)
         acquire_all = None
         if several is not None:
@@ -81,31 +100,51 @@ class TransactionCall:
         if several is None and (blocking is not None or blocking_timeout is not None):
             self.options = lock._acquire_options(None, blocking, blocking_timeout)
 
-        # The calls on a hot lock usually name the same keys, which are then checked only once.
-        listed = (
-            lock._lock_profile.table.queues.get((lock._server_key, lock._lock_engine))
-            if acquire_all is None
-            else None
-        )
-        queue = None if listed is None else listed()
-        last = None if queue is None else queue.last_read
-        forms = list(map(_key_form, locks))
-        if last is not None and last[0] == keys and last[1] == forms:
-            _, _, self.keys, self.items, self.commands = last
-        else:
-            self.keys = DataKeys(lock._lock_engine, list(map(_key, locks)), forms)
-            self.items = self.keys.items(keys)
-            self.commands = pack_command(*self.items)
-            # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.
-            if queue is not None and _STRINGS.issuperset(map(type, keys)):
-                queue.last_read = tuple(keys), forms, self.keys, self.items, self.commands
+        self._keys: DataKeys | None = None
+        # Other keys may be equal and yet differ, as the fields 1 and 1.0 do.
+        is_usual = several is None and _STRINGS.issuperset(map(type, keys))
+        self.items, self.strings, self.commands = self._recall(lock, keys) if is_usual else self._check(keys)
 
         self.decode = decode is not None and check_bool(decode, "decode")
-        for form in forms:
+        for lock in locks:
+            form = lock._lock_profile.key_form
+            if form is PLAIN:
+                continue
             if decode is None and form.decodes:
                 warn_once(_READS_BYTES)
             if form.compresses and keys:
                 warn_once(_READS_COMPRESSED)
+
+    @property
+    def keys(self) -> DataKeys:
+        """Checks further keys."""
+        if self._keys is None:
+            locks = self.locks
+            self._keys = DataKeys(locks[0]._lock_engine, list(map(_key, locks)), list(map(_key_form, locks)))
+        return self._keys
+
+    def _check(self, keys: Sequence[object]) -> _Reads:
+        """Check the keys, and pack the commands that read them."""
+        data_keys = self.keys
+        items = data_keys.items(keys)
+        return items, data_keys.checked.copy(), pack_command(*items)
+
+    def _recall(self, lock: RedisLock, keys: tuple[object, ...]) -> _Reads:
+        """As `_check`. For keys that are known, only the checks of the lock's name are repeated."""
+        slot = lock._lock_engine.slot
+        known_as = lock._lock_profile.key_form, slot, keys
+        reads = _known_reads.get(known_as)
+        if reads is not None and (GET, lock._server_key) not in reads[0]:
+            if slot is not None:
+                check_braces(lock._server_key)
+            return reads
+
+        reads = _, _, commands = self._check(keys)
+        if len(commands) <= _MOST_KNOWN_BYTES:
+            if len(_known_reads) >= _MOST_KNOWN:
+                _known_reads.clear()
+            _known_reads[known_as] = reads
+        return reads
 
 
 class QueueEntry(Piggyback):

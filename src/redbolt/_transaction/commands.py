@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from enum import Enum
 from itertools import pairwise
 from typing import Final, TypeAlias
 
@@ -191,18 +192,28 @@ _REMOVE: Final = frozenset(
 )
 _TTL_OPTIONS: Final = frozenset((b"EX", b"PX", b"EXAT", b"PXAT"))
 _IF_EXISTS: Final = frozenset((b"XX", b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE", b"NOMKSTREAM"))
-_ABSENT, _EXPIRING, _PERMANENT = range(3)
+
+
+class _KeyState(Enum):
+    ABSENT = "the key does not exist"
+    EXPIRING = "it has a time to live"
+    PERMANENT = "it exists without a time to live"
+
+
+_ABSENT: Final = _KeyState.ABSENT
+_EXPIRING: Final = _KeyState.EXPIRING
+_PERMANENT: Final = _KeyState.PERMANENT
 
 
 def makes_permanent(key: bytes, commands: Iterable[Words]) -> bool:
     """Whether these commands on a key that does not exist may leave it without a time to live."""
-    states = {_ABSENT}
+    states: set[_KeyState] = {_ABSENT}
     for command in commands:
         states = {after for state in states for after in _after(state, key, command)}
     return _PERMANENT in states
 
 
-def _after(state: int, key: bytes, command: Words) -> set[int]:
+def _after(state: _KeyState, key: bytes, command: Words) -> set[_KeyState]:
     """The states that a key may have after a command."""
     name = command[0].upper()
     options = set(map(bytes.upper, command[3 if name in (ASSIGN, b"SET") else 2 :]))
@@ -212,12 +223,12 @@ def _after(state: int, key: bytes, command: Words) -> set[int]:
     if name in (b"SETEX", b"PSETEX") or (name == ASSIGN and options):
         return {_EXPIRING}
     if name in _EXPIRES or (name == b"GETEX" and options & _TTL_OPTIONS):
-        if state == _ABSENT or (state == _PERMANENT and options & {b"XX", b"GT"}):
+        if state is _ABSENT or (state is _PERMANENT and options & {b"XX", b"GT"}):
             return {state}
         return {_EXPIRING, _ABSENT} if changed_keys(command) else {_EXPIRING}
 
     if name == b"PERSIST" or (name == b"GETEX" and options):
-        return {_ABSENT if state == _ABSENT else _PERMANENT}
+        return {_ABSENT if state is _ABSENT else _PERMANENT}
     if key not in changed_keys(command):
         return {state}
 
@@ -226,8 +237,8 @@ def _after(state: int, key: bytes, command: Words) -> set[int]:
     if name not in _CREATE:
         return {_ABSENT, _EXPIRING, _PERMANENT}
 
-    after = {_PERMANENT if state == _ABSENT else state}
-    if name == b"SET" and b"KEEPTTL" not in options and (state == _ABSENT or b"NX" not in options):
+    after: set[_KeyState] = {_PERMANENT if state is _ABSENT else state}
+    if name == b"SET" and b"KEEPTTL" not in options and (state is _ABSENT or b"NX" not in options):
         after = {_EXPIRING} if options & _TTL_OPTIONS else {_PERMANENT}
         after |= {_ABSENT} if options & {b"EXAT", b"PXAT"} else set()  # that time may be past
     return after | {state} if options & _IF_EXISTS else after

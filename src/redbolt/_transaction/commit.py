@@ -36,6 +36,7 @@ _RECEIPT_NS: Final = 19_000_000_000  # a receipt lives for a second more
 _PAUSE_NS: Final = 2_000_000
 _LONGEST_PAUSE_NS: Final = 100_000_000
 _UNRECORDED: Final = "UNRECORDED "
+_new_step: Final = tuple.__new__  # a third of the cost of `Round(...)` (the row "transaction" of the meter)
 
 
 class CommitState(Enum):
@@ -68,12 +69,14 @@ def proven_state(copies: Sequence[Votes], latest: Votes, age_ns: int) -> CommitS
         return NOT_WRITTEN if is_refused else IN_DOUBT
 
     status = latest.outcomes()[0][1]
+    if status == "DONE":
+        return WRITTEN
     if status.startswith(_UNRECORDED) and len(copies) > 1:
         return IN_DOUBT
 
     if status.removeprefix(_UNRECORDED) == "LOST" and age_ns >= _RECEIPT_NS:
         return IN_DOUBT
-    return WRITTEN if status == "DONE" else NOT_WRITTEN
+    return NOT_WRITTEN
 
 
 def _text(votes: Votes) -> str:
@@ -99,13 +102,16 @@ class Commit:
         piggyback: the one whose commands went along with the first copy, if there was room.
     """
 
-    state: CommitState = IN_DOUBT
-    error: LockError | None = None
-    script: Script | None = None
-    piggyback: Piggyback | None = None
-    _receipt: bytes | int | str | None = None
+    __slots__ = (
+        "_key", "_receipt", "_sent_ns", "_spec", "_thread", "copies", "error", "piggyback", "script", "state",
+    )  # fmt: skip
 
     def __init__(self, key: bytes, spec: LockSpec) -> None:
+        self.state: CommitState = IN_DOUBT
+        self.error: LockError | None = None
+        self.script: Script | None = None
+        self.piggyback: Piggyback | None = None
+        self._receipt: bytes | int | str | None = None
         self.copies: list[Votes] = []
         self._key = key
         self._spec = spec
@@ -130,12 +136,13 @@ class Commit:
         while self.script is None and self.state is IN_DOUBT:  # another thread still runs the batch
             yield Sleep(now_ns() + _PAUSE_NS)
         spec = self._spec
+        timeout_ns = spec.node_timeout_ns
         script = self.script
         shortfall = ""
         pause_ns = _PAUSE_NS
         now = now_ns()
         self._sent_ns = self._sent_ns or now
-        until_ns = now + max(spec.node_timeout_ns, _RESOLVE_NS)
+        until_ns = now + (timeout_ns if timeout_ns > _RESOLVE_NS else _RESOLVE_NS)
         while script is not None and self.state is IN_DOUBT:
             commands = b""
             count = 0
@@ -154,7 +161,7 @@ class Commit:
             waits = spec.confirmation and not shortfall
             votes = spec.confirmed(engine, commands, count) if waits else engine.votes(commands, count)
             self.copies.append(votes)
-            yield Round(votes, script.command, self._key, script.arguments, 1, spec.node_timeout_ns)
+            yield _new_step(Round, (votes, script.command, self._key, script.arguments, 1, timeout_ns, -1))
             age_ns = votes.ended_ns - self._sent_ns
             state = proven_state(self.copies, votes, age_ns)
             if self.state is not IN_DOUBT:  # another caller was faster

@@ -54,13 +54,13 @@ _SINGLE: Final = (str, bytes, Field, Member)
 
 
 class DataKeys:
-    """Checks the keys of transactions, and converts them to the form in which they are sent.
+    """Checks the keys of a transaction, and converts them to the form in which they are sent.
 
     Attributes:
-        lock_key: the key of the first lock, for messages.
+        checked: the item of each string that has passed the checks.
     """
 
-    __slots__ = ("_checked", "_engine", "_forms", "_locks", "lock_key")
+    __slots__ = ("_engine", "_forms", "_locks", "checked")
 
     def __init__(self, engine: Engine, locks: Sequence[bytes], forms: Sequence[KeyForm]) -> None:
         if engine.slot is not None:
@@ -68,14 +68,13 @@ class DataKeys:
         self._engine = engine
         self._locks = locks
         self._forms = forms  # of the locks' own clients: an engine serves all clients of its server
-        self._checked: dict[object, Item] = {}
-        self.lock_key = locks[0]
+        self.checked: dict[object, Item] = {}
 
     def item(self, key: object) -> Item:
         """The item that a key, a `Field` or a `Member` stands for."""
         if not isinstance(key, _STRINGS):
             return self._part(key)
-        if item := self._checked.get(key):
+        if item := self.checked.get(key):
             return item
 
         name = key.encode() if isinstance(key, str) else key
@@ -87,16 +86,14 @@ class DataKeys:
 
         if engine.slot is not None and key_slot(name) != engine.slot:
             raise ValueError(
-                f"{quoted(name)} is in another slot of the cluster than the lock {quoted(self.lock_key)}:"
+                f"{quoted(name)} is in another slot of the cluster than the lock {quoted(self._locks[0])}:"
                 " give both names the same part in braces, as in {42}:lock and {42}:stock"
             )
 
         if name in self._locks:
             raise ValueError(f"{quoted(name)} is the key of the lock itself: its data needs another one")
-        if len(self._checked) > 2 * MAX_KEYS:  # the transactions of a hot lock share this object
-            self._checked.clear()
 
-        item = self._checked[key] = GET, name
+        item = self.checked[key] = GET, name
         return item
 
     def _part(self, key: object) -> Item:

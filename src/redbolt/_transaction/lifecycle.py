@@ -51,7 +51,7 @@ class HeldLocks:
     on. `abort` can follow at any point.
 
     Attributes:
-        locks, leases: each lock, and the lease that the caller gets.
+        held: each lock, and the lease that the caller gets.
         lock, lease: the first ones, which name the transaction in errors. Its requests have their settings.
         heirs: for each lease, the waiter that the commit hands it off to, if anybody waits.
 
@@ -59,16 +59,16 @@ class HeldLocks:
         LockError: the caller holds one of the locks already.
     """
 
-    _commits = 0
-    _receipt_name = b""
+    __slots__ = ("_are_of_multi_lock", "_commits", "_over", "_receipt_name", "heirs", "held", "lease", "lock")
 
     def __init__(self, call: TransactionCall, caller: Caller) -> None:
-        locks = self.locks = call.locks
         self._are_of_multi_lock = call.acquire_all is not None
-        self.leases: list[Lease] = []
+        self._commits = 0
+        self._receipt_name = b""
+        self.held: list[tuple[RedisLock, Lease]] = []
         self.heirs: dict[Lease, Heir] = {}
         self._over: list[Lease] = []
-        for lock in locks:
+        for lock in call.locks:
             lease = lock._lock_steps.new_lease(lock, caller, True)
             if lease._previous is not None and is_held_by(caller, lease._previous):
                 raise lock._lock_errors.LockError(
@@ -77,17 +77,36 @@ class HeldLocks:
                     lock._server_key,
                 )
             lease.in_transaction = True
-            self.leases.append(lease)
-        self.lock = locks[0]
-        self.lease = self.leases[0]
+            self.held.append((lock, lease))
+        self.lock, self.lease = self.held[0]
 
     def take_over(self) -> None:
         """Take the leases that a `MultiLock` has acquired for the caller."""
-        pairs = zip(self.locks, self.leases, strict=True)
-        self.leases = [lease if lease.value else acquired_since(lock, lease) for lock, lease in pairs]
-        self.lease = self.leases[0]
-        for lease in self.leases:
+        self.held = [
+            (lock, lease if lease.value else acquired_since(lock, lease)) for lock, lease in self.held
+        ]
+        self.lock, self.lease = self.held[0]
+        for _, lease in self.held:
             lease.in_transaction = True
+
+    def data_at_hand(self, items: Collection[Item], piggyback: Piggyback | None) -> Data | None:
+        """The usual beginning of `read`: the data has come with the lock. None if `read` has to follow,
+        which also raises the errors.
+        """
+        lease = self.lease
+        if not items:
+            return {}
+        if piggyback is None or piggyback.votes is None or piggyback.token != lease.value:
+            return None
+        if self.lock._lock_engine.slot is not None and redirection(piggyback.votes):
+            return None
+        if piggyback.votes is not lease._votes and not lease.held:
+            return None
+
+        try:
+            return _data_of(lease.key, items, piggyback.votes, self.lock._lock_errors)
+        except (LockError, ValueError):
+            return None
 
     def read(
         self, engine: Sender, items: Collection[Item], piggyback: Piggyback | None = None
@@ -121,8 +140,8 @@ class HeldLocks:
     def check_holder(self) -> None:
         """Raise LockError if the user's code has left the locks in a state that permits no commit."""
         errors = self.lock._lock_errors
-        for lease in self.leases:
-            if not self.lock._lock_steps.is_held(lease) and lease.inherited:
+        for lock, lease in self.held:
+            if not lock._lock_steps.is_held(lease) and lease.inherited:
                 raise errors.LockNotOwned(
                     f"the transaction on lock {lease.key!r} belongs to the parent of this process", lease.key
                 )
@@ -152,11 +171,12 @@ class HeldLocks:
 
         keys: list[bytes] = []
         holders: list[bytes] = []
-        for lock, lease in zip(self.locks, self.leases, strict=True):
-            queue = lock._lock_steps.queue_of(lease)
-            is_held = lock._lock_steps.is_held(lease)
+        for lock, lease in self.held:
+            steps = lock._lock_steps
+            queue = steps.queue_of(lease)
+            is_held = steps.is_held(lease)
             lease._begin_commit(is_held)
-            lock._lock_steps.forget(lock, lease)
+            steps.forget(lock, lease)
 
             next_holder: Words = b"", b""
             if queue and queue.waiters:
@@ -167,11 +187,13 @@ class HeldLocks:
                     queue.note_passing_on()
 
             keys.append(lease.key)
-            holders += lease.value, lock._lock_layout.channel, *next_holder
+            holders += lease.value, lock._lock_layout.channel
+            holders += next_holder
 
-        receipt_key = related_key("redbolt_commit", keys[0]) + self._receipt_name
+        others = keys[1:]
+        others.append(related_key("redbolt_commit", keys[0]) + self._receipt_name)
         try:
-            commit.script = Script(changes, self._commits, (*keys[1:], receipt_key), tuple(holders))
+            commit.script = Script(changes, self._commits, others, holders)
         except ValueError:
             self._keep()
             raise
@@ -207,7 +229,7 @@ class HeldLocks:
             if on_written is not None:
                 on_written()
 
-            for lock, lease in zip(self.locks, self.leases, strict=True):
+            for lock, lease in self.held:
                 heir = self.heirs.get(lease)
                 if heir is None or heir.confirm(votes, commit.piggyback):
                     self._finish(engine, lock, lease)
@@ -225,13 +247,13 @@ class HeldLocks:
             self._keep()
             return
 
-        if commit.state is NOT_WRITTEN and len(self.locks) == 1:
+        if commit.state is NOT_WRITTEN and len(self.held) == 1:
             self.lease.lose()
         self.abort(engine)
 
     def _keep(self) -> None:
         """The commit was refused, and the locks are still held."""
-        for lock, lease in zip(self.locks, self.leases, strict=True):
+        for lock, lease in self.held:
             lease._cancel_commit()
             store_lease(lock, lease._caller, lease)
             if lease.on_lost is not None:
@@ -245,7 +267,7 @@ class HeldLocks:
         raised, or added to the ``error`` that has ended the transaction.
         """
         try:
-            for lock, lease in zip(self.locks[::-1], self.leases[::-1], strict=True):
+            for lock, lease in reversed(self.held):
                 if lease not in self._over:
                     lease.in_transaction = False
                     lease.count = 1
@@ -261,7 +283,7 @@ class HeldLocks:
         """Let go of the locks without waiting for replies. May be called again, and at any point."""
         if self._are_of_multi_lock:
             self.take_over()
-        for lock, lease in zip(self.locks, self.leases, strict=True):
+        for lock, lease in self.held:
             self._abort(engine, lock, lease)
 
     def _abort(self, engine: Sender, lock: RedisLock, lease: Lease) -> None:
@@ -284,13 +306,14 @@ class HeldLocks:
         """End a lease, and let the next waiter of the process go on."""
         heir = self.heirs.get(lease)
         is_handed_off = heir is not None and heir.lease is not None
-        lock._lock_steps.end_lease(lease, is_handed_off)
+        steps = lock._lock_steps
+        steps.end_lease(lease, is_handed_off)
         lease._is_busy = False
-        lock._lock_steps.forget(lock, lease)
+        steps.forget(lock, lease)
         if heir is not None:
             heir.settle()
         if not is_handed_off:
-            lock._lock_steps.note_release(lease)
+            steps.note_release(lease)
         self._over.append(lease)
 
 
@@ -302,7 +325,7 @@ def _data_of(key: bytes, items: Collection[Item], votes: Votes, errors: Errors) 
     """
     data: Data = {}
     size = 0
-    for item, value in zip(items, votes.replies()[0][-len(items) :], strict=False):
+    for item, value in zip(items, votes.replies()[0][-len(items) :]):  # noqa: B905 - the keyword is slow
         if item[0] is PTTL:
             if value in (-1, -2):
                 data[item] = b"" if value == -1 else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from hashlib import sha1
 
 from redbolt._redis.commands import COMMIT, RUN_AND_COMMIT, Command
@@ -12,6 +13,12 @@ from redbolt._transaction.commands import ASSIGN, DELETE, MAX_BYTES, Words, keys
 from redbolt._transaction.replies import as_sent
 
 __all__ = ["Script"]
+
+
+@lru_cache
+def _decimal(number: int) -> bytes:
+    """A number as it is sent. Formatting costs more than the cache (the row "transaction" of the meter)."""
+    return b"%d" % number
 
 
 class Script:
@@ -37,7 +44,9 @@ class Script:
 
     command: Command
 
-    def __init__(self, changes: Changes, number: int, others: Words, holders: Words) -> None:
+    def __init__(
+        self, changes: Changes, number: int, others: Sequence[bytes], holders: Sequence[bytes]
+    ) -> None:
         self.commands = changes.commands
         self.receipt_key = others[-1]
         self._first = first = len(others) + 2  # the number of the first key of the data in KEYS
@@ -52,8 +61,9 @@ class Script:
                 if value is not None:
                     numbers[key] = first + len(words)
                     words.append(value)
-            for key in changes.writes:
-                numbers.setdefault(key, first + len(numbers))
+            if len(numbers) < len(changes.writes):  # the keys that are deleted come last
+                for key in changes.writes:
+                    numbers.setdefault(key, first + len(numbers))
 
         self.keys = list(numbers)
         checks: list[bytes] = []
@@ -62,17 +72,19 @@ class Script:
             digest = value or b""
             if value is not None and not (len(value) < 16 and value.isdigit()):  # a count is its own digest
                 digest = sha1(value, usedforsecurity=False).hexdigest().encode()
-            checks.append(b"%d:%.1b:%.16b%b" % (numbers[item[1]], item[0], digest, b"?" * may_expire))
+            checks.append(
+                b"%d:%.1b:%.16b%b" % (numbers[item[1]], item[0], digest, b"?" if may_expire else b"")
+            )
             fields += item[2:]
 
-        head = b"%d" % number, b"%d" % len(others), b" ".join(checks)
+        head = _decimal(number), _decimal(len(others)), b" ".join(checks)
         packed = pack_arguments([*others, *self.keys, *head, *holders, *fields, *words])
         if len(packed) > MAX_PACKED:
             raise ValueError(
                 f"a transaction writes at most {MAX_BYTES:,} bytes, with the names of its locks and of the"
                 " fields that it has read: nothing was written"
             )
-        self.arguments = holders[0], b"%d" % (1 + len(others) + len(self.keys)), packed
+        self.arguments = holders[0], _decimal(1 + len(others) + len(numbers)), packed
 
     def key_with(self, number: int) -> bytes:
         """The key with this number in KEYS."""

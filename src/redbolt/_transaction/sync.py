@@ -60,7 +60,8 @@ class SyncTransaction(BlockTransaction[Text_co]):
                 locks.take_over()
             elif not locks.lock._lock_steps.take(locks.lock, locks.lease, call.options, piggyback):
                 run(raise_timeout(locks.lock, engine), engine)
-            run(self._begin(engine, piggyback), engine)
+            if not self._begin_at_once(piggyback):
+                run(self._begin(engine, piggyback), engine)
             return self
         except BaseException:
             self._abort(engine)

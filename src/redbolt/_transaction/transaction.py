@@ -63,9 +63,7 @@ class Transaction(ABC, Generic[Text_co]):
 
     def __init__(self, call: TransactionCall) -> None:
         self._call = call
-        self._keys = call.keys
         self._named = call.items
-        self._decode = call.decode
         self._data: Data | None = None  # what the server has given; None while the transaction does not run
         self._changes = Changes()
         self._seen: Data = {}  # the values of the server that it has used
@@ -73,7 +71,8 @@ class Transaction(ABC, Generic[Text_co]):
 
     def __repr__(self) -> str:
         keys = ", ".join([described(item) for item in self._named if item[0] is not PTTL])
-        return f"<{type(self).__name__} of {keys or 'no keys'} on lock {quoted(self._keys.lock_key)}>"
+        lock_key = self._call.locks[0]._server_key
+        return f"<{type(self).__name__} of {keys or 'no keys'} on lock {quoted(lock_key)}>"
 
     @property
     def lease(self) -> Lease | None:
@@ -95,7 +94,7 @@ class Transaction(ABC, Generic[Text_co]):
     def __getitem__(self, key: str | bytes | Field) -> Text_co | None: ...
     def __getitem__(self, key: Key) -> Any:
         data = self._data or self._running()
-        item = self._keys.item(key)
+        item = (type(key) is str and self._call.strings.get(key)) or self._call.keys.item(key)
         value = self._changes.effect_on(item) if self._changes.size else UNCHANGED
         if value is UNCHANGED or isinstance(value, int):
             if item not in self._named:
@@ -114,7 +113,7 @@ class Transaction(ABC, Generic[Text_co]):
 
         if item[0] is SISMEMBER:
             return value == b"1"
-        return value.decode() if self._decode and value is not None else value
+        return value.decode() if self._call.decode and value is not None else value
 
     @overload
     def get(self, key: Member, default: object = None) -> bool: ...
@@ -140,7 +139,7 @@ class Transaction(ABC, Generic[Text_co]):
     def __setitem__(self, key: Key, value: Value) -> None:
         if self._data is None:
             self._running()
-        item = self._keys.item(key)
+        item = (type(key) is str and self._call.strings.get(key)) or self._call.keys.item(key)
         if item[0] is GET:
             self._changes.assign(item[1], encoded(value))
         elif item[0] is HGET:
@@ -152,7 +151,7 @@ class Transaction(ABC, Generic[Text_co]):
 
     def __delitem__(self, key: Key) -> None:
         self._running()
-        item = self._keys.item(key)
+        item = self._call.keys.item(key)
         if item[0] is GET:
             self._changes.assign(item[1], None)
         else:
@@ -174,7 +173,7 @@ class Transaction(ABC, Generic[Text_co]):
             return
 
         self._running()
-        item = self._keys.item(key)
+        item = self._call.keys.item(key)
         if item[0] is not GET:
             raise TypeError("ttl= is for strings; a hash or set expires by tx.run('EXPIRE', key, seconds)")
         self._changes.run((ASSIGN, item[1], encoded(value), b"%d" % milliseconds(ttl, "ttl")))
@@ -191,7 +190,7 @@ class Transaction(ABC, Generic[Text_co]):
         words = (*encoded(command).split(), *[encoded(argument) for argument in arguments])
         check_command(words)
         for key in keys_of(words):
-            self._keys.item(key if key.isascii() else _as_given(key, words, command, arguments))
+            self._call.keys.item(key if key.isascii() else _as_given(key, words, command, arguments))
 
         self._changes.run(words)
         self._asked.append(self._changes.replies - 1)
@@ -236,7 +235,7 @@ class Transaction(ABC, Generic[Text_co]):
     def _take_results(self, replies: Sequence[Any]) -> None:
         """Keep the replies to `run`."""
         results = [replies[index] for index in self._asked]
-        self.results = _as_text(results) if self._decode else results
+        self.results = _as_text(results) if self._call.decode else results
 
 
 def _as_given(

@@ -112,7 +112,7 @@ class Update:
         if events.observers:
             if self.call.acquire_all is None:  # a MultiLock reports its own
                 report_acquire(locks.lock, locks.lease, True, self._started_ns or now_ns())
-            ending = ReleaseReport(zip(locks.locks, locks.leases, strict=True))
+            ending = ReleaseReport(locks.held)
 
         try:
             has_run = yield from self._lead(engine, locks)
@@ -219,11 +219,11 @@ class Update:
         assert entry is not None
         for runs in range(1, MAX_RUNS + 1):
             commit = self._commit = Commit(locks.lease.key, locks.lock._lock_profile.spec)
-            data = yield from locks.read(engine, self.call.items, piggyback)
+            data = locks.data_at_hand(self.call.items, piggyback)  # for the row "update" of the meter
+            if data is None:
+                data = yield from locks.read(engine, self.call.items, piggyback)
             run = entry.run = Run(self, commit)
-            run._execute(data)
-            run._expect_unchanged(data)
-            run._is_in_batch = True
+            run._begin_batch(data)
             piggyback = None
             changes = run._changes
             queue = locks.lock._lock_steps.queue_of(locks.lease)

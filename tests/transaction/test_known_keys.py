@@ -1,0 +1,80 @@
+"""Keys that an earlier transaction has named are not checked again, and yet each lock gets its own checks."""
+
+from itertools import count
+
+import pytest
+from redis.crc import key_slot
+
+import redbolt
+from redbolt._redis.packing import pack_arguments, pack_command
+from redbolt._transaction import call
+from redbolt._transaction.keys import DataKeys
+from redbolt.local import LocalCluster
+from tests.support.transactions import in_both
+
+
+@pytest.fixture(autouse=True)
+def _nothing_known():
+    call._known_reads.clear()
+
+
+@in_both
+async def test_another_lock_reads_known_keys_without_a_check(data, monkeypatch):
+    async with data.block("stock", lock=data.lock("first")) as tx:
+        tx["stock"] = 1
+
+    monkeypatch.setattr(DataKeys, "item", lambda *_: pytest.fail("checked again"))
+    async with data.block("stock", lock=data.lock("second")) as tx:
+        tx["stock"] = int(tx["stock"]) + 1
+    assert data.ask("GET", "stock") == b"2"
+
+
+def test_a_known_key_cannot_be_that_of_the_lock(data):
+    data.lock("first").transaction("stock", "second")
+    with pytest.raises(ValueError, match="'second' is the key of the lock itself"):
+        data.lock("second").transaction("stock", "second")
+
+
+@in_both
+async def test_further_keys_stay_with_their_transaction(data):
+    async with data.block("stock", lock=data.lock("first")) as tx:
+        tx["second"] = 1
+        del tx["second"]
+
+    async with data.block("stock", lock=data.lock("second")) as tx:
+        with pytest.raises(ValueError, match="the key of the lock itself"):
+            tx["second"] = 1
+
+
+def test_the_number_and_size_of_known_keys_are_bounded(valkey):
+    lock = redbolt.Lock(valkey.url, "lock")
+    lock.transaction(*[f"{number:0100}" for number in range(100)])
+    assert not call._known_reads
+
+    for number in range(3 * call._MOST_KNOWN):
+        lock.transaction(f"stock:{number}")
+        assert 0 < len(call._known_reads) <= call._MOST_KNOWN
+
+
+@pytest.mark.slow
+def test_in_a_cluster_known_keys_need_the_slot_and_the_braces_of_each_lock():
+    with LocalCluster(replicas=0) as cluster:
+        servers = redbolt.connect(cluster.url)
+        servers.lock("{42}:lock").transaction("{42}:stock")
+        with pytest.raises(ValueError, match="another slot"):
+            servers.lock("{43}:lock").transaction("{42}:stock")
+
+        stray = servers.lock("a{}b")
+        slot = stray._lock_engine.slot
+        tagged = next(name for name in map("{{{}}}".format, count()) if key_slot(name.encode()) == slot)
+        servers.lock(tagged).transaction(f"{tagged}:stock")
+        with pytest.raises(ValueError, match="empty or unpaired"):
+            stray.transaction(f"{tagged}:stock")
+
+
+@pytest.mark.parametrize("length", [0, 1, 255, 256, 70_000])
+def test_words_of_any_length_are_packed(length):
+    word = b"x" * length
+    sent = b"$3\r\nGET\r\n$%d\r\n%b\r\n" % (length, word)
+    assert pack_command((b"GET", word), ()) == b"*2\r\n" + sent + b"*0\r\n"
+    assert pack_arguments((b"GET", word), 1) == b"\x03\0\0\0" + sent
